@@ -526,8 +526,10 @@ impl Save {
 
     pub(crate) fn set_waiting_for(&self, who: String) {
         let mut stages = self.lock();
-        if stages.waiting_for != who {
-            stages.waiting_for = who;
+        let is_news = stages.waiting_for.is_empty() != who.is_empty();
+        stages.waiting_for = who;
+        // Two lanes that wait for different ranks would wake each other for as long as they wait.
+        if is_news {
             drop(stages);
             self.shared.notify();
         }

@@ -167,7 +167,9 @@ impl Ownership {
                 .at("write", path)?;
         }
         let in_force = Arc::new(AtomicU64::new(generation));
-        table.owned.insert(id, Owned { _file: file, pid: me, generation: in_force.clone() });
+        let owned = Owned { _file: file, pid: me, generation: in_force.clone() };
+        // A fork's child may find its parent's entry here. Closing that descriptor would drop the new lock.
+        std::mem::forget(table.owned.insert(id, owned));
         Ok(Ok(Self::new(id, generation, in_force)))
     }
 

@@ -21,28 +21,30 @@ struct Promise {
     step: u64,
     what: Acknowledged,
     /// Nodes that have lost their memory, or all they had, since the save began.
-    forgot: BTreeSet<String>,
-    lost: BTreeSet<String>,
+    forgot: BTreeSet<usize>,
+    lost: BTreeSet<usize>,
 }
 
 /// One start of the job.
 #[derive(Default)]
 struct Start {
     resumed: u64,
-    /// All ranks had a checkpoint of it in RAM or further.
+    /// A checkpoint of it was acknowledged.
     is_complete: bool,
 }
 
 #[derive(Default)]
 pub struct Oracle {
     replicas: usize,
+    /// How many files were damaged.
+    damaged: usize,
     starts: Vec<Start>,
     promises: Vec<Promise>,
     /// Nodes that were lost, or have lost their memory, since the last start.
-    gone: BTreeSet<String>,
+    gone: BTreeSet<usize>,
     /// Nodes that were lost while the save that is under way ran.
-    forgot: BTreeSet<String>,
-    lost: BTreeSet<String>,
+    forgot: BTreeSet<usize>,
+    lost: BTreeSet<usize>,
 }
 
 fn start_of(step: u64) -> usize {
@@ -59,33 +61,44 @@ impl Oracle {
         self.lost.clear();
     }
 
-    /// All ranks have been told so. `step` is the one whose save began last.
+    /// A rank was told so. `step` is the one whose save began last.
     pub fn acknowledged(&mut self, step: u64, what: Acknowledged) {
         let (forgot, lost) = (self.forgot.clone(), self.lost.clone());
         self.promises.push(Promise { step, what, forgot, lost });
-        self.complete(step);
-    }
 
-    /// All ranks have been told that the step is in RAM.
-    pub fn complete(&mut self, step: u64) {
         self.starts[start_of(step)].is_complete = true;
     }
 
-    pub fn loses(&mut self, node: &str) {
+    pub fn loses(&mut self, node: usize) {
         self.forgets(node);
-        self.lost.insert(node.into());
+        self.lost.insert(node);
         for promise in &mut self.promises {
-            promise.lost.insert(node.into());
+            promise.lost.insert(node);
         }
     }
 
     /// The node has lost its memory, or some of it.
-    pub fn forgets(&mut self, node: &str) {
-        self.forgot.insert(node.into());
-        self.gone.insert(node.into());
+    pub fn forgets(&mut self, node: usize) {
+        self.forgot.insert(node);
+        self.gone.insert(node);
         for promise in &mut self.promises {
-            promise.forgot.insert(node.into());
+            promise.forgot.insert(node);
         }
+    }
+
+    /// A file in the node's memory is damaged.
+    pub fn damages(&mut self, node: usize) {
+        self.damaged += 1;
+        self.forgets(node);
+    }
+
+    pub fn damaged(&self) -> usize {
+        self.damaged
+    }
+
+    /// How many nodes have lost memory since the last save began.
+    pub fn losses(&self) -> usize {
+        self.forgot.len()
     }
 
     fn stands(&self, promise: &Promise) -> bool {
@@ -124,7 +137,7 @@ impl Oracle {
     }
 
     /// A start of the job resumes from `step`. Returns what is wrong with that.
-    pub fn resumes(&mut self, step: u64) -> Option<String> {
+    pub fn resumes(&mut self, step: u64) -> Result<(), String> {
         let floor = self.floor();
         let complete = self.starts.iter().rposition(|start| start.is_complete).unwrap_or(0);
         let heads = complete..self.starts.len().max(1);
@@ -134,8 +147,10 @@ impl Oracle {
         self.promises.retain(|promise| promise.step <= step);
         self.gone.clear();
         if step < floor {
-            return Some(format!("it resumes from step {step}, and step {floor} was acknowledged"));
+            return Err(format!("it resumes from step {step}, and step {floor} was acknowledged"));
         }
-        (!is_known).then(|| format!("it resumes from step {step}, which was abandoned"))
+        is_known
+            .then_some(())
+            .ok_or_else(|| format!("it resumes from step {step}, which was abandoned"))
     }
 }

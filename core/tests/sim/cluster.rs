@@ -1,0 +1,176 @@
+//! The machines of a simulated cluster, each with RAM, a disk and an agent, and what can happen to them.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use tierkeep::{
+    agent::server::{AgentServer, Settings},
+    cluster::placement::Node,
+};
+
+use crate::{
+    common,
+    network::{Link, Weather},
+    os::{
+        self, disk,
+        process::{self, Process},
+    },
+};
+
+/// How long gossip takes to find an agent, or to miss one (benches/RESULTS.md).
+pub const GOSSIP: Duration = Duration::from_millis(1500);
+
+pub type Agent = Process<Arc<AgentServer>>;
+
+#[derive(Default)]
+pub struct Machine {
+    pub agent: Option<Agent>,
+    pub rack: usize,
+    /// Since when its agent does not gossip.
+    pub silent_since: Option<Duration>,
+    /// It is off, so a connection is not even refused.
+    pub is_off: bool,
+    pub is_leaving: bool,
+    /// Its agent knows only the requests of release 0.1.
+    pub is_older: bool,
+    /// Until when its cores are busy with messages.
+    pub busy_until: Duration,
+    pub sent: u64,
+    pub received: u64,
+}
+
+#[derive(Default)]
+pub struct State {
+    pub machines: Vec<Machine>,
+    pub weather: Weather,
+    /// How many requests of each kind were sent.
+    pub requests: BTreeMap<&'static str, u64>,
+}
+
+pub struct Cluster {
+    root: PathBuf,
+    state: Mutex<State>,
+}
+
+pub fn name(node: usize) -> String {
+    format!("n{node:05}")
+}
+
+pub fn number(name: &str) -> usize {
+    name[1..].parse().unwrap()
+}
+
+impl Cluster {
+    /// A cluster without machines, whose files lie below `root`. It lives as long as the process.
+    pub fn new(root: &Path) -> &'static Self {
+        Box::leak(Box::new(Self { root: root.into(), state: Mutex::default() }))
+    }
+
+    /// The caller must not wait for anything while it has this.
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    pub fn ram(&self, node: usize) -> PathBuf {
+        self.root.join(format!("ram{node}"))
+    }
+
+    pub fn disk(&self, node: usize) -> PathBuf {
+        self.root.join(format!("disk{node}"))
+    }
+
+    /// The run's directory. Real machines would all have the same path.
+    pub fn destination(&self, node: usize) -> PathBuf {
+        self.disk(node).join("run")
+    }
+
+    pub fn size(&self) -> usize {
+        self.state().machines.len()
+    }
+
+    /// Adds a machine without an agent.
+    pub fn add(&self, rack: usize) -> usize {
+        let node = disk::add_machine(&self.disk(self.size()));
+        self.state().machines.push(Machine { rack, ..Machine::default() });
+        node
+    }
+
+    pub fn agent(&self, node: usize) -> Agent {
+        self.state().machines[node].agent.clone().expect("an agent")
+    }
+
+    pub fn start_agent(&'static self, node: usize) {
+        let ram = self.ram(node);
+        fs::create_dir_all(&ram).unwrap();
+        fs::create_dir_all(self.disk(node)).unwrap();
+        let agent = Process::spawn(node, move || {
+            let settings = Settings { ram_bytes_max: Some(1 << 30), ..common::settings(&ram) };
+            let (agent, listener) = AgentServer::open(settings).unwrap();
+            agent.meet(Arc::new(Link { cluster: self, node, since: os::now() }));
+            let serving = agent.clone();
+            std::thread::spawn(move || serving.serve(&listener).unwrap());
+            agent
+        });
+        let machine = &mut self.state().machines[node];
+        (machine.agent, machine.silent_since, machine.is_off) = (Some(agent), None, false);
+    }
+
+    fn falls_silent(&self, node: usize) {
+        self.state().machines[node].silent_since.get_or_insert(os::now());
+    }
+
+    /// SIGKILL for the agent.
+    pub fn kill_agent(&self, node: usize) {
+        process::kill(&[self.agent(node).pid]);
+        self.falls_silent(node);
+    }
+
+    /// SIGTERM for the agent.
+    pub fn stop_agent(&self, node: usize) {
+        self.agent(node).call(|agent| agent.end()).until(os::now() + Duration::from_secs(30));
+        self.kill_agent(node);
+    }
+
+    /// The machine loses its processes, its RAM, and what its disk has not synced.
+    pub fn power_off(&self, node: usize) {
+        self.state().machines[node].is_off = true;
+        self.falls_silent(node);
+        process::kill(&process::on(node));
+        if self.ram(node).exists() {
+            fs::remove_dir_all(self.ram(node)).unwrap();
+            disk::lose_power(node);
+        }
+    }
+
+    /// All processes of the machine stand still, as in a paused virtual machine.
+    pub fn freeze(&self, node: usize) {
+        process::freeze(&process::on(node));
+        self.falls_silent(node);
+    }
+
+    pub fn thaw(&self, node: usize) {
+        process::thaw(&process::on(node));
+        self.state().machines[node].silent_since = None;
+    }
+
+    /// The nodes that gossip shows to `from` as alive, or as lost.
+    pub fn members(&self, from: usize, alive: bool) -> Vec<Node> {
+        let (state, now) = (self.state(), os::now());
+        let is_noticed = |since: Duration| now >= since + GOSSIP;
+        let is_alive = |node: usize, machine: &Machine| {
+            let is_cut = state.weather.splits(from, node) && is_noticed(state.weather.since);
+            node == from || !(is_cut || machine.silent_since.is_some_and(is_noticed))
+        };
+        let member = |(node, machine): (usize, &Machine)| Node {
+            name: name(node),
+            domains: vec![machine.rack.to_string(), name(node)],
+        };
+        let all = state.machines.iter().enumerate();
+        all.filter(|(node, machine)| is_alive(*node, machine) == alive).map(member).collect()
+    }
+}

@@ -1,0 +1,253 @@
+//! The network between simulated agents. It stands for `node-agent/src/mesh` and for gossip.
+
+use std::{collections::BTreeSet, io::ErrorKind, os::unix::ffi::OsStringExt, time::Duration};
+
+use prost::Message as _;
+use tierkeep::{
+    Error, Result,
+    agent::server::AgentServer,
+    cluster::{Broken, ChunkSink, Chunks, Network, Ticket, placement::Node},
+    tier::Source,
+};
+use tierkeep_proto::peer::{self as wire, request::Ask};
+
+use crate::{
+    cluster::{Cluster, GOSSIP, name, number},
+    common, os,
+};
+
+/// One way through a data center.
+const LATENCY: Duration = Duration::from_micros(100);
+
+/// What gRPC costs each side of a request (benches/RESULTS.md), and how many cores an agent has for that.
+pub const MESSAGE_CPU: Duration = Duration::from_micros(150);
+const CORES: u32 = 4;
+
+/// How long a chunk may take.
+const CHUNK_WITHIN: Duration = Duration::from_secs(10);
+
+/// What is wrong with the network.
+#[derive(Default)]
+pub struct Weather {
+    pub since: Duration,
+    /// These nodes and the others do not hear each other.
+    pub island: BTreeSet<usize>,
+    /// Nothing gets from the first node to the second. Gossip goes round that.
+    pub one_way: Option<(usize, usize)>,
+    /// Of a thousand messages, so many break their connection.
+    pub losses: usize,
+    /// A message takes up to so many milliseconds longer.
+    pub delay_ms: usize,
+    /// So many of the next chunks arrive with a flipped bit.
+    pub flips: usize,
+}
+
+impl Weather {
+    pub fn splits(&self, a: usize, b: usize) -> bool {
+        self.island.contains(&a) != self.island.contains(&b)
+    }
+}
+
+/// The network as one agent has it.
+pub struct Link {
+    pub cluster: &'static Cluster,
+    pub node: usize,
+    /// When the agent started.
+    pub since: Duration,
+}
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the network of {}", name(self.node))
+    }
+}
+
+/// Waits for an answer that does not come.
+fn time_out(deadline: Duration) -> ErrorKind {
+    os::sleep(deadline.saturating_sub(os::now()));
+    ErrorKind::TimedOut
+}
+
+impl Link {
+    /// Carries a message one way. At both ends it waits for those before it, and takes a nanosecond a byte.
+    fn travel(&self, ends: [usize; 2], bytes: usize, deadline: Duration) -> Result<(), ErrorKind> {
+        let ([from, to], now) = (ends, os::now());
+        if from == to {
+            return Ok(());
+        }
+        let mut state = self.cluster.state();
+        let mut arrives = now;
+        for node in ends {
+            let busy = &mut state.machines[node].busy_until;
+            *busy = now.max(*busy) + MESSAGE_CPU / 2 / CORES + Duration::from_nanos(bytes as u64);
+            arrives = arrives.max(*busy);
+        }
+        let weather = &state.weather;
+        let jitter = Duration::from_micros(os::below(50 + 1000 * weather.delay_ms) as u64);
+        arrives += MESSAGE_CPU + LATENCY + jitter;
+        let is_cut = weather.splits(from, to) || weather.one_way == Some((from, to));
+        let is_dropped = is_cut || state.machines[to].is_off || arrives > deadline;
+        let breaks = os::below(1000) < weather.losses;
+        drop(state);
+        if is_dropped {
+            return Err(time_out(deadline));
+        }
+        os::sleep(arrives - now);
+        if breaks { Err(ErrorKind::ConnectionReset) } else { Ok(()) }
+    }
+
+    /// Sends `bytes` to a node, runs `work` in its agent, and brings back the result, which has a size too.
+    fn call<T: Send + 'static>(
+        &self,
+        to: usize,
+        (bytes, within): (usize, Duration),
+        work: impl FnOnce(&AgentServer) -> (T, usize) + Send + 'static,
+    ) -> Result<T> {
+        let deadline = os::now() + within;
+        let call = || {
+            let silent_since = self.cluster.state().machines[to].silent_since;
+            if silent_since.is_some_and(|since| os::now() >= since + GOSSIP) {
+                return Err(ErrorKind::HostUnreachable);
+            }
+            self.travel([self.node, to], bytes, deadline)?;
+            let Some((result, bytes)) =
+                self.cluster.agent(to).call(|agent| work(agent)).until(deadline)
+            else {
+                let is_off = self.cluster.state().machines[to].is_off;
+                return Err(if is_off { time_out(deadline) } else { ErrorKind::ConnectionReset });
+            };
+            self.travel([to, self.node], bytes, deadline).map(|()| result)
+        };
+        call()
+            .map_err(|kind| Error::Io { what: format!("reach {}", name(to)), source: kind.into() })
+    }
+
+    fn may_flip(&self, bytes: &mut [u8]) {
+        let flips = &mut self.cluster.state().weather.flips;
+        if *flips > 0 {
+            *flips -= 1;
+            bytes[os::below(bytes.len())] ^= 1;
+        }
+    }
+}
+
+impl Network for Link {
+    fn me(&self) -> String {
+        name(self.node)
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        self.cluster.members(self.node, true)
+    }
+
+    fn is_settled(&self) -> bool {
+        os::now() >= self.since + GOSSIP
+    }
+
+    fn lost(&self) -> Vec<String> {
+        self.cluster.members(self.node, false).into_iter().map(|node| node.name).collect()
+    }
+
+    fn leaving(&self) -> BTreeSet<String> {
+        let machines = &self.cluster.state().machines;
+        (0..machines.len()).filter(|node| machines[*node].is_leaving).map(name).collect()
+    }
+
+    fn ask(&self, node: &str, mut request: wire::Request, within: Duration) -> Result<wire::Reply> {
+        let (to, (kind, is_new)) = (number(node), kind(request.ask.as_ref().unwrap()));
+        let mut state = self.cluster.state();
+        *state.requests.entry(kind).or_default() += 1;
+        state.machines[self.node].sent += 1;
+        state.machines[to].received += 1;
+        // An older agent neither knows a new request nor sends one. Its refusal makes the sender do what
+        // release 0.1 did.
+        if is_new && (state.machines[to].is_older || state.machines[self.node].is_older) {
+            request.ask = None;
+        }
+        drop(state);
+        let destination = self.cluster.destination(to).into_os_string().into_vec();
+        request.site.as_mut().unwrap().destination = destination;
+        let sent = request.encode_to_vec();
+        let reply = self.call(to, (sent.len(), within), move |agent| {
+            let reply = agent.answer(wire::Request::decode(&*sent).unwrap()).encode_to_vec();
+            let bytes = reply.len();
+            (reply, bytes)
+        })?;
+        Ok(wire::Reply::decode(&*reply).unwrap())
+    }
+
+    fn push(
+        &self,
+        node: &str,
+        ticket: &Ticket,
+        from: &dyn Source,
+        chunks: &Chunks<'_>,
+    ) -> Result<()> {
+        while let Some(chunk) = chunks.next() {
+            let (ticket, at) = (*ticket, chunk as u64 * chunks.chunk_bytes());
+            let mut bytes = vec![0; (from.len() - at).min(chunks.chunk_bytes()) as usize];
+            from.read_at(at, &mut bytes)?;
+            self.may_flip(&mut bytes);
+            let limits = (bytes.len(), CHUNK_WITHIN);
+            let stored = self.call(number(node), limits, move |agent| {
+                (put_chunk(agent, &ticket, chunk, &bytes), 0)
+            });
+            match stored.flatten().inspect_err(|_| chunks.again(chunk))? {
+                true => chunks.carried(chunk),
+                false => chunks.refuse(chunk),
+            }
+        }
+        Ok(())
+    }
+
+    fn pull(
+        &self,
+        node: &str,
+        ticket: &Ticket,
+        into: &dyn ChunkSink,
+        chunks: &Chunks<'_>,
+    ) -> Result<()> {
+        while let Some(chunk) = chunks.next() {
+            let ticket = *ticket;
+            let read = self.call(number(node), (0, CHUNK_WITHIN), move |agent| {
+                let read = get_chunk(agent, &ticket, chunk);
+                let bytes = read.as_ref().map_or(0, Vec::len);
+                (read, bytes)
+            });
+            let mut bytes = read.flatten().inspect_err(|_| chunks.again(chunk))?;
+            self.may_flip(&mut bytes);
+            common::arrive(into.chunk(chunk)?, &bytes, chunk, chunks)?;
+        }
+        Ok(())
+    }
+}
+
+fn put_chunk(agent: &AgentServer, ticket: &Ticket, chunk: usize, mut bytes: &[u8]) -> Result<bool> {
+    agent.incoming(ticket)?.chunk(chunk)?.take(&mut bytes).map_err(|broken| match broken {
+        Broken::Place(e) => e,
+        Broken::Flow(source) => Error::Io { what: "receive a chunk".into(), source },
+    })
+}
+
+fn get_chunk(agent: &AgentServer, ticket: &Ticket, chunk: usize) -> Result<Vec<u8>> {
+    let outgoing = agent.outgoing(ticket)?;
+    let (at, len) = outgoing.chunk(chunk as u64)?;
+    let mut bytes = vec![0; len as usize];
+    outgoing.read_at(at, &mut bytes).map(|()| bytes)
+}
+
+/// The name of a request, and whether it is newer than release 0.1.
+fn kind(ask: &Ask) -> (&'static str, bool) {
+    macro_rules! kinds {
+        (old: $($old:ident)*; new: $($new:ident)*) => {
+            match ask {
+                $(Ask::$old(_) => (stringify!($old), false),)*
+                $(Ask::$new(_) => (stringify!($new), true),)*
+            }
+        };
+    }
+    kinds! {
+        old: Look Offer Finish Open Records Confirm Release Lead WhoLeads Join Roster Decide News Holders;
+        new: Batch Relay TakeInventory CheckShards
+    }
+}

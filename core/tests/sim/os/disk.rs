@@ -1,0 +1,129 @@
+//! Simulated disks. The files lie on tmpfs, and this module knows which of them a real disk would have.
+//!
+//! # Invariants
+//!
+//! - After a power loss, a file has the bytes of its last sync, and a directory the names of its last sync.
+//!   That is the least that POSIX allows: a deleted file may be back, and a new one may be empty.
+
+use std::{
+    collections::BTreeMap,
+    ffi::{OsString, c_int},
+    fs,
+    os::unix::fs::{DirEntryExt, MetadataExt, symlink},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use super::{below, machine, sleep, with};
+
+#[derive(Clone)]
+enum Entry {
+    File(u64),
+    Directory(u64),
+    Link(PathBuf),
+}
+
+#[derive(Default)]
+pub(super) struct Disk {
+    root: PathBuf,
+    /// What was synced, by inode. tmpfs uses no inode number twice.
+    files: BTreeMap<u64, Vec<u8>>,
+    directories: BTreeMap<u64, Vec<(OsString, Entry)>>,
+    is_full: bool,
+    hangs: bool,
+}
+
+/// Adds a machine whose disk is the directory `root`, and returns its number.
+pub fn add_machine(root: &Path) -> usize {
+    with(|os| {
+        os.disks.push(Disk { root: root.into(), ..Disk::default() });
+        os.disks.len() - 1
+    })
+}
+
+pub fn set_full(machine: usize, is_full: bool) {
+    with(|os| os.disks[machine].is_full = is_full);
+}
+
+/// While a disk hangs, no sync returns.
+pub fn set_hanging(machine: usize, hangs: bool) {
+    with(|os| os.disks[machine].hangs = hangs);
+}
+
+/// Leaves on the disk only what was synced. No process of the machine may be alive.
+pub fn lose_power(machine: usize) {
+    with(|os| {
+        let disk = &mut os.disks[machine];
+        let root = disk.root.clone();
+        let inode = fs::metadata(&root).unwrap().ino();
+        fs::remove_dir_all(&root).unwrap();
+        disk.rebuild(&root, Entry::Directory(inode));
+    });
+}
+
+fn path_of(fd: c_int) -> PathBuf {
+    format!("/proc/thread-self/fd/{fd}").into()
+}
+
+pub(super) fn has_no_room_for(fd: c_int) -> bool {
+    let is_full = |disk: &Disk| {
+        disk.is_full && fs::read_link(path_of(fd)).is_ok_and(|path| path.starts_with(&disk.root))
+    };
+    machine().is_some_and(|machine| with(|os| is_full(&os.disks[machine])))
+}
+
+pub(super) fn sync(fd: c_int) {
+    let Some(machine) = machine() else { return };
+    sleep(Duration::from_micros(50 + below(400) as u64));
+    while with(|os| os.disks[machine].hangs) {
+        sleep(Duration::from_millis(500));
+    }
+    with(|os| os.disks[machine].remember(&path_of(fd)));
+}
+
+/// Called before a name changes. Now and then the thread loses its core here, so that others see the state
+/// in between, and a kill can leave it.
+pub(super) fn stall() {
+    match below(256) {
+        _ if machine().is_none() => {}
+        0 => sleep(Duration::from_micros(below(3000) as u64)),
+        1..64 => sleep(Duration::from_micros(below(100) as u64)),
+        _ => {}
+    }
+}
+
+impl Disk {
+    fn remember(&mut self, path: &Path) {
+        let about = fs::metadata(path).unwrap();
+        if !about.is_dir() {
+            self.files.insert(about.ino(), fs::read(path).unwrap());
+            return;
+        }
+        let entry = |found: fs::DirEntry| {
+            let entry = match found.file_type().unwrap() {
+                kind if kind.is_dir() => Entry::Directory(found.ino()),
+                kind if kind.is_symlink() => Entry::Link(fs::read_link(found.path()).unwrap()),
+                _ => Entry::File(found.ino()),
+            };
+            (found.file_name(), entry)
+        };
+        let entries = fs::read_dir(path).unwrap().flatten().map(entry);
+        self.directories.insert(about.ino(), entries.collect());
+    }
+
+    fn rebuild(&mut self, path: &Path, entry: Entry) {
+        match entry {
+            Entry::Link(text) => return symlink(text, path).unwrap(),
+            Entry::File(inode) => {
+                fs::write(path, self.files.get(&inode).map_or(&[][..], Vec::as_slice)).unwrap();
+            }
+            Entry::Directory(inode) => {
+                fs::create_dir(path).unwrap();
+                for (name, entry) in self.directories.get(&inode).cloned().unwrap_or_default() {
+                    self.rebuild(&path.join(name), entry);
+                }
+            }
+        }
+        self.remember(path);
+    }
+}

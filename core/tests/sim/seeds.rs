@@ -1,0 +1,149 @@
+//! Runs seeds, each in a child process of its own, so that no seed depends on those before it.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::Command,
+    sync::Mutex,
+    time::Instant,
+};
+
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use tracing_subscriber::{EnvFilter, fmt::format::Writer};
+
+use crate::{cluster::Cluster, job::Outcome, os};
+
+type Trial = fn(&'static Cluster, u64) -> Outcome<()>;
+
+/// Set in a child: its seed.
+const CHILD: &str = "TIERKEEP_SIM_CHILD";
+
+/// The last line of a story in which all guarantees held.
+const PASSED: &str = "all guarantees held\n";
+
+/// A child that takes so many real seconds is stuck.
+const STUCK: u32 = 1800;
+
+pub fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().expect(variable))
+}
+
+/// The files of a seed. The path is always the same, because tierkeep hashes it.
+fn root(seed: u64) -> PathBuf {
+    let test = crc32fast::hash(test_name().as_bytes());
+    format!("/dev/shm/tierkeep-sim-{test:08x}-{seed}").into()
+}
+
+fn test_name() -> String {
+    std::thread::current().name().unwrap().into()
+}
+
+fn cores() -> Vec<usize> {
+    let allowed = sched_getaffinity(None).unwrap();
+    (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect()
+}
+
+/// Runs `count` seeds, or those that the environment names, and fails if any of them does.
+pub fn check(count: u64, trial: Trial) {
+    run_if_child(trial);
+    let (first, count) = match number("TIERKEEP_SIM_SEED") {
+        Some(seed) => (seed, 1),
+        None => (
+            number("TIERKEEP_SIM_FIRST").unwrap_or(1),
+            number("TIERKEEP_SIM_SEEDS").unwrap_or(count),
+        ),
+    };
+    let (seeds, begun) = (Mutex::new(first..first + count), Instant::now());
+    let (failed, faults) = (Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
+    let work = |worker| {
+        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
+            let story = story(seed, worker);
+            for line in story.lines() {
+                if let Some(fault) = line.strip_prefix("fault: ") {
+                    *faults.lock().unwrap().entry(fault.to_owned()).or_insert(0) += 1;
+                } else if count == 1 {
+                    println!("{line}");
+                } else if let Some(figures) = line.strip_prefix("measured: ") {
+                    println!("seed {seed}: {figures}");
+                }
+            }
+            if !story.ends_with(PASSED) {
+                println!("seed {seed}: {}", story.lines().last().unwrap_or_default());
+                failed.lock().unwrap().push(seed);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for worker in 0..cores().len() {
+            let thread = std::thread::Builder::new().name(test_name());
+            thread.spawn_scoped(scope, move || work(worker)).unwrap();
+        }
+    });
+    let (failed, faults) = (failed.into_inner().unwrap(), faults.into_inner().unwrap());
+    let took = begun.elapsed().as_secs();
+    println!("{count} seeds in {took} s, {} violations; faults: {faults:?}", failed.len());
+    assert!(failed.is_empty(), "replay these with `make sim SEED=...`: {failed:?}");
+}
+
+/// Runs the calling test in a child process, and returns what that printed.
+pub fn story(seed: u64, worker: usize) -> String {
+    let root = root(seed);
+    fs::create_dir_all(&root).unwrap();
+    let lock = File::open(&root).unwrap();
+    lock.try_lock().expect("another simulation runs this seed now");
+    let _ = fs::remove_dir_all(root.join("nodes")); // Left by a run that was interrupted.
+    // One thread runs at a time, and on one core they take turns several times faster.
+    let (mut core, cores) = (CpuSet::new(), cores());
+    core.set(cores[worker % cores.len()]);
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", &test_name(), "--nocapture", "--quiet", "--test-threads=2"]);
+    // SAFETY: the closure makes system calls and nothing else.
+    unsafe {
+        child.env(CHILD, seed.to_string()).pre_exec(move || {
+            // Rust then maps no signal stack for each thread. A bad access still ends the process.
+            libc::signal(libc::SIGSEGV, libc::SIG_IGN);
+            libc::signal(libc::SIGBUS, libc::SIG_IGN);
+            libc::alarm(STUCK);
+            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+            Ok(sched_setaffinity(None, &core)?)
+        });
+    }
+    let output = child.output().unwrap();
+    fs::remove_dir_all(&root).unwrap();
+    let story = String::from_utf8_lossy(&output.stdout);
+    match output.status.success() {
+        true => story.into(),
+        false => format!("{story}{}{}", String::from_utf8_lossy(&output.stderr), output.status),
+    }
+}
+
+/// In a child of [`story`], runs the trial and ends the process.
+pub fn run_if_child(trial: Trial) {
+    let Some(seed) = number(CHILD) else { return };
+    std::panic::set_hook(Box::new(|panic| {
+        println!("violation: {}", panic.to_string().replace('\n', " "));
+        std::process::exit(0);
+    }));
+    if let Ok(filter) = EnvFilter::try_from_env("TIERKEEP_LOG") {
+        let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
+            write!(line, "{:10.6}     node {}", os::now().as_secs_f64(), os::machine().unwrap_or(0))
+        };
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_timer(stamp)
+            .with_target(false)
+            .init();
+    }
+    let cluster = Cluster::new(&root(seed).join("nodes"));
+    os::boot(seed);
+    // On a new thread, whose hash tables take their keys from the seed.
+    let outcome = std::thread::spawn(move || trial(cluster, seed)).join().unwrap();
+    println!("fingerprint of the threads' turns: {:016x}", os::halt());
+    match outcome {
+        Ok(()) => print!("{PASSED}"),
+        Err(why) => println!("violation: {why}"),
+    }
+    std::process::exit(0);
+}
