@@ -4,6 +4,7 @@
 pub mod best;
 pub mod bucket;
 pub(crate) mod node_disk;
+pub mod redundancy;
 
 use std::{
     ffi::OsStr,
@@ -17,6 +18,7 @@ use crate::{
     config::{
         best::{KeepBest, Mode},
         bucket::Bucket,
+        redundancy::Redundancy,
     },
     error::{Error, Result},
     format::paths::{AttemptDir, check_run_name, parse_step_dir},
@@ -93,6 +95,8 @@ pub struct Config {
     pub disk_wait: Duration,
     /// Replicas of each shard on other nodes, if the agent knows other nodes. `None`: 1. `TIERKEEP_REPLICAS`.
     pub replicas: Option<u32>,
+    /// Whether other nodes hold whole replicas or parity. `TIERKEEP_REDUNDANCY`.
+    pub redundancy: Redundancy,
     /// The bucket that checkpoints also go to, if there is one.
     pub bucket: Option<Bucket>,
     /// True if every save waits for a free slot. If this holds for rank 0, no rank asks it before a save
@@ -152,6 +156,11 @@ impl Config {
             slot_wait: seconds(600),
             disk_wait: seconds(1800),
             replicas: number("TIERKEEP_REPLICAS")?,
+            redundancy: word("TIERKEEP_REDUNDANCY")
+                .as_deref()
+                .map(str::parse)
+                .transpose()?
+                .unwrap_or_default(),
             bucket,
             never_skips: false,
             peer_wait: seconds(120),
@@ -165,6 +174,7 @@ impl Config {
     /// [`Error::Invalid`], which names the field.
     pub fn check(&self) -> Result<()> {
         self.best()?;
+        self.redundancy.check(self.replicas)?;
         let savers = &self.savers;
         let wrong = if !savers.is_sorted_by(|a, b| a < b) || savers.is_empty() {
             format!("savers = {savers:?}: must be at least one rank, in ascending order")
@@ -223,7 +233,7 @@ impl Config {
     }
 
     fn is_known(&self, rule: &Rule) -> bool {
-        let known = rule.ranks.iter().all(|rank| self.savers.contains(rank));
+        let known = rule.ranks.iter().all(|rank| self.savers.binary_search(rank).is_ok());
         known && rule.ranks.is_sorted_by(|a, b| a < b)
     }
 
@@ -242,7 +252,8 @@ impl Config {
     /// True if this rank saves.
     #[must_use]
     pub fn saves(&self) -> bool {
-        self.savers.contains(&self.rank)
+        // Most often all ranks save, and a job may have 100,000.
+        self.savers.get(self.rank as usize) == Some(&self.rank) || self.savers.contains(&self.rank)
     }
 
     /// True if the job has only one process.

@@ -1,16 +1,17 @@
 //! Short requests of one node to another travel together.
 //!
-//! Eight ranks of a node have dozens of short requests to other agents at each checkpoint, most of them to
-//! the leader's. While one message is on its way, the requests that come meanwhile wait, and then go in one.
+//! The ranks of a node make the same requests at about the same time. The first one waits a moment for the
+//! others, and sends for all. While its message is on its way, later requests wait, and then go in one.
 //!
 //! # Invariants
 //!
-//! - A request waits for at most one message before it is sent.
+//! - A request waits for at most one message, and for its [`Company`], before it is sent.
 //! - Each request gets its own answer. If a message fails, all its requests fail.
 
 use std::{
     mem,
     sync::{Arc, Condvar, Mutex, PoisonError},
+    time::Duration,
 };
 
 use tierkeep_proto::peer::{Batch, Request, reply::Answer, request::Ask};
@@ -21,16 +22,31 @@ use crate::{
     util::notify::locked,
 };
 
-/// The requests for one agent.
+/// Whom a request waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Company {
+    /// How many requests about this topic will come in all. The last of them waits for nobody.
+    pub(crate) count: usize,
+    pub(crate) within: Duration,
+}
+
+impl Company {
+    pub(crate) const NONE: Self = Self { count: 0, within: Duration::ZERO };
+}
+
+/// The requests about one topic for one agent.
 #[derive(Debug, Default)]
 pub(super) struct Batcher {
     queue: Mutex<Queue>,
     answered: Condvar,
+    complete: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     is_sending: bool,
+    /// How many requests have come so far.
+    count: usize,
     waiting: Vec<Waiting>,
 }
 
@@ -43,10 +59,19 @@ struct Waiting {
 
 impl Batcher {
     /// Sends `ask` with `send`, together with the requests that wait. `send` returns an answer for each.
-    fn ask(&self, ask: Ask, send: impl FnOnce(Vec<Ask>) -> Vec<Result<Answer>>) -> Result<Answer> {
+    pub(super) fn ask(
+        &self,
+        ask: Ask,
+        company: Company,
+        send: impl FnOnce(Vec<Ask>) -> Vec<Result<Answer>>,
+    ) -> Result<Answer> {
         let answer = Arc::new(Mutex::new(None));
         let mut queue = locked(&self.queue);
         queue.waiting.push(Waiting { ask, answer: answer.clone() });
+        queue.count += 1;
+        if queue.count >= company.count {
+            self.complete.notify_one();
+        }
         while queue.is_sending {
             queue = self.answered.wait(queue).unwrap_or_else(PoisonError::into_inner);
             if let Some(said) = locked(&answer).take() {
@@ -54,6 +79,10 @@ impl Batcher {
             }
         }
         queue.is_sending = true;
+        let waited = self
+            .complete
+            .wait_timeout_while(queue, company.within, |queue| queue.count < company.count);
+        queue = waited.unwrap_or_else(PoisonError::into_inner).0;
         let batch = mem::take(&mut queue.waiting);
         drop(queue);
         let sending = Sending(self);
@@ -80,9 +109,17 @@ impl Drop for Sending<'_> {
 
 impl Peers {
     /// Same as [`ask`](Self::ask), for a short request that the other agent answers at once.
-    pub(crate) fn ask_batched(&self, node: &str, ask: Ask) -> Result<Answer> {
-        let batcher = self.cluster.batcher(&self.site, node);
-        batcher.ask(ask, |asks| self.ask_all(node, asks))
+    /// Requests with the same `topic` travel together.
+    pub(crate) fn ask_batched(
+        &self,
+        node: &str,
+        topic: String,
+        company: Company,
+        ask: Ask,
+    ) -> Result<Answer> {
+        self.cluster
+            .batcher(&self.site, node, topic)
+            .ask(ask, company, |asks| self.ask_all(node, asks))
     }
 
     fn ask_all(&self, node: &str, asks: Vec<Ask>) -> Vec<Result<Answer>> {
@@ -144,14 +181,15 @@ mod tests {
                     may_end.wait();
                     note(asks)
                 };
-                batcher.ask(decide("first"), slow).expect("an answer")
+                batcher.ask(decide("first"), Company::NONE, slow).expect("an answer")
             });
             begun.wait();
             for index in 0..7 {
                 let (batcher, note) = (&batcher, &note);
                 scope.spawn(move || {
                     let name = format!("rank {index}");
-                    let answer = batcher.ask(decide(&name), note).expect("an answer");
+                    let answer =
+                        batcher.ask(decide(&name), Company::NONE, note).expect("an answer");
                     assert_eq!(answer, Answer::Decided(Decided { text: Some(name) }));
                 });
             }
@@ -187,9 +225,9 @@ mod tests {
     fn a_thread_that_panics_holds_up_no_other() {
         let batcher = Batcher::default();
         let panics = std::panic::AssertUnwindSafe(|| {
-            batcher.ask(decide("x"), |_| panic!("a test of a panic"))
+            batcher.ask(decide("x"), Company::NONE, |_| panic!("a test of a panic"))
         });
         assert!(std::panic::catch_unwind(panics).is_err());
-        assert!(batcher.ask(decide("y"), |asks| echo(&asks)).is_ok());
+        assert!(batcher.ask(decide("y"), Company::NONE, |asks| echo(&asks)).is_ok());
     }
 }

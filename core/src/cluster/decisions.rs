@@ -13,7 +13,10 @@
 //! - Two ranks that ask the same question get the same answer.
 //! - A job with a single rank records no decisions.
 
+pub(crate) mod claims;
 pub(crate) mod local;
+mod progress;
+mod reports;
 pub(crate) mod remote;
 mod worth;
 
@@ -157,56 +160,6 @@ impl Decisions {
         self.spread
     }
 
-    /// Reports to the leader how far the shard of `rank` is at `step`.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub(crate) fn report_progress(&self, step: u64, rank: u32, what: RankProgress) -> Result<()> {
-        self.record(&format!("{}{step:020}-{rank}", what.prefix()), WHOLE).map(drop)
-    }
-
-    /// For the leader: those of `ranks` that have not reported `what` for `step`.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub(crate) fn ranks_missing(
-        &self,
-        step: u64,
-        what: RankProgress,
-        ranks: &[u32],
-    ) -> Result<Vec<u32>> {
-        if matches!(self.at, At::Nobody) {
-            return Ok(Vec::new());
-        }
-        let prefix = format!("{}{step:020}-", what.prefix());
-        let names = self.names(&prefix)?;
-        let said: std::collections::HashSet<u32> =
-            names.iter().filter_map(|n| n.strip_prefix(&prefix)?.parse().ok()).collect();
-        Ok(ranks.iter().copied().filter(|rank| !said.contains(rank)).collect())
-    }
-
-    /// Records that `rank` has closed, so that it will not ask the leader for anything more.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub(crate) fn announce_close(&self, rank: u32) -> Result<()> {
-        let name = format!("bye-{rank}");
-        match &self.at {
-            // Try only once. Closing does not wait for a leader's agent that is gone.
-            At::Home(home) => home.try_record(&name, WHOLE),
-            _ => self.record(&name, WHOLE).map(drop),
-        }
-    }
-
-    /// For the leader: whether all of `ranks` have closed.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub(crate) fn all_closed(&self, mut ranks: impl Iterator<Item = u32>) -> Result<bool> {
-        let names: std::collections::HashSet<String> = self.names("bye-")?.into_iter().collect();
-        Ok(ranks.all(|rank| names.contains(&format!("bye-{rank}"))))
-    }
-
     /// For the leader: records that the shards of all ranks at `step` are on disk.
     ///
     /// # Errors
@@ -291,19 +244,6 @@ impl Decisions {
             self.record(&name, &text)?;
         }
         Ok(())
-    }
-
-    /// The digests that `ranks` have recorded for `step`. Ranks without a record are left out.
-    ///
-    /// # Errors
-    /// The directory did not answer.
-    pub(crate) fn all_digests(&self, step: u64, ranks: &[u32]) -> Result<Vec<String>> {
-        let prefix = format!("alike-{step:020}-");
-        let names = self.names(&prefix)?;
-        let said = names.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
-        let said: Vec<u32> = said.filter(|rank| ranks.contains(rank)).collect();
-        let words = said.into_iter().filter_map(|rank| self.said_alike(step, rank).transpose());
-        words.collect()
     }
 
     /// The digest that `rank` has recorded for `step`, if it has.
@@ -504,6 +444,12 @@ impl Decisions {
     }
 
     fn forget(&self, prefixes: &[&str], step: u64) -> Result<()> {
+        if let Some(local) = self.kept_here() {
+            let step_of = |topic: &str| {
+                prefixes.iter().find_map(|p| topic.strip_prefix(p)?.parse::<u64>().ok())
+            };
+            local.forget_topics(|topic| step_of(topic).is_some_and(|own| own < step))?;
+        }
         for prefix in prefixes {
             let upto = format!("{prefix}{step:020}");
             for name in self.names(prefix)?.into_iter().take_while(|name| *name < upto) {

@@ -11,12 +11,14 @@
 //! - An agent that is too old to report its inventory is listed file by file, and the caller checks its
 //!   shards.
 
+mod parity;
 mod peers_tier;
 mod report;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use tierkeep_proto::peer::{self as wire, TakeInventory, reply::Answer, request::Ask};
@@ -26,7 +28,10 @@ pub(crate) use self::{
     peers_tier::PeersTier,
     report::{check_reply, numbers, numbers_text, ranks_of, tier_report},
 };
-use super::{Peers, convert, key_of, remote_tier::PeerTier, unexpected_answer, wire_key};
+use super::{
+    ANSWER_WITHIN, Peers, convert, key_of, parity::PARITY, remote_tier::PeerTier,
+    unexpected_answer, wire_key,
+};
 use crate::{
     catalog::availability::check_in,
     error::{Error, ErrorKind, Result},
@@ -47,6 +52,7 @@ pub(crate) struct Inventory {
     nodes: Vec<String>,
     ram: Contents,
     disk: Contents,
+    parity: parity::KnownParity,
 }
 
 /// What one tier of all nodes has.
@@ -105,10 +111,25 @@ type CheckedBy = (usize, Result<CheckedShards>);
 impl Inventory {
     /// Asks `nodes` what they have. Returns also the nodes that did not answer.
     pub(crate) fn take(peers: &Peers, nodes: &[String]) -> (Arc<Self>, Vec<(String, Error)>) {
-        let (ram, disk) = Default::default();
-        let mut all = Self { peers: peers.clone(), nodes: Vec::new(), ram, disk };
+        Self::take_within(peers, nodes, ANSWER_WITHIN)
+    }
+
+    /// The same for all other live nodes.
+    pub(crate) fn of_others(peers: &Peers) -> (Arc<Self>, Vec<(String, Error)>) {
+        let others: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
+        Self::take(peers, &others)
+    }
+
+    /// The same, if each node may take as long as `within`.
+    pub(crate) fn take_within(
+        peers: &Peers,
+        nodes: &[String],
+        within: Duration,
+    ) -> (Arc<Self>, Vec<(String, Error)>) {
+        let (ram, disk, parity) = Default::default();
+        let mut all = Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity };
         let mut silent = Vec::new();
-        let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}));
+        let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}), within);
         for (node, answer) in nodes.iter().zip(answers) {
             let tiers = match answer {
                 Ok(Answer::Inventory(said)) => Ok(said.tiers),
@@ -121,6 +142,12 @@ impl Inventory {
                 Ok(reports) => all.add(node, reports),
                 Err(e) => silent.push((node.clone(), e)),
             }
+        }
+        if all.ram.files.keys().any(|name| name.starts_with(PARITY)) {
+            let me = peers.network.me();
+            let (own, failed) = (!nodes.contains(&me)).then(|| Self::take(peers, &[me])).unzip();
+            silent.extend(failed.into_iter().flatten());
+            all.find_parity(own);
         }
         (Arc::new(all), silent)
     }
@@ -226,7 +253,7 @@ impl Inventory {
             key: Some(wire_key(key)),
             ranks: numbers_text(ranks.iter().map(|rank| rank.0)),
         };
-        let answers = self.peers.ask_each(&names, &Ask::CheckShards(question));
+        let answers = self.peers.ask_each(&names, &Ask::CheckShards(question), ANSWER_WITHIN);
         let answers = names.iter().zip(answers).map(|(node, answer)| match answer {
             Ok(Answer::CheckedShards(said)) => checked_of(said),
             Ok(_) => Err(unexpected_answer(node)),

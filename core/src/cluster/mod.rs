@@ -19,13 +19,15 @@
 //! - Nothing that another agent sends becomes a path, an allocation or a checkpoint before it was checked.
 //! - A holder deletes an acknowledged replica only if the rank that owns it allows that.
 
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod convert;
 pub mod decisions;
 #[cfg(test)]
 mod double;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
+pub(crate) mod members;
+pub(crate) mod parity;
 pub mod placement;
 pub(crate) mod relay;
 pub(crate) mod remote_tier;
@@ -34,6 +36,7 @@ pub(crate) mod replica_owner;
 pub(crate) mod send;
 pub(crate) mod shared;
 mod transfer;
+mod tree;
 
 use std::{
     collections::BTreeSet,
@@ -45,8 +48,8 @@ use std::{
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use self::shared::ClusterState;
 pub use self::transfer::{Arriving, Broken, ChunkSink, Chunks, Flow, IncomingShard};
+use self::{members::Members, shared::ClusterState};
 use crate::{
     cluster::placement::Node,
     error::{Error, Result},
@@ -83,6 +86,11 @@ pub trait Network: Send + Sync + std::fmt::Debug {
     fn lost(&self) -> Vec<String>;
     /// The names of live nodes that are being drained. What they hold will soon be gone.
     fn leaving(&self) -> BTreeSet<String>;
+
+    /// With how many agents one agent talks directly. If there are more, some of them are relays.
+    fn fan_out(&self) -> usize {
+        64
+    }
     /// Sends a request to another agent and waits for its answer.
     ///
     /// # Errors
@@ -172,8 +180,12 @@ impl Peers {
     }
 
     fn ask_within(&self, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
-        let (from, site) = (self.network.me(), Some(self.site.wire()));
-        let request = wire::Request { from, site, ask: Some(ask) };
+        self.ask_for(self.network.me(), node, ask, within)
+    }
+
+    /// Asks in the name of the node `from`.
+    fn ask_for(&self, from: String, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
+        let request = wire::Request { from, site: Some(self.site.wire()), ask: Some(ask) };
         answer_of(node, self.network.ask(node, request, within)?)
     }
 
@@ -185,19 +197,14 @@ impl Peers {
         nodes
     }
 
-    /// Lists of live nodes that may hold replicas of this node's shards, in the order in which they should
-    /// be tried. Each list includes this node. Nodes that are being drained are only in the last one.
-    pub(crate) fn placement_candidates(&self, refused: &BTreeSet<String>) -> Vec<Vec<Node>> {
-        let (me, mut nodes) = (self.network.me(), self.network.nodes());
-        let leaving = leaving(&*self.network, &nodes);
-        nodes.retain(|node| !refused.contains(&node.name));
-        let stays = |node: &&Node| node.name == me || !leaving.contains(&node.name);
-        let staying: Vec<Node> = nodes.iter().filter(stays).cloned().collect();
-        match staying.len() < nodes.len() {
-            true => vec![staying, nodes],
-            false => vec![nodes],
-        }
+    /// The live nodes. In a large cluster the list may be some seconds old.
+    pub(crate) fn members(&self) -> Arc<Members> {
+        self.cluster.members(&*self.network)
     }
+}
+
+pub(crate) fn reply_of(answer: Result<Answer>) -> wire::Reply {
+    wire::Reply { answer: Some(answer.unwrap_or_else(|e| Answer::Failure(convert::failure(&e)))) }
 }
 
 fn answer_of(node: &str, reply: wire::Reply) -> Result<Answer> {
@@ -205,17 +212,6 @@ fn answer_of(node: &str, reply: wire::Reply) -> Result<Answer> {
         Some(Answer::Failure(failure)) => Err(convert::error(failure)),
         Some(answer) => Ok(answer),
         None => Err(unexpected_answer(node)),
-    }
-}
-
-/// The live nodes that are being drained. Empty if they are more than half of all, because the few that
-/// stay would have no room for everything that the others hold.
-pub(crate) fn leaving(network: &dyn Network, alive: &[Node]) -> BTreeSet<String> {
-    let mut leaving = network.leaving();
-    leaving.retain(|name| alive.iter().any(|node| node.name == *name));
-    match 2 * leaving.len() > alive.len() {
-        true => BTreeSet::new(),
-        false => leaving,
     }
 }
 

@@ -186,7 +186,7 @@ fn nearest(nodes: &[Node], node: usize, others: &[usize]) -> usize {
 }
 
 /// Puts all nodes into groups of `size`. Nodes that are left over make some groups larger.
-fn groups(nodes: &[Node], size: usize) -> Vec<Vec<usize>> {
+pub(super) fn groups(nodes: &[Node], size: usize) -> Vec<Vec<usize>> {
     let mut sorted: Vec<(u64, usize)> =
         nodes.iter().enumerate().map(|(index, node)| (position(node), index)).collect();
     sorted.sort_by_key(|(position, index)| (*position, &nodes[*index].name));

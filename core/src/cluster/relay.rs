@@ -1,19 +1,21 @@
-//! Asks many nodes the same question. Above [`DIRECT_MAX`] nodes, some of them ask the others, because one
+//! Asks many nodes the same question. Above `Network::fan_out` nodes, some of them ask the others, because one
 //! agent cannot ask thousands: a request and its answer take about 0.3 ms of a core.
 //!
 //! # Invariants
 //!
 //! - Each node has exactly one result, its own answer or an error.
 //! - If a relay is older, silent or lost, the nodes behind it are asked directly.
-//! - A relay passes on only short questions that change nothing.
+//! - A relay passes on only short requests that may be repeated.
+
+use std::time::Duration;
 
 use tierkeep_proto::peer::{Relay, Request, reply::Answer, request::Ask};
 
 use super::{ANSWER_WITHIN, ASKED_AT_ONCE, Peers, answer_of};
 use crate::{error::Result, util::parallel::parallel_map};
 
-/// Up to this many nodes are asked without relays.
-const DIRECT_MAX: usize = 64;
+/// How many relays are asked at the same time: all of them, up to 16,000 nodes.
+const RELAYS_AT_ONCE: usize = 128;
 
 /// How many nodes of one group are asked at the same time if their relay does not help. Many groups may need
 /// this together, as during an upgrade.
@@ -24,37 +26,56 @@ pub(crate) const RELAYED_MAX: usize = 4096;
 
 /// True if a relay passes on this question.
 pub(crate) fn may_relay(ask: &Ask) -> bool {
-    matches!(ask, Ask::TakeInventory(_) | Ask::CheckShards(_))
+    matches!(ask, Ask::TakeInventory(_) | Ask::CheckShards(_) | Ask::Lead(_))
 }
 
 impl Peers {
-    /// Asks all `nodes` the same question. Returns their answers in the order of `nodes`.
-    pub(crate) fn ask_each(&self, nodes: &[String], ask: &Ask) -> Vec<Result<Answer>> {
-        if nodes.len() <= DIRECT_MAX {
-            return parallel_map(ASKED_AT_ONCE, nodes, |node| self.ask(node, ask.clone()));
+    /// Asks all `nodes` the same question. Returns their answers in the order of `nodes`. Each node may
+    /// take as long as `within`.
+    pub(crate) fn ask_each(
+        &self,
+        nodes: &[String],
+        ask: &Ask,
+        within: Duration,
+    ) -> Vec<Result<Answer>> {
+        if nodes.len() <= self.network.fan_out() {
+            return parallel_map(ASKED_AT_ONCE, nodes, |node| {
+                self.ask_within(node, ask.clone(), within)
+            });
         }
-        let groups: Vec<&[String]> = nodes.chunks(nodes.len().isqrt()).collect();
-        let answers = parallel_map(ASKED_AT_ONCE, &groups, |group| self.ask_group(group, ask));
+        let groups: Vec<&[String]> = nodes.chunks(nodes.len().isqrt().max(2)).collect();
+        let answers =
+            parallel_map(RELAYS_AT_ONCE, &groups, |group| self.ask_group(group, ask, within));
         answers.into_iter().flatten().collect()
     }
 
-    fn ask_group(&self, group: &[String], ask: &Ask) -> Vec<Result<Answer>> {
+    fn ask_group(&self, group: &[String], ask: &Ask, within: Duration) -> Vec<Result<Answer>> {
         let request = Request { ask: Some(ask.clone()), ..Request::default() };
-        let relay =
-            Ask::Relay(Relay { nodes: group.to_vec(), request: Some(request.into()) }.into());
-        match group.first().map(|node| self.ask(node, relay)) {
+        let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
+        let relay = Ask::Relay(
+            Relay { within_ms, nodes: group.to_vec(), request: Some(request.into()) }.into(),
+        );
+        match group.first().map(|node| self.ask_within(node, relay, within + within / 4)) {
             Some(Ok(Answer::Relayed(said))) if said.replies.len() == group.len() => {
                 let answers = group.iter().zip(said.replies);
                 answers.map(|(node, reply)| answer_of(node, reply)).collect()
             }
-            _ => parallel_map(WITHOUT_RELAY, group, |node| self.ask(node, ask.clone())),
+            _ => parallel_map(WITHOUT_RELAY, group, |node| {
+                self.ask_within(node, ask.clone(), within)
+            }),
         }
     }
 
-    /// Asks `nodes` for another agent that waits for all their answers. So none of them gets more than half
-    /// of the time.
-    pub(crate) fn relay(&self, nodes: &[String], ask: &Ask) -> Vec<Result<Answer>> {
-        let ask = |node: &String| self.ask_within(node, ask.clone(), ANSWER_WITHIN / 2);
+    /// Asks `nodes` for the agent of `from`, which waits for all their answers.
+    pub(crate) fn relay(
+        &self,
+        from: &str,
+        nodes: &[String],
+        ask: &Ask,
+        within: Duration,
+    ) -> Vec<Result<Answer>> {
+        let ask =
+            |node: &String| self.ask_for(from.into(), node, ask.clone(), within.min(ANSWER_WITHIN));
         parallel_map(ASKED_AT_ONCE, nodes, ask)
     }
 }
@@ -118,7 +139,8 @@ mod tests {
             let ask = request.ask.expect("a question");
             if is_lost(node) { Err(lost()) } else { Ok(answer(node, &ask)) }
         });
-        let answers = peers.ask_each(nodes, &Ask::CheckShards(CheckShards::default()));
+        let answers =
+            peers.ask_each(nodes, &Ask::CheckShards(CheckShards::default()), ANSWER_WITHIN);
         (asked.load(Ordering::Relaxed), answers)
     }
 

@@ -415,8 +415,41 @@ pub(crate) fn open_file(
     if let Some(bytes) = file.bytes {
         return Ok(Box::new(Small(bytes.into())));
     }
+    Ok(known_file(peers, (node, kind), file.name, file.length))
+}
+
+/// A file on another node whose length is known. The first read opens it.
+pub(crate) fn known_file(
+    peers: &Peers,
+    (node, kind): (&str, TierKind),
+    name: String,
+    length: u64,
+) -> Box<dyn Source> {
     let (peers, node, ticket) = (peers.clone(), node.to_owned(), Mutex::default());
-    Ok(Box::new(PeerFile { peers, node, kind, name: file.name, length: file.length, ticket }))
+    Box::new(PeerFile { peers, node, kind, name, length, ticket })
+}
+
+/// Reads records or manifests on another node, in the order of `names`. Fails if one is not there.
+pub(crate) fn read_all(
+    peers: &Peers,
+    node: &str,
+    kind: TierKind,
+    names: &[String],
+) -> Result<Vec<Vec<u8>>> {
+    let mut files = look_at(peers, node, kind, names)?;
+    let read = |name: &String| {
+        let file = files.iter_mut().find(|file| file.name == *name);
+        let file = file.ok_or_else(|| Error::NotFound { what: format!("{node}:{name}") })?;
+        if let Some(bytes) = file.bytes.take() {
+            return Ok(bytes);
+        }
+        // A longer one is cut off, and then fails its checksum.
+        let mut bytes = vec![0; file.length.min(FRAME_BYTES_MAX as u64) as usize];
+        known_file(peers, (node, kind), name.clone(), file.length)
+            .read_at(0, &mut bytes)
+            .map(|()| bytes)
+    };
+    names.iter().map(read).collect()
 }
 
 /// Lists the tiers of every live agent: first RAM, then disks. Also returns the agents that did not answer.

@@ -7,9 +7,11 @@
 //! - If the holder refuses a chunk, this node checks its own bytes. If they have changed, the damage is
 //!   here and not at the holder.
 
+use std::time::Duration;
+
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{Chunks, Peers, ticket, unexpected_answer, wire_key};
+use super::{Chunks, Peers, batch::Company, ticket, unexpected_answer, wire_key};
 use crate::{
     catalog::attempt::{self, Attempts},
     error::{Error, Result},
@@ -21,6 +23,15 @@ use crate::{
 
 /// How often the chunks that are missing at the holder are sent.
 const TRIES: usize = 4;
+
+/// How long a request waits for those of the node's other ranks, if all hear at the same time what to do.
+pub(crate) const TOGETHER_WITHIN: Duration = Duration::from_millis(5);
+
+/// The same after a transfer. The step has to wait for the slowest one anyway.
+const FINISH_WITHIN: Duration = Duration::from_millis(50);
+
+/// The manifests in one message have at most so many bytes.
+const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// A shard that another node should hold.
 pub(crate) struct Outbound<'a> {
@@ -39,6 +50,8 @@ pub(crate) struct Outbound<'a> {
     pub(crate) arrived: &'a (dyn Fn(u64) + Sync),
     /// The checkpoints that the holder must keep meanwhile.
     pub(crate) keep: &'a [CheckpointKey],
+    /// How many ranks of this node send their shards of this step.
+    pub(crate) senders: usize,
 }
 
 /// Confirms that a node holds a shard.
@@ -63,7 +76,15 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
         replicas: u32::try_from(shard.replicas).unwrap_or(u32::MAX),
         owner: shard.owner.unwrap_or_default().into(),
     };
-    let Answer::Taken(taken) = peers.ask(node, Ask::Offer(offer))? else {
+    let together = |what: &str, within, ask| {
+        let topic = format!("{what} {} in {}", shard.key, shard.attempt);
+        peers.ask_batched(node, topic, Company { count: shard.senders, within }, ask)
+    };
+    let offered = match shard.manifest.len() * shard.senders <= BATCH_BYTES_MAX {
+        true => together("offer", TOGETHER_WITHIN, Ask::Offer(offer)),
+        false => peers.ask(node, Ask::Offer(offer)),
+    };
+    let Answer::Taken(taken) = offered? else {
         return Err(unexpected_answer(node));
     };
     let held = |store| PeerReceipt { node: node.into(), store };
@@ -82,7 +103,8 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
             check_own(shard, chunk)?;
         }
         let finish = wire::Finish { ticket: taken.ticket.clone() };
-        let Answer::Finished(finished) = peers.ask_batched(node, Ask::Finish(finish))? else {
+        let Answer::Finished(finished) = together("finish", FINISH_WITHIN, Ask::Finish(finish))?
+        else {
             return Err(unexpected_answer(node));
         };
         if finished.missing.is_empty() {

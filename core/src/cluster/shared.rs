@@ -1,32 +1,41 @@
 //! What all ranks of one agent share about the cluster: the decisions of each run, its
-//! leader and its placement.
+//! leader, and the live nodes.
 
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{Peers, RunLocation, batch::Batcher, unexpected_answer};
+use super::{
+    Network, Peers, RunLocation,
+    batch::Batcher,
+    members::{Members, MembersCache},
+    parity::build::Group,
+    tree::Tree,
+    unexpected_answer,
+};
 use crate::{
     catalog::attempt::AttemptRecord,
     cluster::{
         convert,
         decisions::{local::LocalDecisions, remote::DecisionFeed},
-        placement::{Node, Placement, Shard, place},
     },
     config::real,
     error::Result,
-    ids::AttemptRef,
-    util::notify::locked,
+    format::paths::CheckpointKey,
+    util::{notify::locked, recent::Recent},
 };
 
 /// Who leads a run, as last reported.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaderInfo {
     pub(crate) node: String,
+    /// The agent through which this node reaches the leader's (`cluster::tree`).
+    pub(crate) relay: Option<String>,
     pub(crate) record: AttemptRecord,
     /// The record as it is stored.
     pub(crate) bytes: Vec<u8>,
@@ -43,33 +52,44 @@ type FeedKey = (Run, String, String);
 pub(crate) struct ClusterState {
     boards: Mutex<HashMap<PathBuf, Weak<LocalDecisions>>>,
     lines: Mutex<HashMap<FeedKey, Weak<DecisionFeed>>>,
-    leads: Mutex<HashMap<Run, LeaderInfo>>,
-    placed: Mutex<HashMap<Run, Placed>>,
-    batchers: Mutex<HashMap<(Run, String), Arc<Batcher>>>,
+    leads: Mutex<HashMap<Run, Arc<LeaderInfo>>>,
+    members: MembersCache,
+    savers: Mutex<HashMap<(Run, String), Weak<LocalSavers>>>,
+    /// By attempt. If one that is in use is forgotten, some requests travel alone.
+    trees: Mutex<Recent<(RunLocation, String), Arc<Tree>, 32>>,
+    /// By node and topic. The same holds here.
+    batchers: Mutex<Recent<BatchKey, Arc<Batcher>, 128>>,
 }
 
-/// A placement, and the input that it was computed from.
-#[derive(Debug)]
-struct Placed {
-    nodes: Vec<Node>,
-    shards: Vec<Shard>,
-    copies: usize,
-    placement: Arc<Placement>,
+type BatchKey = (String, String, RunLocation);
+
+/// What the saving ranks of one attempt on this node share. Each of them has one reference.
+#[derive(Debug, Default)]
+pub(crate) struct LocalSavers {
+    /// Known once the roster of the attempt is stored on this node.
+    pub(crate) protection: Mutex<Option<Protection>>,
+    /// The last checkpoint whose parity this node has made, with its digest.
+    pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
 }
 
-/// For how many runs a placement is remembered.
-const PLACED_MAX: usize = 16;
+/// What other nodes hold of this node's shards, as the leader has decided.
+#[derive(Clone, Debug)]
+pub(crate) enum Protection {
+    Copies,
+    Parity(Group),
+}
 
 impl ClusterState {
-    /// The decisions of `attempt` that this node keeps, below `shared`. Only this agent writes to them.
-    pub(crate) fn board(&self, shared: &Path, attempt: &AttemptRef) -> Arc<LocalDecisions> {
-        let dir = LocalDecisions::dir(&real(shared), attempt);
+    /// The decisions of an attempt that this node keeps, below `shared`. Only this agent writes to them.
+    pub(crate) fn board(&self, shared: &Path, record: &AttemptRecord) -> Arc<LocalDecisions> {
+        let shared = real(shared);
+        let dir = LocalDecisions::dir(&shared, &record.attempt);
         let mut boards = locked(&self.boards);
         if let Some(board) = boards.get(&dir).and_then(Weak::upgrade) {
             return board;
         }
         boards.retain(|_, board| board.strong_count() > 0);
-        let board = Arc::new(LocalDecisions::sole(dir.clone()));
+        let board = Arc::new(LocalDecisions::sole(&shared, &record.attempt, record.savers.len()));
         boards.insert(dir, Arc::downgrade(&board));
         board
     }
@@ -93,44 +113,42 @@ impl ClusterState {
         line
     }
 
-    /// The short requests about a run that wait for `node`.
-    pub(super) fn batcher(&self, site: &RunLocation, node: &str) -> Arc<Batcher> {
-        let mut batchers = locked(&self.batchers);
-        batchers.retain(|_, batcher| Arc::strong_count(batcher) > 1);
-        batchers.entry((run(site), node.into())).or_default().clone()
+    /// The short requests about a topic that wait for `node`.
+    pub(super) fn batcher(&self, site: &RunLocation, node: &str, topic: String) -> Arc<Batcher> {
+        locked(&self.batchers).entry((topic, node.into(), site.clone())).clone()
     }
 
-    /// The placement of a run's shards. It is computed only if the input has changed, because that takes a
-    /// sixth of a second for a thousand ranks, and each rank asks at each checkpoint.
-    pub(crate) fn placed(
-        &self,
-        site: &RunLocation,
-        nodes: &[Node],
-        shards: Vec<Shard>,
-        copies: usize,
-    ) -> Arc<Placement> {
-        let run = run(site);
-        let mut all = locked(&self.placed);
-        let same = |p: &&Placed| p.nodes == nodes && p.shards == shards && p.copies == copies;
-        if let Some(placed) = all.get(&run).filter(same) {
-            return placed.placement.clone();
-        }
-        if all.len() >= PLACED_MAX {
-            all.clear();
-        }
-        let placement = Arc::new(place(nodes, &shards, copies));
-        let nodes = nodes.to_vec();
-        all.insert(run, Placed { nodes, shards, copies, placement: placement.clone() });
-        placement
+    pub(super) fn tree(&self, site: &RunLocation, attempt: &str) -> Arc<Tree> {
+        locked(&self.trees).entry((site.clone(), attempt.into())).clone()
     }
 
-    pub(crate) fn led(&self, site: &RunLocation) -> Option<LeaderInfo> {
+    pub(crate) fn members(&self, network: &dyn Network) -> Arc<Members> {
+        self.members.get(network)
+    }
+
+    /// Counts a saving rank of the attempt on this node, until the result is dropped.
+    pub(crate) fn add_saver(&self, site: &RunLocation, attempt: String) -> Arc<LocalSavers> {
+        let key = (run(site), attempt);
+        let mut all = locked(&self.savers);
+        all.retain(|_, savers| savers.strong_count() > 0);
+        let savers = all.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(key, Arc::downgrade(&savers));
+        savers
+    }
+
+    /// How many ranks of the attempt save on this node.
+    pub(super) fn local_savers(&self, site: &RunLocation, attempt: &str) -> usize {
+        let key = (run(site), attempt.into());
+        locked(&self.savers).get(&key).map_or(0, Weak::strong_count)
+    }
+
+    pub(crate) fn led(&self, site: &RunLocation) -> Option<Arc<LeaderInfo>> {
         let (real, uid) = run(site);
         self.led_at(&real, uid)
     }
 
     /// The same by the run's real directory, so that no disk is read.
-    pub(crate) fn led_at(&self, real: &Path, uid: u32) -> Option<LeaderInfo> {
+    pub(crate) fn led_at(&self, real: &Path, uid: u32) -> Option<Arc<LeaderInfo>> {
         locked(&self.leads).get(&(real.into(), uid)).cloned()
     }
 
@@ -139,21 +157,29 @@ impl ClusterState {
         let mut leads = locked(&self.leads);
         let known = leads.get(&run(site)).map_or(0, |led| led.record.attempt.number);
         if led.record.attempt.number >= known {
-            leads.insert(run(site), led);
+            leads.insert(run(site), led.into());
         }
     }
 }
+
+/// An agent knows the leader without a disk, and any other agent can answer in its place.
+const WHO_LEADS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Asks another agent who leads the run, and notes the answer.
 ///
 /// # Errors
 /// The agent does not answer, or does not know.
 pub(crate) fn ask_who_leads(peers: &Peers, node: &str) -> Result<()> {
-    let Answer::Led(said) = peers.ask(node, Ask::WhoLeads(wire::WhoLeads {}))? else {
+    let Answer::Led(said) =
+        peers.ask_within(node, Ask::WhoLeads(wire::WhoLeads {}), WHO_LEADS_WITHIN)?
+    else {
         return Err(unexpected_answer(node));
     };
     let record = convert::record_of(&said.record)?;
-    peers.cluster.lead(&peers.site, LeaderInfo { node: said.node, record, bytes: said.record });
+    peers.cluster.lead(
+        &peers.site,
+        LeaderInfo { node: said.node, relay: said.relay, record, bytes: said.record },
+    );
     Ok(())
 }
 

@@ -16,11 +16,12 @@
 //!   deadline the step fails, and the error names what was missing.
 
 mod holders;
+mod parity;
 mod repair;
 mod retain;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -36,10 +37,11 @@ use crate::{
         Peers,
         decisions::{RankProgress, StepOutcome},
         send::{Outbound, PeerReceipt, inform, send},
+        shared::LocalSavers,
     },
     error::{Error, Result},
     format::{
-        manifest::{ShardManifest, decode},
+        manifest::{ShardManifest, decode, replicated::say_the_same},
         paths::{CheckpointKey, ranks},
     },
     ids::{Rank, Step},
@@ -79,8 +81,8 @@ struct ReplicaProgress {
     trouble: bool,
     /// Nodes that may hold replicas of this rank's shards.
     holders: BTreeSet<String>,
-    /// The node of each rank, as the leader's node last reported.
-    roster: BTreeMap<u32, String>,
+    /// The last step has parity, and no receipts.
+    has_parity: bool,
     /// Nodes that have received the records of this run, including the record of this start.
     informed: BTreeSet<String>,
     /// Since when a holder of `whole` is known to be lost.
@@ -90,6 +92,7 @@ struct ReplicaProgress {
 /// The other nodes of a run, and what they hold already.
 pub(crate) struct PeerTarget {
     pub(crate) peers: Peers,
+    pub(crate) node: Arc<LocalSavers>,
     /// How many replicas each shard gets.
     pub(crate) replicas: usize,
     /// The newest checkpoint of which all ranks had their replicas, if it is older than the one that this
@@ -105,6 +108,7 @@ pub(super) struct PeerLane {
     shards: Arc<RamShards>,
     peers: Peers,
     replicas: usize,
+    node: Arc<LocalSavers>,
     fallback: Option<CheckpointKey>,
     state: Mutex<ReplicaProgress>,
 }
@@ -115,10 +119,10 @@ impl PeerLane {
         shards: Arc<RamShards>,
         target: PeerTarget,
     ) -> Self {
-        let PeerTarget { peers, replicas, fallback, holders } = target;
+        let PeerTarget { peers, node, replicas, fallback, holders } = target;
         let holders = holders.into_iter().collect();
         let state = Mutex::new(ReplicaProgress { holders, ..ReplicaProgress::default() });
-        Self { context, shards, peers, replicas, fallback, state }
+        Self { context, shards, peers, replicas, node, fallback, state }
     }
 
     /// The loop of the thread that sends replicas. It returns after the `Persister` was stopped.
@@ -162,10 +166,11 @@ impl PeerLane {
         self.replicas
     }
 
-    /// How many of the nodes in `alive` hold the shard that was sent last.
+    /// How many of the nodes in `alive` hold the shard that was sent last. Parity counts as one.
     pub(super) fn copies(&self, alive: &BTreeSet<String>) -> usize {
         let state = locked(&self.state);
-        state.receipts.iter().filter(|receipt| alive.contains(&receipt.node)).count()
+        let parity = usize::from(state.has_parity && state.whole.is_some() && !state.trouble);
+        parity + state.receipts.iter().filter(|receipt| alive.contains(&receipt.node)).count()
     }
 
     /// The leader chooses the next step for other nodes, and the other ranks read its choice.
@@ -216,18 +221,29 @@ impl PeerLane {
         };
         let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
         let done = match &self.shards.get(step) {
-            Some(shard) => self.send_shard(shard, &deadline),
+            Some(shard) => {
+                self.make_parity(&shard.key, &deadline).and_then(|parity| match parity {
+                    Some(_) => Ok((parity, Vec::new())),
+                    None => Ok((None, self.send_shard(shard, &deadline)?)),
+                })
+            }
             None => {
                 Err(Error::Skipped { step: Step(step), why: "a newer step took its slot".into() })
             }
         };
         match done {
-            Ok(receipts) => {
-                decisions.report_progress(step, rank, RankProgress::Held)?;
-                if let Some(shard) = self.shards.get(step) {
+            Ok((parity, receipts)) => {
+                let has_parity = parity.is_some();
+                match parity {
+                    Some(digest) => decisions.report_parity(step, rank, digest)?,
+                    None => decisions.report_progress(step, rank, RankProgress::Held)?,
+                }
+                // With parity, this rank's shard is safe only after the other nodes have reported too.
+                if let Some(shard) = self.shards.get(step).filter(|_| !has_parity) {
                     shard.save.reach(Level::Peer, true);
                 }
                 let mut state = locked(&self.state);
+                state.has_parity = has_parity;
                 state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));
                 state.receipts = receipts;
                 if let Some(now) = state.now.as_mut().filter(|now| now.step == step) {
@@ -311,6 +327,13 @@ impl PeerLane {
         }
     }
 
+    /// True if another rank has recorded that `step` failed, or the leader has gone on.
+    fn has_failed(&self, step: u64) -> Result<bool> {
+        let decisions = &self.context.decisions;
+        Ok(matches!(decisions.was_on_peers(step)?, Some(StepOutcome::GivenUp(_)))
+            || decisions.copied()? > Some(step))
+    }
+
     /// True if a newer step is complete while there are too few nodes for replicas.
     fn is_superseded(&self, key: &CheckpointKey) -> bool {
         let has_trouble = locked(&self.state).trouble;
@@ -342,6 +365,7 @@ impl PeerLane {
                 replicas: self.replicas,
                 owner: None,
                 keep: &keep,
+                senders: Arc::strong_count(&self.node),
             };
             send(&self.peers, node, &outbound)
         })
@@ -388,7 +412,8 @@ impl PeerLane {
             false => self.context.others(),
         };
         if missing.is_empty() {
-            return decisions.on_peers(step, StepOutcome::Whole).map(Some);
+            let outcome = match say_the_same(decisions.parity_digests(step)?.iter().map(String::as_str)) { true => StepOutcome::Whole, false => StepOutcome::GivenUp("the nodes disagree about their parity groups: give every rank the same `redundancy`".into()), };
+            return decisions.on_peers(step, outcome).map(Some);
         }
         if judges && deadline.left(&*self.context.clock).is_none() {
             let why = format!("{} did not send its shard in time", ranks(&missing));
@@ -412,6 +437,7 @@ impl PeerLane {
     /// All ranks have their replicas of `step`.
     fn was_completed(&self, step: u64) {
         let key = self.context.key_of(step);
+        let _ = self.protection(); // Stores the roster, if some ranks had not joined before.
         self.mark_complete(&key);
         if let Some(shard) = self.shards.get(step) {
             shard.save.set_waiting_for(String::new());
@@ -437,6 +463,9 @@ impl PeerLane {
         } else if let Some(older) = older {
             locked(&self.state).unsure = Some((older, confirmed));
         }
+        if let Err(e) = self.free_parity(&[key]) {
+            tracing::warn!("could not free older parity: {}", e.chain());
+        }
         if self.context.config.leads()
             && let Err(e) = self.context.decisions.forget_copies_before(step)
         {
@@ -454,6 +483,9 @@ impl PeerLane {
     fn fail(&self, step: u64, why: &str) {
         self.set_trouble(true);
         locked(&self.state).now.take_if(|now| now.step == step);
+        if self.context.config.redundancy != Default::default() {
+            *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.
+        }
         let error = not_on_peers(step, why);
         add(&self.context.observer.counters.peer_failed, 1);
         self.context.observer.error("peers_failed", Some(step), error.to_string());

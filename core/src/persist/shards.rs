@@ -24,7 +24,7 @@ use super::{
     save::{Level, Save},
 };
 use crate::{
-    cluster::decisions::{RankProgress, StepOutcome},
+    cluster::decisions::StepOutcome,
     error::{Error, Result},
     format::{
         manifest::Identity,
@@ -52,6 +52,8 @@ pub(crate) struct Shard {
     /// This rank has reported to the leader that the shard is in RAM. Used only if the ranks run on several
     /// nodes.
     pub(crate) reported: bool,
+    /// The digest of the rank's replicated tensors, for that report. Empty if it has none.
+    pub(crate) digest: String,
     /// Checksums of the chunks, if another process copied the state into the slot. The bytes are checked
     /// against them on their way to disk.
     pub(crate) chunks: Option<Vec<u32>>,
@@ -155,13 +157,18 @@ impl RamShards {
         if !decisions.is_spread() {
             return Ok(());
         }
-        let unreported: Vec<u64> = {
+        decisions.resend_reports()?;
+        let unreported: Vec<(u64, String)> = {
             let state = self.lock();
             let open = state.shards.values().filter(|s| s.published && !s.reported);
-            open.filter(|s| self.context.is_own(&s.key)).map(|s| s.key.step.0).collect()
+            open.filter(|s| self.context.is_own(&s.key))
+                .map(|s| (s.key.step.0, s.digest.clone()))
+                .collect()
         };
-        for step in unreported {
-            decisions.report_progress(step, self.context.config.rank, RankProgress::InRam)?;
+        let config = &self.context.config;
+        for (step, digest) in unreported {
+            let has_digest = !digest.is_empty() || !config.replicated.is_empty();
+            decisions.report_in_ram(step, config.rank, has_digest.then_some(&digest))?;
             if let Some(shard) = self.lock().shards.get_mut(&step) {
                 shard.reported = true;
             }

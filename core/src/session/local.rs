@@ -14,13 +14,13 @@
 
 mod adapter;
 mod close;
+mod leading;
 mod reclaim;
 mod resume;
 mod run;
 mod slots;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
@@ -28,29 +28,26 @@ use std::{
     thread::JoinHandle,
 };
 
-use tierkeep_proto::peer::{self as wire, request::Ask};
-
 pub(crate) use self::adapter::LocalAttempt;
-use self::run::{ResumeState, Running};
+use self::{
+    leading::Leading,
+    run::{ResumeState, Running},
+};
 use crate::{
-    catalog::{
-        attempt::{AttemptRecord, StoredRecords},
-        copies::ShardCopy,
-    },
+    catalog::{attempt::AttemptRecord, copies::ShardCopy},
     cluster::{
-        ASKED_AT_ONCE, Peers,
+        Peers,
         decisions::{Decisions, remote::RemoteDecisions},
-        shared::LeaderInfo,
     },
     config::{Config, node_disk::bytes_to_leave},
-    error::{Context, Error, Result},
-    format::{chunk::CHUNK_BYTES, paths::CheckpointKey},
+    error::{Error, Result},
+    format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
     persist::{Persister, save::Save, shards::Shard, stale_slots::clear_strangers},
     restore::{origin::Origin, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{KnownReplicas, ParentDurability, StartOptions, begin},
+        start::{ParentDurability, StartOptions, begin},
     },
     tier::{
         Tier, TierKind,
@@ -64,7 +61,6 @@ use crate::{
         events::EventLog,
         lock::{FileId, Ownership, rank_lock},
         notify::{Notifier, locked},
-        parallel::parallel_map,
     },
 };
 
@@ -100,25 +96,7 @@ pub(crate) struct LocalSession {
     /// Number of these threads. Each waits for the one before it.
     prepares: Arc<AtomicUsize>,
     /// What the leader knows about the other ranks.
-    leading: Mutex<Leading>,
-}
-
-/// What the leader knows about the ranks of its attempt, if they are on several nodes.
-#[derive(Debug, Default)]
-pub(crate) struct Leading {
-    /// The node of each rank that has joined.
-    roster: BTreeMap<u32, String>,
-    /// Nodes that listen to the leader's decisions. After the leader's agent was replaced, no rank
-    /// joins again, so the new agent knows the nodes only from this set.
-    listening: BTreeSet<String>,
-    elsewhere: KnownReplicas,
-    /// Read once for an attempt, because each of its ranks asks for them. Newer records end this attempt.
-    /// Behind a lock of its own, because the disk may hang.
-    records: Arc<Mutex<Option<Arc<StoredRecords>>>>,
-}
-
-fn peers_name(storage: &RankStorage) -> Option<String> {
-    storage.peers.as_ref().map(|peers| peers.network.me())
+    leading: Mutex<Arc<Leading>>,
 }
 
 impl LocalSession {
@@ -282,10 +260,11 @@ impl LocalSession {
             elsewhere.fallback = None;
         }
         let persister = self.run(started.record, elsewhere, found)?;
-        let persister = Arc::downgrade(&persister);
-        if storage.is_spread() && storage.config.leads() {
+        if let Some(kept) = persister.decisions().kept_here().filter(|_| storage.config.leads()) {
+            self.join_as_leader(kept)?;
             self.announce(&record)?;
         }
+        let persister = Arc::downgrade(&persister);
         Ok(restorable.map(|found| {
             let over = RestoreEnd::new(move || {
                 let Some(persister) = persister.upgrade() else { return };
@@ -298,30 +277,6 @@ impl LocalSession {
         }))
     }
 
-    /// Sends the attempt record to every other agent, so that their ranks find the leader. An agent
-    /// that misses this message asks for the leader.
-    fn announce(&self, record: &AttemptRecord) -> Result<()> {
-        let Some(peers) = self.storage.peers.clone() else { return Ok(()) };
-        let bytes = crate::cluster::convert::record_bytes(record)?;
-        let led =
-            LeaderInfo { node: peers.network.me(), record: record.clone(), bytes: bytes.clone() };
-        peers.cluster.lead(&peers.site, led);
-        let tell = move || {
-            parallel_map(ASKED_AT_ONCE, &peers.others(), |node| {
-                let lead = wire::Lead { record: bytes.clone() };
-                if let Err(e) = peers.ask(&node.name, Ask::Lead(lead)) {
-                    tracing::debug!(
-                        "could not report the start of the job to {}: {}",
-                        node.name,
-                        e.chain()
-                    );
-                }
-            });
-        };
-        let thread = std::thread::Builder::new().name("tierkeep-announce".into());
-        thread.spawn(tell).map(drop).doing(|| "start a thread".into())
-    }
-
     fn decisions(&self, record: &AttemptRecord) -> Result<Decisions> {
         let storage = &self.storage;
         let (shared, lone) = (&storage.config.home(), storage.config.is_lone());
@@ -330,14 +285,14 @@ impl LocalSession {
         };
         let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == record.attempt);
         let node = match led {
-            Some(led) => led.node,
+            Some(led) => led.node.clone(),
             None if storage.config.leads() => peers.network.me(),
             None => {
                 return Err(Error::NotFound { what: format!("the leader of {}", record.attempt) });
             }
         };
         if node == peers.network.me() {
-            let board = peers.cluster.board(shared, &record.attempt);
+            let board = peers.cluster.board(shared, record);
             board.notify_of_changes(&storage.signal);
             return Ok(Decisions::spread_from(board));
         }
@@ -350,55 +305,6 @@ impl LocalSession {
             &storage.is_awaited,
         )?;
         Ok(Decisions::at_home(home))
-    }
-
-    /// Notes that `rank` has joined from `node`. Returns the nodes that hold shards of this rank in
-    /// RAM, and the newest complete checkpoint before the one that the attempt resumes from.
-    pub(crate) fn joined(&self, rank: u32, node: &str) -> (Vec<String>, Option<CheckpointKey>) {
-        let mut leading = locked(&self.leading);
-        leading.roster.insert(rank, node.into());
-        let holders = leading.elsewhere.holders.get(&rank).cloned().unwrap_or_default();
-        (holders, leading.elsewhere.fallback.clone())
-    }
-
-    /// The attempt records that a rank on another node needs.
-    ///
-    /// # Errors
-    /// The disk did not answer.
-    pub(crate) fn stored_records(&self) -> Result<Arc<StoredRecords>> {
-        let known = locked(&self.leading).records.clone();
-        let mut known = locked(&known);
-        if let Some(records) = &*known {
-            return Ok(records.clone());
-        }
-        let tiers = [&*self.storage.disk, &*self.storage.ram];
-        let records = Arc::new(StoredRecords::load(&tiers)?);
-        *known = Some(records.clone());
-        Ok(records)
-    }
-
-    /// Where the shard of `rank` was when the leader chose the resume point, as far as it is known.
-    pub(crate) fn places_of(&self, rank: u32) -> Vec<(String, TierKind)> {
-        locked(&self.leading).elsewhere.places.get(&rank).cloned().unwrap_or_default()
-    }
-
-    /// Notes that ranks on `node` listen to the leader's decisions.
-    pub(crate) fn add_listener(&self, node: &str) {
-        let mut leading = locked(&self.leading);
-        if !leading.listening.contains(node) {
-            leading.listening.insert(node.into());
-        }
-    }
-
-    /// The nodes that have ranks of the attempt, as far as the leader knows.
-    pub(crate) fn nodes(&self) -> BTreeSet<String> {
-        let leading = locked(&self.leading);
-        leading.roster.values().chain(&leading.listening).cloned().collect()
-    }
-
-    /// The ranks that have joined, with their nodes.
-    pub(crate) fn roster(&self) -> Vec<(u32, String)> {
-        locked(&self.leading).roster.iter().map(|(rank, node)| (*rank, node.clone())).collect()
     }
 
     /// Prepares every slot for `len` bytes, in the background.
@@ -472,7 +378,7 @@ impl LocalSession {
     }
 
     /// The record of the running attempt, and its persister.
-    pub(crate) fn running(&self) -> Option<(AttemptRecord, Arc<Persister>)> {
+    pub(crate) fn running(&self) -> Option<(Arc<AttemptRecord>, Arc<Persister>)> {
         let running = locked(&self.running);
         running.as_ref().map(|r| (r.record.clone(), r.persister.clone()))
     }
@@ -523,6 +429,7 @@ fn resumed_shard(pool: &SlotPool, found: &ShardReader) -> Option<Shard> {
         published: true,
         complete: false,
         reported: false,
+        digest: String::new(),
         chunks: Some(payload.chunks.clone()),
     })
 }

@@ -96,6 +96,11 @@ const LATE_WAIT: Duration = Duration::from_secs(15);
 /// How long it waits for them before it says so.
 const LATE_QUIET: Duration = Duration::from_secs(2);
 
+/// The file that says that all ranks have joined, in a job that is too large for a file for each.
+pub(crate) fn all_joined_name(attempt: &crate::ids::AttemptRef) -> String {
+    format!("_claims/{}/all", attempt.dir())
+}
+
 /// If a finished job is started again, its leader has nothing to do and may end before a slower rank has
 /// started. That rank would then wait for a leader. So the leader calls this before it ends, and stays until
 /// all ranks have joined.
@@ -114,7 +119,9 @@ pub(crate) fn wait_for_late_ranks(
     for rank in (0..config.world).filter(|rank| *rank != config.rank) {
         // A directory that does not answer holds up nobody's end.
         while !attempt::is_claimed(disk, &record.attempt, Rank(rank)).unwrap_or(true) {
-            if deadline.left(&*context.clock).is_none() {
+            if disk.open(&all_joined_name(&record.attempt)).is_ok()
+                || deadline.left(&*context.clock).is_none()
+            {
                 return;
             }
             if !is_reported && quiet.left(&*context.clock).is_none() {

@@ -12,6 +12,7 @@ pub mod lock;
 pub mod notify;
 pub(crate) mod parallel;
 pub(crate) mod random;
+pub(crate) mod recent;
 pub(crate) mod size;
 pub(crate) mod sys;
 pub mod text;

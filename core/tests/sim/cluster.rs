@@ -48,6 +48,8 @@ pub struct Machine {
 pub struct State {
     pub machines: Vec<Machine>,
     pub weather: Weather,
+    /// With a small one, small clusters have relays too.
+    pub fan_out: usize,
     /// How many requests of each kind were sent.
     pub requests: BTreeMap<&'static str, u64>,
 }

@@ -144,6 +144,10 @@ impl Network for Link {
         os::now() >= self.since + GOSSIP
     }
 
+    fn fan_out(&self) -> usize {
+        self.cluster.state().fan_out
+    }
+
     fn lost(&self) -> Vec<String> {
         self.cluster.members(self.node, false).into_iter().map(|node| node.name).collect()
     }
@@ -161,8 +165,12 @@ impl Network for Link {
         state.machines[to].received += 1;
         // An older agent neither knows a new request nor sends one. Its refusal makes the sender do what
         // release 0.1 did.
-        if is_new && (state.machines[to].is_older || state.machines[self.node].is_older) {
+        let is_older = state.machines[to].is_older || state.machines[self.node].is_older;
+        if is_new && is_older {
             request.ask = None;
+        }
+        if let Some(Ask::Roster(roster)) = &mut request.ask {
+            roster.by_node &= !is_older;
         }
         drop(state);
         let destination = self.cluster.destination(to).into_os_string().into_vec();
@@ -248,6 +256,6 @@ fn kind(ask: &Ask) -> (&'static str, bool) {
     }
     kinds! {
         old: Look Offer Finish Open Records Confirm Release Lead WhoLeads Join Roster Decide News Holders;
-        new: Batch Relay TakeInventory CheckShards
+        new: Batch Relay TakeInventory CheckShards Forward Report Joins
     }
 }

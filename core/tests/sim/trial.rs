@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tierkeep::persist::save::Level;
+use tierkeep::{config::redundancy::Redundancy, persist::save::Level};
 
 use crate::{
     cluster::{Cluster, GOSSIP},
@@ -36,6 +36,7 @@ pub struct Trial {
     racks: usize,
     ranks_a_node: usize,
     disk_every: u64,
+    redundancy: Redundancy,
     /// The last step that the job has saved or resumed from, and how many starts there were before.
     step: u64,
     start: u64,
@@ -46,14 +47,22 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
     let count = if dice.once_in(50) { 7 + dice.below(44) } else { 3 + dice.below(4) };
     let replicas = if count > 3 && dice.once_in(3) { 2 } else { 1 };
+    let (has_older, fan_out) = (dice.once_in(4), *dice.pick(&[1, 64]));
+    let has_parity = replicas == 1 && !has_older && dice.once_in(3);
+    cluster.state().fan_out = fan_out;
     let mut trial = Trial {
+        redundancy: if has_parity {
+            Redundancy::Xor { nodes: *dice.pick(&[3, 8]) }
+        } else {
+            Redundancy::Copies
+        },
         cluster,
         oracle: Oracle::new(replicas),
         nodes: Vec::new(),
         frozen: None,
         replicas,
         racks: 1 + dice.below(4),
-        ranks_a_node: if dice.once_in(4) { 2 } else { 1 },
+        ranks_a_node: if has_parity || dice.once_in(5) { 2 } else { 1 },
         disk_every: *dice.pick(&[1, 1, 3, 1001]),
         step: 0,
         start: 0,
@@ -62,7 +71,8 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     trial.nodes = (0..count).map(|_| trial.add_node()).collect();
     let Trial { ranks_a_node, disk_every, .. } = trial;
     note!("{count} nodes of {ranks_a_node} ranks, {replicas} replicas, disk_every {disk_every}");
-    if trial.dice.once_in(4) {
+    note!("redundancy {}, fan-out {fan_out}", trial.redundancy);
+    if has_older {
         println!("fault: OlderAgents");
         for machine in &mut cluster.state().machines {
             machine.is_older = trial.dice.once_in(2);
@@ -93,7 +103,7 @@ impl Trial {
             job = self.restart_after(fault, &job)?;
         }
         self.check_saves_go_on(&job)?;
-        if self.dice.once_in(8) {
+        if self.redundancy == Redundancy::Copies && self.dice.once_in(8) {
             self.check_repair(&job)?;
         }
         Ok(())
@@ -158,6 +168,7 @@ impl Trial {
         Job::launch(self.cluster, ranks, world as u32, |config| {
             config.replicas = Some(self.replicas as u32);
             config.disk_every = self.disk_every;
+            config.redundancy = self.redundancy;
         })
     }
 
@@ -228,6 +239,9 @@ impl Trial {
 
     /// Each shard of the last step must be in the RAM of `wanted` nodes.
     fn check_copies(&self, job: &Job, wanted: usize) -> Outcome<()> {
+        if self.redundancy != Redundancy::Copies {
+            return Ok(()); // Only a resume shows what parity is worth.
+        }
         let step = format!("{:020}", self.step);
         let of_node = |node| {
             let run =

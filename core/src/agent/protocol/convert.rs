@@ -59,6 +59,7 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
         stragglers_wait_ms: milliseconds(config.stragglers_wait),
         back: None,
         replicas: config.replicas,
+        redundancy: Some(config.redundancy.to_string()),
         peer_wait_ms: milliseconds(config.peer_wait),
         bucket: config.bucket.as_ref().map(|bucket| wire::Bucket {
             url: bucket.url.clone(),
@@ -123,6 +124,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         disk_wait: length(open.disk_wait_ms, 86_400),
         stragglers_wait: length(open.stragglers_wait_ms, 86_400),
         replicas: open.replicas,
+        redundancy: open.redundancy.as_deref().map(str::parse).transpose()?.unwrap_or_default(),
         never_skips: open.never_skips,
         peer_wait: length(open.peer_wait_ms, 86_400),
         bucket: open.bucket.as_ref().map(|bucket| Bucket {

@@ -97,12 +97,13 @@ impl AgentServer {
 
     /// Informs each rank's persister whether a node of its run is about to go away.
     pub(super) fn take_leave(&self) {
-        let away = self.network.get().map(|network| network.leaving()).unwrap_or_default();
+        let members = self.network.get().map(|network| self.cluster.members(&**network));
+        let away = members.map(|members| members.leaving.clone()).unwrap_or_default();
         let own = locked(&self.leaving).is_some();
         for hosted in self.hosted_ranks() {
             let Some((_, persister)) = hosted.session.running() else { continue };
             // Only the leader knows the nodes of the other ranks. It chooses the steps for all ranks.
-            let others = || !away.is_disjoint(&hosted.session.nodes());
+            let others = || !away.is_disjoint(&locked(&hosted.session.leading().nodes));
             persister.leave(own || (!away.is_empty() && others()));
         }
     }

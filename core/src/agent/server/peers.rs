@@ -8,6 +8,7 @@
 //! - A request that is repeated, because its answer was lost, has its effect only once.
 
 mod inventory;
+mod joins;
 pub(crate) mod leader;
 pub(crate) mod overview;
 pub(crate) mod prefetch;
@@ -24,7 +25,7 @@ use crate::{
     catalog::{attempt, nodes::ROSTER},
     cluster::{
         IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, replica::OfferResult,
-        replica_owner::ReplicaOwner,
+        replica_owner::ReplicaOwner, reply_of,
     },
     error::{Error, Result},
     format::{
@@ -33,7 +34,7 @@ use crate::{
     },
     ids::{Id, Rank},
     tier::{Source, Tier, TierKind, disk::DiskTier, find_record, memory::MemoryTier},
-    util::{clock::Clock, events::add, notify::locked},
+    util::{clock::Clock, events::add, notify::locked, parallel::parallel_map},
 };
 
 /// A transfer ends after nobody has continued it for this long.
@@ -41,6 +42,9 @@ const TICKET_FOR: Duration = Duration::from_secs(60);
 
 /// How many transfers may be open. A transfer into this node also needs a slot.
 const TICKETS_MAX: usize = 1024;
+
+/// How many offers of a batch are answered at the same time. Each has a manifest to parse.
+const OFFERS_AT_ONCE: usize = 8;
 
 /// How many bytes of files one answer about a tier may contain. Manifests of a run's newest steps are
 /// among them.
@@ -122,19 +126,20 @@ impl AgentServer {
         let Some(Ask::Batch(batch)) = request.ask else {
             return self.answer_one(&site, &from, request.ask);
         };
-        let answer = |request: wire::Request| {
-            use Ask::{Confirm, Decide, Finish, Release};
-            let answer = match request.ask {
-                Some(Confirm(_) | Decide(_) | Finish(_) | Release(_)) => {
-                    self.answer_one(&site, &from, request.ask)
+        let answer = |request: &wire::Request| {
+            use Ask::{Confirm, Decide, Finish, Offer, Release};
+            reply_of(match request.ask {
+                Some(Confirm(_) | Decide(_) | Finish(_) | Offer(_) | Release(_)) => {
+                    self.answer_one(&site, &from, request.ask.clone())
                 }
                 // One long answer would hold up the others, and many would take too much memory.
                 _ => Err(Error::invalid("a request that does not belong in a batch")),
-            };
-            let answer = answer.unwrap_or_else(|e| Answer::Failure(convert::failure(&e)));
-            wire::Reply { answer: Some(answer) }
+            })
         };
-        let replies = batch.requests.into_iter().map(answer).collect();
+        let has_offers =
+            batch.requests.iter().any(|request| matches!(request.ask, Some(Ask::Offer(_))));
+        let replies =
+            parallel_map(if has_offers { OFFERS_AT_ONCE } else { 1 }, &batch.requests, answer);
         Ok(Answer::Replies(wire::Replies { replies }))
     }
 
@@ -152,12 +157,15 @@ impl AgentServer {
             Some(Ask::Release(release)) => self.release(site, &release),
             Some(Ask::Lead(lead)) => self.is_led(site, from.into(), lead),
             Some(Ask::WhoLeads(_)) => self.who_leads(site),
-            Some(Ask::Join(join)) => self.join(site, from, &join),
+            Some(Ask::Join(join)) => self.join(site, from, join),
+            Some(Ask::Joins(joins)) => self.admit(site, &joins, false).map(Answer::Admitted),
+            Some(Ask::Report(report)) => self.report(site, &report),
+            Some(Ask::Forward(forward)) => self.forward(site, from, *forward),
             Some(Ask::Roster(roster)) => self.roster(site, &roster),
             Some(Ask::Holders(holders)) => self.holders(site, &holders),
             Some(Ask::Decide(decide)) => self.decide(site, decide),
             Some(Ask::News(news)) => self.news(site, from, &news),
-            Some(Ask::Relay(relay)) => self.relay(site, *relay),
+            Some(Ask::Relay(relay)) => self.relay(site, from, *relay),
             Some(Ask::TakeInventory(_)) => self.take_inventory(site),
             Some(Ask::CheckShards(check)) => self.check_shards(site, &check),
             Some(Ask::Batch(_)) | None => Err(Error::invalid(
@@ -206,6 +214,16 @@ impl AgentServer {
     fn ticket_for(&self, transfer: Transfer) -> Result<Ticket> {
         let ticket = Id::random()?.0;
         let mut transfers = locked(&self.transfers);
+        if transfers.open.len() >= TICKETS_MAX {
+            // A reader does not say when it is done. The one that has been silent longest most likely is.
+            let reads = transfers
+                .open
+                .iter()
+                .filter(|(_, (transfer, _))| matches!(transfer, Transfer::Out(_)));
+            if let Some((&oldest, _)) = reads.min_by_key(|(_, (_, used))| *used) {
+                transfers.open.remove(&oldest);
+            }
+        }
         if transfers.open.len() >= TICKETS_MAX {
             return Err(Error::Io {
                 what: format!("start more than {TICKETS_MAX} transfers at once"),

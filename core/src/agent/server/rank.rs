@@ -274,9 +274,11 @@ impl HostedRank {
     /// True if this rank leads ranks on other nodes, and some of them have not closed.
     pub(super) fn is_asked(&self) -> bool {
         let Some((_, persister)) = self.session.running() else { return false };
-        let leads = self.session.storage.config.leads() && persister.decisions().is_spread();
-        let ranks = self.session.roster().into_iter().map(|(rank, _)| rank);
-        leads && !persister.decisions().all_closed(ranks).unwrap_or(false)
+        let (config, decisions) = (&self.session.storage.config, persister.decisions());
+        let Some(kept) = decisions.kept_here().filter(|_| config.leads()) else { return false };
+        let mut ranks = vec![config.rank];
+        let joined = kept.each_claim(|claim| ranks.push(claim.rank));
+        !joined.and_then(|()| decisions.all_closed(ranks.into_iter())).unwrap_or(false)
     }
 
     /// True if this rank has led ranks on other nodes, and all of them have closed.

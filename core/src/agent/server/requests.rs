@@ -524,8 +524,10 @@ fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
         found.repair(&damaged);
         return done();
     }
-    let from_peers =
-        storage.peers.as_ref().map(|peers| with_remotes(peers, found)?.repair_all(&damaged));
+    let from_peers = storage
+        .peers
+        .as_ref()
+        .map(|peers| with_remotes(storage, peers, found)?.repair_all(&damaged));
     if matches!(from_peers, Some(Ok(()))) {
         return done();
     }

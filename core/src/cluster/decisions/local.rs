@@ -6,8 +6,7 @@
 //! # Invariants
 //!
 //! - A listener receives every change in order, or all decisions again.
-//! - If only this process writes to the directory, the names in it are kept in memory. With a thousand
-//!   ranks, each rank makes three reports for a step, and the leader counts them after each one.
+//! - If only this process writes to the directory, the names in it are kept in memory.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -19,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use super::OWN;
+use super::{
+    OWN,
+    reports::{Reports, Topic},
+};
 use crate::{
     error::{Context, Error, Result},
     ids::{AttemptRef, Id},
@@ -54,6 +56,8 @@ pub(crate) struct LocalDecisions {
     sole: Option<Mutex<Option<BTreeSet<String>>>>,
     /// The ranks on this node. They are notified of every change.
     ranks: Mutex<Vec<Weak<Notifier>>>,
+    /// The reports of a job on several nodes, and how many of its ranks save.
+    reports: Option<(Reports, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -98,12 +102,47 @@ impl LocalDecisions {
         // listener may miss changes.
         let life = Id::random().unwrap_or(Id([0; 16]));
         let (news, ranks) = (Mutex::default(), Mutex::default());
-        Self { dir, life, news, changed: Notifier::default(), sole: None, ranks }
+        Self { dir, life, news, changed: Notifier::default(), sole: None, reports: None, ranks }
     }
 
     /// For a directory to which only this process writes, and only through this value.
-    pub(crate) fn sole(dir: PathBuf) -> Self {
-        Self { sole: Some(Mutex::default()), ..Self::new(dir) }
+    pub(crate) fn sole(shared: &Path, attempt: &AttemptRef, savers: usize) -> Self {
+        let reports = Reports::new(shared.join("_claims").join(attempt.dir()).join("reports"));
+        let (sole, reports) = (Some(Mutex::default()), Some((reports, savers)));
+        Self { sole, reports, ..Self::new(Self::dir(shared, attempt)) }
+    }
+
+    fn reports(&self) -> Result<&(Reports, usize)> {
+        self.reports.as_ref().ok_or_else(|| Error::Bug("reports in a shared directory".into()))
+    }
+
+    /// Lets `work` read or change the reports of a topic.
+    pub(super) fn topic<T>(&self, name: &str, work: impl FnOnce(&mut Topic) -> T) -> Result<T> {
+        // An agent of release 0.1 records each report as a decision.
+        let earlier = || {
+            let mut found = Vec::new();
+            for link in self.names(&format!("{name}-"))? {
+                found.extend(as_report(&link).map(|(_, rank)| vec![rank]).zip(self.get(&link)?));
+            }
+            Ok(found)
+        };
+        self.reports()?.0.with(name, earlier, work)
+    }
+
+    /// Records what `ranks` report. Only the last report of a topic wakes the leader.
+    pub(crate) fn report(&self, topic: &str, ranks: &[u32], text: &str) -> Result<()> {
+        let count = self.topic(topic, |topic| {
+            topic.add(ranks, text);
+            topic.count()
+        })?;
+        if count >= self.reports()?.1 {
+            self.wake_ranks();
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_topics(&self, is_old: impl Fn(&str) -> bool) -> Result<()> {
+        self.reports()?.0.forget(is_old)
     }
 
     /// Notifies `signal` of every change from now on.
@@ -209,16 +248,19 @@ impl LocalDecisions {
 
     fn publish(&self, name: &str, text: Option<&str>) {
         self.add_news(name, text, true);
-        let ranks = locked(&self.ranks).clone();
-        ranks.iter().filter_map(Weak::upgrade).for_each(|rank| rank.notify());
+        self.wake_ranks();
         if !is_own(name) {
             self.changed.notify();
         }
     }
 
-    fn wake(&self) {
+    fn wake_ranks(&self) {
         let ranks = locked(&self.ranks).clone();
         ranks.iter().filter_map(Weak::upgrade).for_each(|rank| rank.notify());
+    }
+
+    fn wake(&self) {
+        self.wake_ranks();
         self.changed.notify();
     }
 
@@ -305,6 +347,12 @@ impl LocalDecisions {
 /// Whether this is a report to the leader, which listeners do not receive.
 fn is_own(name: &str) -> bool {
     OWN.iter().any(|own| name.starts_with(own))
+}
+
+/// The topic and the rank, if this is the name of a report.
+pub(crate) fn as_report(name: &str) -> Option<(&str, u32)> {
+    let (topic, rank) = name.rsplit_once('-').filter(|_| is_own(name))?;
+    Some((topic, rank.parse().ok()?))
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

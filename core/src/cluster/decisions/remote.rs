@@ -27,7 +27,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
     cluster::{Peers, unexpected_answer},
-    error::{Error, Result},
+    error::{Context, Error, ErrorKind, Result},
     ids::Id,
     util::{
         clock::{Deadline, SharedClock},
@@ -51,7 +51,12 @@ pub(crate) struct RemoteDecisions {
     line: Arc<DecisionFeed>,
     /// True while somebody waits for the rank's session to end.
     is_awaited: Arc<AtomicBool>,
+    /// Reports that did not get through in the background, each with its rank.
+    unsent: Arc<Mutex<Vec<(u32, Entries)>>>,
 }
+
+/// Topics, each with the text that a rank reports.
+type Entries = Vec<(String, String)>;
 
 /// The copy of the decisions on this node, which all its ranks share. One thread receives
 /// the changes for all.
@@ -98,7 +103,7 @@ impl RemoteDecisions {
             ranks.push(Arc::downgrade(signal));
         }
         DecisionFeed::begin(&line, is_awaited)?;
-        Ok(Self { line, is_awaited: is_awaited.clone() })
+        Ok(Self { line, unsent: Arc::default(), is_awaited: is_awaited.clone() })
     }
 
     /// The recorded names that begin with `prefix`, sorted.
@@ -122,9 +127,30 @@ impl RemoteDecisions {
         said.ok_or_else(|| unexpected_answer(&self.line.node))
     }
 
-    /// Records a decision, but tries only once.
-    pub(crate) fn try_record(&self, name: &str, text: &str) -> Result<()> {
-        self.line.try_decide(name, Some(text), false).map(drop)
+    /// Sends a report in the background, because it waits for those of other ranks.
+    pub(super) fn report(&self, rank: u32, entries: Entries) -> Result<()> {
+        let (line, is_awaited, unsent) =
+            (self.line.clone(), self.is_awaited.clone(), self.unsent.clone());
+        let send = move || {
+            if line.retried(&is_awaited, || line.try_report(rank, &entries)).is_err() {
+                locked(&unsent).push((rank, entries));
+            }
+        };
+        let thread = std::thread::Builder::new().name("tierkeep-report".into());
+        thread.spawn(send).map(drop).doing(|| "start a thread".into())
+    }
+
+    /// Sends a report now, and tries only once.
+    pub(super) fn try_report(&self, rank: u32, entries: &Entries) -> Result<()> {
+        self.line.try_report(rank, entries)
+    }
+
+    pub(super) fn resend_reports(&self) -> Result<()> {
+        loop {
+            let Some((rank, entries)) = locked(&self.unsent).pop() else { return Ok(()) };
+            self.try_report(rank, &entries)
+                .inspect_err(|_| locked(&self.unsent).push((rank, entries)))?;
+        }
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
@@ -231,6 +257,25 @@ impl DecisionFeed {
         self.retried(is_awaited, || self.try_decide(name, text, remove))
     }
 
+    fn try_report(&self, rank: u32, entries: &Entries) -> Result<()> {
+        let entry = |(topic, text)| wire::Reported { topic, text, ranks: rank.to_string() };
+        let report = wire::Report {
+            attempt: self.attempt.clone(),
+            entries: entries.iter().cloned().map(entry).collect(),
+        };
+        match self.peers.ask_leader(&self.node, Ask::Report(report)) {
+            // An older agent takes each report as a decision.
+            Err(e) if e.kind() == ErrorKind::Invalid => {
+                entries.iter().try_for_each(|(topic, text)| {
+                    let name = format!("{topic}-{rank}");
+                    self.try_decide(&name, Some(text), false)
+                        .map(|_| drop(locked(&self.heard).remove(&name)))
+                })
+            }
+            other => other.map(drop),
+        }
+    }
+
     fn try_decide(&self, name: &str, text: Option<&str>, remove: bool) -> Result<Option<String>> {
         let decide = wire::Decide {
             attempt: self.attempt.clone(),
@@ -238,7 +283,7 @@ impl DecisionFeed {
             text: text.map(Into::into),
             remove,
         };
-        let Answer::Decided(decided) = self.peers.ask_batched(&self.node, Ask::Decide(decide))?
+        let Answer::Decided(decided) = self.peers.ask_leader(&self.node, Ask::Decide(decide))?
         else {
             return Err(unexpected_answer(&self.node));
         };
@@ -258,7 +303,7 @@ impl DecisionFeed {
             since: known.upto,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         };
-        let Answer::Heard(said) = self.peers.ask(&self.node, Ask::News(news))? else {
+        let Answer::Heard(said) = self.peers.ask_leader(&self.node, Ask::News(news))? else {
             return Err(unexpected_answer(&self.node));
         };
         let mut heard = locked(&self.heard);
@@ -285,8 +330,7 @@ impl DecisionFeed {
 
 /// Whether the leader's agent may answer later.
 fn is_lost_answer(error: &Error) -> bool {
-    use crate::error::ErrorKind as Kind;
-    matches!(error.kind(), Kind::Unavailable | Kind::NotFound)
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NotFound)
 }
 
 #[cfg(test)]

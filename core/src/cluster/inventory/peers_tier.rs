@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - A name is listed if any node has it.
+//! - A name is listed if any node has it. A shard that can be rebuilt from parity counts as one in RAM.
 //! - A file is read from a node that has it. If its checksum is wrong there, up to [`TRIED_MAX`] nodes are
 //!   tried.
 //! - Of the checkpoints' marks and seals, only the names are known here: opening one finds nothing.
@@ -41,6 +41,8 @@ const RECORDS_AT_ONCE: usize = 256;
 pub(crate) struct PeersTier {
     inventory: Arc<Inventory>,
     kind: TierKind,
+    /// Shards are rebuilt from parity even if some node has a copy.
+    only_parity: bool,
     /// Attempt records that were read.
     records: Mutex<BTreeMap<String, Arc<Vec<u8>>>>,
     /// Shards that were checked.
@@ -53,9 +55,34 @@ impl PeersTier {
         [TierKind::Ram, TierKind::Disk].map(|kind| Self {
             inventory: inventory.clone(),
             kind,
+            only_parity: false,
             records: Mutex::default(),
             checked: Mutex::default(),
         })
+    }
+
+    /// The shards that parity gives, for a reader who has found no good copy.
+    pub(crate) fn of_parity(inventory: &Arc<Inventory>) -> Self {
+        let [ram, _] = Self::both(inventory);
+        Self { only_parity: true, ..ram }
+    }
+
+    fn can_rebuild(&self, key: &CheckpointKey, rank: Rank) -> Result<bool> {
+        Ok(self.kind == TierKind::Ram && self.inventory.plan(key, rank)?.is_some())
+    }
+
+    /// Opens a manifest or a payload from parity, if it can be rebuilt.
+    fn rebuild(&self, name: &str) -> Result<Option<Box<dyn Source>>> {
+        let (dir, file) = name.rsplit_once('/').unwrap_or_default();
+        let shard = key(dir).zip(parse_manifest_name(file).or_else(|| parse_payload_name(file)));
+        let Some((key, rank)) = shard.filter(|_| self.kind == TierKind::Ram) else {
+            return Ok(None);
+        };
+        let Some(plan) = self.inventory.plan(&key, rank)? else { return Ok(None) };
+        match parse_manifest_name(file) {
+            Some(_) => plan.manifest(&self.inventory.peers).map(Some),
+            None => plan.payload(&self.inventory.peers, &key).map(Some),
+        }
     }
 
     fn contents(&self) -> &super::Contents {
@@ -157,15 +184,15 @@ impl Tier for PeersTier {
         if name.strip_suffix(".joined").is_some() {
             return Ok(Box::new(Small(Arc::default())));
         }
-        let nodes = self.nodes_with(name).ok_or_else(absent)?;
+        let nodes = self.nodes_with(name).filter(|_| !self.only_parity).unwrap_or_default();
         let mut last = Err(absent());
         for node in nodes.iter().take(TRIED_MAX) {
             last = self.open_at(name, &self.inventory.nodes[*node]);
             if last.is_ok() {
-                break;
+                return last;
             }
         }
-        last
+        self.rebuild(name)?.map_or(last, Ok)
     }
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
@@ -187,11 +214,19 @@ impl Tier for PeersTier {
             let of_step = contents.checkpoints.keys().filter(|key| key.step == step);
             return Ok(entries(of_step.map(|key| key.attempt.to_string()), true));
         }
-        if let Some(found) = key(dir).and_then(|key| contents.checkpoints.get(&key)) {
+        if let Some((key, found)) =
+            key(dir).and_then(|key| contents.checkpoints.get_key_value(&key))
+        {
             let marks =
                 [(TOMBSTONE, found.deleted), (NON_FINITE, found.non_finite), (WHOLE, found.sealed)];
             let marks = marks.into_iter().filter(|(_, is_there)| *is_there);
-            let shards = found.shards.keys().map(|rank| manifest_name(*rank));
+            let mut ranks: BTreeSet<Rank> = found.shards.keys().copied().collect();
+            for rank in self.inventory.with_parity(key) {
+                if !ranks.contains(&rank) && self.can_rebuild(key, rank)? {
+                    ranks.insert(rank);
+                }
+            }
+            let shards = ranks.into_iter().map(manifest_name);
             return Ok(entries(marks.map(|(name, _)| name.to_owned()).chain(shards), false));
         }
         let prefix = format!("{dir}/");
@@ -229,6 +264,11 @@ impl Tier for PeersTier {
                 if new.iter().filter(is_here).any(|rank| !matches!(checked.get(rank), Some(Ok(_))))
                 {
                     return Err(e);
+                }
+            }
+            for rank in &new {
+                if matches!(checked.get(rank), Some(Err(_))) && self.can_rebuild(key, *rank)? {
+                    checked.remove(rank); // The caller then opens its files.
                 }
             }
             locked(&self.checked).insert(key.clone(), checked.clone());

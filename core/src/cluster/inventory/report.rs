@@ -10,7 +10,7 @@ use crate::{
         nodes::ROSTER,
         survey::{CheckpointListing, survey},
     },
-    cluster::{convert, wire_key},
+    cluster::{convert, parity::PARITY, wire_key},
     error::{Error, Result},
     format::{
         manifest::facts::ShardFacts,
@@ -54,7 +54,7 @@ pub(crate) fn tier_report(tier: &dyn Tier) -> Result<wire::TierInventory> {
         joined.extend(entry.name.strip_suffix(".joined").and_then(number_of));
     }
     records.dedup(); // Each record is there twice, under names that stand together.
-    for dir in [BAD, ROSTER] {
+    for dir in [BAD, ROSTER, PARITY] {
         let here = tier.list(dir)?.into_iter().filter(|entry| !entry.is_dir);
         files.extend(here.map(|entry| format!("{dir}/{}", entry.name)));
     }

@@ -2,16 +2,17 @@
 //!
 //! # Invariants
 //!
-//! - The shards of all ranks are placed together, so that no node gets more than its share of them.
+//! - One rank of a node asks for the roster, once for an attempt, and stores it for all.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::PeerLane;
 use crate::{
     catalog::nodes::Roster,
-    cluster::placement::{self, Node, place},
+    cluster::{inventory::numbers, shared::Protection, unexpected_answer},
+    error::{Error, Result},
     util::notify::locked,
 };
 
@@ -45,62 +46,70 @@ impl PeerLane {
         refused: &BTreeSet<String>,
         wanted: usize,
     ) -> Vec<String> {
-        let next = |nodes: Vec<Node>| {
-            let own = nodes.iter().position(|node| node.name == self.peers.network.me())?;
-            // Place the shards of all ranks together, so that no node gets more than its share of them.
-            let (index, shards) = self.placed(&nodes, own);
-            let copies = self.replicas;
-            let placed = match refused.is_empty() {
-                true => self.peers.cluster.placed(&self.peers.site, &nodes, shards, copies),
-                false => place(&nodes, &shards, copies).into(),
-            };
-            let chosen = placed.holders[index].iter().map(|index| nodes[*index].name.clone());
-            let chosen = chosen.filter(|node| !held.contains(node)).take(wanted);
-            Some(chosen.collect::<Vec<_>>()).filter(|chosen| !chosen.is_empty())
+        let partners = self.peers.members().partners(self.replicas, refused).into_iter();
+        partners.filter(|node| !held.contains(node)).take(wanted).collect()
+    }
+
+    /// Whether the job has replicas or parity. The leader's agent is asked until all ranks have joined. Then the
+    /// roster is stored on this node.
+    ///
+    /// # Errors
+    /// The leader's agent does not answer, or the job has parity and its groups are not known yet.
+    pub(super) fn protection(&self) -> Result<Protection> {
+        let led = self.peers.cluster.led(&self.peers.site);
+        let Some(led) = led.filter(|_| self.context.decisions.is_spread()) else {
+            return Ok(Protection::Copies);
         };
-        self.peers.placement_candidates(refused).into_iter().find_map(next).unwrap_or_default()
+        if let Some(known) = locked(&self.node.protection).clone() {
+            return Ok(known);
+        }
+        let roster = wire::Roster { attempt: self.context.record.attempt.dir(), by_node: true };
+        let Answer::Ranks(said) = self.peers.ask_leader(&led.node, Ask::Roster(roster))? else {
+            return Err(unexpected_answer(&led.node));
+        };
+        let mut known = locked(&self.node.protection);
+        if let Some(known) = &*known {
+            return Ok(known.clone());
+        }
+        let me = self.peers.network.me();
+        let protection = match said.nodes.iter().find(|at| at.node == me) {
+            _ if !said.has_parity => Protection::Copies,
+            None => return Err(Error::NotFound { what: "the node of every rank".into() }),
+            Some(own) => {
+                let group = said.nodes.iter().filter(|at| at.group == own.group);
+                Protection::Parity(
+                    group
+                        .map(|at| Ok((at.node.clone(), numbers(&at.ranks)?)))
+                        .collect::<Result<_>>()?,
+                )
+            }
+        };
+        if self.store_roster(said) {
+            *known = Some(protection.clone());
+        }
+        Ok(protection)
     }
 
-    /// This rank's shard and those of other ranks on live nodes, and the index of this
-    /// rank's shard among them.
-    fn placed(&self, nodes: &[Node], own: usize) -> (usize, Vec<placement::Shard>) {
-        let (rank, run) = (self.context.config.rank, self.peers.site.destination.display());
-        let by_name: HashMap<&str, usize> =
-            nodes.iter().enumerate().map(|(index, node)| (node.name.as_str(), index)).collect();
-        let roster = self.roster();
-        let mut at: BTreeMap<u32, usize> = BTreeMap::new();
-        for (rank, node) in &roster {
-            at.extend(by_name.get(node.as_str()).map(|index| (*rank, *index)));
-        }
-        at.insert(rank, own);
-        let shard = |(rank, node)| placement::Shard { name: format!("{run}#{rank}"), node };
-        (at.range(..rank).count(), at.into_iter().map(shard).collect())
-    }
-
-    /// The node of each rank. The leader's node is asked for it until all ranks have joined.
-    fn roster(&self) -> BTreeMap<u32, String> {
-        let known = locked(&self.state).roster.clone();
-        if !self.context.decisions.is_spread() || known.len() >= self.context.config.savers.len() {
-            return known;
-        }
-        let Some(led) = self.peers.cluster.led(&self.peers.site) else { return known };
-        let attempt = self.context.record.attempt.dir();
-        let asked = self.peers.ask(&led.node, Ask::Roster(wire::Roster { attempt }));
-        let Ok(Answer::Ranks(said)) = asked else { return known };
+    /// False if some ranks have not joined yet.
+    fn store_roster(&self, mut said: wire::Ranks) -> bool {
+        // An older agent names the node of each rank.
         let savers = &self.context.config.savers;
-        let at = said.ranks.into_iter().filter(|at| savers.binary_search(&at.rank).is_ok());
-        let roster: BTreeMap<u32, String> = at.map(|at| (at.rank, at.node)).collect();
-        locked(&self.state).roster = roster.clone();
-        if roster.len() >= savers.len() {
-            let number = self.context.record.attempt.number;
-            let nodes = roster.values().cloned().collect();
-            let kept = Roster::new(number, nodes, self.replicas);
-            for tier in [&self.context.ram, &self.context.disk] {
-                if let Err(e) = kept.keep(&**tier) {
-                    tracing::warn!("could not record the nodes of this start: {}", e.chain());
-                }
+        said.ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
+        if said.nodes.is_empty() && said.ranks.len() < savers.len() {
+            return false;
+        }
+        let nodes = said
+            .nodes
+            .into_iter()
+            .map(|at| at.node)
+            .chain(said.ranks.into_iter().map(|at| at.node));
+        let roster =
+            Roster::new(self.context.record.attempt.number, nodes.collect(), self.replicas);
+        for tier in [&self.context.ram, &self.context.disk] {
+            if let Err(e) = roster.keep(&**tier) {
+                tracing::warn!("could not record the nodes of this start: {}", e.chain());
             }
         }
-        roster
+        true
     }
 }

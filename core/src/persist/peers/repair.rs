@@ -10,7 +10,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::PeerLane;
 use crate::{
-    cluster::leaving,
     error::Result,
     util::{clock::Deadline, notify::locked},
 };
@@ -34,15 +33,13 @@ impl PeerLane {
             (whole.map(|key| key.step.0), state.receipts.clone())
         };
         let Some(shard) = whole.and_then(|step| self.shards.get(step)) else { return Ok(false) };
-        let alive = self.peers.network.nodes();
-        let leaving = leaving(&*self.peers.network, &alive);
-        let alive: BTreeSet<String> = alive.into_iter().map(|node| node.name).collect();
+        let members = self.peers.members();
         let holders: BTreeSet<&String> = receipts.iter().map(|receipt| &receipt.node).collect();
-        let me = self.peers.network.me();
-        let stays = |node: &&String| !leaving.contains(*node) && **node != me;
-        let others = alive.iter().filter(stays).any(|node| !holders.contains(node));
+        let others = members.staying.iter().any(|node| !holders.contains(node));
         // A node that is being drained counts as lost if another node could take its place.
-        let is_safe = |node: &String| alive.contains(node) && !(leaving.contains(node) && others);
+        let is_safe = |node: &String| {
+            members.staying.contains(node) || (members.alive.contains(node) && !others)
+        };
         let now = self.context.clock.monotonic();
         {
             let mut state = locked(&self.state);
@@ -63,7 +60,7 @@ impl PeerLane {
         if state.whole.as_ref() == Some(&shard.key) {
             state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));
             // The nodes that stay may be full. Then try again later.
-            let stay = receipts.iter().all(|receipt| !leaving.contains(&receipt.node));
+            let stay = receipts.iter().all(|receipt| members.staying.contains(&receipt.node));
             state.receipts = receipts;
             state.below = (!stay).then_some(now + FULL_PAUSE);
             if stay {

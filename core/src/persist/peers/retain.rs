@@ -5,17 +5,21 @@
 //! - Each holder is told to keep one step, because it has two slots for a rank, and needs one for the next
 //!   step: the newest step of which all ranks have their replicas.
 //! - An older step is deleted only after all ranks had their receipts for the newer one, and its
-//!   holders have confirmed again that they still have it. They are asked once more before the next
-//!   step is sent. If one of them has lost its replica, the others keep the older step, and the next
-//!   step makes up for the loss.
+//!   holders have confirmed again that they still have it. If one does not, they are asked once more
+//!   before the next step is sent. If it has lost its replica, the others keep the older step, and the
+//!   next step makes up for the loss.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use super::{PeerLane, ReplicaProgress};
 use crate::{
-    cluster::{send::PeerReceipt, wire_key},
+    cluster::{
+        batch::Company,
+        send::{PeerReceipt, TOGETHER_WITHIN},
+        wire_key,
+    },
     format::paths::CheckpointKey,
     util::notify::locked,
 };
@@ -26,11 +30,16 @@ impl PeerLane {
     pub(super) fn confirm_copies(&self, key: &CheckpointKey) -> (BTreeSet<String>, bool) {
         let receipts = locked(&self.state).receipts.clone();
         let rank = self.context.config.rank;
+        let topic = format!("confirm {key} in {}", self.context.record.attempt);
+        let company = Company { count: Arc::strong_count(&self.node), within: TOGETHER_WITHIN };
         let has = |receipt: &&PeerReceipt| {
             let (key, store) = (Some(wire_key(key)), receipt.store.clone());
-            let asked = self
-                .peers
-                .ask_batched(&receipt.node, Ask::Confirm(wire::Confirm { key, rank, store }));
+            let asked = self.peers.ask_batched(
+                &receipt.node,
+                topic.clone(),
+                company,
+                Ask::Confirm(wire::Confirm { key, rank, store }),
+            );
             let told = asked.inspect_err(|e| {
                 tracing::warn!("{} does not confirm its replica: {}", receipt.node, e.chain());
             });
@@ -48,7 +57,7 @@ impl PeerLane {
             let copies = locked(&self.state);
             (copies.whole.clone(), copies.unsure.is_some())
         };
-        let Some(key) = whole else { return };
+        let Some(key) = whole.filter(|_| is_unsure) else { return };
         let (good, all) = self.confirm_copies(&key);
         let mut state = locked(&self.state);
         match &mut state.unsure {
@@ -57,7 +66,7 @@ impl PeerLane {
             None => {}
         }
         drop(state);
-        if is_unsure && all {
+        if all {
             self.release_older(&key);
         }
     }
@@ -76,7 +85,11 @@ impl PeerLane {
             let release =
                 wire::Release { rank: self.context.config.rank, keep: vec![wire_key(key)] };
             // A node that does not answer keeps its replicas until it is asked again.
-            if self.peers.ask_batched(&node, Ask::Release(release)).is_ok() {
+            if self
+                .peers
+                .ask_batched(&node, "release".into(), Company::NONE, Ask::Release(release))
+                .is_ok()
+            {
                 locked(&self.state).holders.remove(&node);
             }
         }

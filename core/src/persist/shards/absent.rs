@@ -71,7 +71,10 @@ impl RamShards {
         }
         let (attempt, mut here, mut gone) = (&self.context.record.attempt, Vec::new(), Vec::new());
         for rank in missing {
-            match attempt::is_claimed(&*self.context.disk, attempt, Rank(rank))? {
+            let has_joined = self.context.decisions.kept_here().map(|kept| kept.has_joined(rank));
+            match has_joined.unwrap_or(Ok(false))?
+                || attempt::is_claimed(&*self.context.disk, attempt, Rank(rank))?
+            {
                 true => here.push(rank),
                 false => gone.push(rank),
             }

@@ -87,7 +87,7 @@ impl LocalSession {
 /// The running attempt of a [`LocalSession`].
 pub(crate) struct LocalAttempt {
     session: Arc<LocalSession>,
-    pub(crate) record: AttemptRecord,
+    pub(crate) record: Arc<AttemptRecord>,
     pub(crate) persister: Arc<Persister>,
 }
 

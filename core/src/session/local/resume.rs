@@ -11,7 +11,7 @@ use crate::{
     catalog::attempt,
     cluster::shared::ask_who_leads,
     error::{Error, Result},
-    format::paths::CheckpointKey,
+    format::{manifest::facts::ShardFacts, paths::CheckpointKey},
     ids::Rank,
     persist::{Persister, save::Save, shards::Shard},
     session::start::{KnownReplicas, ParentDurability},
@@ -71,16 +71,12 @@ impl LocalSession {
             let led = peers.cluster.led(&peers.site);
             led.is_some_and(|led| led.record.attempt == record.attempt)
         };
-        for node in peers.others() {
+        for node in peers.members().neighbours() {
             if knows() {
                 return;
             }
-            if let Err(e) = ask_who_leads(peers, &node.name) {
-                tracing::debug!(
-                    "could not ask {} for the leader of the run: {}",
-                    node.name,
-                    e.chain()
-                );
+            if let Err(e) = ask_who_leads(peers, node) {
+                tracing::debug!("could not ask {} for the leader of the run: {}", node, e.chain());
             }
         }
     }
@@ -99,6 +95,7 @@ impl LocalSession {
         };
         Some(Shard {
             identity: manifest.identity.clone(),
+            digest: ShardFacts::of(&manifest).replicated.to_string(),
             payload: SlotPayload { slot, len: manifest.payload.length },
             manifest: std::sync::Arc::new(bytes),
             save: Save::new(key.step.0),

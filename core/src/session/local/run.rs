@@ -8,7 +8,7 @@ use std::{
     thread::JoinHandle,
 };
 
-use super::{Leading, LocalSession, peers_name};
+use super::{Leading, LocalSession};
 use crate::{
     catalog::attempt::AttemptRecord,
     config::bucket::Bucket,
@@ -27,7 +27,7 @@ use crate::{
 
 /// The running attempt.
 pub(super) struct Running {
-    pub(super) record: AttemptRecord,
+    pub(super) record: Arc<AttemptRecord>,
     pub(super) persister: Arc<Persister>,
     pub(super) threads: Vec<Worker>,
 }
@@ -82,6 +82,9 @@ impl LocalSession {
         found: ResumeState,
     ) -> Result<Arc<Persister>> {
         let storage = &self.storage;
+        // Before the first request for decisions, which tells a relay whether this node will report.
+        let saver = storage.peers.as_ref().filter(|_| storage.config.saves());
+        let node = saver.map(|peers| peers.cluster.add_saver(&peers.site, record.attempt.dir()));
         let decisions = self.decisions(&record)?;
         let context = PersistContext {
             config: storage.config.clone(),
@@ -105,6 +108,7 @@ impl LocalSession {
             is_read: found.is_read,
             peers: storage.peers.clone().map(|peers| PeerTarget {
                 peers,
+                node: node.unwrap_or_default(),
                 replicas: storage.replicas(),
                 fallback: elsewhere.fallback.clone(),
                 holders: elsewhere.holders.get(&storage.config.rank).cloned().unwrap_or_default(),
@@ -114,12 +118,10 @@ impl LocalSession {
         // `Persister::new` reads directories. Call it before `running` is locked, so that a slow
         // directory blocks nobody else.
         let persister = Persister::new(context, start)?;
+        let kept = persister.decisions().kept_here().filter(|_| storage.config.leads());
+        let leading = Leading::new(elsewhere, kept)?;
         let mut running = locked(&self.running);
-        if storage.config.leads() {
-            let roster = peers_name(storage).map(|me| (storage.config.rank, me));
-            let roster = roster.into_iter().collect();
-            *locked(&self.leading) = Leading { roster, elsewhere, ..Leading::default() };
-        }
+        *locked(&self.leading) = leading.into();
         // `shut` first sets `closed`, and then takes `running`. So no thread can start after `shut`
         // without being stopped.
         storage.check_closed()?;
@@ -140,7 +142,7 @@ impl LocalSession {
             let begun = Worker::start("tierkeep-scrub", &persister, storage, Persister::run_scrub);
             threads.push(begun.inspect_err(|_| persister.stop(None))?);
         }
-        *running = Some(Running { record, persister: persister.clone(), threads });
+        *running = Some(Running { record: record.into(), persister: persister.clone(), threads });
         Ok(persister)
     }
 }

@@ -110,7 +110,9 @@ impl LocalSession {
         // Record the digests of replicated tensors before the manifest appears, because whoever sees
         // the manifest reads them. If this fails, publish nothing: digests of an earlier try could
         // remain, and would vouch for bytes that nobody compared.
-        if words != NOTHING || !self.storage.config.replicated.is_empty() {
+        // On several nodes the digest goes with the report that the shard is in RAM.
+        let has_digest = words != NOTHING || !self.storage.config.replicated.is_empty();
+        if has_digest && !persister.decisions().is_spread() {
             persister.decisions().say_alike(identity.step, identity.rank, &words)?;
         }
         persister.announce(Shard {
@@ -122,6 +124,7 @@ impl LocalSession {
             published: false,
             complete: false,
             reported: false,
+            digest: words,
             chunks,
         });
         let put = ram.put(&key.file(&identity.payload_name()), &payload);

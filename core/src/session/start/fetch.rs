@@ -23,13 +23,14 @@ use crate::{
     cluster::{
         IncomingShard, Peers, convert,
         fetch::fetch,
-        inventory::Inventory,
+        inventory::{Inventory, PeersTier},
         remote_tier::{PeerTier, list_places},
         unexpected_answer,
     },
+    config::redundancy::Redundancy,
     error::{Context, Error, ErrorKind, Result},
     format::{chunk::CHUNK_BYTES, manifest::ShardManifest, paths::CheckpointKey},
-    ids::Rank,
+    ids::{Id, Rank},
     restore::shard::{READERS, ShardReader, run_on},
     session::context::RankStorage,
     tier::{
@@ -52,8 +53,8 @@ type Listed = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
 pub(super) enum KnownLocations<'a> {
     /// This rank, because it is the leader and has seen them.
     Here(&'a KnownReplicas),
-    /// The leader's agent, on the node with this name.
-    Asked(&'a str),
+    /// The leader's agent, on the node with this name. It may have told about one rank already.
+    Asked(&'a str, Option<(Rank, Vec<(String, TierKind)>)>),
     /// Nobody, because there are no other nodes.
     Nowhere,
 }
@@ -63,7 +64,8 @@ impl KnownLocations<'_> {
     fn places(&self, peers: &Peers, record: &AttemptRecord, rank: Rank) -> Vec<(String, TierKind)> {
         let mut places = match self {
             Self::Here(elsewhere) => elsewhere.places.get(&rank.0).cloned().unwrap_or_default(),
-            Self::Asked(node) => asked(peers, node, record, rank).unwrap_or_else(|e| {
+            Self::Asked(_, Some((told, places))) if *told == rank => places.clone(),
+            Self::Asked(node, _) => asked(peers, node, record, rank).unwrap_or_else(|e| {
                 tracing::debug!(
                     "could not ask {node} which nodes hold {rank}'s shard: {}",
                     e.chain()
@@ -87,11 +89,15 @@ fn asked(
     let holders = wire::Holders { attempt: record.attempt.dir(), rank: rank.0 };
     // Ask the leader's agent even if it is on this node, because only the leader's session knows the
     // answer.
-    let Answer::Places(said) = peers.ask(node, Ask::Holders(holders))? else {
+    let Answer::Places(said) = peers.ask_leader(node, Ask::Holders(holders))? else {
         return Err(unexpected_answer(node));
     };
+    places_of(said.places)
+}
+
+pub(super) fn places_of(said: Vec<wire::Place>) -> Result<Vec<(String, TierKind)>> {
     let place = |place: wire::Place| Ok((place.node, convert::tier_kind(place.tier)?));
-    said.places.into_iter().map(place).collect()
+    said.into_iter().map(place).collect()
 }
 
 /// Fetches the shard of `rank`. Returns false if no other node has it within `patience`. Asks the nodes
@@ -118,10 +124,18 @@ pub(super) fn fetch_shard(
         }
         // If the leader saw the shard nowhere, it is in the bucket. All ranks of a large job would ask all
         // nodes for nothing.
-        let is_in_bucket = is_first && known.is_empty();
+        let is_in_bucket =
+            is_first && known.is_empty() && storage.config.redundancy == Redundancy::Copies;
         if !is_in_bucket && !matches!(tried, Ok(true)) {
-            let looked = list_holders(peers, key, rank);
+            let (inventory, looked) = list_holders(peers, key, rank);
             tried = fetch_now(storage, peers, record, (key, rank), looked);
+            if !matches!(tried, Ok(true)) {
+                tried = match from_parity(storage, &inventory, (key, rank), &record.run_id) {
+                    Ok(Some(rebuilt)) => rebuild_here(storage, &rebuilt).map(|()| true),
+                    Ok(None) => tried,
+                    Err(e) => Err(e),
+                };
+            }
         }
         is_first = false;
         match tried {
@@ -144,24 +158,46 @@ pub(super) fn fetch_shard(
 }
 
 /// Asks all nodes who has the shard of `rank`, and lists these tiers.
-fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> Listed {
-    let others: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
-    let (inventory, mut silent) = Inventory::take(peers, &others);
+fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> (Arc<Inventory>, Listed) {
+    let (inventory, mut silent) = Inventory::of_others(peers);
     let places = inventory.places(key).remove(&rank.0).unwrap_or_default();
     let (found, gone) = list_places(peers, &places, Some(key));
     silent.extend(gone);
-    (found, silent)
+    (inventory, (found, silent))
+}
+
+/// A reader that rebuilds the shard from parity, if the nodes of `inventory` have enough for that.
+pub(super) fn from_parity(
+    storage: &RankStorage,
+    inventory: &Arc<Inventory>,
+    (key, rank): (&CheckpointKey, Rank),
+    run_id: &Id,
+) -> Result<Option<ShardReader>> {
+    let tier: Arc<dyn Tier> = Arc::new(PeersTier::of_parity(inventory));
+    let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
+    let (good, bad) =
+        copies(&[&*tier], &CheckpointListing { key: key.clone(), listings }, rank, Some(run_id))?;
+    let observer = storage.observer.clone();
+    Ok((!good.is_empty())
+        .then(|| ShardReader::of(key.clone(), rank, vec![tier], (good, bad), observer)))
+}
+
+fn rebuild_here(storage: &RankStorage, rebuilt: &ShardReader) -> Result<()> {
+    let bytes = copy_from(storage, rebuilt, "the parity of its group")?;
+    add(&storage.observer.counters.peer_fetched_bytes, bytes);
+    Ok(())
 }
 
 /// Adds copies on other nodes to the copies on this node. They are read last.
 ///
 /// # Errors
 /// No other node has the shard.
-pub(crate) fn with_remotes(peers: &Peers, here: &ShardReader) -> Result<ShardReader> {
-    let nodes = peers.others().into_iter();
-    let tiers = [TierKind::Ram, TierKind::Disk];
-    let all: Vec<_> = nodes.flat_map(|node| tiers.map(|kind| (node.name.clone(), kind))).collect();
-    let (remotes, _) = list_places(peers, &all, Some(&here.key));
+pub(crate) fn with_remotes(
+    storage: &RankStorage,
+    peers: &Peers,
+    here: &ShardReader,
+) -> Result<ShardReader> {
+    let (inventory, (remotes, _)) = list_holders(peers, &here.key, here.rank);
     let far: Vec<&dyn Tier> = remotes.iter().map(|remote| &**remote as &dyn Tier).collect();
     let listings =
         far.iter().map(|tier| TierListing::of(*tier, &here.key)).collect::<Result<_>>()?;
@@ -169,12 +205,18 @@ pub(crate) fn with_remotes(peers: &Peers, here: &ShardReader) -> Result<ShardRea
     let run_id = here.manifest().identity.run_id;
     let (mut good, _) = copies(&far, &found, here.rank, Some(&run_id))?;
     good.retain(|copy| copy.bytes.as_slice() == here.manifest_bytes());
-    if good.is_empty() {
+    let rebuilt =
+        from_parity(storage, &inventory, (&here.key, here.rank), &run_id).unwrap_or_default();
+    let rebuilt = rebuilt.filter(|rebuilt| rebuilt.manifest_bytes() == here.manifest_bytes());
+    if good.is_empty() && rebuilt.is_none() {
         let what = format!("{}'s shard of {} on another node", here.rank, here.key);
         return Err(Error::NotFound { what });
     }
     let mut both = here.clone();
     both.add_copies(remotes.into_iter().map(|remote| remote as Arc<dyn Tier>).collect(), good);
+    if let Some(rebuilt) = rebuilt {
+        both.add_copies(rebuilt.tiers, rebuilt.copies);
+    }
     Ok(both)
 }
 
@@ -208,6 +250,12 @@ fn copy_beside(storage: &RankStorage, there: &ShardReader) -> Result<u64> {
 /// # Errors
 /// The bucket does not answer, the shard is damaged there, or this node has no room for it.
 pub(super) fn bring_here(storage: &RankStorage, there: &ShardReader) -> Result<()> {
+    add(&storage.observer.counters.object_fetched_bytes, copy_from(storage, there, "the bucket")?);
+    Ok(())
+}
+
+/// The same from any `source`. Returns the length of the payload.
+fn copy_from(storage: &RankStorage, there: &ShardReader, source: &str) -> Result<u64> {
     let begun = storage.clock.monotonic();
     let (key, payload) = (&there.key, &there.manifest().payload);
     if there.rank.0 == storage.config.rank {
@@ -217,10 +265,10 @@ pub(super) fn bring_here(storage: &RankStorage, there: &ShardReader) -> Result<(
     } else {
         copy_beside(storage, there)?;
     }
-    add(&storage.observer.counters.object_fetched_bytes, payload.length);
+
     let took = storage.clock.monotonic().saturating_sub(begun);
-    report_fetched(storage, key, payload.length, "the bucket", took);
-    Ok(())
+    report_fetched(storage, key, payload.length, source, took);
+    Ok(payload.length)
 }
 
 /// Writes a payload into a slot, several chunks at a time. The payload checks itself while it is read.

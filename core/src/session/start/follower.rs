@@ -1,12 +1,14 @@
 //! The start on a rank whose leader is on another node. The rank finds the leader's agent, claims its
 //! place there, and copies the run's attempt records to this node.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{
-    KnownReplicas, ParentDurability, Started, check_same, fetch::KnownLocations, locate_shard,
+    KnownReplicas, ParentDurability, Started, check_same,
+    fetch::{KnownLocations, places_of},
+    locate_shard,
 };
 use crate::{
     catalog::attempt,
@@ -17,7 +19,7 @@ use crate::{
         shared::{LeaderInfo, ask_who_leads},
         unexpected_answer,
     },
-    error::Result,
+    error::{ErrorKind, Result},
     ids::{AttemptRef, Rank},
     session::context::RankStorage,
 };
@@ -80,26 +82,29 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
     check_same(storage, &led.record)?;
     let rank = Rank(storage.config.rank);
     let own = [&*storage.disk, &*storage.ram];
-    let join = wire::Join {
-        attempt: led.record.attempt.dir(),
-        rank: rank.0,
-        nonce: storage.nonce.0.to_vec(),
-        known: numbers_text(attempt::stored_in(&own)?),
-    };
-    let joined = match peers.ask(&led.node, Ask::Join(join)) {
-        Ok(Answer::Joined(joined)) => joined,
-        Ok(_) => return Err(unexpected_answer(&led.node)),
-        // The leader's node or agent is gone. The next leader will send its own record.
-        Err(e) if e.kind() == crate::ErrorKind::Unavailable => {
-            tracing::debug!("{} does not answer: {}", led.node, e.chain());
-            return Ok(None);
-        }
-        Err(e) => return Err(e),
-    };
+    let known = attempt::stored_in(&own)?;
+    let (mut joined, knows_places) =
+        match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
+            Ok(answer) => answer,
+            // The leader's node or agent is gone. The next leader will send its own record.
+            Err(e) if e.kind() == ErrorKind::Unavailable => {
+                tracing::debug!("{} does not answer: {}", led.node, e.chain());
+                return Ok(None);
+            }
+            Err(e) => return Err(e),
+        };
+    let admission = joined.ranks.pop().ok_or_else(|| unexpected_answer(&led.node))?;
+    if let Some(failure) = admission.failure {
+        let e = convert::error(failure);
+        return if e.kind() == ErrorKind::Unavailable { Ok(None) } else { Err(e) };
+    }
+    let told = Some((rank, places_of(admission.places)?)).filter(|_| knows_places);
     let records = joined.records.unwrap_or_default();
     for bytes in &records.records {
         let record = convert::record_of(bytes)?;
-        own.iter().try_for_each(|tier| attempt::keep(*tier, &record, bytes))?;
+        if !known.contains(&record.attempt.number) {
+            own.iter().try_for_each(|tier| attempt::keep(*tier, &record, bytes))?;
+        }
     }
     records.joined.iter().try_for_each(|number| attempt::join_number(&*storage.disk, *number))?;
     // From this claim, the next agent of this node knows which attempt continues.
@@ -110,14 +115,42 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
             storage,
             &led.record,
             &parent.key(),
-            &KnownLocations::Asked(&led.node),
+            &KnownLocations::Asked(&led.node, told),
         )?),
     };
     let fallback = joined.fallback.as_ref().map(|key| key_of(Some(key))).transpose()?;
-    let holders = [(rank.0, joined.holders)].into();
+    let holders = [(rank.0, admission.holders)].into();
     let elsewhere = KnownReplicas { fallback, holders, ..KnownReplicas::default() };
     let stands = ParentDurability::of(storage, &led.record)?;
     Ok(Some(Started { record: led.record.clone(), restorable, elsewhere, stands }))
+}
+
+/// Claims the rank at the leader's agent. Returns also whether the answer says where the rank's shard is.
+fn ask_to_join(
+    storage: &RankStorage,
+    peers: &Peers,
+    led: &LeaderInfo,
+    known: String,
+) -> Result<(wire::Admitted, bool)> {
+    let (attempt, rank, nonce) =
+        (led.record.attempt.dir(), storage.config.rank, storage.nonce.0.to_vec());
+    let claims = vec![wire::Claim { rank, nonce: nonce.clone(), node: peers.network.me() }];
+    let joins = wire::Joins { attempt: attempt.clone(), known: known.clone(), claims };
+    let answer = match peers.ask_leader(&led.node, Ask::Joins(joins)) {
+        // An older agent takes one rank at a time.
+        Err(e) if e.kind() == ErrorKind::Invalid => {
+            peers.ask(&led.node, Ask::Join(wire::Join { attempt, rank, nonce, known }))
+        }
+        other => other,
+    };
+    match answer? {
+        Answer::Admitted(admitted) => Ok((admitted, true)),
+        Answer::Joined(wire::Joined { records, holders, fallback }) => {
+            let ranks = vec![wire::Admission { holders, ..Default::default() }];
+            Ok((wire::Admitted { records, fallback, ranks }, false))
+        }
+        _ => Err(unexpected_answer(&led.node)),
+    }
 }
 
 /// The leader of this start of the job, as it was sent to this agent. If this agent does not know it,
@@ -128,8 +161,8 @@ fn leader(
     peers: &Peers,
     decision: u32,
     asking: &mut Asking,
-) -> Option<LeaderInfo> {
-    let ours = |led: &LeaderInfo| {
+) -> Option<Arc<LeaderInfo>> {
+    let ours = |led: &Arc<LeaderInfo>| {
         let start = storage.config.attempt_id.is_none_or(|start| led.record.attempt.id == start);
         start && led.record.decision >= decision
     };
@@ -140,10 +173,11 @@ fn leader(
     if now < asking.next {
         return None;
     }
-    let others = peers.others();
+    let members = peers.members();
     // Start at a random agent, so that not all ranks ask the same one.
     let first = usize::from(u16::from_le_bytes([storage.nonce.0[0], storage.nonce.0[1]]));
-    let node = &others.get((first + asking.asked) % others.len().max(1))?.name;
+    let others = members.nodes.len().saturating_sub(1).max(1);
+    let node = members.neighbours().nth((first + asking.asked) % others)?;
     let _ = ask_who_leads(peers, node); // The next agent may know.
     asking.asked += 1;
     asking.pause = (2 * asking.pause).clamp(ASK_PAUSE, ASK_PAUSE_MAX);

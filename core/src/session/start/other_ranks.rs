@@ -8,14 +8,17 @@
 //! - A payload that is copied to this node has no name there. So nobody finds it, or counts it as a
 //!   copy.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cell::OnceCell, collections::BTreeMap, sync::Arc};
 
-use super::locate::find_shard_in;
+use super::{fetch::from_parity, locate::find_shard_in};
 use crate::{
     catalog::{
         attempt::AttemptRecord, commit::TierListing, copies::copies, survey::CheckpointListing,
     },
-    cluster::remote_tier::{PeerTier, list_all},
+    cluster::{
+        inventory::Inventory,
+        remote_tier::{PeerTier, list_all},
+    },
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{Id, Rank},
@@ -108,6 +111,8 @@ fn nowhere(key: &CheckpointKey, rank: Rank) -> Error {
 struct OtherNodes {
     remotes: Vec<Arc<PeerTier>>,
     found: CheckpointListing,
+    /// Taken when the first shard has to come from parity.
+    inventory: OnceCell<Arc<Inventory>>,
 }
 
 impl OtherNodes {
@@ -115,7 +120,11 @@ impl OtherNodes {
         let remotes = storage.peers.as_ref().map_or_else(Vec::new, |peers| list_all(peers).0);
         let listings =
             remotes.iter().map(|tier| TierListing::of(&**tier, key)).collect::<Result<_>>()?;
-        Ok(Self { remotes, found: CheckpointListing { key: key.clone(), listings } })
+        Ok(Self {
+            remotes,
+            inventory: OnceCell::new(),
+            found: CheckpointListing { key: key.clone(), listings },
+        })
     }
 
     fn shard(
@@ -128,6 +137,15 @@ impl OtherNodes {
         let tiers: Vec<&dyn Tier> = self.remotes.iter().map(|tier| &**tier as &dyn Tier).collect();
         let (good, bad) = copies(&tiers, &self.found, rank, Some(&record.run_id))?;
         if good.is_empty() {
+            // Parity is of no use unless some node has a shard.
+            let has_any = self.found.listings.iter().any(|listing| !listing.manifests.is_empty());
+            if let Some(peers) = storage.peers.as_ref().filter(|_| has_any) {
+                let inventory = self.inventory.get_or_init(|| Inventory::of_others(peers).0);
+                if let Some(rebuilt) = from_parity(storage, inventory, (key, rank), &record.run_id)?
+                {
+                    return Ok(rebuilt);
+                }
+            }
             let Some(bucket) = &storage.bucket else { return Err(nowhere(key, rank)) };
             return find_shard_in(storage, record, key, (rank, false), &[bucket]);
         }

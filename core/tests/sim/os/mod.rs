@@ -34,7 +34,7 @@ pub type Pid = usize;
 type Tid = usize;
 
 /// After so many turns at the same instant, threads wake each other in a circle.
-const TURNS_MAX: u64 = 20_000_000;
+const TURNS_MAX: u64 = 300_000;
 
 /// What a thread can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,8 @@
 //! Reports to other agents what this node has of a run, and asks further nodes for them.
 
-use tierkeep_proto::peer::{self as wire, reply::Answer};
+use std::time::Duration;
+
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
     agent::{protocol::convert, server::AgentServer},
@@ -10,6 +12,7 @@ use crate::{
         inventory::{check_reply, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
+        reply_of,
     },
     error::{Error, Result},
     tier::TierKind,
@@ -41,20 +44,41 @@ impl AgentServer {
     }
 
     /// Sends a question to other nodes for the agent that asks, and returns their answers.
-    pub(super) fn relay(&self, site: &RunLocation, relay: wire::Relay) -> Result<Answer> {
+    pub(super) fn relay(
+        &self,
+        site: &RunLocation,
+        from: &str,
+        relay: wire::Relay,
+    ) -> Result<Answer> {
         let ask = relay.request.and_then(|request| request.ask).filter(may_relay);
-        let ask = ask.ok_or_else(|| Error::invalid("a request that is not passed on"))?;
+        let mut ask = ask.ok_or_else(|| Error::invalid("a request that is not passed on"))?;
         if relay.nodes.len() > RELAYED_MAX {
             return Err(Error::invalid(format!("a request for {} nodes", relay.nodes.len())));
         }
+        let peers = self.peers_of(site)?;
+        if let Ask::Lead(lead) = &mut ask {
+            lead.relay = Some(peers.network.me());
+        }
+        let within = Duration::from_millis(relay.within_ms).max(Duration::from_secs(1));
+        let replies =
+            peers.relay(from, &relay.nodes, &ask, within).into_iter().map(reply_of).collect();
+        Ok(Answer::Relayed(wire::Replies { replies }))
+    }
+
+    /// Sends a request to the leader's agent for the agent that asks, and returns the answer.
+    pub(super) fn forward(
+        &self,
+        site: &RunLocation,
+        from: &str,
+        forward: wire::Forward,
+    ) -> Result<Answer> {
+        let replies = vec![self.peers_of(site)?.forward(from, forward)?];
+        Ok(Answer::Relayed(wire::Replies { replies }))
+    }
+
+    fn peers_of(&self, site: &RunLocation) -> Result<Peers> {
         let network = self.network.get().cloned();
         let network = network.ok_or_else(|| Error::invalid("this agent has no peers"))?;
-        let peers = Peers { network, site: site.clone(), cluster: self.cluster.clone() };
-        let reply = |answer: Result<Answer>| {
-            let answer = answer.unwrap_or_else(|e| Answer::Failure(convert::failure(&e)));
-            wire::Reply { answer: Some(answer) }
-        };
-        let replies = peers.relay(&relay.nodes, &ask).into_iter().map(reply).collect();
-        Ok(Answer::Relayed(wire::Replies { replies }))
+        Ok(Peers { network, site: site.clone(), cluster: self.cluster.clone() })
     }
 }

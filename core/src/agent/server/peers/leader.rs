@@ -3,11 +3,9 @@
 //!
 //! # Invariants
 //!
-//! - A rank can join only while the leader's trainer is alive. So no rank follows the attempt of a dead
-//!   start.
 //! - A decision is recorded under the attempt that it belongs to, or refused.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -19,14 +17,13 @@ use crate::{
     catalog::attempt::{self, AttemptRecord},
     cluster::{
         RunLocation,
-        decisions::local::{Heard, LocalDecisions},
+        decisions::local::{Heard, LocalDecisions, as_report},
         inventory::numbers,
         shared::LeaderInfo,
-        wire_key,
     },
     error::{Error, Result},
     format::paths::AttemptDir,
-    ids::{Id, Rank},
+    ids::Id,
 };
 
 /// How long one request may wait for new decisions.
@@ -49,7 +46,12 @@ impl AgentServer {
         record.check_itself()?;
         let bytes = lead.record;
         // Do this first, so that ranks that wait for the leader need not wait for a disk.
-        let led = LeaderInfo { node: from, record: record.clone(), bytes: bytes.clone() };
+        let led = LeaderInfo {
+            node: from,
+            relay: lead.relay,
+            record: record.clone(),
+            bytes: bytes.clone(),
+        };
         self.cluster.lead(site, led);
         // A rank that still writes here for an older attempt learns from these files that the attempt
         // is over.
@@ -65,7 +67,11 @@ impl AgentServer {
     pub(in crate::agent::server) fn who_leads(&self, site: &RunLocation) -> Result<Answer> {
         let led = self.cluster.led(site);
         let led = led.ok_or_else(|| Error::NotFound { what: "a leader of this run".into() })?;
-        Ok(Answer::Led(wire::Led { node: led.node, record: led.bytes }))
+        Ok(Answer::Led(wire::Led {
+            node: led.node.clone(),
+            relay: led.relay.clone(),
+            record: led.bytes.clone(),
+        }))
     }
 
     /// The run's ranks on this node.
@@ -78,11 +84,11 @@ impl AgentServer {
     }
 
     /// The leader, if it is on this node and has started this attempt.
-    fn leader(
+    pub(super) fn leader(
         &self,
         site: &RunLocation,
         attempt: &str,
-    ) -> Result<(Arc<HostedRank>, AttemptRecord)> {
+    ) -> Result<(Arc<HostedRank>, Arc<AttemptRecord>)> {
         let absent = || Error::NotFound { what: format!("the leader of {attempt}") };
         let dir = AttemptDir::parse(attempt).ok_or_else(absent)?;
         let leads = |hosted: &Arc<HostedRank>| {
@@ -103,60 +109,10 @@ impl AgentServer {
         Ok((hosted, record))
     }
 
-    pub(in crate::agent::server) fn join(
-        &self,
-        site: &RunLocation,
-        from: &str,
-        join: &wire::Join,
-    ) -> Result<Answer> {
-        let (hosted, record) = self.leader(site, &join.attempt)?;
-        if hosted.trainer().is_none() || hosted.has_lost_trainer(&self.clock) {
-            return Err(Error::NotFound { what: format!("a living leader of {}", join.attempt) });
-        }
-        let storage = &hosted.session.storage;
-        let rank = Rank(join.rank);
-        if join.rank >= storage.config.world {
-            return Err(Error::invalid(format!("{rank} of {}", storage.config.world)));
-        }
-        let known: HashSet<u32> = numbers(&join.known)?.into_iter().collect();
-        attempt::claim(&*storage.disk, &record.attempt, rank, &convert::id(&join.nonce)?)?;
-        let (holders, fallback) = hosted.session.joined(join.rank, from);
-        let stored = hosted.session.stored_records()?;
-        let lacks = stored.records.iter().filter(|(number, _)| !known.contains(number));
-        let records = lacks.map(|(_, bytes)| bytes.clone()).collect();
-        Ok(Answer::Joined(wire::Joined {
-            records: Some(wire::Records { records, joined: stored.joined.clone() }),
-            holders,
-            fallback: fallback.as_ref().map(wire_key),
-        }))
-    }
-
-    pub(in crate::agent::server) fn roster(
-        &self,
-        site: &RunLocation,
-        roster: &wire::Roster,
-    ) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, &roster.attempt)?;
-        let at = |(rank, node)| wire::RankAt { rank, node };
-        let ranks = hosted.session.roster().into_iter().map(at).collect();
-        Ok(Answer::Ranks(wire::Ranks { ranks }))
-    }
-
-    pub(in crate::agent::server) fn holders(
-        &self,
-        site: &RunLocation,
-        holders: &wire::Holders,
-    ) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, &holders.attempt)?;
-        let place = |(node, kind)| wire::Place { node, tier: convert::tier(kind).into() };
-        let places = hosted.session.places_of(holders.rank).into_iter().map(place).collect();
-        Ok(Answer::Places(wire::Places { places }))
-    }
-
-    fn board(&self, site: &RunLocation, attempt: &str) -> Result<Arc<LocalDecisions>> {
+    pub(super) fn board(&self, site: &RunLocation, attempt: &str) -> Result<Arc<LocalDecisions>> {
         let (hosted, record) = self.leader(site, attempt)?;
         let shared = &hosted.session.storage.config.home();
-        Ok(self.cluster.board(shared, &record.attempt))
+        Ok(self.cluster.board(shared, &record))
     }
 
     pub(in crate::agent::server) fn decide(
@@ -164,13 +120,14 @@ impl AgentServer {
         site: &RunLocation,
         decide: wire::Decide,
     ) -> Result<Answer> {
-        let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-        let long = decide.text.as_ref().is_some_and(|text| {
-            text.len() > TEXT_BYTES_MAX || text.is_empty() || text.contains('\0')
-        });
         let name = &decide.name;
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(good) || long {
-            return Err(Error::invalid(format!("{name:?} is no decision")));
+        check_decision(name, decide.text.as_deref())?;
+        // An agent of release 0.1 sends each report as a decision.
+        if let Some(((topic, rank), text)) = as_report(name).zip(decide.text.clone()) {
+            let entries =
+                vec![wire::Reported { topic: topic.into(), text, ranks: rank.to_string() }];
+            self.report(site, &wire::Report { attempt: decide.attempt, entries })?;
+            return Ok(Answer::Decided(wire::Decided { text: decide.text }));
         }
         let board = self.board(site, &decide.attempt)?;
         let text = match (decide.text, decide.remove) {
@@ -184,6 +141,23 @@ impl AgentServer {
         Ok(Answer::Decided(wire::Decided { text }))
     }
 
+    pub(super) fn report(&self, site: &RunLocation, report: &wire::Report) -> Result<Answer> {
+        let world = self.leader(site, &report.attempt)?.0.session.storage.config.world;
+        let board = self.board(site, &report.attempt)?;
+        for wire::Reported { topic, text, ranks } in &report.entries {
+            check_decision(topic, Some(text))?;
+            let ranks = numbers(ranks)?;
+            if as_report(&format!("{topic}-0")).is_none() || ranks.iter().any(|rank| *rank >= world)
+            {
+                return Err(Error::invalid(format!(
+                    "{topic:?} is no report of a job of {world} ranks"
+                )));
+            }
+            board.report(topic, &ranks, text)?;
+        }
+        Ok(Answer::Done(wire::Done {}))
+    }
+
     pub(in crate::agent::server) fn news(
         &self,
         site: &RunLocation,
@@ -191,7 +165,7 @@ impl AgentServer {
         news: &wire::News,
     ) -> Result<Answer> {
         let (hosted, _) = self.leader(site, &news.attempt)?;
-        hosted.session.add_listener(from);
+        hosted.session.leading().add_node(from);
         let board = self.board(site, &news.attempt)?;
         let life = convert::id(&news.life).ok();
         let wait = Duration::from_millis(news.wait_ms).min(NEWS_WAIT_MAX);
@@ -245,4 +219,16 @@ fn heard(heard: Heard) -> Answer {
         whole: heard.whole,
         words: heard.words.into_iter().map(word).collect(),
     })
+}
+
+fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
+    let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_text = |text: &str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains('\0');
+    match (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.chars().all(good)
+        && text.is_none_or(is_text)
+    {
+        true => Ok(()),
+        false => Err(Error::invalid(format!("{name:?} is no decision"))),
+    }
 }

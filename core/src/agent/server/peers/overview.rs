@@ -116,7 +116,7 @@ struct Newest {
 }
 
 /// Goes back from the newest checkpoint. A checkpoint can be restored without a node unless that node has the
-/// only good copy of some shard.
+/// only good copy of a shard without parity, or is needed to rebuild a lost one.
 fn newest_without(inventory: &Arc<Inventory>) -> Result<Newest> {
     let [rams, disks] = PeersTier::both(inventory);
     let tiers: [&dyn Tier; 2] = [&rams, &disks];
@@ -134,8 +134,20 @@ fn newest_without(inventory: &Arc<Inventory>) -> Result<Newest> {
         let step = found.key.step.0;
         newest.all.get_or_insert(step);
         let mut needed = BTreeSet::new();
-        for nodes in inventory.good_copies(&found.key).into_values().filter(|all| all.len() == 1) {
-            needed.extend(nodes);
+        let copies = inventory.good_copies(&found.key);
+        for (rank, nodes) in copies.iter().filter(|(_, nodes)| nodes.len() == 1) {
+            let plan = inventory.plan(&found.key, *rank)?;
+            if plan.is_none_or(|plan| plan.nodes().any(|node| nodes.contains(node.as_str()))) {
+                needed.extend(nodes);
+            }
+        }
+        for rank in inventory.with_parity(&found.key).filter(|rank| !copies.contains_key(rank)) {
+            let plan = inventory.plan(&found.key, rank)?;
+            needed.extend(
+                plan.iter()
+                    .flat_map(|plan| plan.nodes())
+                    .filter_map(|node| left.get(node.as_str())),
+            );
         }
         let free = left.difference(&needed).map(|node| ((*node).to_owned(), Some(step)));
         newest.without.extend(free);

@@ -16,8 +16,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use crate::{
     agent::server::AgentServer,
     cluster::{
-        Peers, RunLocation, leaving,
-        placement::{Node, Shard, place},
+        Peers, RunLocation,
         replica::ReplicaStore,
         replica_owner::ReplicaOwner,
         send::{Outbound, inform, send},
@@ -67,12 +66,8 @@ impl AgentServer {
         if Arc::strong_count(&self.healer) > 1 {
             return; // A repair is running.
         }
-        let nodes = network.nodes();
-        let leaving = leaving(&**network, &nodes);
-        let alive: BTreeSet<String> = nodes.into_iter().map(|node| node.name).collect();
-        let staying = alive.difference(&leaving).filter(|node| **node != network.me());
-        let staying = staying.cloned().collect();
-        let patients = self.patients(&alive, &staying);
+        let members = self.cluster.members(&**network);
+        let patients = self.patients(&members.alive, &members.staying);
         if patients.is_empty() {
             return;
         }
@@ -80,7 +75,7 @@ impl AgentServer {
         let work = move || {
             let _turn = turn;
             for patient in &patients {
-                if !host.is_led_elsewhere(patient, &alive) {
+                if !host.is_led_elsewhere(patient, &members.alive) {
                     host.repair_rank(patient);
                 }
             }
@@ -207,7 +202,9 @@ impl AgentServer {
             let mut copies = BTreeSet::new();
             let mut refused = BTreeSet::new();
             while copies.len() < owner.replicas {
-                let next = next_holder(&peers, rank, owner.replicas, &copies, &refused);
+                // The placement treats this node as the rank's own.
+                let partners = peers.members().partners(owner.replicas, &refused);
+                let next = partners.into_iter().find(|node| !copies.contains(node));
                 let Some(node) = next else { break };
                 match self.copy_to(&peers, &node, replica_store, rank, owner, key) {
                     Ok(()) => copies.insert(node),
@@ -249,25 +246,8 @@ impl AgentServer {
             replicas: owner.replicas,
             owner: Some(&owner.node),
             keep: &[],
+            senders: 1,
         };
         send(peers, node, &outbound).map(drop)
     }
-}
-
-/// The node that should get the next replica. The placement treats this node as the rank's own.
-fn next_holder(
-    peers: &Peers,
-    rank: Rank,
-    replicas: usize,
-    copies: &BTreeSet<String>,
-    refused: &BTreeSet<String>,
-) -> Option<String> {
-    let next = |nodes: Vec<Node>| {
-        let node = nodes.iter().position(|node| node.name == peers.network.me())?;
-        let name = format!("{}#{}", peers.site.destination.display(), rank.0);
-        let placed = place(&nodes, &[Shard { name, node }], replicas.min(nodes.len()));
-        let holders = placed.holders.into_iter().flatten().map(|index| nodes[index].name.clone());
-        holders.into_iter().find(|node| !copies.contains(node))
-    };
-    peers.placement_candidates(refused).into_iter().find_map(next)
 }

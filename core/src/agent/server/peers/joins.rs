@@ -1,0 +1,116 @@
+//! Lets the ranks of other nodes join the attempt that a rank of this node leads.
+//!
+//! # Invariants
+//!
+//! - A rank can join only while the leader's trainer is alive. So no rank follows the attempt of a dead
+//!   start.
+
+use tierkeep_proto::peer::{self as wire, reply::Answer};
+
+use crate::{
+    agent::{protocol::convert, server::AgentServer},
+    catalog::attempt,
+    cluster::{RunLocation, decisions::claims::Claim, inventory::numbers, wire_key},
+    error::{Error, Result},
+    ids::Rank,
+    session::{all_joined_name, start::KnownReplicas},
+};
+
+/// In a job of up to so many ranks, each claim is also a file, where release 0.1 looks for it. Each file
+/// costs two syncs.
+const CLAIM_FILES_MAX: u32 = 256;
+
+impl AgentServer {
+    pub(super) fn admit(
+        &self,
+        site: &RunLocation,
+        joins: &wire::Joins,
+        is_older: bool,
+    ) -> Result<wire::Admitted> {
+        let (hosted, record) = self.leader(site, &joins.attempt)?;
+        if hosted.trainer().is_none() || hosted.has_lost_trainer(&self.clock) {
+            return Err(Error::NotFound { what: format!("a living leader of {}", joins.attempt) });
+        }
+        let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
+        let (attempt, world) = (&record.attempt, storage.config.world);
+        let (known, decisions) = (numbers(&joins.known)?, self.board(site, &joins.attempt)?);
+        let mut claims = Vec::new();
+        for wire::Claim { rank, nonce, node } in &joins.claims {
+            if *rank >= world {
+                return Err(Error::invalid(format!("{} of {world}", Rank(*rank))));
+            }
+            claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node, is_older });
+        }
+        let check = |claim: &Claim<'_>, is_granted: bool| {
+            let rank = Rank(claim.rank);
+            if !is_granted {
+                let why = format!(
+                    "another process has already joined {attempt} as {rank}: restart all ranks of the \
+                     job together"
+                );
+                return Err(Error::Fenced { why });
+            }
+            leading.add_node(claim.node);
+            match world <= CLAIM_FILES_MAX {
+                true => attempt::claim(&*storage.disk, attempt, rank, &claim.writer),
+                false => Ok(()),
+            }
+        };
+        let admission = |(claim, is_granted)| wire::Admission {
+            failure: check(claim, is_granted).err().as_ref().map(convert::failure),
+            holders: leading.elsewhere.holders.get(&claim.rank).cloned().unwrap_or_default(),
+            places: places(&leading.elsewhere, claim.rank),
+        };
+        let ranks = claims.iter().zip(decisions.claim(&claims)?).map(admission).collect();
+        if world > CLAIM_FILES_MAX && decisions.joined()? >= world as usize {
+            storage.disk.create(&all_joined_name(attempt), b"")?;
+        }
+        let stored = hosted.session.stored_records()?;
+        let lacks =
+            stored.records.iter().filter(|(number, _)| known.binary_search(number).is_err());
+        let records = lacks.map(|(_, bytes)| bytes.clone()).collect();
+        Ok(wire::Admitted {
+            records: Some(wire::Records { records, joined: stored.joined.clone() }),
+            fallback: leading.elsewhere.fallback.as_ref().map(wire_key),
+            ranks,
+        })
+    }
+
+    /// The same for one rank, as agents of release 0.1 ask.
+    pub(super) fn join(&self, site: &RunLocation, from: &str, join: wire::Join) -> Result<Answer> {
+        let wire::Join { attempt, rank, nonce, known } = join;
+        let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
+        let wire::Admitted { records, fallback, mut ranks } =
+            self.admit(site, &wire::Joins { attempt, known, claims }, true)?;
+        let wire::Admission { failure, holders, .. } = ranks.pop().unwrap_or_default();
+        Ok(failure
+            .map_or(Answer::Joined(wire::Joined { records, holders, fallback }), Answer::Failure))
+    }
+
+    pub(super) fn roster(&self, site: &RunLocation, roster: &wire::Roster) -> Result<Answer> {
+        let (hosted, _) = self.leader(site, &roster.attempt)?;
+        let decisions = self.board(site, &roster.attempt)?;
+        if roster.by_node {
+            return hosted.session.roster(&decisions).map(Answer::Ranks);
+        }
+        let mut ranks = Vec::new();
+        decisions.each_claim(|claim| {
+            ranks.push(wire::RankAt { rank: claim.rank, node: claim.node.into() })
+        })?;
+        Ok(Answer::Ranks(wire::Ranks { ranks, ..Default::default() }))
+    }
+
+    pub(super) fn holders(&self, site: &RunLocation, holders: &wire::Holders) -> Result<Answer> {
+        let (hosted, _) = self.leader(site, &holders.attempt)?;
+        let places = places(&hosted.session.leading().elsewhere, holders.rank);
+        Ok(Answer::Places(wire::Places { places }))
+    }
+}
+
+/// Where the shard of `rank` was when the leader chose the resume point.
+fn places(seen: &KnownReplicas, rank: u32) -> Vec<wire::Place> {
+    let places = seen.places.get(&rank).into_iter().flatten();
+    places
+        .map(|(node, kind)| wire::Place { node: node.clone(), tier: convert::tier(*kind).into() })
+        .collect()
+}

@@ -1,0 +1,178 @@
+//! What the ranks of a job on several nodes have reported to the leader's agent.
+//!
+//! A topic, such as "step 7 is on disk", has a text for each rank that has reported. One message reports for
+//! hundreds of ranks, and becomes one write to the topic's journal, for the next agent of this node.
+//!
+//! # Invariants
+//!
+//! - A report is in the journal before it is acknowledged. If the disk refuses it, the report counts all
+//!   the same, because a full disk must not stop the saves to RAM and to other nodes.
+//! - Journals are not synced: if this node loses power, its leader dies and the attempt is over.
+//! - A line that was cut off is skipped, and harms no other line.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
+
+use crate::{
+    cluster::inventory::{numbers, numbers_text},
+    error::{Context, Result},
+    util::{
+        files::{make_dirs, remove},
+        notify::locked,
+        recent::Recent,
+    },
+};
+
+/// Ranks in ascending order, and what they report.
+pub(crate) type Entry = (Vec<u32>, String);
+
+/// The reports of one topic. A rank's later report replaces its earlier one.
+#[derive(Debug, Default)]
+pub(crate) struct Topic {
+    texts: Vec<Option<Arc<str>>>,
+    count: usize,
+    /// The lines that the journal does not have yet.
+    unwritten: String,
+}
+
+impl Topic {
+    pub(crate) fn text(&self, rank: u32) -> Option<&str> {
+        self.texts.get(rank as usize)?.as_deref()
+    }
+
+    /// How many ranks have reported.
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &str)> {
+        (0..).zip(&self.texts).filter_map(|(rank, text)| Some((rank, text.as_deref()?)))
+    }
+
+    pub(crate) fn add(&mut self, ranks: &[u32], text: &str) {
+        self.set(ranks, text);
+        let line = serde_json::json!([numbers_text(ranks.iter().copied()), text]);
+        self.unwritten.extend(["\n", &line.to_string()]);
+    }
+
+    fn set(&mut self, ranks: &[u32], text: &str) {
+        let text: Arc<str> = text.into();
+        for rank in ranks.iter().map(|rank| *rank as usize) {
+            if self.texts.len() <= rank {
+                self.texts.resize(rank + 1, None);
+            }
+            self.count += usize::from(self.texts[rank].replace(text.clone()).is_none());
+        }
+    }
+}
+
+/// The topics of one attempt. Those that were used last are in memory.
+#[derive(Debug)]
+pub(super) struct Reports {
+    dir: PathBuf,
+    topics: Mutex<Recent<String, Option<Topic>, 16>>,
+}
+
+impl Reports {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, topics: Mutex::default() }
+    }
+
+    /// Lets `work` read or change a topic. `earlier` returns the reports that are older than its journal.
+    pub(super) fn with<T>(
+        &self,
+        name: &str,
+        earlier: impl FnOnce() -> Result<Vec<Entry>>,
+        work: impl FnOnce(&mut Topic) -> T,
+    ) -> Result<T> {
+        let mut topics = locked(&self.topics);
+        let topic = match topics.entry(name.to_owned()) {
+            Some(topic) => topic,
+            absent => absent.insert(self.read(name, earlier()?)?),
+        };
+        let result = work(topic);
+        if !topic.unwritten.is_empty() {
+            match self.append(name, &topic.unwritten) {
+                Ok(()) => topic.unwritten = String::new(),
+                Err(e) => {
+                    tracing::debug!("the reports of {name} are in memory only: {}", e.chain())
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    /// The run's user may have put a link or a pipe in the place of a journal.
+    fn open(&self, name: &str, writes: bool) -> io::Result<File> {
+        let mut options = File::options();
+        options.read(true).append(writes).create(writes);
+        options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(self.dir.join(name))
+    }
+
+    fn read(&self, name: &str, earlier: Vec<Entry>) -> Result<Topic> {
+        let mut journal = Vec::new();
+        match self
+            .open(name, false)
+            .and_then(|mut file| io::Read::read_to_end(&mut file, &mut journal))
+        {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            other => drop(other.at("read", &self.dir.join(name))?),
+        }
+        let entry = |line| {
+            let (ranks, text): (String, String) = serde_json::from_slice(line).ok()?;
+            Some((numbers(&ranks).ok()?, text))
+        };
+        let is_rank = |rank: &u32| (*rank as usize) < crate::format::ranks::RANKS_MAX;
+        let entries =
+            earlier.into_iter().chain(journal.split(|byte| *byte == b'\n').filter_map(entry));
+        let mut topic = Topic::default();
+        for (ranks, text) in entries.filter(|(ranks, _)| ranks.iter().all(is_rank)) {
+            topic.set(&ranks, &text);
+        }
+        Ok(topic)
+    }
+
+    fn append(&self, name: &str, lines: &str) -> Result<()> {
+        make_dirs(&self.dir, false)?;
+        let written = self.open(name, true).and_then(|mut file| file.write_all(lines.as_bytes()));
+        written.at("write", &self.dir.join(name))
+    }
+
+    pub(super) fn forget(&self, is_old: impl Fn(&str) -> bool) -> Result<()> {
+        locked(&self.topics).retain(|name, _| !is_old(name));
+        let journals = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let mut old = journals.filter(|file| file.file_name().to_str().is_some_and(&is_old));
+        old.try_for_each(|file| remove(&file.path()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_agent_has_all_reports_but_one_that_was_cut_off() {
+        let dir = tempfile::tempdir().unwrap();
+        let reports = Reports::new(dir.path().join("reports"));
+        reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[1, 2], "a\nb")).unwrap();
+        reports.append("held-1", "\n[\"3-4\",\"wh").unwrap();
+        reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[2, 9], "c")).unwrap();
+
+        let next = Reports::new(dir.path().join("reports"));
+        let check = |topic: &mut Topic| {
+            assert_eq!(
+                Vec::from_iter(topic.iter()),
+                [(0, "link"), (1, "a\nb"), (2, "c"), (9, "c")]
+            );
+            topic.count()
+        };
+        assert_eq!(next.with("held-1", || Ok(vec![(vec![0], "link".into())]), check).unwrap(), 4);
+        next.forget(|name| name == "held-1").unwrap();
+        assert_eq!(next.with("held-1", || Ok(vec![]), |topic| topic.count()).unwrap(), 0);
+    }
+}

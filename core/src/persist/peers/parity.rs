@@ -1,0 +1,94 @@
+//! Makes this node's parity of the chosen step, if the job has parity in place of replicas.
+//!
+//! A rank sends nothing then: the other nodes of its group read its slot. It reports when its own node has
+//! its parity, so after all ranks have reported, every shard is covered.
+//!
+//! # Invariants
+//!
+//! - One rank of a node does the work, and the others wait for its result.
+//! - A node has the parity of two steps: the newest one that all nodes have, and the next.
+
+use super::{AGAIN, PATIENCE, PeerLane};
+use crate::{
+    cluster::{
+        parity::{
+            build::{Group, build},
+            free,
+        },
+        shared::Protection,
+    },
+    config::redundancy::Redundancy,
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    persist::save::Level,
+    util::{clock::Deadline, events::add, notify::locked},
+};
+
+impl PeerLane {
+    /// Returns the digest to report, or `None` if the job has whole replicas.
+    pub(super) fn make_parity(
+        &self,
+        key: &CheckpointKey,
+        deadline: &Deadline,
+    ) -> Result<Option<String>> {
+        let clock = &*self.context.clock;
+        let (patience, mut pause) = (Deadline::after(clock, PATIENCE), AGAIN / 32);
+        loop {
+            let made = match self.protection() {
+                Ok(Protection::Copies) => return Ok(None),
+                Ok(Protection::Parity(group)) => self.try_parity(key, &group),
+                Err(_) if self.context.config.redundancy == Redundancy::Copies => return Ok(None),
+                Err(e) => Err(e),
+            };
+            let trouble = match made {
+                Ok(digest) => return Ok(Some(digest)),
+                Err(e @ (Error::Damaged { .. } | Error::Budget { .. })) => return Err(e),
+                Err(e) => e,
+            };
+            self.context.lifecycle.check()?;
+            if patience.left(clock).is_none() {
+                self.set_trouble(true);
+            }
+            if deadline.left(clock).is_none() {
+                return Err(
+                    deadline.passed("the shards of this node's parity group", trouble.chain())
+                );
+            }
+            if self.is_superseded(key) || self.has_failed(key.step.0)? {
+                return Err(trouble);
+            }
+            clock.pause(pause);
+            pause = AGAIN.min(2 * pause);
+        }
+    }
+
+    fn try_parity(&self, key: &CheckpointKey, group: &Group) -> Result<String> {
+        let mut built = locked(&self.node.parity);
+        if let Some((_, digest)) = built.as_ref().filter(|(built, _)| built == key) {
+            return Ok(digest.clone());
+        }
+        let mut needed = self.needed_by(&self.peers.network.me());
+        needed.push(key.clone());
+        self.free_parity(&needed)?;
+        let (shard, counters) = (self.shards.get(key.step.0), &self.context.observer.counters);
+        let progress = |bytes| {
+            shard.iter().for_each(|shard| shard.save.add_bytes(Level::Peer, bytes));
+            add(&counters.peer_bytes, bytes);
+            self.context.lifecycle.check()
+        };
+        let begun = self.context.clock.monotonic();
+        let digest = build(&self.peers, &*self.context.ram, (key, group), &progress)?;
+        let took = self.context.clock.monotonic().saturating_sub(begun);
+        add(&counters.peer_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        Ok(built.insert((key.clone(), digest)).1.clone())
+    }
+
+    /// Deletes this node's parity, but for the `needed` checkpoints and newer ones.
+    pub(super) fn free_parity(&self, needed: &[CheckpointKey]) -> Result<()> {
+        let newest = (self.context.record.attempt.number, needed.iter().map(|key| key.step).max());
+        let may_go = |key: &CheckpointKey| {
+            (key.attempt.number, Some(key.step)) < newest && !needed.contains(key)
+        };
+        free(&*self.context.ram, may_go)
+    }
+}
