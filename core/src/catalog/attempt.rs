@@ -48,6 +48,19 @@ impl Parent {
     }
 }
 
+/// How much of a checkpoint the bucket has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InBucket {
+    /// The seal, and no tombstone.
+    Sealed,
+    /// The shards of all ranks, but no seal.
+    Complete,
+    /// Less than that, or the bucket did not answer.
+    #[serde(other)]
+    Incomplete,
+}
+
 /// The record of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptRecord {
@@ -65,6 +78,9 @@ pub struct AttemptRecord {
     pub decision: u32,
     /// The checkpoint that every rank restores, or `None` for a fresh start.
     pub parent: Option<Parent>,
+    /// How much of the parent the leader saw in the bucket, so that no other rank has to list it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent_in_bucket: Option<InBucket>,
     /// True if the parent was chosen on purpose, so that all newer checkpoints are abandoned at once. Also
     /// true for a fresh start of a run that had checkpoints.
     pub rollback: bool,
@@ -523,6 +539,7 @@ pub(crate) mod tests {
             attempt: attempt(number),
             decision: 0,
             parent: parent.map(|(n, step)| Parent { attempt: attempt(n), step }),
+            parent_in_bucket: None,
             rollback,
             savers: vec![0],
             never_skips: false,

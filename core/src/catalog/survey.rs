@@ -11,15 +11,18 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    catalog::commit::{TierListing, read_seal},
+    catalog::{
+        attempt::InBucket,
+        commit::{TierListing, read_seal},
+    },
     error::{Error, Result},
     format::{
         manifest::Seal,
-        paths::{AttemptDir, BAD, CheckpointKey, parse_step_dir},
+        paths::{AttemptDir, BAD, CheckpointKey, TOMBSTONE, parse_step_dir},
         record,
     },
     ids::{Rank, Step},
-    tier::{Entry, Tier, TierKind, parallel_requests},
+    tier::{Entry, Tier, TierKind, find_record, parallel_requests},
     util::{events::EventLog, parallel::try_parallel_map, sys::host},
 };
 
@@ -105,6 +108,55 @@ pub(crate) fn recheck_by_name(
     listing.manifests.sort_unstable();
     listing.manifests.dedup();
     Ok(())
+}
+
+/// As much of a checkpoint's listing as the reader of one shard needs. Asks a bucket for the manifest and the
+/// tombstone by name, because the listing and the seal grow with the number of ranks.
+///
+/// # Errors
+/// The tier did not answer.
+pub(crate) fn listing_for(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<TierListing> {
+    if tier.kind() == TierKind::Object {
+        let manifests = Vec::from_iter(has_manifest(tier, key, rank)?.then_some(rank));
+        // A collector writes the tombstone before it deletes manifests, so ask in the opposite order.
+        let deleted = find_record(tier, &key.file(TOMBSTONE))?.is_some();
+        if deleted || !manifests.is_empty() {
+            return Ok(TierListing { manifests, deleted, ..TierListing::default() });
+        }
+        // Only a listing shows whether this shard is lost or the whole checkpoint is gone.
+    }
+    TierListing::of(tier, key)
+}
+
+/// Asks for the manifest of one shard by name.
+///
+/// # Errors
+/// The tier did not answer.
+pub(crate) fn has_manifest(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<bool> {
+    match tier.open(&key.manifest(rank)) {
+        Err(e) if e.is_not_found() => Ok(false),
+        opened => opened.map(|_| true),
+    }
+}
+
+/// Lists a checkpoint that `savers` saved, to see how much of it the bucket has.
+///
+/// # Errors
+/// The bucket did not answer.
+pub(crate) fn in_bucket(
+    bucket: &dyn Tier,
+    key: &CheckpointKey,
+    savers: &[u32],
+) -> Result<InBucket> {
+    let mut listing = TierListing::of(bucket, key)?;
+    if !listing.sealed {
+        recheck_by_name(bucket, key, &mut listing)?;
+    }
+    Ok(match (listing.deleted, listing.sealed) {
+        (false, true) => InBucket::Sealed,
+        (false, false) if listing.missing(savers).is_empty() => InBucket::Complete,
+        _ => InBucket::Incomplete,
+    })
 }
 
 /// Calls [`recheck_by_name`] for every checkpoint that seems to have no seal. Needed before checkpoints are

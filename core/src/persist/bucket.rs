@@ -78,10 +78,7 @@ impl BucketLane {
     pub(super) fn resume(&self) -> Result<()> {
         let decisions = &self.context.decisions;
         let chosen = decisions.chosen(Lane::Bucket)?;
-        let is_open = match chosen {
-            Some(step) => decisions.was_in_bucket(step)?.is_none(),
-            None => false,
-        };
+        let outcome = chosen.map(|step| decisions.was_in_bucket(step)).transpose()?.flatten();
         let found = survey(&[&*self.context.disk])?.into_iter();
         let is_sealed = |listings: &[TierListing]| listings.iter().any(|listing| listing.sealed);
         let own = found.filter(|f| self.context.is_own(&f.key) && is_sealed(&f.listings));
@@ -92,7 +89,13 @@ impl BucketLane {
         kept.chain(newest).for_each(|step| self.enqueue(step));
         let mut state = locked(&self.state);
         state.chosen = chosen;
-        state.now = chosen.filter(|_| is_open).map(|step| self.transfer(step));
+        state.now = chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
+        // The attempt's record shows the parent as it was before its upload.
+        if let (Some(step), Some(StepOutcome::Whole)) = (chosen, outcome)
+            && self.context.is_parent(step)
+        {
+            state.has(step);
+        }
         Ok(())
     }
 

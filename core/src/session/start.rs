@@ -30,9 +30,10 @@ use self::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts, InBucket},
         commit::TierListing,
         resume_point::ResumeRequest,
+        survey::in_bucket,
     },
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
@@ -283,7 +284,7 @@ fn join_attempt(
     };
     let claim = || attempt::claim(&*storage.disk, &record.attempt, rank, &storage.nonce);
     let restorable = if storage.config.leads() {
-        let found = find();
+        let found = check_bucket(storage, record).and_then(|()| find());
         if !found.as_ref().is_err_and(Error::is_not_found) {
             claim()?;
         }
@@ -294,6 +295,22 @@ fn join_attempt(
     };
     let stands = ParentDurability::of(storage, record)?;
     Ok(Started { record: record.clone(), restorable, elsewhere: KnownReplicas::default(), stands })
+}
+
+/// Checks that the bucket still has the parent if the record says so, because all ranks rely on that. A
+/// collector of an older attempt may have deleted the parent before the record was there to stop it.
+fn check_bucket(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
+    let (Some(bucket), Some(parent), Some(InBucket::Sealed | InBucket::Complete)) =
+        (&storage.bucket, record.parent, record.parent_in_bucket)
+    else {
+        return Ok(());
+    };
+    let key = parent.key();
+    match in_bucket(&**bucket, &key, &savers_of(storage, &key)?) {
+        Ok(InBucket::Incomplete) => Err(Error::NotFound { what: format!("{key} in the bucket") }),
+        // A bucket that has stopped answering does not stop a restore from another tier.
+        _ => Ok(()),
+    }
 }
 
 /// Where the checkpoint that an attempt resumes from is durable.
@@ -316,14 +333,15 @@ impl ParentDurability {
         let Some(key) = record.parent.map(|parent| parent.key()) else {
             return Ok(Self::default());
         };
-        let bucket =
-            storage.bucket.as_ref().and_then(|bucket| TierListing::of(&**bucket, &key).ok());
-        let in_bucket = bucket.as_ref().is_some_and(|l| l.sealed);
         let savers = savers_of(storage, &key)?;
-        let is_whole = |l: &TierListing| l.sealed || l.missing(&savers).is_empty();
+        let bucket = storage.bucket.as_ref().and_then(|bucket| {
+            // A leader of release 0.1 records nothing about the bucket.
+            record.parent_in_bucket.or_else(|| in_bucket(&**bucket, &key, &savers).ok())
+        });
+        let in_bucket = bucket == Some(InBucket::Sealed);
         let disk = TierListing::of(&*storage.disk, &key)?;
         let on_disk = disk.sealed && !disk.deleted;
-        let whole_in_bucket = bucket.as_ref().is_some_and(is_whole);
+        let whole_in_bucket = in_bucket || bucket == Some(InBucket::Complete);
         Ok(Self { on_disk, in_bucket, whole_in_bucket, is_others: savers != record.savers })
     }
 }

@@ -15,6 +15,7 @@ mod kills;
 mod lagging;
 mod packed;
 mod proxy;
+mod requests;
 mod runs;
 mod servers;
 mod stores;

@@ -56,6 +56,7 @@ fn first_record(tiers: &[&dyn Tier], steps: &[CheckpointListing]) -> Result<Opti
                     attempt: manifest.identity.attempt,
                     decision: 0,
                     parent: None,
+                    parent_in_bucket: None,
                     rollback: false,
                     withdraws: None,
                     savers: manifest.identity.savers,

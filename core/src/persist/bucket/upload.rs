@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use super::{AGAIN_MAX, BucketLane, BucketTransfer, is_worth_retrying};
 use crate::{
-    catalog::commit::{TierListing, publish_shard},
+    catalog::{commit::publish_shard, survey::has_manifest},
     cluster::decisions::StepOutcome,
     error::{Error, Result},
     format::paths::CheckpointKey,
@@ -79,7 +79,7 @@ impl BucketLane {
     fn send_shard(&self, key: &CheckpointKey) -> Result<()> {
         self.keep_records()?;
         let rank = Rank(self.context.config.rank);
-        if TierListing::of(&*self.tier, key)?.manifests.contains(&rank) {
+        if has_manifest(&*self.tier, key, rank)? {
             return Ok(());
         }
         let begun = self.context.clock.monotonic();

@@ -17,14 +17,14 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts, InBucket},
         commit::TierListing,
         nodes::{Roster, marked_on_peers},
         resume_point::{
             ResumePoint, ResumeRequest, Wholes, answering, decide, decide_once, lineage_of,
             whole_before,
         },
-        survey::survey,
+        survey::{in_bucket, survey},
     },
     cluster::{
         Peers,
@@ -91,6 +91,13 @@ impl<'a> Around<'a> {
     /// decides for all clusters that write to it.
     fn deciding(&self) -> Vec<&dyn Tier> {
         self.bucket.into_iter().chain(self.own()).collect()
+    }
+
+    /// How much of the chosen checkpoint the bucket has, if there are both.
+    fn in_bucket(&self, decided: &ResumePoint) -> Option<InBucket> {
+        let key = self.storage.bucket.as_ref().and(decided.parent)?.key();
+        let seen = self.bucket.and_then(|bucket| in_bucket(bucket, &key, &decided.savers).ok());
+        Some(seen.unwrap_or(InBucket::Incomplete))
     }
 
     fn attempts(&self, wish: &ResumeRequest) -> Result<Attempts> {
@@ -176,6 +183,7 @@ pub(super) fn record_decision(
         },
         decision,
         parent: decided.parent,
+        parent_in_bucket: around.in_bucket(&decided),
         rollback: how.rollback || (how.fresh && decided.has_history),
         withdraws: None,
         savers: storage.config.savers.clone(),
@@ -205,6 +213,7 @@ pub(super) fn withdraw(
     let draft = AttemptRecord {
         attempt: AttemptRef { number, ..record.attempt },
         parent: before.and_then(|before| before.parent),
+        parent_in_bucket: None,
         rollback: false,
         withdraws: Some(record.attempt.number),
         created_unix_ms: storage.clock.unix_ms(),

@@ -6,6 +6,8 @@
 //! - A saving rank that finds no good copy anywhere marks the shard in `bad/`. If it finds one, it
 //!   writes no mark.
 //! - The bucket is read only if neither this node nor another one has the shard.
+//! - A rank asks the bucket for a shard by name, and does not read the seal. The leader has compared the seal
+//!   with the manifests that only the bucket has.
 //! - If each node has its own disk, a checkpoint that is being deleted on one of them still counts
 //!   elsewhere. An agent may begin to delete it while the leader of a new start chooses it.
 //! - With agents, the agent of the shard's own rank reads it from the bucket, and the others fetch it
@@ -19,7 +21,7 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         commit::TierListing,
         copies::copies,
-        survey::{CheckpointListing, mark_bad, recheck_by_name},
+        survey::{CheckpointListing, has_manifest, listing_for, mark_bad},
     },
     config::nearest_saver,
     error::{Error, Result},
@@ -117,9 +119,7 @@ fn find_shard_of(
 
 /// How long to ask other nodes for a shard.
 fn patience(storage: &RankStorage, key: &CheckpointKey, rank: Rank) -> Duration {
-    let in_bucket = |bucket: &Arc<dyn Tier>| {
-        TierListing::of(&**bucket, key).is_ok_and(|listing| listing.manifests.contains(&rank))
-    };
+    let in_bucket = |bucket: &Arc<dyn Tier>| has_manifest(&**bucket, key, rank).unwrap_or(false);
     match storage.bucket.as_ref().is_some_and(in_bucket) {
         // Ask once, because the bucket has the shard anyway.
         true if rank.0 == storage.config.rank => Duration::ZERO,
@@ -136,8 +136,7 @@ fn copies_in(
     rank: Rank,
     run_id: &Id,
 ) -> Result<Copies> {
-    let mut listing = TierListing::of(&*bucket, key)?;
-    recheck_by_name(&*bucket, key, &mut listing)?;
+    let listing = listing_for(&*bucket, key, rank)?;
     let found = CheckpointListing { key: key.clone(), listings: vec![listing] };
     let (good, _) = copies(&[&*bucket], &found, rank, Some(run_id))?;
     Ok((vec![bucket], good))
@@ -174,11 +173,7 @@ pub(super) fn find_shard_in(
     let marks = storage.config.saves();
     let (mut tiers, mut listings, mut silent) = (Vec::new(), Vec::new(), None);
     for tier in among {
-        let listing = TierListing::of(&***tier, key).and_then(|mut listing| {
-            recheck_by_name(&***tier, key, &mut listing)?;
-            Ok(listing)
-        });
-        match listing {
+        match listing_for(&***tier, key, rank) {
             Ok(listing) if listing.deleted && storage.is_spread() && is_local(&***tier) => {}
             Ok(listing) => {
                 tiers.push((*tier).clone());

@@ -1,0 +1,107 @@
+//! Which rank asks the bucket for what, and what waits for the answer.
+
+use std::sync::{Arc, Mutex};
+
+use tierkeep::{
+    StartOptions,
+    checkpointer::Checkpointer,
+    config::Config,
+    format::paths::{SEAL, TOMBSTONE},
+    persist::save::Level,
+    testing::hooked::{Call, Hooked, Op},
+    tier::{Tier, TierKind},
+};
+
+use crate::{
+    cascade::{config, save},
+    common::{Places, SMALL, close, resume, wait},
+    open,
+    servers::{self, Place},
+};
+
+/// A rank that runs `hook` before each call to the bucket.
+fn hooked(config: Config, hook: impl Fn(Call<'_>) + Clone + Send + Sync + 'static) -> Checkpointer {
+    let hook = move |call: Call<'_>| {
+        if call.kind == TierKind::Object {
+            hook(call);
+        }
+        Ok(())
+    };
+    let config = Config { agent: None, ..config };
+    Checkpointer::open_wrapped(config, &|tier| Arc::new(Hooked::before(tier, hook.clone())))
+        .unwrap()
+}
+
+type Calls = Arc<Mutex<Vec<(Op, String)>>>;
+
+/// Three ranks, and the calls of the last one.
+fn job(places: &Places, place: &Place) -> ([Checkpointer; 3], Calls) {
+    let calls = Calls::default();
+    let ranks = [0, 1, 2].map(|rank| {
+        let calls = if rank == 2 { calls.clone() } else { Calls::default() };
+        let config = Config { bucket: config(places, place).bucket, ..places.config_of(rank, 3) };
+        hooked(config, move |call| calls.lock().unwrap().push((call.op, call.name.into())))
+    });
+    (ranks, calls)
+}
+
+/// Resumes on an empty machine and saves `step`. Returns the last rank's calls for each of the two.
+fn resume_and_save(place: &Place, step: u64) -> [Vec<(Op, String)>; 2] {
+    let places = Places::new();
+    let (ranks, calls) = job(&places, place);
+    ranks.iter().for_each(|rank| assert_eq!(resume(rank, &SMALL).unwrap(), step - 1));
+    let resumed = std::mem::take(&mut *calls.lock().unwrap());
+    let saves = ranks.each_ref().map(|rank| save(rank, &SMALL, step));
+    saves.iter().for_each(|save| wait(save, Level::Object));
+    ranks.iter().rev().for_each(close);
+    [resumed, std::mem::take(&mut *calls.lock().unwrap())]
+}
+
+#[test]
+fn only_the_leader_lists_the_bucket_and_touches_seals() {
+    let place = servers::s3();
+    resume_and_save(&place, 1);
+    for (calls, most) in resume_and_save(&place, 2).iter().zip([5, 3]) {
+        assert!(
+            calls.iter().all(|(op, name)| *op != Op::List && !name.ends_with(SEAL)),
+            "{calls:?}"
+        );
+        assert!(calls.len() <= most, "{calls:?}");
+    }
+}
+
+#[test]
+fn a_rank_that_asks_by_name_sees_the_tombstone() {
+    let (places, place) = (Places::new(), servers::s3());
+    resume_and_save(&place, 1);
+    let [leader, late] = [0, 1].map(|rank| {
+        let (bucket, attempt_wait) =
+            (config(&places, &place).bucket, std::time::Duration::from_millis(50));
+        hooked(Config { bucket, attempt_wait, ..places.config_of(rank, 3) }, |_| ())
+    });
+    let key = leader.begin(&StartOptions::default()).unwrap().unwrap().key.clone();
+    open(&place).create(&key.file(TOMBSTONE), b"").unwrap();
+    let e = resume(&late, &SMALL).unwrap_err();
+    assert!(e.is_not_found(), "{}", e.chain());
+    assert!(!places.destination().join("bad").exists());
+}
+
+#[test]
+fn a_parent_that_leaves_the_bucket_while_the_leader_records_it_is_uploaded_again() {
+    let (places, place) = (Places::new(), servers::s3());
+    let ckpt = hooked(config(&places, &place), |_| ());
+    wait(&save(&ckpt, &SMALL, 1), Level::Object);
+    let dir = format!("{:020}/{}", 1, ckpt.attempt().unwrap().attempt.dir());
+    close(&ckpt);
+    let bucket = Arc::new(open(&place));
+    let ckpt = hooked(config(&places, &place), move |call| {
+        if (call.op, call.name) == (Op::Create, "attempts/00000002.json") {
+            for entry in bucket.list(&dir).unwrap() {
+                bucket.delete(&format!("{dir}/{}", entry.name)).unwrap();
+            }
+        }
+    });
+    assert_eq!(resume(&ckpt, &SMALL).unwrap(), 1);
+    close(&ckpt);
+    assert_eq!(crate::cascade::steps(&place), [1]);
+}
