@@ -22,14 +22,15 @@ use std::{
 
 use crate::{
     catalog::{
-        attempt::{Attempts, Lineage},
+        attempt::{Attempts, Lineage, number_of},
         commit::TierListing,
         survey::CheckpointListing,
     },
     error::{ErrorKind, Result},
     format::{
         paths::{
-            AttemptDir, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE, WHOLE, manifest_name, step_dir,
+            ATTEMPTS, AttemptDir, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE, WHOLE, manifest_name,
+            step_dir,
         },
         record,
     },
@@ -263,8 +264,7 @@ pub fn collect(
         tombstone(tier, victim, grace.unix_ms)?;
         // Load the attempts after the tombstone was written. A start that chooses this checkpoint now either
         // sees the tombstone, or has recorded its attempt already, which this check finds.
-        let attempts = Attempts::load(&[tier])?;
-        if attempts.newest().is_some_and(|r| r.attempt.number > newest) {
+        if has_newer(tier, newest)? {
             return Ok(Collected::Superseded);
         }
         tracing::info!("deleting {key}: {}", victim.why);
@@ -290,6 +290,12 @@ pub fn collect(
         tier.delete(&step_dir(key.step))?;
     }
     Ok(Collected::All)
+}
+
+/// Whether the tier has the record of an attempt after `newest`. The names mostly show that it has none.
+fn has_newer(tier: &dyn Tier, newest: u32) -> Result<bool> {
+    Ok(tier.list(ATTEMPTS)?.iter().any(|entry| number_of(&entry.name) > Some(newest))
+        && Attempts::load(&[tier])?.newest().is_some_and(|r| r.attempt.number > newest))
 }
 
 #[derive(serde::Serialize, serde::Deserialize)]

@@ -16,6 +16,7 @@
 //! - A step is reported as being in the bucket only after it was sealed there.
 //! - Retention keeps a step on disk while it is being uploaded.
 
+mod collector;
 mod commit;
 mod progress;
 mod queue;
@@ -107,12 +108,15 @@ impl BucketLane {
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
     pub(super) fn run(&self) {
         let report = |text| self.context.observer.warn("object_away", None, text);
-        self.context.run(report, || {
-            Ok(match self.turn()? {
-                true => Turn::Moved,
-                false if locked(&self.state).now.is_some() => Turn::Waits,
-                false => Turn::Idle,
-            })
+        self.with_collector(|collect| {
+            self.context.run(report, || {
+                collect();
+                Ok(match self.turn()? {
+                    true => Turn::Moved,
+                    false if locked(&self.state).now.is_some() => Turn::Waits,
+                    false => Turn::Idle,
+                })
+            });
         });
     }
 
@@ -204,9 +208,7 @@ impl BucketLane {
     pub(super) fn may_be_chosen(&self, step: u64) -> bool {
         let (chosen, is_busy, is_away) = {
             let state = locked(&self.state);
-            // While the leader deletes old checkpoints in the bucket, it chooses nothing. That may take as
-            // long as a request.
-            (state.chosen, state.now.is_some() || state.tidies, state.trouble.is_some())
+            (state.chosen, state.now.is_some(), state.trouble.is_some())
         };
         if !self.context.is_bucket_only()
             || !self.is_due(step)
@@ -229,7 +231,7 @@ impl BucketLane {
     pub(super) fn is_busy(&self) -> bool {
         let (is_busy, waits) = {
             let state = locked(&self.state);
-            (state.now.is_some() || state.tidies, state.waits())
+            (state.now.is_some() || state.collect_after.is_some(), state.waits())
         };
         is_busy || waits.is_some_and(|step| self.is_time(step))
     }
@@ -403,12 +405,12 @@ impl BucketLane {
         }
     }
 
-    /// Ends the upload of the chosen step, whose outcome is known. The leader then deletes old checkpoints.
+    /// Ends the upload of the chosen step, whose outcome is known. The leader's collector runs next.
     fn end_upload(&self, step: u64, outcome: &StepOutcome) {
         let save = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
-            state.tidies = self.context.config.leads();
+            state.collect_after = self.context.config.leads().then_some(step);
             if *outcome == StepOutcome::Whole {
                 state.has(step);
                 state.trouble = None;
@@ -439,26 +441,15 @@ impl BucketLane {
             return;
         }
         let decisions = &self.context.decisions;
-        let tidied = decisions
+        let forgotten = decisions
             .forget_sent_before(step)
             // Without a disk tier, nothing else deletes the decisions about steps in RAM.
             .and_then(|()| {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }
-            })
-            .and_then(|()| self.retain());
-        if let Err(e) = tidied {
-            tracing::warn!(
-                "could not delete old checkpoints in the bucket after step {step}: {}",
-                e.chain()
-            );
-            if is_worth_retrying(&e) {
-                self.warn_away(step, "could not delete older checkpoints in the bucket", &e);
-            }
+            });
+        if let Err(e) = forgotten {
+            tracing::warn!("could not delete the decisions before step {step}: {}", e.chain());
         }
-        // Closing a checkpointer waits for this, because after the last step nothing
-        // else would delete them.
-        locked(&self.state).tidies = false;
-        self.context.signal.notify();
     }
 }
 

@@ -1,6 +1,12 @@
 //! Which rank asks the bucket for what, and what waits for the answer.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use tierkeep::{
     StartOptions,
@@ -13,9 +19,10 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{config, save},
+    cascade::{config, save, steps, until},
     common::{Places, SMALL, close, resume, wait},
     open,
+    proxy::{Fate, Proxy},
     servers::{self, Place},
 };
 
@@ -75,8 +82,7 @@ fn a_rank_that_asks_by_name_sees_the_tombstone() {
     let (places, place) = (Places::new(), servers::s3());
     resume_and_save(&place, 1);
     let [leader, late] = [0, 1].map(|rank| {
-        let (bucket, attempt_wait) =
-            (config(&places, &place).bucket, std::time::Duration::from_millis(50));
+        let (bucket, attempt_wait) = (config(&places, &place).bucket, Duration::from_millis(50));
         hooked(Config { bucket, attempt_wait, ..places.config_of(rank, 3) }, |_| ())
     });
     let key = leader.begin(&StartOptions::default()).unwrap().unwrap().key.clone();
@@ -103,5 +109,68 @@ fn a_parent_that_leaves_the_bucket_while_the_leader_records_it_is_uploaded_again
     });
     assert_eq!(resume(&ckpt, &SMALL).unwrap(), 1);
     close(&ckpt);
-    assert_eq!(crate::cascade::steps(&place), [1]);
+    assert_eq!(steps(&place), [1]);
+}
+
+/// Holds the threads that pass, until the test opens it.
+#[derive(Default)]
+struct Barrier {
+    reached: AtomicBool,
+    open: AtomicBool,
+}
+
+impl Barrier {
+    fn pass(&self) {
+        self.reached.store(true, SeqCst);
+        until("the barrier opens", || self.open.load(SeqCst));
+    }
+}
+
+#[test]
+fn no_upload_waits_for_a_deletion_and_a_clean_close_does() {
+    let (places, place) = (Places::new(), servers::s3());
+    let deletion = Arc::new(Barrier::default());
+    let held = deletion.clone();
+    let ckpt = hooked(config(&places, &place), move |call| {
+        if call.op == Op::Delete {
+            held.pass();
+        }
+    });
+    (1..=4).for_each(|step| wait(&save(&ckpt, &SMALL, step), Level::Object));
+    until("a deletion begins", || deletion.reached.load(SeqCst));
+    (5..=7).for_each(|step| wait(&save(&ckpt, &SMALL, step), Level::Object));
+    deletion.open.store(true, SeqCst);
+    close(&ckpt);
+    assert_eq!(steps(&place), [5, 6, 7]);
+}
+
+#[test]
+fn a_collection_does_not_abort_an_upload_that_began_after_it() {
+    let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
+    let aborted = Arc::new(AtomicBool::new(false));
+    let shared = (sweep.clone(), upload.clone(), aborted.clone());
+    let plan = move |request: &mut crate::proxy::Request| {
+        let (sweep, upload, aborted) = &shared;
+        let has = |word| request.target.contains(word);
+        match &*request.method {
+            "GET" if has("uploads") && !has("rank-") => sweep.pass(),
+            "DELETE" if has("uploadId") => aborted.store(true, SeqCst),
+            _ if request.is_complete() => upload.pass(),
+            _ => {}
+        }
+        Fate::Passes
+    };
+    let proxy = Proxy::changing(servers::s3_port(), plan, |_, answer| answer);
+    let (places, place) = (Places::new(), servers::s3_at(proxy.port));
+    let ckpt = hooked(config(&places, &place), |_| ());
+    wait(&save(&ckpt, &SMALL, 1), Level::Object);
+    until("the collector looks for uploads", || sweep.reached.load(SeqCst));
+    let large = save(&ckpt, &[17 << 20], 2);
+    until("all parts are sent", || upload.reached.load(SeqCst));
+    sweep.open.store(true, SeqCst);
+    std::thread::sleep(Duration::from_millis(500));
+    upload.open.store(true, SeqCst);
+    wait(&large, Level::Object);
+    close(&ckpt);
+    assert!(!aborted.load(SeqCst));
 }

@@ -23,7 +23,10 @@ use crate::{
     error::{Error, Result},
     format::{
         manifest::replicated::differences_in_words,
-        paths::{ATTEMPTS, CheckpointKey, attempt_file, parse_attempt_file, ranks},
+        paths::{
+            ATTEMPTS, AttemptDir, CheckpointKey, attempt_file, parse_attempt_file, parse_step_dir,
+            ranks,
+        },
     },
     tier::Tier,
     util::notify::locked,
@@ -96,8 +99,13 @@ impl BucketLane {
         }
     }
 
-    /// Deletes the checkpoints in the bucket that the policy does not keep.
-    pub(super) fn retain(&self) -> Result<()> {
+    /// Deletes the checkpoints in the bucket that the policy does not keep. The uploads of all steps up to
+    /// `ended` are over. Later steps stay untouched, because ranks may begin to upload them at any moment.
+    pub(super) fn retain(&self, ended: u64) -> Result<()> {
+        let is_later = |key: &CheckpointKey| {
+            (self.context.is_own(key) && key.step.0 > ended)
+                || key.attempt.number > self.context.record.attempt.number
+        };
         let tier = &*self.tier;
         let mut found = survey(&[tier])?;
         look_for_seals(tier, &mut found)?;
@@ -114,7 +122,8 @@ impl BucketLane {
             keep_hours: self.settings.keep_hours,
             abandoned: false,
         };
-        let in_flight: BTreeSet<CheckpointKey> = self.needed().into_iter().collect();
+        let in_flight: BTreeSet<CheckpointKey> =
+            found.iter().map(|f| f.key.clone()).filter(is_later).collect();
         let mut saved = std::mem::take(&mut locked(&self.state).saved);
         let mut metas = std::mem::take(&mut locked(&self.state).metas);
         let learned = match policy.keep_hours {
@@ -144,14 +153,17 @@ impl BucketLane {
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
-        // Remove uploads that dead processes left. No rank is uploading: this is the newest
-        // start, between two steps.
-        let kept: Vec<String> = in_flight.iter().map(CheckpointKey::dir).collect();
-        let stays = |name: &str| kept.iter().any(|dir| name.starts_with(dir.as_str()));
-        let ended = tier.sweep(&stays)?;
-        if ended > 0 {
-            tracing::info!("removed {ended} unfinished uploads of dead processes from the bucket");
+        let swept = tier.sweep(&|name| checkpoint_of(name).is_none_or(|key| is_later(&key)))?;
+        if swept > 0 {
+            tracing::info!("removed {swept} unfinished uploads of dead processes from the bucket");
         }
         Ok(())
     }
+}
+
+/// The checkpoint that a file belongs to.
+fn checkpoint_of(name: &str) -> Option<CheckpointKey> {
+    let mut parts = name.split('/');
+    let step = parse_step_dir(parts.next()?)?;
+    Some(CheckpointKey { step, attempt: AttemptDir::parse(parts.next()?)? })
 }

@@ -84,8 +84,8 @@ pub(super) struct BucketProgress {
     pub(super) metas: Metas,
     /// When a step was last chosen.
     pub(super) chosen_at: Option<Duration>,
-    /// The leader is deleting old checkpoints in the bucket.
-    pub(super) tidies: bool,
+    /// The newest step whose upload has ended, until the leader has deleted old checkpoints after it.
+    pub(super) collect_after: Option<u64>,
     /// Since when the bucket has not answered, and why; `None` if it answers.
     pub(super) trouble: Option<(Duration, String)>,
 }

@@ -1,0 +1,50 @@
+//! The leader's thread that deletes old checkpoints in the bucket.
+//!
+//! # Invariants
+//!
+//! - No upload waits for a deletion.
+//! - A collection begins after every upload. Uploads that end during one collection share the next.
+//! - The lane is busy until the last collection has ended, so a clean close waits for it.
+
+use super::{BucketLane, is_worth_retrying};
+use crate::{persist::context::Turn, util::notify::locked};
+
+impl BucketLane {
+    /// Runs `uploads` beside the collector's thread, until the `Persister` is stopped. `uploads` calls its
+    /// argument at each turn, which collects if the system has refused another thread.
+    pub(super) fn with_collector(&self, uploads: impl FnOnce(&dyn Fn())) {
+        if !self.context.config.leads() {
+            return uploads(&|| ());
+        }
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("tierkeep-delete".into());
+            let run = || self.context.run(drop, || Ok(self.collect()));
+            let refused = thread.spawn_scoped(scope, run).err();
+            if let Some(e) = &refused {
+                tracing::warn!("could not start a thread, so uploads wait for deletions: {e}");
+            }
+            uploads(&|| {
+                if refused.is_some() {
+                    self.collect();
+                }
+            });
+        });
+        locked(&self.state).collect_after = None;
+    }
+
+    fn collect(&self) -> Turn {
+        let Some(step) = locked(&self.state).collect_after else { return Turn::Idle };
+        if let Err(e) = self.retain(step) {
+            tracing::warn!(
+                "could not delete old checkpoints in the bucket after step {step}: {}",
+                e.chain()
+            );
+            if is_worth_retrying(&e) {
+                self.warn_away(step, "could not delete older checkpoints in the bucket", &e);
+            }
+        }
+        locked(&self.state).collect_after.take_if(|newest| *newest == step);
+        self.context.signal.notify();
+        Turn::Moved
+    }
+}
