@@ -14,13 +14,18 @@
 //! - Each tier holds every record twice. A record whose copies are all damaged stops a resume only if it is
 //!   newer than the lineage, because it may then hold a rollback that no other record shows.
 //! - For steps that have no attempt records at all, `copied` rebuilds the records from shard manifests.
+//! - Old records are deleted after a newer one has summarized them (`summary`). The lineage stays the same.
 
 mod copied;
+mod load;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::summary::Summary;
+use self::summary::{Outline, prune};
 use crate::{
     error::{Error, Result},
     format::{
@@ -106,12 +111,21 @@ pub struct AttemptRecord {
     /// Newer checkpoints that the resume skipped, with the reasons. For people only.
     #[serde(default)]
     pub passed_over: Vec<String>,
+    /// Older attempts, in place of their records. Only few records of a run with many attempts have this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<Summary>,
 }
 
 impl AttemptRecord {
     /// The features that a reader of a record with these saving ranks must support.
     pub(crate) fn features(savers: &[u32]) -> Vec<String> {
         ranks::needs_ranges(savers).then(|| ranks::FEATURE.into()).into_iter().collect()
+    }
+
+    /// The record as it is stored.
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
+        let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("attempt: {e}")))?;
+        Ok(record::seal(&body))
     }
 
     /// Checks that the record is valid under its own number.
@@ -127,6 +141,10 @@ impl AttemptRecord {
         if self.parent.is_some_and(|p| p.attempt.number >= number) {
             return Err("the parent attempt is not older".into());
         }
+        let summarized = self.summary.as_ref().and_then(|summary| summary.0.last());
+        if summarized.is_some_and(|last| last.attempt.number >= number) {
+            return Err("an attempt of its summary is not older".into());
+        }
         if self.savers.is_empty() || !self.savers.is_sorted_by(|a, b| a < b) {
             return Err("its ranks are not in ascending order".into());
         }
@@ -138,6 +156,8 @@ impl AttemptRecord {
 #[derive(Clone, Debug, Default)]
 pub struct Attempts {
     records: Vec<AttemptRecord>,
+    /// Every attempt that has a record or is in a summary, by its number.
+    outlines: BTreeMap<u32, Outline>,
     joined: Vec<u32>,
     /// Records that have no good copy in any tier, with the reason.
     damaged: Vec<(u32, String)>,
@@ -146,48 +166,6 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    #[cfg(test)]
-    pub(crate) fn of(records: Vec<AttemptRecord>) -> Self {
-        Self { records, ..Self::default() }
-    }
-
-    /// Reads each record from the first of `tiers` that has a good copy. The other tiers serve as backups,
-    /// because without the records the lineage is unknown.
-    ///
-    /// # Errors
-    /// A tier did not answer, or a record has a newer format. Damaged records are no error here:
-    /// [`check_lineage`](Self::check_lineage) reports them.
-    pub fn load(tiers: &[&dyn Tier]) -> Result<Self> {
-        let mut numbers = Vec::new();
-        let mut joined = Vec::new();
-        for tier in tiers {
-            for entry in tier.list(ATTEMPTS)? {
-                numbers.extend(number_of(&entry.name));
-                joined.extend(entry.name.strip_suffix(".joined").and_then(number_of));
-            }
-        }
-        // Several tiers usually list the same number.
-        for numbers in [&mut numbers, &mut joined] {
-            numbers.sort_unstable();
-            numbers.dedup();
-        }
-        let mut all = Self { joined, ..Self::default() };
-        for number in numbers {
-            match read(tiers, number) {
-                Ok((record, _)) => all.records.push(record),
-                Err(Error::Damaged { file, why }) => {
-                    all.damaged.push((number, format!("{file} is damaged: {why}")));
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        if all.records.is_empty() && all.damaged.is_empty() {
-            all.records = copied::records_of(tiers)?;
-            all.are_copied = true;
-        }
-        Ok(all)
-    }
-
     /// Writes the records that `copied` rebuilt from shard manifests, before the first new attempt is
     /// recorded. Later resumes then read these records and need not rebuild them.
     ///
@@ -216,12 +194,12 @@ impl Attempts {
         }
     }
 
-    /// Attempts that are recorded as having had a complete checkpoint.
+    /// Attempts that have the mark of a complete checkpoint, unless a summary replaces the mark.
     pub(crate) fn joined(&self) -> &[u32] {
         &self.joined
     }
 
-    /// All records that could be read, oldest first.
+    /// All records that could be read and that no summary replaces, oldest first.
     #[must_use]
     pub fn records(&self) -> &[AttemptRecord] {
         &self.records
@@ -242,21 +220,37 @@ impl Attempts {
     /// The lineage that a resume follows. `complete` are the checkpoints that exist now.
     #[must_use]
     pub fn lineage<'a>(&self, complete: impl IntoIterator<Item = &'a CheckpointKey>) -> Lineage {
-        let mut joined = self.joined.clone();
-        joined.extend(complete.into_iter().map(|key| key.attempt.number));
-        let rolls_back = |r: &AttemptRecord| r.rollback && !self.is_withdrawn(r);
-        let leads = |r: &&AttemptRecord| rolls_back(r) || joined.contains(&r.attempt.number);
-        Lineage::of(&self.records, self.records.iter().rev().find(leads))
-    }
-
-    fn is_withdrawn(&self, record: &AttemptRecord) -> bool {
-        self.records.iter().any(|r| r.withdraws == Some(record.attempt.number))
+        let complete: BTreeSet<u32> = complete.into_iter().map(|key| key.attempt.number).collect();
+        let withdrawn: BTreeSet<u32> =
+            self.outlines.values().filter_map(|one| one.withdraws).collect();
+        let head = self.outlines.iter().rev().find(|(number, one)| {
+            one.joined || complete.contains(number) || (one.rollback && !withdrawn.contains(number))
+        });
+        head.map_or_else(Lineage::default, |(_, head)| self.lineage_of(&head.attempt))
     }
 
     /// The lineage that ends with `attempt`, even if that attempt never had a complete checkpoint.
     #[must_use]
     pub fn lineage_of(&self, attempt: &AttemptRef) -> Lineage {
-        Lineage::of(&self.records, self.records.iter().find(|r| r.attempt == *attempt))
+        let older = self.ancestors(attempt).map(|parent| (parent.attempt, Some(parent.step)));
+        let chain = std::iter::once((*attempt, None)).chain(older);
+        Lineage { chain: chain.filter(|(attempt, _)| self.outline(attempt).is_some()).collect() }
+    }
+
+    /// The parent of `attempt`, the parent of the attempt that saved it, and so on. The sequence ends,
+    /// because a parent has a lower number in every valid record and summary.
+    pub(crate) fn ancestors(&self, attempt: &AttemptRef) -> impl Iterator<Item = Parent> {
+        let first = self.outline(attempt).and_then(|outline| outline.parent);
+        std::iter::successors(first, |parent| self.outline(&parent.attempt)?.parent)
+    }
+
+    /// All attempts, also those whose records were pruned.
+    pub(crate) fn newest_first(&self) -> impl Iterator<Item = AttemptRef> {
+        self.outlines.values().rev().map(|outline| outline.attempt)
+    }
+
+    fn outline(&self, attempt: &AttemptRef) -> Option<&Outline> {
+        self.outlines.get(&attempt.number).filter(|outline| outline.attempt == *attempt)
     }
 }
 
@@ -268,20 +262,6 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    fn of(records: &[AttemptRecord], head: Option<&AttemptRecord>) -> Self {
-        let mut chain = Vec::new();
-        let mut next = head.map(|r| (r, None));
-        while let Some((record, up_to)) = next {
-            chain.push((record.attempt, up_to));
-            // This loop ends, because `check` ensures that a parent has a lower number.
-            next = record.parent.and_then(|parent| {
-                let older = records.iter().find(|r| r.attempt == parent.attempt)?;
-                Some((older, Some(parent.step)))
-            });
-        }
-        Self { chain }
-    }
-
     /// True if an automatic resume may choose this checkpoint.
     #[must_use]
     pub fn contains(&self, key: &CheckpointKey) -> bool {
@@ -387,6 +367,11 @@ pub(crate) fn number_of(name: &str) -> Option<u32> {
     parse_attempt_file(&format!("{stem}.json"))
 }
 
+/// Parses the attempt number from `00000007.joined`.
+fn joined_number(name: &str) -> Option<u32> {
+    number_of(name.strip_suffix(".joined")?)
+}
+
 /// Creates `draft` as the record with the next free number. The first tier decides whether a number is free;
 /// the other tiers get copies.
 ///
@@ -404,8 +389,7 @@ pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<
     let Some((first, copies)) = tiers.split_first() else {
         return Err(Error::Bug("no tier for attempt records".into()));
     };
-    let body = serde_json::to_vec(draft).map_err(|e| Error::Bug(format!("attempt: {e}")))?;
-    let bytes = record::seal(&body);
+    let bytes = draft.encode()?;
     let name = attempt_file(draft.attempt.number);
     if !create_same(*first, &name, &bytes)? {
         return Ok(false);
@@ -422,6 +406,7 @@ pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<
             );
         }
     }
+    tiers.iter().for_each(|tier| prune(*tier, draft));
     Ok(true)
 }
 
@@ -446,12 +431,13 @@ pub(crate) fn keep_missing(attempts: &Attempts, from: &[&dyn Tier], to: &dyn Tie
             }
         }
     }
+    attempts.records().iter().for_each(|record| prune(to, record));
     let untold = |number: &&u32| !there.contains(&format!("{number:08}.joined"));
     attempts.joined().iter().filter(untold).try_for_each(|number| join_number(to, *number))
 }
 
 /// Stores the record of an attempt that another node leads, twice as in every tier. Files
-/// that exist stay as they are.
+/// that exist stay as they are, except those that the record's summary replaces.
 ///
 /// # Errors
 /// The tier did not answer.
@@ -461,6 +447,7 @@ pub(crate) fn keep(tier: &dyn Tier, record: &AttemptRecord, bytes: &[u8]) -> Res
     for name in [attempt_file(number), copy_file(number)] {
         tier.create(&name, bytes)?;
     }
+    prune(tier, record);
     Ok(())
 }
 
@@ -549,6 +536,7 @@ pub(crate) mod tests {
             created_unix_ms: 0,
             withdraws: None,
             passed_over: vec![],
+            summary: None,
         }
     }
 
@@ -557,7 +545,7 @@ pub(crate) mod tests {
     }
 
     fn attempts(records: Vec<AttemptRecord>, joined: Vec<u32>) -> Attempts {
-        Attempts { records, joined, ..Attempts::default() }
+        Attempts::of(records).with_joined(joined)
     }
 
     #[test]

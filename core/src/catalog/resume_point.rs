@@ -225,29 +225,27 @@ fn lineage_once(
 ) -> Result<Lineage> {
     // Each attempt needs only one complete checkpoint to lead the lineage. So look at the newest attempt
     // first, stop at its first complete checkpoint, and stop at the first attempt that leads.
-    let mut complete = Vec::new();
-    for record in attempts.records().iter().rev() {
-        let lineage = attempts.lineage(&complete);
-        if lineage.head().is_some_and(|head| head.number >= record.attempt.number) {
+    let mut lineage = attempts.lineage([]);
+    for attempt in attempts.newest_first() {
+        if lineage.head().is_some_and(|head| head.number >= attempt.number) {
             break;
         }
-        let of_it = found.iter().rev().filter(|f| f.key.attempt.is(&record.attempt));
+        let of_it = found.iter().rev().filter(|f| f.key.attempt.is(&attempt));
         for candidate in of_it {
             if candidate.sealed() && !candidate.deleted()
                 || matches!(wholes.reach(tiers, candidate, None)?, Availability::Whole(_))
             {
-                complete.push(candidate.key.clone());
+                lineage = attempts.lineage_of(&attempt);
                 break;
             }
         }
     }
-    let lineage = attempts.lineage(&complete);
     attempts.check_lineage(&lineage)?;
     Ok(lineage)
 }
 
 fn parent_of(attempts: &Attempts, key: &CheckpointKey) -> Result<Parent> {
-    let record = attempts.find(&key.attempt).ok_or_else(|| Error::NotFound {
+    let record = attempts.find_or_rebuild(&key.attempt).ok_or_else(|| Error::NotFound {
         what: format!("the record of attempt {}, which saved {},", key.attempt.number, key.step),
     })?;
     Ok(Parent { attempt: record.attempt, step: key.step.0 })

@@ -182,14 +182,13 @@ fn parents(known: &Known<'_>) -> BTreeSet<CheckpointKey> {
     };
     let Some(newest) = known.attempts.newest() else { return BTreeSet::new() };
     let mut pinned = BTreeSet::new();
-    let mut next = Some(newest);
-    while let Some(record) = next {
-        if has_own(record.attempt.number) {
+    let mut child = newest.attempt;
+    for parent in known.attempts.ancestors(&newest.attempt) {
+        if has_own(child.number) {
             break;
         }
-        let Some(parent) = record.parent else { break };
         pinned.insert(parent.key());
-        next = known.attempts.records().iter().find(|r| r.attempt == parent.attempt);
+        child = parent.attempt;
     }
     pinned
 }

@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 /// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
 /// The features that this build can read, beyond the base format.
-pub(crate) const FEATURES: [&str; 4] = ["replicated", "boxes", "packed", "ranges"];
+pub(crate) const FEATURES: [&str; 5] = ["replicated", "boxes", "packed", "ranges", "summary"];
 /// The maximum length of a record. `tier` refuses a longer file before it reads it into memory. A
 /// manifest with 4 million tensors has about 1 GiB.
 pub(crate) const RECORD_BYTES_MAX: u64 = crate::state::value::VALUE_BYTES_MAX;

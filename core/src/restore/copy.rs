@@ -65,11 +65,7 @@ pub fn copy_out(
 ) -> Result<Copied> {
     let to = config::absolute(to)?;
     check_run_name(to.file_name().and_then(|n| n.to_str()).unwrap_or(""))?;
-    let tiers: Vec<&dyn Tier> = from.tiers().into_iter().rev().collect();
-    let (record, record_bytes) = attempt::read(&tiers, key.attempt.number)?;
-    if !key.attempt.is(&record.attempt) {
-        return Err(Error::NotFound { what: format!("the record of the attempt of {key}") });
-    }
+    let (record, record_bytes) = record_of(from, key)?;
     // Find all shards before the first byte is written.
     let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
     let shards = from.shards(key, &ranks)?;
@@ -94,7 +90,13 @@ pub fn copy_out(
         )));
     }
     let name = attempt_file(key.attempt.number);
-    if !create_same(&*place, &name, &record_bytes)? {
+    // A record that was rebuilt from a summary has other bytes than the original.
+    let is_there = || {
+        attempt::read_file(&*place, &name, key.attempt.number).is_ok_and(|(there, _)| {
+            (there.attempt, there.parent) == (record.attempt, record.parent)
+        })
+    };
+    if !create_same(&*place, &name, &record_bytes)? && !is_there() {
         return Err(Error::invalid(format!(
             "{} is another attempt {}: copy to a new directory",
             label(&*place, &name),
@@ -115,6 +117,20 @@ pub fn copy_out(
             Err(Error::Broken { what: key.to_string(), why: differences_in_words(&list) })
         }
         Gathered::Deleted => Err(Error::Fenced { why: format!("{key} is being deleted") }),
+    }
+}
+
+/// The record of the attempt that saved `key`, and its bytes.
+fn record_of(from: &Reader, key: &CheckpointKey) -> Result<(attempt::AttemptRecord, Vec<u8>)> {
+    let tiers: Vec<&dyn Tier> = from.tiers().into_iter().rev().collect();
+    let missing = || Error::NotFound { what: format!("the record of the attempt of {key}") };
+    match attempt::read(&tiers, key.attempt.number) {
+        Ok((record, _)) if !key.attempt.is(&record.attempt) => Err(missing()),
+        Err(e) if e.is_not_found() => {
+            let record = from.attempts()?.find_or_rebuild(&key.attempt).ok_or_else(missing)?;
+            record.encode().map(|bytes| (record, bytes))
+        }
+        other => other,
     }
 }
 

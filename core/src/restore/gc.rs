@@ -131,10 +131,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
         }
         victims.push((victim, bytes));
     }
-    let mut ranks: Vec<u32> =
-        attempts.records().iter().flat_map(|r| r.savers.iter().copied()).collect();
-    ranks.sort_unstable();
-    ranks.dedup();
+    let ranks = attempts.all_savers().into_iter().collect();
     let on_line = found.iter().filter(|f| f.sealed() && lineage.contains(&f.key));
     let sealed = on_line.map(|f| f.key.step).max();
     Ok(Plan { victims, live, newest: newest.map(|r| r.attempt), sealed, sealed_own, ranks })

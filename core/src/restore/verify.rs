@@ -150,7 +150,10 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
     }
     let mut told = BTreeSet::new();
     for f in &found {
-        let known = records.good.iter().any(|r| f.key.attempt.is(&r.attempt));
+        let known = records.good.iter().any(|r| {
+            f.key.attempt.is(&r.attempt)
+                || r.summary.as_ref().is_some_and(|s| s.has(&f.key.attempt))
+        });
         let name = attempt_file(f.key.attempt.number);
         let bad = records.findings.iter().any(|x| x.file.ends_with(&name));
         if !known && !bad && told.insert(name.clone()) {

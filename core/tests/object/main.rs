@@ -4,6 +4,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod attempts;
 mod cascade;
 mod characters;
 mod conditional;

@@ -68,6 +68,7 @@ fn first_record(tiers: &[&dyn Tier], steps: &[CheckpointListing]) -> Result<Opti
                     passed_over: vec![
                         "made from the manifests of steps that were copied here".into(),
                     ],
+                    summary: None,
                 }));
             }
         }

@@ -173,7 +173,7 @@ pub(super) fn record_decision(
         storage.observer.warn("passed_over", None, format!("the restore skipped {why}"));
     }
     let newest = attempts.newest();
-    let draft = AttemptRecord {
+    let mut draft = AttemptRecord {
         format: record::FORMAT,
         required_features: AttemptRecord::features(&storage.config.savers),
         run_id: newest.map_or_else(Id::random, |r| Ok(r.run_id))?,
@@ -193,7 +193,11 @@ pub(super) fn record_decision(
         pid: std::process::id(),
         created_unix_ms: storage.clock.unix_ms(),
         passed_over: decided.passed_over,
+        summary: None,
     };
+    if attempts.is_summary_due() {
+        attempts.summarize(&survey(&answering(&tiers, &how.wish, &mut Vec::new())?)?, &mut draft);
+    }
     storage.check_closed()?;
     Ok((attempt::create(&around.deciding(), draft)?, seen))
 }
@@ -221,6 +225,8 @@ pub(super) fn withdraw(
             "the rollback of {}: its target checkpoint is gone",
             record.attempt
         )],
+        required_features: AttemptRecord::features(&record.savers),
+        summary: None,
         ..record.clone()
     };
     storage.check_closed()?;

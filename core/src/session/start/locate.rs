@@ -59,7 +59,7 @@ pub(super) fn locate_shard(
 /// The ranks that saved a checkpoint, from the record of its attempt. Other ranks may save now.
 pub(super) fn savers_of(storage: &RankStorage, key: &CheckpointKey) -> Result<Vec<u32>> {
     let savers = |tiers: &[&dyn Tier]| -> Result<Option<Vec<u32>>> {
-        Ok(Attempts::load(tiers)?.find(&key.attempt).map(|record| record.savers.clone()))
+        Ok(Attempts::load(tiers)?.find_or_rebuild(&key.attempt).map(|record| record.savers))
     };
     // Ask RAM only if the disk has lost the record, because RAM may not answer.
     let found = match savers(&[&*storage.disk])? {
