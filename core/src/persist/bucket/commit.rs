@@ -102,10 +102,7 @@ impl BucketLane {
     /// Deletes the checkpoints in the bucket that the policy does not keep. The uploads of all steps up to
     /// `ended` are over. Later steps stay untouched, because ranks may begin to upload them at any moment.
     pub(super) fn retain(&self, ended: u64) -> Result<()> {
-        let is_later = |key: &CheckpointKey| {
-            (self.context.is_own(key) && key.step.0 > ended)
-                || key.attempt.number > self.context.record.attempt.number
-        };
+        let is_later = |key: &CheckpointKey| self.context.is_own(key) && key.step.0 > ended;
         let tier = &*self.tier;
         let mut found = survey(&[tier])?;
         look_for_seals(tier, &mut found)?;
@@ -149,7 +146,9 @@ impl BucketLane {
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
         let victims = retention::plan(&policy, &known);
-        retention::collect(tier, &victims, newest, grace)?;
+        if retention::collect(tier, &victims, newest, grace)? == retention::Collected::Superseded {
+            return Ok(()); // Unfinished uploads may be those of the newer start.
+        }
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
