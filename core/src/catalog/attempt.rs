@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use self::summary::Summary;
 use self::summary::{Outline, prune};
 use crate::{
+    catalog::survey::InBucket,
     error::{Error, Result},
     format::{
         paths::{ATTEMPTS, AttemptDir, CheckpointKey, attempt_file, parse_attempt_file},
@@ -51,19 +52,6 @@ impl Parent {
     pub fn key(&self) -> CheckpointKey {
         CheckpointKey::new(Step(self.step), &self.attempt)
     }
-}
-
-/// How much of a checkpoint the bucket has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum InBucket {
-    /// The seal, and no tombstone.
-    Sealed,
-    /// The shards of all ranks, but no seal.
-    Complete,
-    /// Less than that, or the bucket did not answer.
-    #[serde(other)]
-    Incomplete,
 }
 
 /// The record of one attempt.

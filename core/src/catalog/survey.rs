@@ -10,11 +10,10 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::{
-    catalog::{
-        attempt::InBucket,
-        commit::{TierListing, read_seal},
-    },
+    catalog::commit::{TierListing, read_seal},
     error::{Error, Result},
     format::{
         manifest::Seal,
@@ -137,6 +136,19 @@ pub(crate) fn has_manifest(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> 
         Err(e) if e.is_not_found() => Ok(false),
         opened => opened.map(|_| true),
     }
+}
+
+/// How much of a checkpoint the bucket has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InBucket {
+    /// The seal, and no tombstone.
+    Sealed,
+    /// The shards of all ranks, but no seal.
+    Complete,
+    /// Less than that, or the bucket did not answer.
+    #[serde(other)]
+    Incomplete,
 }
 
 /// Lists a checkpoint that `savers` saved, to see how much of it the bucket has.

@@ -30,10 +30,10 @@ use self::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts, InBucket},
+        attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
         resume_point::ResumeRequest,
-        survey::in_bucket,
+        survey::{InBucket, in_bucket},
     },
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},

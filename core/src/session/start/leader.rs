@@ -17,14 +17,14 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts, InBucket},
+        attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
         nodes::{Roster, marked_on_peers},
         resume_point::{
             ResumePoint, ResumeRequest, Wholes, answering, decide, decide_once, lineage_of,
             whole_before,
         },
-        survey::{in_bucket, survey},
+        survey::{InBucket, in_bucket, survey},
     },
     cluster::{
         Peers,
