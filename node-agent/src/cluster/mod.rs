@@ -9,6 +9,7 @@
 //!   that comes back, at another address or with an empty disk, therefore replaces its predecessor at once.
 //! - A packet without the cluster's key changes nothing.
 
+mod live;
 mod packet;
 mod running;
 mod socket;
@@ -17,7 +18,7 @@ mod swim;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError, Weak, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -26,7 +27,8 @@ use tokio::sync::watch;
 
 pub use self::packet::Key;
 use self::{
-    running::{GOSSIP_MAX, Live, Running},
+    live::Live,
+    running::{GOSSIP_MAX, Running},
     socket::Refused,
     swim::Agent,
 };
@@ -38,8 +40,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// An agent counts as dead after this many of its usual intervals without news.
 const PHI: f64 = 10.0;
 
-/// An agent knows its peers this long after its start, if none has come or gone for [`QUIET_FOR`]. An agent
-/// that has seeds but sees no peer waits [`ALONE_AFTER`] before it decides that it is alone.
+/// An agent knows its peers this long after its start, if none has come or gone for [`QUIET_FOR`] (in a large
+/// cluster: hardly any). An agent that has seeds but sees no peer waits [`ALONE_AFTER`] before it decides
+/// that it is alone.
 const KNOWN_AFTER: Duration = Duration::from_secs(3);
 const QUIET_FOR: Duration = Duration::from_secs(1);
 const ALONE_AFTER: Duration = Duration::from_secs(15);
@@ -48,9 +51,6 @@ const ALONE_AFTER: Duration = Duration::from_secs(15);
 /// first half, every gossip message still names the dead agent, and a message has little room. Parts of a
 /// cluster that were separated for longer find each other by their seeds.
 const FORGET: Duration = Duration::from_secs(15 * 60);
-
-/// The log names agents that join or are lost, unless there are more of them at once.
-const LOGGED_MAX: usize = 16;
 
 /// Prefix of the gossip keys for labels.
 const LABEL: &str = "label.";
@@ -102,8 +102,6 @@ pub struct Cluster {
     name: String,
     cluster: String,
     refused: Refused,
-    /// When an agent joined or was lost last.
-    changed: Arc<Mutex<Duration>>,
     /// Whether the settings name other agents as seeds.
     has_seeds: bool,
     /// Gossip keys of the labels from the settings, which never change.
@@ -135,9 +133,7 @@ impl Cluster {
         let refused = Refused::default();
         let running = Running::start(settings, keys, refused.clone(), gossip_max).await?;
         let live = running.live();
-        let changed = Arc::new(Mutex::new(running.began()));
-        tokio::spawn(log_changes(live.clone(), Arc::downgrade(&running), changed.clone()));
-        Ok(Self { running, live, name, cluster, refused, changed, has_seeds, given })
+        Ok(Self { running, live, name, cluster, refused, has_seeds, given })
     }
 
     /// The live agents by name, this one among them.
@@ -168,8 +164,9 @@ impl Cluster {
     pub fn is_settled(&self) -> bool {
         let now = SystemClock.monotonic();
         let up = now.saturating_sub(self.running.began());
-        let changed = *self.changed.lock().unwrap_or_else(PoisonError::into_inner);
-        let enough = match self.has_seeds && self.members().len() < 2 {
+        let changed = self.running.unrest();
+        let is_alone = self.live.borrow().keys().all(|(name, _)| *name == self.name);
+        let enough = match self.has_seeds && is_alone {
             true => ALONE_AFTER,
             false => KNOWN_AFTER,
         };
@@ -225,45 +222,6 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.leave();
-    }
-}
-
-/// Logs which agents join and which are lost, and keeps the time of the last change.
-async fn log_changes(
-    mut live: watch::Receiver<Live>,
-    running: Weak<Running>,
-    changed: Arc<Mutex<Duration>>,
-) {
-    let mut before = Live::new();
-    let mut replaced = false;
-    while live.changed().await.is_ok() {
-        let Some((name, life)) = running.upgrade().map(|running| running.own()) else { return };
-        let mut now = live.borrow_and_update().clone();
-        let newer = is_replaced(&now, &name, life);
-        now.retain(|(other, _), _| *other != name);
-        if !now.keys().eq(before.keys()) {
-            *changed.lock().unwrap_or_else(PoisonError::into_inner) = SystemClock.monotonic();
-        }
-        let new: Vec<_> = now.iter().filter(|(key, _)| !before.contains_key(key)).collect();
-        let lost: Vec<_> = before.iter().filter(|(key, _)| !now.contains_key(key)).collect();
-        if new.len() + lost.len() > LOGGED_MAX {
-            let (new, lost, alive) = (new.len(), lost.len(), now.len() + 1);
-            tracing::info!("{new} agents joined and {lost} are lost: {alive} are alive");
-        } else {
-            new.iter().for_each(|((name, _), at)| {
-                tracing::info!("agent {name} joined, at {}", at.address);
-            });
-            lost.iter().for_each(|((name, _), at)| {
-                tracing::warn!("agent {name} is lost, at {}", at.address);
-            });
-        }
-        if newer && !replaced {
-            tracing::error!(
-                "another agent with the name {name} started later: give each agent its own name \
-                 (--node)"
-            );
-        }
-        (before, replaced) = (now, newer);
     }
 }
 
@@ -390,6 +348,10 @@ mod tests {
 
     #[tokio::test]
     async fn gossip_that_ends_by_itself_starts_again_and_the_others_are_found() {
+        // All tasks of this test run on its thread.
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let logger = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        let _logs = tracing::subscriber::set_default(logger);
         let first = settings("a", &[]);
         let b = settings("b", &[&first]);
         let a = Cluster::join(first, BTreeMap::new()).await.unwrap();
@@ -407,5 +369,9 @@ mod tests {
         .await;
         assert_eq!(b.members()[0].leaving.as_deref(), Some("it is cordoned"));
         assert!(!a.is_replaced());
+        until("gossip runs again", || a.running.gossips()).await;
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        let is_told = |line: &&str| line.contains("ERROR") && line.contains("gossip stopped: ");
+        assert_eq!(log.lines().filter(is_told).count(), 1, "{log}");
     }
 }

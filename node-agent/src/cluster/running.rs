@@ -30,18 +30,16 @@ use rand::seq::IteratorRandom as _;
 use tierkeep::util::clock::{Clock as _, SystemClock};
 use tokio::{
     sync::{Notify, mpsc::Receiver, watch},
-    time::sleep,
+    time::{MissedTickBehavior, interval, sleep},
 };
 
 use super::{
-    FORGET, INTERVAL, PHI, Settings,
+    FORGET, INTERVAL, PHI, Settings, is_replaced,
+    live::{Difference, Live, key},
     packet::Protocol,
     socket::{Endpoint, ForGossip, Refused},
-    swim::{Agent, Swim},
+    swim::{Agent, Change, Swim},
 };
-
-/// The living agents, by their names and when they started. An agent that has restarted may be in it twice.
-pub(super) type Live = BTreeMap<(String, u64), Arc<Agent>>;
 
 /// The largest cluster in which all agents run gossip.
 pub(super) const GOSSIP_MAX: usize = 256;
@@ -88,6 +86,8 @@ pub(super) struct Running {
 struct Now {
     own: Agent,
     began: Duration,
+    /// When the list of living agents last changed by much, for its length.
+    unrest: Duration,
     left: bool,
     swim: Swim,
     gossip: Option<Gossip>,
@@ -121,6 +121,7 @@ impl Running {
         let now = Mutex::new(Now {
             own,
             began: SystemClock.monotonic(),
+            unrest: SystemClock.monotonic(),
             left: false,
             swim,
             gossip: None,
@@ -148,10 +149,9 @@ impl Running {
         self.now().own.life
     }
 
-    /// This agent's name, and when it started.
-    pub(super) fn own(&self) -> (String, u64) {
-        let now = self.now();
-        (now.own.name.clone(), now.own.life)
+    /// When the list of living agents last changed by much, for its length.
+    pub(super) fn unrest(&self) -> Duration {
+        self.now().unrest
     }
 
     /// When this agent started to look for others.
@@ -299,8 +299,13 @@ impl Running {
                 gossip.live.keys().any(|(name, life)| !new.contains(&(name, *life)))
             }
             None => {
-                let new: BTreeSet<_> = now.swim.members().map(|agent| agent.address).collect();
-                self.endpoint.unanswered(OLDER_AFTER).iter().any(|from| !new.contains(from))
+                let mut senders = BTreeSet::from_iter(self.endpoint.unanswered(OLDER_AFTER));
+                if !senders.is_empty() {
+                    for agent in now.swim.members() {
+                        senders.remove(&agent.address);
+                    }
+                }
+                !senders.is_empty()
             }
         };
         // Tell the others, unless somebody has told them a moment ago.
@@ -350,6 +355,10 @@ impl Running {
                 let _ = handle.initiate_shutdown(); // `leave` was called meanwhile.
             }
         }
+        // Changes must not put this off: they never pause while a large cluster starts.
+        let mut look = interval(PAUSE);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        look.reset();
         loop {
             tokio::select! {
                 ended = &mut ended => return ended,
@@ -360,7 +369,7 @@ impl Running {
                     }
                     self.changed.notify_one();
                 }
-                () = sleep(PAUSE) => {
+                _ = look.tick() => {
                     if !self.needs_gossip() {
                         tracing::info!("the cluster is large: gossip stops, and SWIM goes on");
                         let _ = handle.initiate_shutdown(); // As above.
@@ -401,31 +410,56 @@ impl Running {
         spawn_chitchat(config, keys, &ForGossip(self.endpoint.clone())).await
     }
 
-    /// Publishes who is alive, each time that this changes.
+    /// Publishes and logs who is alive, each time that this changes.
     async fn publish(self: Arc<Self>) {
+        // This agent's life in the last list, if SWIM alone has made that list.
+        let mut by_swim = None;
+        let mut was_replaced = false;
+        let name = &self.settings.name;
         loop {
             self.changed.notified().await;
-            let (live, left) = self.combined();
-            let is_large = live.len() > self.gossip_max;
-            self.live.send_if_modified(|before| {
-                let has_changed = *before != live;
-                *before = live;
-                has_changed
+            let (own, changes, whole, left) = {
+                let mut now = self.now();
+                let before = by_swim;
+                by_swim = (now.gossip.is_none() && !now.left).then_some(now.own.life);
+                let whole = (by_swim.is_none() || by_swim != before).then(|| self.combined(&now));
+                (Arc::new(now.own.clone()), now.swim.changes(), whole, now.left)
+            };
+            let (life, mut difference) = (own.life, Difference::default());
+            self.live.send_modify(|live| {
+                difference = match whole {
+                    Some(whole) => Difference::replace(live, whole),
+                    None => {
+                        Difference::apply(live, changes.into_iter().chain([Change::Joined(own)]))
+                    }
+                };
             });
             if left {
                 return;
             }
-            if is_large {
+            let (difference, alive) = (difference.without(name), self.live.borrow().len());
+            if difference.is_unrest(alive) {
+                self.now().unrest = SystemClock.monotonic();
+            }
+            difference.log(alive);
+            let is_replaced = is_replaced(&self.live.borrow(), name, life);
+            if is_replaced && !was_replaced {
+                tracing::error!(
+                    "another agent with the name {name} started later: give each agent its own name \
+                     (--node)"
+                );
+            }
+            was_replaced = is_replaced;
+            if alive > self.gossip_max {
                 sleep(LIST_PAUSE).await;
             }
         }
     }
 
-    fn combined(&self) -> (Live, bool) {
-        let now = self.now();
-        let own = ((now.own.name.clone(), now.own.life), Arc::new(now.own.clone()));
+    fn combined(&self, now: &Now) -> Live {
+        let own = (key(&now.own), Arc::new(now.own.clone()));
         if now.left {
-            return (Live::from([own]), true);
+            return Live::from([own]);
         }
         let mut live = Live::new();
         let at = SystemClock.monotonic();
@@ -433,11 +467,11 @@ impl Running {
         let is_small = now.swim.count() <= self.gossip_max / 2;
         if !(is_small && now.gossip.as_ref().is_some_and(knows)) {
             let agents = now.swim.members().cloned();
-            live.extend(agents.map(|agent| ((agent.name.clone(), agent.life), agent)));
+            live.extend(agents.map(|agent| (key(&agent), agent)));
         }
         let by_gossip = now.gossip.iter().flat_map(|gossip| gossip.live.clone());
         live.extend(by_gossip.chain([own]));
-        (live, false)
+        live
     }
 
     /// Ends gossip, as if its task had panicked.

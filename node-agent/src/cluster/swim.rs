@@ -14,10 +14,13 @@
 //!   dead.
 //! - An agent that others take for dead tells them so with a new revision of itself.
 //! - One answer has a bounded size, however large the cluster is.
+//! - An agent asks again at once only after an answer that taught it much, and soon after a full one
+//!   that taught it anything.
+//! - Answers do not bring back dead agents that this one has forgotten.
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap, VecDeque},
+    collections::{BTreeMap, BinaryHeap, HashMap, VecDeque},
     net::SocketAddr,
     num::{NonZeroU8, NonZeroU32, NonZeroUsize},
     sync::{
@@ -29,9 +32,9 @@ use std::{
 
 use foca::{
     BroadcastHandler, Config, Foca, Identity, Invalidates, Notification, PeriodicParams,
-    PostcardCodec, Runtime, Timer,
+    PostcardCodec, Runtime, State, Timer,
 };
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -53,6 +56,12 @@ const NEWS_SENT: NonZeroU8 = NonZeroU8::new(8).unwrap();
 
 /// The most members in one answer.
 const ANSWER_MAX: usize = 400;
+
+/// An agent is far behind if a full answer changes one member for so many living ones that it names.
+const BEHIND: usize = 8;
+
+/// How many agents it asks then, one after the other, until one answers.
+const TRIES: u8 = 4;
 
 /// The most parts in which members are compared.
 const PARTS_MAX: usize = 256;
@@ -172,6 +181,14 @@ impl BroadcastHandler<Start> for Notices {
     }
 }
 
+/// A change of the living agents.
+pub(super) enum Change {
+    Joined(Arc<Agent>),
+    Lost(Arc<Agent>),
+    /// The second takes the place of the first, if that is alive.
+    Revised(Arc<Agent>, Arc<Agent>),
+}
+
 /// What foca wants to be done.
 #[derive(Default)]
 struct Todo {
@@ -179,16 +196,18 @@ struct Todo {
     packets: Vec<(SocketAddr, Message)>,
     timers: BinaryHeap<Reverse<(Duration, Timer<Start>, u64)>>,
     count: u64,
-    changed: bool,
+    changes: Vec<Change>,
 }
 
 impl Runtime<Start> for Todo {
     fn notify(&mut self, news: Notification<'_, Start>) {
         use Notification as News;
-        self.changed |= matches!(
-            news,
-            News::MemberUp(_) | News::MemberDown(_) | News::Rename(..) | News::Rejoin(_)
-        );
+        self.changes.push(match news {
+            News::MemberUp(start) => Change::Joined(start.agent.clone()),
+            News::MemberDown(start) => Change::Lost(start.agent.clone()),
+            News::Rename(old, new) => Change::Revised(old.agent.clone(), new.agent.clone()),
+            _ => return,
+        });
     }
 
     fn send_to(&mut self, to: Start, packet: &[u8]) {
@@ -212,6 +231,8 @@ pub(super) struct Swim {
     size: usize,
     /// Whether this agent was up to date once. From then on, what it learns is news for others too.
     is_joined: bool,
+    /// While this agent is far behind: how many more agents it asks if none answers.
+    tries: u8,
     next_compare: Duration,
     compare_pause: Duration,
     /// A notice about an agent of an earlier release has come.
@@ -235,6 +256,7 @@ impl Swim {
             random,
             size,
             is_joined: false,
+            tries: 0,
             next_compare: Duration::ZERO,
             compare_pause: COMPARE_FIRST,
             older,
@@ -264,17 +286,45 @@ impl Swim {
                 self.learn(vec![Known::alive(sender)], true)?;
                 self.answer(from, &parts);
             }
-            Message::Members { sender, mut members } => {
+            Message::Members { sender, members } => {
                 let is_whole = members.len() < ANSWER_MAX;
+                let living = members.iter().filter(|known| known.state() != State::Down).count();
+                let is_much = |count: usize| !is_whole && count * BEHIND > living;
+                let mut members = self.unknown(members);
+                let is_news = self.is_joined && !is_much(members.len());
                 members.push(Known::alive(sender));
-                self.learn(members, self.is_joined)?;
-                self.is_joined |= is_whole;
-                if !is_whole {
+                let before = self.todo.changes.len();
+                self.learn(members, is_news)?;
+                let learnt = self.todo.changes.len() - before;
+                let is_behind = is_much(learnt);
+                self.is_joined |= !is_behind;
+                self.tries = 0;
+                if is_behind {
+                    self.tries = TRIES;
                     self.compare(); // Not with the same agent, so that all have a share of the work.
+                } else if !is_whole && learnt > 0 {
+                    self.next_compare = self.next_compare.min(now + COMPARE_FIRST);
                 }
             }
         }
         Ok(())
+    }
+
+    /// What an answer may add to what this agent knows. This takes one pass over all members, where foca
+    /// takes one for each that it is given.
+    fn unknown(&self, mut members: Vec<Known>) -> Vec<Known> {
+        let mut ours: HashMap<u64, Option<&Known>> =
+            members.iter().map(|theirs| (theirs.id().id, None)).collect();
+        for known in self.foca.iter_membership_state() {
+            if let Some(place) = ours.get_mut(&known.id().id) {
+                *place = Some(known);
+            }
+        }
+        members.retain(|theirs| match ours[&theirs.id().id] {
+            Some(known) => known != theirs,
+            None => theirs.state() != State::Down || theirs.id() == self.foca.identity(),
+        });
+        members
     }
 
     fn learn(&mut self, members: Vec<Known>, is_news: bool) -> anyhow::Result<()> {
@@ -293,8 +343,16 @@ impl Swim {
         };
         // Also those that are dead, because the other agent may have missed that.
         let known = self.foca.iter_membership_state();
-        let mut members: Vec<Known> = known.filter(differs).cloned().collect();
-        let members = members.partial_shuffle(&mut self.random, ANSWER_MAX).0.to_vec();
+        let mut members: Vec<&Known> = known.filter(differs).collect();
+        if members.len() > ANSWER_MAX {
+            // Whole parts, from any one on: a part is asked for until none of its members is missing.
+            let (turn, salt) =
+                (self.random.random_range(0..ours.len()), self.random.random::<u64>());
+            members.select_nth_unstable_by_key(ANSWER_MAX, |known| {
+                ((part(known.id(), ours.len()) + turn) % ours.len(), known.id().id ^ salt)
+            });
+        }
+        let members = members.into_iter().take(ANSWER_MAX).cloned().collect();
         let sender = self.foca.identity().clone();
         self.todo.packets.push((to, Message::Members { sender, members }));
     }
@@ -311,7 +369,10 @@ impl Swim {
 
     /// Asks the agent at this address for members that this one does not know.
     pub(super) fn compare_with(&mut self, to: SocketAddr) {
-        let count = (self.foca.num_members() / 8).next_power_of_two().min(PARTS_MAX);
+        let count = match self.tries {
+            0 => (self.foca.num_members() / 8).next_power_of_two().min(PARTS_MAX),
+            _ => PARTS_MAX, // The cluster is larger than it seems.
+        };
         let message =
             Message::Compare { sender: self.foca.identity().clone(), parts: self.parts(count) };
         self.todo.packets.push((to, message));
@@ -319,6 +380,10 @@ impl Swim {
 
     /// Asks some agent.
     fn compare(&mut self) {
+        if self.tries > 0 {
+            self.tries -= 1;
+            self.next_compare = self.todo.now + PROBE_RTT;
+        }
         let count = self.foca.num_members();
         let chosen = self.foca.iter_members().nth(self.random.random_range(0..count.max(1)));
         if let Some(address) = chosen.map(|known| known.id().agent.address) {
@@ -374,9 +439,14 @@ impl Swim {
         packets.flatten().collect()
     }
 
-    /// Whether members have changed since the last call.
-    pub(super) fn has_changed(&mut self) -> bool {
-        std::mem::take(&mut self.todo.changed)
+    /// Whether [`Swim::changes`] has any.
+    pub(super) fn has_changed(&self) -> bool {
+        !self.todo.changes.is_empty()
+    }
+
+    /// What has happened to the other agents since the last call, in its order.
+    pub(super) fn changes(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.todo.changes)
     }
 
     /// The living agents, this one among them.
@@ -401,7 +471,6 @@ impl Swim {
         if let Err(e) = self.foca.change_identity(new, &mut self.todo) {
             tracing::debug!("could not tell the others: {e}");
         }
-        self.todo.changed = true;
     }
 
     /// Tells all agents that an agent of an earlier release is in the cluster.
@@ -452,5 +521,7 @@ fn config(size: usize) -> Config {
     }
 }
 
+#[cfg(test)]
+mod crowd;
 #[cfg(test)]
 mod tests;

@@ -9,13 +9,14 @@ use std::{
 use tierkeep::util::clock::{Clock as _, SystemClock};
 
 use super::*;
+use crate::cluster::live::{Difference, Live, key};
 
 /// Thousands of agents that know thousands of others do not fit into memory, unless what is equal is there
 /// once.
 pub(super) fn once_in_memory(agent: Agent) -> Arc<Agent> {
-    static KNOWN: OnceLock<Mutex<HashMap<SocketAddr, Vec<Arc<Agent>>>>> = OnceLock::new();
+    static KNOWN: OnceLock<Mutex<HashMap<u64, Vec<Arc<Agent>>>>> = OnceLock::new();
     let mut known = KNOWN.get_or_init(Mutex::default).lock().unwrap();
-    let same = known.entry(agent.address).or_default();
+    let same = known.entry(agent.life).or_default();
     if let Some(there) = same.iter().find(|there| ***there == agent) {
         return there.clone();
     }
@@ -41,6 +42,8 @@ struct Net {
     cut: Option<usize>,
     /// Of so many packets, one is lost.
     loses: Option<u64>,
+    /// The others, as the changes of the first few agents tell them.
+    lists: [Live; 4],
 }
 
 fn address(index: usize) -> SocketAddr {
@@ -53,17 +56,32 @@ fn index(address: SocketAddr) -> usize {
     (u32::from(ip) - 0x0a00_0000) as usize
 }
 
+/// Its name has 44 bytes.
+fn agent(at: usize) -> Agent {
+    let mut random = StdRng::seed_from_u64(at as u64);
+    let keys = [("label.zone", "eu-west-1a".into()), ("label.rack", format!("r{}", at / 16))];
+    Agent {
+        name: format!("i-{:015x}.eu-west-1.compute.internal", random.random::<u64>() >> 4),
+        life: 1_750_000_000_000 + random.random_range(0..1_000_000_000),
+        address: address(at),
+        keys: keys.map(|(key, value)| (key.into(), value)).into(),
+    }
+}
+
+/// The first of so many agents, which knows all others. They do not run.
+pub(super) fn knowing(count: usize, address: impl Fn(usize) -> SocketAddr) -> Swim {
+    let agent = |at| Agent { address: address(at), ..agent(at) };
+    let mut swim = Swim::new("test", agent(0), 0);
+    let start = |at| Start { id: swim.random.random(), revision: 0, agent: Arc::new(agent(at)) };
+    let others = (1..count).map(start).map(Known::alive).collect();
+    swim.learn(others, false).unwrap();
+    swim
+}
+
 impl Net {
     fn start(&mut self, cluster: &str) -> usize {
         let at = self.agents.len();
-        let keys = [("label.zone", "eu-west-1a"), ("label.rack", "r17")];
-        let agent = Agent {
-            name: format!("ip-10-0-{}-{}.eu-west-1.compute.internal", at / 256, at % 256),
-            life: 1_750_000_000_000 + at as u64,
-            address: address(at),
-            keys: keys.map(|(key, value)| (key.into(), value.into())).into(),
-        };
-        self.agents.push(Some(Swim::new(cluster, agent, at as u64)));
+        self.agents.push(Some(Swim::new(cluster, agent(at), at as u64)));
         self.ticks.push(Duration::MAX);
         at
     }
@@ -73,6 +91,13 @@ impl Net {
         let Some(swim) = &mut self.agents[at] else { return };
         swim.todo.now = self.now;
         deed(swim, self.now);
+        let changes = swim.changes();
+        if let Some(list) = self.lists.get_mut(at).filter(|_| !changes.is_empty()) {
+            Difference::apply(list, changes);
+            let mut others = swim.foca.iter_members().map(|known| &known.id().agent);
+            assert!(others.all(|agent| list.get(&key(agent)) == Some(agent)));
+            assert_eq!(list.len() + 1, swim.count());
+        }
         for (to, packet) in swim.packets() {
             self.count += 1;
             self.sent += packet.len() as u64;
@@ -248,4 +273,89 @@ fn other_clusters_and_noise_change_nothing() {
         let _ = swim.receive(address(9), &message, Duration::from_secs(31));
     }
     assert_eq!(swim.count(), 2);
+}
+
+/// `knower` answers all that `asker` asks, whomever it means, but at most so often. Returns how often.
+fn answers(asker: &mut Swim, knower: &mut Swim, most: usize) -> usize {
+    let is_question = |(_, packet): &(_, Vec<u8>)| {
+        matches!(postcard::from_bytes(&packet[size_of::<Mark>()..]), Ok(Message::Compare { .. }))
+    };
+    for count in 0..most {
+        let Some((_, question)) = asker.packets().into_iter().find(is_question) else {
+            return count;
+        };
+        knower.receive(address(1), &question, Duration::ZERO).unwrap();
+        for (_, answer) in knower.packets() {
+            asker.receive(address(0), &answer, asker.todo.now).unwrap();
+        }
+    }
+    most
+}
+
+/// An agent that has asked its seed, and the seed, which knows so many.
+fn joining(count: usize) -> (Swim, Swim) {
+    let mut new = Swim::new("test", agent(count), 1);
+    new.tick(Duration::ZERO);
+    new.compare_with(address(0));
+    (new, knowing(count, address))
+}
+
+fn declare_dead(swim: &mut Swim, count: usize) {
+    let others = swim.foca.iter_members().filter(|known| known.id().agent.address != address(0));
+    let dead = others.take(count).map(|known| Known::down(known.id().clone())).collect();
+    swim.learn(dead, false).unwrap();
+}
+
+#[test]
+fn an_agent_joins_ten_thousand_with_few_answers_though_one_is_lost() {
+    let (mut new, mut seed) = joining(10_000);
+    answers(&mut new, &mut seed, 3);
+    new.packets();
+    new.tick(PROBE_RTT);
+    let count = 3 + answers(&mut new, &mut seed, 1000);
+    assert_eq!(new.count(), 10_001);
+    assert!(count <= 40, "{count} answers, where 25 hold all");
+}
+
+#[test]
+fn an_agent_joins_where_most_are_dead_and_learns_only_the_living() {
+    let (mut new, mut seed) = joining(5_000);
+    declare_dead(&mut seed, 4_600);
+    answers(&mut new, &mut seed, 1000);
+    assert_eq!(new.count(), 401);
+    // Or it would hand them back to those that have forgotten them, for ever.
+    assert_eq!(new.foca.iter_membership_state().len(), 400);
+}
+
+#[test]
+fn an_agent_that_knows_of_more_deaths_than_others_does_not_keep_asking() {
+    let (mut new, mut seed) = joining(3_000);
+    answers(&mut new, &mut seed, 1000);
+    declare_dead(&mut new, 100);
+    new.compare();
+    assert_eq!(answers(&mut new, &mut seed, 100), 1);
+    assert_eq!(new.count(), 2_901);
+}
+
+#[test]
+fn an_agent_that_has_missed_more_than_an_answer_tells_asks_again_soon() {
+    let (mut new, mut seed) = joining(3_000);
+    answers(&mut new, &mut seed, 1000);
+    declare_dead(&mut seed, 60);
+    new.next_compare = COMPARE;
+    new.compare();
+    assert_eq!(answers(&mut new, &mut seed, 100), 1);
+    new.tick(COMPARE_FIRST);
+    answers(&mut new, &mut seed, 100);
+    assert_eq!(new.count(), 2_941);
+}
+
+#[test]
+fn a_few_that_come_and_go_are_unrest_only_in_a_small_cluster() {
+    let joined = |count| {
+        let changes = (0..count).map(|at| Change::Joined(Arc::new(agent(at))));
+        Difference::apply(&mut Live::new(), changes)
+    };
+    assert!(!joined(0).is_unrest(1) && joined(1).is_unrest(256));
+    assert!(!joined(10).is_unrest(10_000) && joined(ANSWER_MAX).is_unrest(10_000));
 }
