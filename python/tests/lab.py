@@ -55,6 +55,8 @@ class Node:
         self.root = lab.root / self.name
         self.processes: list[subprocess.Popen[Any]] = []
         self.labels: dict[str, str] = {}
+        # The `tierkeep` command that its agent is started with.
+        self.program = COMMAND
         self._holder: subprocess.Popen[str] | None = None
 
     def begin(self) -> None:
@@ -140,9 +142,8 @@ class Node:
         (self.root / "agent.toml").write_text(text)
         (self.root / "agent.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
-            agent = self.start(
-                COMMAND, "agent", "--config", f"{self.lab.here}/agent.toml", stdout=log, stderr=log
-            )
+            config = f"{self.lab.here}/agent.toml"
+            agent = self.start(self.program, "agent", "--config", config, stdout=log, stderr=log)
         end = time.monotonic() + 20
         while not (self.root / "agent.sock").exists():
             if agent.poll() is not None or time.monotonic() > end:
@@ -152,7 +153,7 @@ class Node:
 
     def status(self) -> Any:
         """`tierkeep status --cluster` there."""
-        text = self.run(COMMAND, "status", "--cluster", "--json", "--agent", self.socket)
+        text = self.run(self.program, "status", "--cluster", "--json", "--agent", self.socket)
         return json.loads(text)
 
     # -- what happens to it ------------------------------------------------------------------
@@ -165,10 +166,21 @@ class Node:
         """Its cable is in again."""
         run("ip", "-n", self.lab.hub, "link", "set", f"v{self.name}", "up")
 
-    def kill(self) -> None:
-        """Every process on it dies at once."""
+    def _signal(self, number: int) -> None:
         for process in self.processes:
-            process.send_signal(signal.SIGKILL)
+            process.send_signal(number)
+
+    def hang(self) -> None:
+        """Its processes stand still. Its kernel takes connections, and nothing answers them."""
+        self._signal(signal.SIGSTOP)
+
+    def wake(self) -> None:
+        """Its processes go on where they stood."""
+        self._signal(signal.SIGCONT)
+
+    def kill(self, number: int = signal.SIGKILL) -> None:
+        """Every process on it ends, by this signal."""
+        self._signal(number)
         for process in self.processes:
             process.wait(20)
         self.processes.clear()

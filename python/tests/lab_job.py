@@ -2,7 +2,7 @@
 
 One process a node imports torch once and forks a rank whenever a line of JSON on its input asks
 for one: a job that is started hundreds of times would else spend its time on imports. What a rank
-has to say is a line of JSON on the output.
+has to say is a line of JSON on the output. An empty wish is answered with "ready".
 
 The training is exact: integers are summed over the ranks, so that the state after each step is a
 function of the step, the rank and the world, whoever computes it (`expected`).
@@ -11,11 +11,15 @@ function of the step, the rank and the world, whoever computes it (`expected`).
 from __future__ import annotations
 
 import datetime
+import gc
+import itertools
 import json
 import os
 import signal
 import sys
+import time
 import zlib
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -45,16 +49,19 @@ class State:
         return zlib.crc32(self.momentum.tobytes(), zlib.crc32(self.weights.tobytes()))
 
 
-def expected(world: int, steps: int, numbers: int = NUMBERS) -> list[list[int]]:
+def checksums(world: int, numbers: int) -> Iterator[list[int]]:
     """The checksum of every rank's state after 0, 1, ... steps."""
     ranks = [State(rank, numbers) for rank in range(world)]
-    found = [[state.crc() for state in ranks]]
-    for step in range(1, steps + 1):
+    for step in itertools.count(1):
+        yield [state.crc() for state in ranks]
         total = sum(state.own() for state in ranks)
         for state in ranks:
             state.train(step, total)
-        found.append([state.crc() for state in ranks])
-    return found
+
+
+def expected(world: int, steps: int, numbers: int = NUMBERS) -> list[list[int]]:
+    """The `checksums` up to a step."""
+    return list(itertools.islice(checksums(world, numbers), steps + 1))
 
 
 def say(**words: Any) -> None:
@@ -104,6 +111,7 @@ def train(wish: dict[str, Any]) -> None:
     say(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
     waiting: list[Any] = []
     while step < wish["steps"]:
+        time.sleep(wish.get("step_s", 0))
         total = torch.tensor([state.own()], dtype=torch.int64)
         dist.all_reduce(total)
         step += 1
@@ -111,12 +119,17 @@ def train(wish: dict[str, Any]) -> None:
         waiting.append(ckpt.save(step, tensors))
         if wish.get("wait"):
             waiting[-1].wait("peer", 60)
-        for save in waiting:
-            if save.progress().peer:
+        for save in list(waiting):
+            progress = save.progress()
+            if progress.peer:
                 say(event="peer", rank=rank, step=save.step)
-            if save.progress().object:
+            if progress.object:
                 say(event="object", rank=rank, step=save.step)
-        waiting = [save for save in waiting if not save.progress().done]
+            if progress.done:
+                say(
+                    event="saved", rank=rank, step=save.step, peer=progress.peer, why=progress.error
+                )
+                waiting.remove(save)
     ckpt.wait_all("peer", 60)
     say(event="end", rank=rank, step=step, crc=state.crc())
     ckpt.close()
@@ -158,9 +171,13 @@ def main() -> None:
     import tierkeep  # noqa: F401
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody asks how a rank ended.
+    gc.freeze()  # Or a collection in a rank copies every page that the imports have filled.
     say(event="ready")
     for line in sys.stdin:
         wish = json.loads(line)
+        if not wish:
+            say(event="ready")
+            continue
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import queue
@@ -13,10 +14,37 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lab import Lab, Node
+import pytest
+from lab import Lab, LabUnavailableError, Node, check
+from lab_job import checksums
 from servers import BUCKET
 
 SCRIPT = str(Path(__file__).with_name("lab_job.py"))
+ENDLESS = 10**9  # Steps of a job that runs until it is killed.
+
+
+def needs_lab() -> None:
+    """Skips the test where there can be no lab, or fails it with `TIERKEEP_LAB=require`."""
+    try:
+        check()
+    except LabUnavailableError as e:
+        if os.environ.get("TIERKEEP_LAB") == "require":
+            raise
+        pytest.skip(f"NO LAB, nothing between nodes is tested: {e}")
+
+
+class Truth:
+    """What every rank's state is after each step."""
+
+    def __init__(self, world: int, numbers: int) -> None:
+        self._next = checksums(world, numbers)
+        self._crcs: list[list[int]] = []
+
+    def holds(self, said: dict[int, dict[str, Any]]) -> None:
+        for rank, words in said.items():
+            while len(self._crcs) <= words["step"]:
+                self._crcs.append(next(self._next))
+            assert words["crc"] == self._crcs[words["step"]][rank], words
 
 
 class Launcher:
@@ -30,6 +58,8 @@ class Launcher:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            # Each rank would warn that the nodes' addresses have no names.
+            env={**os.environ, "TORCH_CPP_LOG_LEVEL": "ERROR"},
         )
         threading.Thread(target=self._listen, daemon=True).start()
 
@@ -71,14 +101,19 @@ class Job:
         self.on_peers = 0
         # And in the bucket.
         self.in_bucket = 0
+        # Each rank's saves that have come to their end, good or bad.
+        self.saved: list[dict[str, Any]] = []
 
     def __enter__(self) -> Job:
         for node in self.lab.nodes:
             self._launcher(node)
+        self._all_ready()
+        return self
+
+    def _all_ready(self) -> None:
         ready = 0
         while ready < len(self._launchers):
-            ready += self._hear(60)["event"] == "ready"
-        return self
+            ready += self._hear(180)["event"] == "ready"
 
     def __exit__(self, *_: object) -> None:
         self.kill()
@@ -121,8 +156,10 @@ class Job:
             while Path(f"/proc/{pid}").exists():
                 time.sleep(0.005)
         self.pids = {}
-        while not self._heard.empty():
-            self._note(self._heard.get())
+        # Their last words come before these answers, so none is taken for the next start's.
+        for launcher in self._launchers.values():
+            launcher.start()
+        self._all_ready()
 
     def _hear(self, within: float) -> dict[str, Any]:
         said = self._heard.get(timeout=within)
@@ -139,6 +176,8 @@ class Job:
                 self.on_peers = max(self.on_peers, said["step"])
             case "object":
                 self.in_bucket = max(self.in_bucket, said["step"])
+            case "saved":
+                self.saved.append(said)
             case "end":
                 self.ended[said["rank"]] = said
             case "failed":
@@ -148,12 +187,15 @@ class Job:
         """Listens until something is there."""
         end = time.monotonic() + within
         while not there():
-            assert not self.failed, self.failed
-            left = end - time.monotonic()
-            try:
-                self._hear(max(0.01, min(left, 1)))
-            except queue.Empty:
-                assert left > 0, (what, self.resumed, self.ended, self.logs())
+            assert not self.failed, f"{what}: {self.failed}\n{self.logs()}"
+            assert time.monotonic() < end, f"{what}: {self.resumed} {self.ended}\n{self.logs()}"
+            with contextlib.suppress(queue.Empty):
+                self._hear(1)
+
+    def goes_on(self, steps: int = 1) -> None:
+        """Listens until other nodes hold a step that is newer by so many."""
+        wanted = self.on_peers + steps
+        self.until(lambda: self.on_peers >= wanted, 90, "a newer step on peers")
 
     def listen(self, seconds: float) -> None:
         """Listens for so long."""
@@ -197,11 +239,11 @@ class BucketJob(Job):
         return {"destination": self.url, "bucket": self._bucket}
 
 
-def copies(lab: Lab, step: int, world: int) -> list[int]:
+def copies(nodes: list[Node], step: int, world: int) -> list[int]:
     """How many nodes hold each rank's shard of a step in RAM, whole as it seems."""
     found = [0] * world
-    for node in lab.nodes:
-        listing = node.run("sh", "-c", f"ls -1 {lab.here}/ram/tierkeep/*/{step:020}/* || true")
+    for node in nodes:
+        listing = node.run("sh", "-c", f"ls -1 {node.lab.here}/ram/tierkeep/*/{step:020}/* || true")
         for rank in range(world):
             names = (f"rank-{rank:06}.json", f"rank-{rank:06}-")
             found[rank] += all(name in listing for name in names)

@@ -9,21 +9,22 @@ from __future__ import annotations
 import json
 import os
 import random
+import statistics
 import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import servers
-from lab import COMMAND, HUB, Lab, LabUnavailableError, check, lab, run
-from lab_job import expected
-from lab_jobs import BucketJob, Job, copies
+from lab import COMMAND, HUB, Lab, Node, lab, run
+from lab_jobs import ENDLESS, BucketJob, Job, Truth, copies, needs_lab
 
 import tierkeep
 
 KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
+# Fewer by default where a node hangs, because the leader waits 10 s for it each time.
+HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
 SEED = int(os.environ.get("TIERKEEP_KILL_SEED") or time.time_ns() % 1_000_000)
 SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
@@ -31,67 +32,82 @@ SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
 
 @pytest.fixture(autouse=True)
 def _here() -> None:
-    try:
-        check()
-    except LabUnavailableError as e:
-        if os.environ.get("TIERKEEP_LAB") == "require":
-            raise
-        pytest.skip(f"NO LAB, nothing between nodes is tested: {e}")
+    needs_lab()
 
 
-class Truth:
-    """What every rank's state is after each step."""
+class Kills:
+    """Strikes the nodes of a job at random moments, and checks each start after that."""
 
-    def __init__(self, world: int, steps: int, numbers: int) -> None:
-        self._crcs = expected(world, steps, numbers)
+    def __init__(self, job: Job) -> None:
+        print(f"TIERKEEP_KILL_SEED={SEED}")
+        self.job = job
+        self.rng = random.Random(SEED)
+        self.truth = Truth(job.world, SMALL)
+        self._struck = 0.0
+        self._seconds: list[float] = []
+        job.start(job.lab.nodes, ENDLESS)
+        assert job.has_resumed() == 0
+        job.goes_on(2)
 
-    def holds(self, said: dict[int, dict[str, Any]]) -> None:
-        for rank, words in said.items():
-            assert words["crc"] == self._crcs[words["step"]][rank], words
+    def strike(self, lost: list[Node], hanging: Node | None = None) -> None:
+        # At any of the five steps from one write to disk to the next, and anywhere in it.
+        self.job.goes_on(self.rng.randrange(5))
+        self.job.listen(self.rng.uniform(0, 0.1))
+        self._struck = time.monotonic()
+        for node in filter(None, [*lost, hanging]):
+            node.hang()  # At the same moment: to pull the cables takes a while.
+        for node in lost:
+            node.lose()
+        self.job.kill()  # The launcher kills what is left of the job.
+
+    def resumes(self, safe: int) -> None:
+        """The job that was started has `safe` or a newer step, bit for bit, and saves again."""
+        step = self.job.has_resumed(90)
+        assert step >= safe, f"after {len(self._seconds)} kills:\n{self.job.logs()}"
+        self.truth.holds(self.job.resumed)
+        self.job.until(lambda: self.job.on_peers > step, 90, "a newer step on peers")
+
+    def is_over(self) -> None:
+        self._seconds.append(time.monotonic() - self._struck)
+
+    def summary(self) -> str:
+        median, longest = statistics.median(self._seconds), max(self._seconds)
+        return (
+            f"{len(self._seconds)} kills; from the kill to a new step on peers: "
+            f"median {median:.1f} s, longest {longest:.1f} s"
+        )
+
+
+def replace(nodes: list[Node]) -> None:
+    for node in nodes:
+        node.replace()
+        node.start_agent()
 
 
 def kill_and_resume(made: Lab, world: int, replicas: int, victims: int, trials: int) -> None:
     """Kills `victims` nodes at once, wipes them, and resumes; again and again."""
-    rng = random.Random(SEED)
-    print(f"TIERKEEP_KILL_SEED={SEED}")
-    truth = Truth(world, 60 * (trials + 2), SMALL)
-    most = 60 * (trials + 2)
-    lost = 0
     with Job(made, world, replicas, numbers=SMALL) as job:
-        job.start(made.nodes, most)
-        assert job.has_resumed() == 0
-        job.until(lambda: job.on_peers >= 2, 60, "a step on peers")
-        for trial in range(trials):
-            job.listen(rng.uniform(0, 1.5))
-            victim_nodes = rng.sample(made.nodes, victims)
-            for node in victim_nodes:
-                node.lose()
-            # The launcher kills what is left of the job, and starts it anew.
-            job.kill()
+        kills = Kills(job)
+        for _ in range(trials):
+            lost = kills.rng.sample(made.nodes, victims)
+            kills.strike(lost)
             safe = job.on_peers
-            for node in victim_nodes:
-                node.replace()
-                node.start_agent()
-            job.start(made.nodes, most)
-            step = job.has_resumed()
-            names = [node.name for node in victim_nodes]
-            assert step >= safe, (trial, names, step, safe, job.logs())
-            truth.holds(job.resumed)
-            lost += step == safe
-            before = job.on_peers
-            job.until(lambda b=before: job.on_peers > b, 60, "a newer step on peers")  # type: ignore[misc]
-        print(f"{trials} kills, the newest step was what had been told in {lost} of them")
+            replace(lost)
+            job.start(made.nodes, ENDLESS)
+            kills.resumes(safe)
+            kills.is_over()
+        print(f"{victims} of {len(made.nodes)} nodes killed: {kills.summary()}")
         # The replacements have their copies, too.
         job.kill()
         # (What is durable on disk need not stay in RAM once a job has ended: nothing goes there.)
         job.start(made.nodes, job.has_resumed() + 3, disk_every=1_000_000)
         job.has_resumed()
         job.has_ended()
-        truth.holds(job.ended)
+        kills.truth.holds(job.ended)
         step, end = job.ended[0]["step"], time.monotonic() + 20
-        while min(held := copies(made, step, world)) < 1 + replicas and time.monotonic() < end:
+        while min(held := copies(made.nodes, step, world)) < 1 + replicas:
+            assert time.monotonic() < end, (step, held)
             time.sleep(0.5)  # An agent may be making a copy anew.
-        assert min(held) >= 1 + replicas, (step, held)
 
 
 @pytest.fixture(scope="module")
@@ -109,9 +125,46 @@ def test_with_two_copies_any_two_nodes_are_killed_and_wiped() -> None:
         kill_and_resume(made, world=8, replicas=2, victims=2, trials=KILLS)
 
 
+def test_two_nodes_are_killed_at_once_while_a_third_hangs() -> None:
+    """One node more is silent than two copies allow for. If the others have every shard, the job
+    goes on without the one that hangs. If not, it takes nothing older, and goes on when that wakes.
+    """
+    with lab(6) as made, Job(made, 6, replicas=2, numbers=SMALL) as job:
+        kills, needed = Kills(job), 0
+        for trial in range(HANGS):
+            hanging, *lost = kills.rng.sample(made.nodes, 3)
+            kills.strike(lost, hanging)
+            safe = job.on_peers
+            left = [node for node in made.nodes if node not in (hanging, *lost)]
+            # The agents may be some steps ahead of what the ranks have said.
+            suffice = any(all(copies(left, step, job.world)) for step in range(safe, safe + 8))
+            # Every other time, new hosts are there before the job starts.
+            early, late = (lost, []) if trial % 2 else ([], lost)
+            replace(early)
+            job.start([node for node in made.nodes if node in left + early], ENDLESS)
+            if not suffice:
+                needed += 1
+                job.listen(13)  # The leader waits 10 s for an answer, and then judges without it.
+                hanging.wake()
+            kills.resumes(safe)
+            kills.is_over()
+            # It wakes with what it knew of the start before, and all nodes get ranks again.
+            hanging.wake()
+            job.kill()
+            safe = job.on_peers
+            replace(late)
+            made.gathered(made.nodes, 60)
+            job.start(made.nodes, ENDLESS)
+            kills.resumes(safe)
+        print(
+            f"2 of 6 nodes killed while 1 hangs: {kills.summary()}; "
+            f"{needed} times it had a shard's last copy, and was woken after 13 s"
+        )
+
+
 def test_a_partition_in_the_middle_of_saves_costs_nothing_that_was_told(four: Lab) -> None:
     """Half of the nodes do not hear the other half, for `TIERKEEP_PARTITION_SECONDS`."""
-    truth = Truth(8, 400, SMALL)
+    truth = Truth(8, SMALL)
     with Job(four, 8, numbers=SMALL, run="parted") as job:
         job.start(four.nodes, 400)
         job.has_resumed()
@@ -132,7 +185,7 @@ def test_a_partition_in_the_middle_of_saves_costs_nothing_that_was_told(four: La
 
 
 def test_a_hint_to_a_new_node_has_its_shards_there_before_its_ranks_are() -> None:
-    truth = Truth(6, 60, SMALL)
+    truth = Truth(6, SMALL)
     with lab(3) as made, Job(made, 6, numbers=SMALL) as job:
         job.start(made.nodes, 60)
         job.has_resumed()
@@ -186,7 +239,7 @@ def test_what_was_cut_is_put_together_from_other_nodes_by_fewer_and_by_more_rank
 def test_a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_fewer_nodes(
     tmp_path: Path, has_disk: bool
 ) -> None:
-    world, truth = 6, Truth(6, 400, SMALL)
+    world, truth = 6, Truth(6, SMALL)
     with Lab(4) as made:
         within = ["ip", "netns", "exec", made.hub]
         with (
