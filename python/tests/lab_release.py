@@ -1,0 +1,57 @@
+"""Builds the `tierkeep` command of the last release from git's history, and prints its path.
+
+    python python/tests/lab_release.py
+
+It is built once, into `build/`, without optimisation: `test_lab_upgrade.py` moves few bytes.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+#: Release 0.1.
+COMMIT = "68090fc3c6e1149ef7c6aabe4adb2c5ddfd8e8f1"
+ROOT = Path(__file__).resolve().parents[2]
+CHEAPEST = {
+    "CARGO_PROFILE_DEV_OPT_LEVEL": "0",
+    "CARGO_PROFILE_DEV_DEBUG": "false",
+    "CARGO_PROFILE_DEV_DEBUG_ASSERTIONS": "false",
+    "CARGO_PROFILE_DEV_OVERFLOW_CHECKS": "false",
+    "CARGO_INCREMENTAL": "0",
+}
+
+
+def build(command: Path) -> None:
+    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode != 0:
+        sys.exit(
+            f"error: git has no commit {COMMIT[:7]} here: {archive.stderr.decode().strip()}\n"
+            "hint: a shallow clone gets it with `git fetch --unshallow`"
+        )
+    source = command.with_name("source")
+    source.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
+    print("building the last release: some minutes, once", file=sys.stderr)
+    subprocess.run(
+        ["cargo", "build", "--locked", "--package", "tierkeep-agent", "--target-dir", "target"],
+        cwd=source,
+        env={**os.environ, **CHEAPEST},
+        check=True,
+    )
+    (source / "target" / "debug" / "tierkeep").rename(command)
+    shutil.rmtree(source)
+
+
+def main() -> None:
+    command = ROOT / "build" / f"release-{COMMIT[:7]}" / "tierkeep"
+    if not command.exists():
+        build(command)
+    print(command)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,85 @@
+"""A job whose agents are upgraded from the last release while it saves: `make test-upgrade`.
+
+`TIERKEEP_OLD_COMMAND` is that release's `tierkeep`, which `lab_release.py` builds. The trainers are
+of the present code all the time.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import re
+import signal
+
+import pytest
+from lab import COMMAND, Lab, Node
+from lab_jobs import ENDLESS, Job, Truth, needs_lab
+
+OLD = os.environ.get("TIERKEEP_OLD_COMMAND", "")
+WORLD = 8
+NUMBERS = 50_000
+#: How the two releases say that a tier leaves a step out on purpose.
+SKIPPED = re.compile("not due for disk|skipped for (disk|other nodes) because")
+
+pytestmark = pytest.mark.skipif(
+    not OLD, reason="NO UPGRADE from the last release is tested: `make test-upgrade` builds it"
+)
+
+
+class Upgrade:
+    """What happens to the job, and what must hold after it."""
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.truth = Truth(WORLD, NUMBERS)
+
+    def upgrade(self, node: Node) -> None:
+        """The same ranks go on with the next agent."""
+        node.kill(signal.SIGTERM)
+        node.program = COMMAND
+        node.start_agent()
+        self.job.lab.gathered(self.job.lab.nodes, 60)
+        self.job.listen(0.5)  # What was said meanwhile is no sign that it goes on.
+        self.job.goes_on(6)  # One of them goes to disk.
+
+    def lose(self, node: Node) -> None:
+        """An empty host with the same release takes its place."""
+        node.lose()
+        self.job.kill()
+        safe = self.job.on_peers
+        node.replace()
+        node.start_agent()
+        self.job.start(self.job.lab.nodes, ENDLESS)
+        assert self.job.has_resumed() >= safe, self.job.logs()
+        self.truth.holds(self.job.resumed)
+        self.job.goes_on(6)
+
+
+@pytest.mark.parametrize("leader", ["old", "new"])
+def test_agents_are_upgraded_one_by_one_and_nodes_are_lost_meanwhile(leader: str) -> None:
+    needs_lab()
+    assert not filecmp.cmp(OLD, COMMAND), "TIERKEEP_OLD_COMMAND is the present command"
+    with Lab(4) as made, Job(made, WORLD, numbers=NUMBERS, step_s=0.1) as job:
+        for node in made.nodes:
+            node.program = os.path.realpath(OLD)
+        made.start_agents()
+        job.start(made.nodes, ENDLESS)
+        assert job.has_resumed() == 0
+        job.goes_on(6)
+        trial = Upgrade(job)
+        # Rank 0 is on the first node.
+        *order, last = made.nodes if leader == "new" else made.nodes[::-1]
+        # Lost are a node of each release, and the leader's.
+        for node, lost in zip(order, (order[2], order[1], made.nodes[0]), strict=True):
+            trial.upgrade(node)
+            trial.lose(lost)
+        trial.upgrade(last)
+        trial.lose(order[1])
+        failed = [said for said in job.saved if said["why"] and not SKIPPED.search(said["why"])]
+        on_peers = sum(said["peer"] for said in job.saved)
+        print(
+            f"leader's agent {leader}: 4 agents upgraded, 4 nodes lost, {job.on_peers} steps; "
+            f"{len(job.saved)} saves of {WORLD} ranks, {on_peers} on peers, {len(failed)} failed"
+        )
+        for said in failed:
+            print(f"  step {said['step']}, rank {said['rank']}: {said['why']}")
