@@ -103,6 +103,7 @@ pub(crate) fn in_force<'py>(py: Python<'py>, config: &Config) -> PyResult<Bound<
     settings.set_item("metric", &config.metric)?;
     settings.set_item("mode", config.mode.map(Mode::name))?;
     settings.set_item("replicas", config.replicas)?;
+    settings.set_item("redundancy", config.redundancy.to_string())?;
     if let Some(bucket) = &config.bucket {
         settings.set_item("object", &bucket.url)?;
         settings.set_item("object_every", bucket.every)?;

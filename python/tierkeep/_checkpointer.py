@@ -110,6 +110,8 @@ class Checkpointer(Resuming):
         replicas: how many other nodes hold a copy of each rank's shard in RAM, so that this many
             nodes can be lost at once; at most 16. Default: 1 if the agent knows other agents
             (`gossip`), else none.
+        redundancy: `"copies"` (default), or `"xor:8"`: groups of 8 nodes hold parity in place of
+            copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
         slots: how many snapshots RAM holds for this rank: at least 2, or 3 without a disk.
         disk_every: steps divisible by this number go to disk.
         keep_last, keep_every: what stays on disk: this many of the newest checkpoints, and the
@@ -174,6 +176,7 @@ class Checkpointer(Resuming):
         ram_dir: str | os.PathLike[str] | None = None,
         ram_bytes_max: int | str | None = None,
         replicas: int | None = None,
+        redundancy: str | None = None,
         slots: int | None = None,
         disk_every: int | None = None,
         keep_last: int | None = None,
@@ -232,6 +235,7 @@ class Checkpointer(Resuming):
             "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
             "ram_bytes_max": ram_bytes_max,
             "replicas": replicas,
+            "redundancy": redundancy,
             "never_skips": not self._skip_if_busy,
             "slots": slots,
             **of_disk((path, url), said),

@@ -3,11 +3,15 @@
 //!
 //! Values from the other side are checked here, before they are used.
 
-use tierkeep_proto::trainer::{self as wire, failure};
+use prost::Message as _;
+use tierkeep_proto::{
+    peer::{NodeList, NodeRanks},
+    trainer::{self as wire, failure},
+};
 
 use crate::{
     catalog::attempt::AttemptRecord,
-    error::{Error, ErrorKind, Hint, Result},
+    error::{Context, Error, ErrorKind, Hint, Result},
     format::record,
     ids::{Id, Step},
     tier::TierKind,
@@ -92,6 +96,19 @@ pub(crate) fn record_bytes(record: &AttemptRecord) -> Result<Vec<u8>> {
 
 pub(crate) fn record_of(bytes: &[u8]) -> Result<AttemptRecord> {
     record::open(bytes, "an attempt record from the other side")
+}
+
+/// The nodes of a roster, as they travel.
+pub(crate) fn nodes_bytes(nodes: Vec<NodeRanks>) -> Result<Vec<u8>> {
+    zstd::bulk::compress(&NodeList { nodes }.encode_to_vec(), 1)
+        .doing(|| "compress the roster".into())
+}
+
+pub(crate) fn nodes_of(bytes: &[u8]) -> Result<Vec<NodeRanks>> {
+    let list = zstd::bulk::decompress(bytes, FRAME_BYTES_MAX)
+        .ok()
+        .and_then(|plain| NodeList::decode(&*plain).ok());
+    Ok(list.ok_or_else(|| Error::invalid("a roster that cannot be read"))?.nodes)
 }
 
 pub(crate) fn tier(kind: TierKind) -> wire::Tier {

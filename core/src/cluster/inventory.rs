@@ -53,6 +53,8 @@ pub(crate) struct Inventory {
     ram: Contents,
     disk: Contents,
     parity: parity::KnownParity,
+    /// Some agents are of release 0.1.
+    pub(crate) has_older_agents: bool,
 }
 
 /// What one tier of all nodes has.
@@ -126,15 +128,19 @@ impl Inventory {
         nodes: &[String],
         within: Duration,
     ) -> (Arc<Self>, Vec<(String, Error)>) {
-        let (ram, disk, parity) = Default::default();
-        let mut all = Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity };
+        let (ram, disk, parity, has_older_agents) = Default::default();
+        let mut all =
+            Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity, has_older_agents };
         let mut silent = Vec::new();
         let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}), within);
         for (node, answer) in nodes.iter().zip(answers) {
             let tiers = match answer {
                 Ok(Answer::Inventory(said)) => Ok(said.tiers),
                 Ok(_) => Err(unexpected_answer(node)),
-                Err(e) if e.kind() == ErrorKind::Invalid => list_older(peers, node),
+                Err(e) if e.kind() == ErrorKind::Invalid => {
+                    all.has_older_agents = true;
+                    list_older(peers, node)
+                }
                 Err(e) => Err(e),
             };
             // An answer counts whole or not at all. Else its first half would be taken for the next node's.

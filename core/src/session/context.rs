@@ -77,6 +77,8 @@ pub(crate) struct RankStorage {
     pub(crate) bucket: Option<Arc<dyn Tier>>,
     /// True in an agent. Its trainer reads shards through descriptors of files on this node.
     pub(crate) is_hosted: bool,
+    /// The trainer is of release 0.1, and has to read the attempt's record.
+    pub(crate) has_older_trainer: AtomicBool,
     pub(crate) pool: Arc<SlotPool>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,

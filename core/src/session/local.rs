@@ -169,7 +169,16 @@ impl LocalSession {
             pid,
         });
         let is_hosted = !mapped;
-        let storage = RankStorage { context, ram, disk, bucket, is_hosted, pool, peers };
+        let storage = RankStorage {
+            context,
+            ram,
+            disk,
+            bucket,
+            is_hosted,
+            has_older_trainer: false.into(),
+            pool,
+            peers,
+        };
         let start_lock = if storage.config.leads() { Some(storage.start_lock()?) } else { None };
         Ok(Self {
             storage,

@@ -213,3 +213,22 @@ fn damage_on_a_nodes_disk_is_mended_from_the_bucket() {
     let bad = found.shard(&info.key, tierkeep::ids::Rank(0)).unwrap().verify();
     assert!(bad.is_empty(), "{bad:?}");
 }
+
+#[test]
+fn every_node_prunes_old_attempt_records() {
+    let (world, _bucket) = world(&["a", "b", "c"]);
+    let job = Job::start(&world, &["a", "b", "c"], 3, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Object);
+    (0..70).for_each(|_| assert_eq!(job.resume(), 1));
+    job.train([2], Level::Object);
+    let records = |ckpt: &Checkpointer| {
+        let config = ckpt.config();
+        [config.ram_dir(), config.home()].map(|run| common::files(&run.join("attempts")).len())
+    };
+    let files = job.each(records).concat();
+    assert!(files.iter().all(|count| (48..=50).contains(count)), "{files:?}");
+    world.lose("a");
+    world.begin("d");
+    assert_eq!(Job::start(&world, &["d", "b", "c"], 3, 1).resume(), 2);
+}

@@ -281,8 +281,19 @@ enum Fate {
 
 /// Whether release 0.1 did not know this request.
 fn is_new(request: &wire::Request) -> bool {
-    use Ask::{Batch, CheckShards, Relay, TakeInventory};
-    matches!(request.ask, Some(Batch(_) | CheckShards(_) | Relay(_) | TakeInventory(_)))
+    use Ask::{Batch, CheckShards, Forward, Joins, Relay, Report, TakeInventory};
+    matches!(
+        request.ask,
+        Some(
+            Batch(_)
+                | CheckShards(_)
+                | Forward(_)
+                | Joins(_)
+                | Relay(_)
+                | Report(_)
+                | TakeInventory(_)
+        )
+    )
 }
 
 /// All nodes are on one machine: what is one path for all of them is one for each here.

@@ -1,7 +1,6 @@
 //! The machines of a simulated cluster, each with RAM, a disk and an agent, and what can happen to them.
 
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
@@ -20,6 +19,7 @@ use crate::{
         self, disk,
         process::{self, Process},
     },
+    stand_in::Shards,
 };
 
 /// How long gossip takes to find an agent, or to miss one (benches/RESULTS.md).
@@ -40,6 +40,12 @@ pub struct Machine {
     pub is_older: bool,
     /// Until when its cores are busy with messages.
     pub busy_until: Duration,
+    /// As a relay it is older, and in all else new.
+    pub is_older_relay: bool,
+    /// What it was last told about the leader.
+    pub led: Option<tierkeep_proto::peer::Led>,
+    /// The shards of stand-ins that it holds.
+    pub held: Vec<Shards>,
     pub sent: u64,
     pub received: u64,
 }
@@ -50,8 +56,6 @@ pub struct State {
     pub weather: Weather,
     /// With a small one, small clusters have relays too.
     pub fan_out: usize,
-    /// How many requests of each kind were sent.
-    pub requests: BTreeMap<&'static str, u64>,
 }
 
 pub struct Cluster {

@@ -15,6 +15,8 @@ mod common;
 mod dice;
 mod faults;
 mod job;
+mod large;
+mod stand_in;
 mod network;
 mod oracle;
 mod os;
@@ -23,7 +25,7 @@ mod trial;
 
 #[test]
 fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
-    seeds::check(200, trial::run);
+    seeds::check(200, usize::MAX, trial::run);
 }
 
 #[test]
@@ -35,4 +37,10 @@ fn a_seed_repeats_exactly() {
         assert_eq!(first, second);
     }
     assert_ne!(stories[0], stories[1]);
+}
+
+#[test]
+fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
+    // One at a time, because 10,000 nodes take most of the threads that Linux allows by default.
+    seeds::check(3, 1, large::run);
 }

@@ -13,7 +13,7 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
     cluster::{Cluster, GOSSIP, name, number},
-    common, os,
+    common, os, stand_in,
 };
 
 /// One way through a data center.
@@ -96,30 +96,69 @@ impl Link {
         if breaks { Err(ErrorKind::ConnectionReset) } else { Ok(()) }
     }
 
-    /// Sends `bytes` to a node, runs `work` in its agent, and brings back the result, which has a size too.
-    fn call<T: Send + 'static>(
+    /// Sends `bytes` to a node, and brings back what `answer` returns by the deadline, which has a size too.
+    fn round_trip<T>(
         &self,
         to: usize,
         (bytes, within): (usize, Duration),
-        work: impl FnOnce(&AgentServer) -> (T, usize) + Send + 'static,
+        answer: impl FnOnce(Duration) -> Option<(T, usize)>,
     ) -> Result<T> {
         let deadline = os::now() + within;
-        let call = || {
+        let trip = || {
             let silent_since = self.cluster.state().machines[to].silent_since;
             if silent_since.is_some_and(|since| os::now() >= since + GOSSIP) {
                 return Err(ErrorKind::HostUnreachable);
             }
+            if silent_since.is_some() && self.cluster.state().machines[to].agent.is_none() {
+                return Err(time_out(deadline));
+            }
             self.travel([self.node, to], bytes, deadline)?;
-            let Some((result, bytes)) =
-                self.cluster.agent(to).call(|agent| work(agent)).until(deadline)
-            else {
+            let Some((result, bytes)) = answer(deadline) else {
                 let is_off = self.cluster.state().machines[to].is_off;
                 return Err(if is_off { time_out(deadline) } else { ErrorKind::ConnectionReset });
             };
             self.travel([to, self.node], bytes, deadline).map(|()| result)
         };
-        call()
+        trip()
             .map_err(|kind| Error::Io { what: format!("reach {}", name(to)), source: kind.into() })
+    }
+
+    /// The same for `work` in the node's agent.
+    fn call<T: Send + 'static>(
+        &self,
+        to: usize,
+        limits: (usize, Duration),
+        work: impl FnOnce(&AgentServer) -> (T, usize) + Send + 'static,
+    ) -> Result<T> {
+        self.round_trip(to, limits, |deadline| {
+            if self.cluster.state().machines[to].agent.is_none() {
+                self.cluster.start_agent(to);
+            }
+            self.cluster.agent(to).call(|agent| work(agent)).until(deadline)
+        })
+    }
+
+    fn exchange(
+        &self,
+        to: usize,
+        request: &wire::Request,
+        within: Duration,
+    ) -> Result<wire::Reply> {
+        let (sent, answer) = (request.encode_to_vec(), {
+            let machine = &self.cluster.state().machines[to];
+            let ask = request.ask.as_ref().filter(|_| machine.agent.is_none());
+            ask.and_then(|ask| stand_in::empty_answer(ask, machine.led.as_ref()))
+        });
+        if answer.is_some() {
+            return self
+                .round_trip(to, (sent.len(), within), |_| Some((wire::Reply { answer }, 0)));
+        }
+        let reply = self.call(to, (sent.len(), within), move |agent| {
+            let reply = agent.answer(wire::Request::decode(&*sent).unwrap()).encode_to_vec();
+            let bytes = reply.len();
+            (reply, bytes)
+        })?;
+        Ok(wire::Reply::decode(&*reply).unwrap())
     }
 
     fn may_flip(&self, bytes: &mut [u8]) {
@@ -158,15 +197,16 @@ impl Network for Link {
     }
 
     fn ask(&self, node: &str, mut request: wire::Request, within: Duration) -> Result<wire::Reply> {
-        let (to, (kind, is_new)) = (number(node), kind(request.ask.as_ref().unwrap()));
+        let (to, ask) = (number(node), request.ask.clone().unwrap());
         let mut state = self.cluster.state();
-        *state.requests.entry(kind).or_default() += 1;
+
         state.machines[self.node].sent += 1;
         state.machines[to].received += 1;
         // An older agent neither knows a new request nor sends one. Its refusal makes the sender do what
         // release 0.1 did.
         let is_older = state.machines[to].is_older || state.machines[self.node].is_older;
-        if is_new && is_older {
+        let is_for_relay = matches!(ask, Ask::Relay(_) | Ask::Forward(_));
+        if (is_older && is_new(&ask)) || (is_for_relay && state.machines[to].is_older_relay) {
             request.ask = None;
         }
         if let Some(Ask::Roster(roster)) = &mut request.ask {
@@ -175,13 +215,13 @@ impl Network for Link {
         drop(state);
         let destination = self.cluster.destination(to).into_os_string().into_vec();
         request.site.as_mut().unwrap().destination = destination;
-        let sent = request.encode_to_vec();
-        let reply = self.call(to, (sent.len(), within), move |agent| {
-            let reply = agent.answer(wire::Request::decode(&*sent).unwrap()).encode_to_vec();
-            let bytes = reply.len();
-            (reply, bytes)
-        })?;
-        Ok(wire::Reply::decode(&*reply).unwrap())
+        let mut reply = self.exchange(to, &request, within)?;
+        let machine = &mut self.cluster.state().machines[to];
+        stand_in::add_shards(&machine.held, &ask, reply.answer.as_mut().unwrap());
+        if let Ask::Lead(wire::Lead { record, relay }) = ask {
+            machine.led = Some(wire::Led { node: request.from, record, relay });
+        }
+        Ok(reply)
     }
 
     fn push(
@@ -244,18 +284,11 @@ fn get_chunk(agent: &AgentServer, ticket: &Ticket, chunk: usize) -> Result<Vec<u
     outgoing.read_at(at, &mut bytes).map(|()| bytes)
 }
 
-/// The name of a request, and whether it is newer than release 0.1.
-fn kind(ask: &Ask) -> (&'static str, bool) {
-    macro_rules! kinds {
-        (old: $($old:ident)*; new: $($new:ident)*) => {
-            match ask {
-                $(Ask::$old(_) => (stringify!($old), false),)*
-                $(Ask::$new(_) => (stringify!($new), true),)*
-            }
-        };
-    }
-    kinds! {
-        old: Look Offer Finish Open Records Confirm Release Lead WhoLeads Join Roster Decide News Holders;
-        new: Batch Relay TakeInventory CheckShards Forward Report Joins
-    }
+/// Whether release 0.1 did not know this request.
+fn is_new(ask: &Ask) -> bool {
+    use Ask::{Batch, CheckShards, Forward, Joins, Relay, Report, TakeInventory};
+    matches!(
+        ask,
+        Batch(_) | CheckShards(_) | Forward(_) | Joins(_) | Relay(_) | Report(_) | TakeInventory(_)
+    )
 }

@@ -46,7 +46,7 @@ fn cores() -> Vec<usize> {
 }
 
 /// Runs `count` seeds, or those that the environment names, and fails if any of them does.
-pub fn check(count: u64, trial: Trial) {
+pub fn check(count: u64, at_once: usize, trial: Trial) {
     run_if_child(trial);
     let (first, count) = match number("TIERKEEP_SIM_SEED") {
         Some(seed) => (seed, 1),
@@ -76,7 +76,7 @@ pub fn check(count: u64, trial: Trial) {
         }
     };
     std::thread::scope(|scope| {
-        for worker in 0..cores().len() {
+        for worker in 0..cores().len().min(at_once) {
             let thread = std::thread::Builder::new().name(test_name());
             thread.spawn_scoped(scope, move || work(worker)).unwrap();
         }
@@ -96,7 +96,7 @@ pub fn story(seed: u64, worker: usize) -> String {
     let _ = fs::remove_dir_all(root.join("nodes")); // Left by a run that was interrupted.
     // One thread runs at a time, and on one core they take turns several times faster.
     let (mut core, cores) = (CpuSet::new(), cores());
-    core.set(cores[worker % cores.len()]);
+    core.set(cores[(std::process::id() as usize + worker) % cores.len()]);
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", &test_name(), "--nocapture", "--quiet", "--test-threads=2"]);
     // SAFETY: the closure makes system calls and nothing else.
@@ -136,6 +136,11 @@ pub fn run_if_child(trial: Trial) {
             .with_target(false)
             .init();
     }
+    // Since Linux 6.17 a process on one core has 16 lists for all its waiting threads, unless it asks for more.
+    const PR_FUTEX_HASH: libc::c_int = 78;
+    let lists = (4 * number("TIERKEEP_SIM_NODES").unwrap_or(256)).next_power_of_two();
+    // SAFETY: the call takes numbers only.
+    unsafe { libc::prctl(PR_FUTEX_HASH, 1_u64, lists, 0_u64, 0_u64) };
     let cluster = Cluster::new(&root(seed).join("nodes"));
     os::boot(seed);
     // On a new thread, whose hash tables take their keys from the seed.

@@ -35,10 +35,14 @@ fn a_rank_that_joins_costs_the_leaders_agent_little() {
         let mut request = world.joined.lock().unwrap().take().expect("rank 1 has joined");
         let (begun, mut bytes) = (cpu(), 0);
         for rank in 2..2 + JOINS {
-            let Some(Ask::Join(join)) = &mut request.ask else { panic!("{request:?}") };
+            let Some(Ask::Joins(joins)) = &mut request.ask else { panic!("{request:?}") };
+            let join = &mut joins.claims[0];
             (join.rank, join.nonce) = (rank, Id::random().unwrap().0.to_vec());
             let reply = world.answer(&at[0], request.clone());
-            assert!(matches!(reply.answer, Some(Answer::Joined(_))), "{reply:?}");
+            assert!(
+                matches!(reply.answer, Some(Answer::Admitted(ref all)) if all.ranks[0].failure.is_none()),
+                "{reply:?}"
+            );
             bytes += prost::Message::encoded_len(&reply);
         }
         let each = (cpu() - begun) / f64::from(JOINS);

@@ -8,7 +8,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
@@ -92,6 +92,7 @@ impl HostedRank {
         connection: u64,
         peer: Arc<Peer>,
     ) -> Self {
+        session.storage.has_older_trainer.store(open.redundancy.is_none(), Ordering::Relaxed);
         let who = peer.who.clone();
         let open = wire::Open { back: None, ..open.clone() };
         let trainer = Trainer::Alive { connection, peer, hung_up: None };

@@ -11,7 +11,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::PeerLane;
 use crate::{
     catalog::nodes::Roster,
-    cluster::{inventory::numbers, shared::Protection, unexpected_answer},
+    cluster::{convert, inventory::numbers, shared::Protection, unexpected_answer},
     error::{Error, Result},
     util::notify::locked,
 };
@@ -71,12 +71,12 @@ impl PeerLane {
         if let Some(known) = &*known {
             return Ok(known.clone());
         }
-        let me = self.peers.network.me();
-        let protection = match said.nodes.iter().find(|at| at.node == me) {
+        let (me, nodes) = (self.peers.network.me(), convert::nodes_of(&said.nodes)?);
+        let protection = match nodes.iter().find(|at| at.node == me) {
             _ if !said.has_parity => Protection::Copies,
             None => return Err(Error::NotFound { what: "the node of every rank".into() }),
             Some(own) => {
-                let group = said.nodes.iter().filter(|at| at.group == own.group);
+                let group = nodes.iter().filter(|at| at.group == own.group);
                 Protection::Parity(
                     group
                         .map(|at| Ok((at.node.clone(), numbers(&at.ranks)?)))
@@ -84,25 +84,21 @@ impl PeerLane {
                 )
             }
         };
-        if self.store_roster(said) {
+        if self.store_roster(nodes, said.ranks) {
             *known = Some(protection.clone());
         }
         Ok(protection)
     }
 
     /// False if some ranks have not joined yet.
-    fn store_roster(&self, mut said: wire::Ranks) -> bool {
+    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, mut ranks: Vec<wire::RankAt>) -> bool {
         // An older agent names the node of each rank.
         let savers = &self.context.config.savers;
-        said.ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
-        if said.nodes.is_empty() && said.ranks.len() < savers.len() {
+        ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
+        if nodes.is_empty() && ranks.len() < savers.len() {
             return false;
         }
-        let nodes = said
-            .nodes
-            .into_iter()
-            .map(|at| at.node)
-            .chain(said.ranks.into_iter().map(|at| at.node));
+        let nodes = nodes.into_iter().map(|at| at.node).chain(ranks.into_iter().map(|at| at.node));
         let roster =
             Roster::new(self.context.record.attempt.number, nodes.collect(), self.replicas);
         for tier in [&self.context.ram, &self.context.disk] {

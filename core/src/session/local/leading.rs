@@ -147,7 +147,7 @@ impl LocalSession {
         };
         let node =
             |((node, ranks), group)| wire::NodeRanks { node, ranks: numbers_text(ranks), group };
-        roster.nodes = nodes.into_iter().zip(groups).map(node).collect();
+        roster.nodes = convert::nodes_bytes(nodes.into_iter().zip(groups).map(node).collect())?;
         Ok(known.insert(roster).clone())
     }
 }

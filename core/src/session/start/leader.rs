@@ -9,7 +9,11 @@
 //! - If retention deletes the target of a rollback at the same moment, the rollback is withdrawn and
 //!   abandons nothing.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use super::{
     KnownReplicas, StartOptions,
@@ -27,7 +31,7 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{
-        Peers,
+        ANSWER_WITHIN, Peers,
         inventory::{Inventory, PeersTier},
     },
     error::{Error, Hint, Result},
@@ -44,6 +48,10 @@ use crate::{
 
 /// Pause before agents are asked again that are alive but did not answer.
 pub(super) const AGAIN: Duration = Duration::from_millis(250);
+
+/// How long a node may take at first to say what it has. Most often the others prove that a slower one is
+/// not needed. If they do not, it is asked again and gets more time.
+const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// All tiers that a resume decision reads.
 struct Around<'a> {
@@ -195,7 +203,12 @@ pub(super) fn record_decision(
         passed_over: decided.passed_over,
         summary: None,
     };
-    if attempts.is_summary_due() {
+    // Release 0.1 refuses a run that has a summary.
+    let has_older_agents = around.inventory.as_ref().is_some_and(|all| all.has_older_agents);
+    if attempts.is_summary_due()
+        && !has_older_agents
+        && !storage.has_older_trainer.load(Ordering::Relaxed)
+    {
         attempts.summarize(&survey(&answering(&tiers, &how.wish, &mut Vec::new())?)?, &mut draft);
     }
     storage.check_closed()?;
@@ -311,10 +324,14 @@ fn elsewhere(
     // older step decides before that.
     let deadline = if wish.accept_older { late } else { deadline };
     let (patience, mut told) = (Deadline::after(&*storage.clock, REPORT_AFTER), false);
+    let mut within = FIRST_ANSWER_WITHIN;
     loop {
         let settled = peers.network.is_settled();
         let others: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
-        let (found, silent) = Inventory::take(peers, &others);
+        let (found, silent) = Inventory::take_within(peers, &others, within);
+        if storage.clock.monotonic() >= begun + within {
+            within = ANSWER_WITHIN.min(2 * within);
+        }
         let remotes = PeersTier::both(&found);
         let roster = newest_roster(storage, &remotes)?;
         let seen = found.nodes().iter().cloned().chain([peers.network.me()]);
