@@ -158,6 +158,7 @@ fn configure(config: &mut Config, settings: &Bound<'_, PyDict>) -> PyResult<Opti
             "slot_wait_s" => config.slot_wait = seconds()?,
             "disk_wait_s" => config.disk_wait = seconds()?,
             "replicas" => config.replicas = Some(value.extract()?),
+            "redundancy" => config.redundancy = value.extract::<String>()?.parse().raise(py)?,
             "never_skips" => config.never_skips = value.extract()?,
             "peer_wait_s" => config.peer_wait = seconds()?,
             "object" => bucket.url = Some(value.extract()?),

@@ -45,11 +45,14 @@ impl Roster {
         Self { format: record::FORMAT, attempt, nodes, replicas }
     }
 
-    /// Stores the roster and deletes those of older attempts.
-    ///
-    /// # Errors
-    /// The tier did not answer.
-    pub(crate) fn keep(&self, tier: &dyn Tier) -> Result<()> {
+    /// Stores the roster in each tier that takes it, and deletes those of older attempts.
+    pub(crate) fn keep_in(&self, tiers: [&dyn Tier; 2]) {
+        for e in tiers.into_iter().filter_map(|tier| self.keep(tier).err()) {
+            tracing::warn!("could not record the nodes of this start: {}", e.chain());
+        }
+    }
+
+    fn keep(&self, tier: &dyn Tier) -> Result<()> {
         let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("roster: {e}")))?;
         let name = format!("{ROSTER}/{:08}.json", self.attempt);
         tier.create(&name, &record::seal(&body))?;

@@ -17,8 +17,9 @@ use super::{
     Arriving, Broken, ChunkSink, Chunks, Flow, IncomingShard, Peers, remote_tier::PeerTier,
 };
 use crate::{
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
+    ids::Rank,
     util::notify::locked,
 };
 
@@ -44,7 +45,7 @@ pub(crate) struct Fetched {
 /// Fills `into` from `holders`, which all have the same manifest.
 ///
 /// # Errors
-/// No holder could send an undamaged copy of some chunk.
+/// [`Error::Lost`] if a chunk is damaged at every holder. Another error if holders stop answering.
 pub(crate) fn fetch(
     peers: &Peers,
     key: &CheckpointKey,
@@ -54,7 +55,7 @@ pub(crate) fn fetch(
     let name = key.file(&into.manifest.payload.file);
     let chunk_bytes = into.manifest.payload.chunk_bytes;
     let mut holders: Vec<Holder<'_>> = holders.iter().map(|remote| Holder::new(remote)).collect();
-    let mut told = Fetched::default();
+    let (mut told, all) = (Fetched::default(), holders.len());
     // Chunks that came damaged from every holder. That may have happened on the way, so each is
     // requested once more.
     let mut again = BTreeSet::new();
@@ -77,7 +78,16 @@ pub(crate) fn fetch(
                     missing.len(),
                     told.trouble.join("; ")
                 );
-                Error::damaged(format!("{key} on other nodes"), why)
+                // A holder that stopped answering may have good bytes.
+                match holders.len() == all && holders.iter().all(|holder| holder.failures == 0) {
+                    true => {
+                        Error::Lost { step: key.step, rank: Rank(into.manifest.identity.rank), why }
+                    }
+                    false => Error::Shared {
+                        kind: ErrorKind::Unavailable,
+                        message: format!("{key} on other nodes: {why}"),
+                    },
+                }
             })?;
             parts.into_iter().map(|part| Arc::new(Chunks::new(part, chunk_bytes))).collect()
         };

@@ -66,6 +66,8 @@ type BatchKey = (String, String, RunLocation);
 /// What the saving ranks of one attempt on this node share. Each of them has one reference.
 #[derive(Debug, Default)]
 pub(crate) struct LocalSavers {
+    /// For each holder, whether it has received the records of the run, with that of this attempt.
+    pub(crate) informed: Mutex<HashMap<String, Arc<Mutex<bool>>>>,
     /// Known once the roster of the attempt is stored on this node.
     pub(crate) protection: Mutex<Option<Protection>>,
     /// The last checkpoint whose parity this node has made, with its digest.

@@ -83,8 +83,7 @@ struct ReplicaProgress {
     holders: BTreeSet<String>,
     /// The last step has parity, and no receipts.
     has_parity: bool,
-    /// Nodes that have received the records of this run, including the record of this start.
-    informed: BTreeSet<String>,
+
     /// Since when a holder of `whole` is known to be lost.
     below: Option<Duration>,
 }
@@ -142,6 +141,9 @@ impl PeerLane {
             return Ok(false);
         }
         let chosen = self.choose()?;
+        if self.chosen().is_none() {
+            let _ = self.protection(); // Stores the roster, even if this start never saves.
+        }
         let sent = self.send_own()?;
         let watched = self.watch()?;
         Ok(chosen || sent || watched || self.repair()?)
@@ -228,7 +230,11 @@ impl PeerLane {
                 })
             }
             None => {
-                Err(Error::Skipped { step: Step(step), why: "a newer step took its slot".into() })
+                let why = match self.context.is_parent(step) {
+                    true => "its shard is on disk and not in RAM; the next step gets replicas",
+                    false => "a newer step took its slot",
+                };
+                Err(Error::Skipped { step: Step(step), why: why.into() })
             }
         };
         match done {
@@ -253,9 +259,11 @@ impl PeerLane {
             Err(_) if self.context.lifecycle.is_stopped() => {}
             Err(e) => {
                 let why = format!("{}: {}", Rank(rank), e.chain());
-                let outcome = decisions.on_peers(step, StepOutcome::GivenUp(why.clone()));
-                if !matches!(outcome, Ok(StepOutcome::Whole)) {
-                    self.fail(step, &why);
+                match decisions.on_peers(step, StepOutcome::GivenUp(why.clone())) {
+                    // This rank had its replicas under an earlier agent.
+                    Ok(StepOutcome::Whole) => self.was_completed_before(step),
+                    Ok(StepOutcome::GivenUp(first)) => self.fail(step, &first),
+                    Err(_) => self.fail(step, &why),
                 }
             }
         }
@@ -373,11 +381,12 @@ impl PeerLane {
 
     /// Sends the run's records to a holder, once per start of the job.
     fn inform(&self, node: &str) -> Result<()> {
-        if locked(&self.state).informed.contains(node) {
-            return Ok(());
+        let is_informed = locked(&self.node.informed).entry(node.into()).or_default().clone();
+        let mut is_informed = locked(&is_informed);
+        if !*is_informed {
+            inform(&self.peers, node, &[&*self.context.disk, &*self.context.ram])?;
+            *is_informed = true;
         }
-        inform(&self.peers, node, &[&*self.context.disk, &*self.context.ram])?;
-        locked(&self.state).informed.insert(node.into());
         Ok(())
     }
 
@@ -432,6 +441,13 @@ impl PeerLane {
                 e.chain()
             );
         }
+    }
+
+    /// The same as [`was_completed`](Self::was_completed), if this rank does not know who holds its replicas.
+    /// Then it must tell no holder to free any.
+    fn was_completed_before(&self, step: u64) {
+        locked(&self.state).holders.clear();
+        self.was_completed(step);
     }
 
     /// All ranks have their replicas of `step`.

@@ -3,8 +3,9 @@
 
 use std::{
     ops::Deref,
+    path::PathBuf,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -80,6 +81,8 @@ pub(crate) struct RankStorage {
     /// The trainer is of release 0.1, and has to read the attempt's record.
     pub(crate) has_older_trainer: AtomicBool,
     pub(crate) pool: Arc<SlotPool>,
+    /// The slot that a shard is being fetched into. Locked while a fetch takes or publishes a slot.
+    pub(crate) fetched_into: Mutex<Option<PathBuf>>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
 }

@@ -177,6 +177,7 @@ impl LocalSession {
             is_hosted,
             has_older_trainer: false.into(),
             pool,
+            fetched_into: Mutex::default(),
             peers,
         };
         let start_lock = if storage.config.leads() { Some(storage.start_lock()?) } else { None };
@@ -216,7 +217,9 @@ impl LocalSession {
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
         // The old attempt keeps running until the new one is recorded.
-        let started = begin(storage, how, *decisions)?;
+        let started = begin(storage, how, *decisions);
+        *locked(&storage.fetched_into) = None;
+        let started = started?;
         *decisions += 1;
         quiet()?;
         let old = locked(&self.running).take();

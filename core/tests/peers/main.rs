@@ -5,7 +5,9 @@
 mod common;
 mod again;
 mod bucket;
+mod found_by_seeds;
 mod full;
+mod parity;
 mod heal;
 mod next_start;
 mod older;

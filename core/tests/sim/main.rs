@@ -44,3 +44,38 @@ fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
     // One at a time, because 10,000 nodes take most of the threads that Linux allows by default.
     seeds::check(3, 1, large::run);
 }
+
+/// A simulation whose disks and processes forgive everything would find nothing.
+#[test]
+fn a_power_loss_leaves_only_what_was_synced_and_the_oracle_misses_the_rest() {
+    use std::{fs, time::Duration};
+    seeds::check(1, 1, |cluster, _| {
+        let node = cluster.add(0);
+        cluster.start_agent(node);
+        let disk = cluster.disk(node);
+        let written = cluster.agent(node).call(move |_| {
+            let sync = |name| fs::File::open(disk.join(name)).unwrap().sync_all().unwrap();
+            let write = |name| fs::write(disk.join(name), name).unwrap();
+            ["whole", "empty", "deleted"].into_iter().for_each(write);
+            ["whole", "deleted", "."].into_iter().for_each(sync);
+            write("unnamed");
+            sync("unnamed");
+            fs::remove_file(disk.join("deleted")).unwrap();
+        });
+        written.until(Duration::from_secs(1)).unwrap();
+        cluster.power_off(node);
+        let left = ["whole", "empty", "deleted", "unnamed"]
+            .map(|name| fs::read_to_string(cluster.disk(node).join(name)).ok());
+        assert_eq!(
+            left.each_ref().map(Option::as_deref),
+            [Some("whole"), Some(""), Some("deleted"), None]
+        );
+
+        let mut oracle = oracle::Oracle::new(1);
+        oracle.resumes(0)?;
+        oracle.acknowledged(32, oracle::Acknowledged::OnDisks);
+        oracle.forgets(node);
+        assert!(oracle.resumes(16).is_err());
+        Ok(())
+    });
+}

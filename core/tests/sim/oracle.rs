@@ -42,6 +42,8 @@ pub struct Oracle {
     promises: Vec<Promise>,
     /// Nodes that were lost, or have lost their memory, since the last start.
     gone: BTreeSet<usize>,
+    /// The same before that start, for as long as it has no checkpoint. Perhaps only its leader knows of it.
+    gone_before: BTreeSet<usize>,
     /// Nodes that were lost while the save that is under way ran.
     forgot: BTreeSet<usize>,
     lost: BTreeSet<usize>,
@@ -67,6 +69,7 @@ impl Oracle {
         self.promises.push(Promise { step, what, forgot, lost });
 
         self.starts[start_of(step)].is_complete = true;
+        self.gone_before.clear();
     }
 
     pub fn loses(&mut self, node: usize) {
@@ -119,7 +122,9 @@ impl Oracle {
     pub fn lacks_promised(&self) -> bool {
         let floor = self.floor();
         let is_void = |promise: &Promise| promise.step > floor;
-        self.gone.len() > self.replicas || self.promises.iter().any(is_void)
+        let gone =
+            if self.gone.is_empty() { 0 } else { self.gone.union(&self.gone_before).count() };
+        gone > self.replicas || self.promises.iter().any(is_void)
     }
 
     /// Whether a step is on the way from the first start to `head`.
@@ -145,7 +150,7 @@ impl Oracle {
             self.starts.is_empty() || heads.into_iter().any(|head| self.leads_to(step, head));
         self.starts.push(Start { resumed: step, is_complete: false });
         self.promises.retain(|promise| promise.step <= step);
-        self.gone.clear();
+        self.gone_before.append(&mut self.gone);
         if step < floor {
             return Err(format!("it resumes from step {step}, and step {floor} was acknowledged"));
         }

@@ -21,6 +21,9 @@ const START_WITHIN: Duration = Duration::from_secs(25);
 const SAVE_WAIT: Duration = Duration::from_secs(1);
 const SAVE_WITHIN: Duration = Duration::from_secs(40);
 
+/// Longer than a request may take, and than a rank keeps a slot for nodes that do not answer.
+const LONG_FAULT: Duration = Duration::from_secs(12);
+
 /// How long survivors may take to replace the replicas of a lost node.
 const REPAIR_WITHIN: Duration = Duration::from_secs(15);
 
@@ -45,7 +48,7 @@ pub struct Trial {
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
-    let count = if dice.once_in(50) { 7 + dice.below(44) } else { 3 + dice.below(4) };
+    let count = if dice.once_in(100) { 7 + dice.below(44) } else { 3 + dice.below(4) };
     let replicas = if count > 3 && dice.once_in(3) { 2 } else { 1 };
     let (has_older, fan_out) = (dice.once_in(4), *dice.pick(&[1, 64]));
     let has_parity = replicas == 1 && !has_older && dice.once_in(3);
@@ -97,13 +100,16 @@ impl Trial {
 
     fn live(&mut self) -> Outcome<()> {
         let mut job = self.restart()?;
-        for _ in 0..2 + self.dice.below(2) {
+        for _ in 0..2 {
             let fault = *self.dice.pick(FAULTS);
             self.train_through(fault, &job)?;
+            if self.frozen.is_none() && self.dice.once_in(4) {
+                self.strike(Fault::NodesLost, &job); // On top of what the first fault has left.
+            }
             job = self.restart_after(fault, &job)?;
         }
         self.check_saves_go_on(&job)?;
-        if self.redundancy == Redundancy::Copies && self.dice.once_in(8) {
+        if self.redundancy == Redundancy::Copies && self.dice.once_in(16) {
             self.check_repair(&job)?;
         }
         Ok(())
@@ -119,12 +125,20 @@ impl Trial {
             if save == before {
                 self.pause(Duration::from_millis(40));
                 self.strike(fault, job);
+                if self.dice.once_in(12) {
+                    os::sleep(LONG_FAULT);
+                }
             }
-            let outcomes = self.end_save(job, level, saving.within(2 * SAVE_WAIT))?;
+            let wait = if save < before { SAVE_WITHIN } else { 2 * SAVE_WAIT };
+            let outcomes = self.end_save(job, level, saving.within(wait))?;
             // A training goes on only if all its ranks do.
             if outcomes.contains(&Err("no answer".into())) {
                 self.heal();
-                return Ok(());
+                return if save < before {
+                    Err("a save hangs without a fault".into())
+                } else {
+                    Ok(())
+                };
             }
         }
         self.heal();

@@ -25,10 +25,7 @@ use crate::{
     },
     ids::Rank,
     tier::{Payload, Source, Tier, TierKind},
-    util::{
-        buffer::{AlignedBuf, padded},
-        parallel::try_parallel_map,
-    },
+    util::{buffer::AlignedBuf, parallel::try_parallel_map},
 };
 
 /// How often the chunks of a row are fetched if their XOR is wrong. A bit may have flipped on the way.
@@ -122,9 +119,7 @@ impl Payload for Rows<'_> {
             chunks.push((&**file, *chunk));
             checksums.push((crcs[*chunk], shard.chunk_len(*chunk)));
         }
-        if scratch.len() < len {
-            *scratch = AlignedBuf::new(padded(len));
-        }
+        scratch.ensure(len);
         let expected = crc_of_xor(&checksums, len);
         for _ in 0..TRIES {
             xor_chunks(&chunks, &mut scratch[..len])?;

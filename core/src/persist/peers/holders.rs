@@ -101,11 +101,7 @@ impl PeerLane {
         let nodes = nodes.into_iter().map(|at| at.node).chain(ranks.into_iter().map(|at| at.node));
         let roster =
             Roster::new(self.context.record.attempt.number, nodes.collect(), self.replicas);
-        for tier in [&self.context.ram, &self.context.disk] {
-            if let Err(e) = roster.keep(&**tier) {
-                tracing::warn!("could not record the nodes of this start: {}", e.chain());
-            }
-        }
+        roster.keep_in([&*self.context.ram, &*self.context.disk]);
         true
     }
 }

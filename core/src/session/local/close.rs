@@ -97,6 +97,11 @@ impl LocalSession {
         }
         self.storage.is_awaited.store(true, Ordering::Release);
         self.storage.pool.close();
+        if let Some(slot) = locked(&self.storage.fetched_into).take()
+            && let Err(e) = crate::util::files::remove(&slot)
+        {
+            self.storage.observer.error("stop_failed", None, e.chain());
+        }
         let preparing = locked(&self.preparing).take();
         if preparing.is_some_and(|thread| thread.join().is_err()) {
             self.storage.observer.error(

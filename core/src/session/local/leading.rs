@@ -9,7 +9,10 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use super::LocalSession;
 use crate::{
-    catalog::attempt::{AttemptRecord, StoredRecords},
+    catalog::{
+        attempt::{AttemptRecord, StoredRecords},
+        nodes::Roster,
+    },
     cluster::{
         ANSWER_WITHIN, convert,
         decisions::{claims::Claim, local::LocalDecisions},
@@ -105,7 +108,8 @@ impl LocalSession {
     }
 
     /// The saving ranks of each node, and its parity group. Without nodes until all of them have joined.
-    pub(crate) fn roster(&self, decisions: &LocalDecisions) -> Result<wire::Ranks> {
+    /// Then it is stored here, so that the next start does not wait for the nodes of an older one.
+    pub(crate) fn roster(&self, attempt: u32, decisions: &LocalDecisions) -> Result<wire::Ranks> {
         let (config, leading) = (&self.storage.config, self.leading());
         let mut known = locked(&leading.roster);
         if let Some(roster) = &*known {
@@ -140,6 +144,11 @@ impl LocalSession {
             );
             self.storage.observer.warn("no_parity", None, text);
             roster.has_parity = false;
+        }
+        let (storage, replicas) = (&self.storage, self.storage.replicas());
+        if replicas > 0 {
+            Roster::new(attempt, nodes.keys().cloned().collect(), replicas)
+                .keep_in([&*storage.ram, &*storage.disk]);
         }
         let groups = match size.zip(self.storage.peers.as_ref()) {
             Some((size, peers)) => parity::groups(&peers.network.nodes(), nodes.keys(), size),

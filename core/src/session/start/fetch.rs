@@ -1,5 +1,10 @@
 //! Fetches a shard that this node lacks from other nodes or from the bucket, into a slot of this node.
 //! Then it is restored like any other shard.
+//!
+//! # Invariants
+//!
+//! - A fetch may outlive its session. Then it publishes nothing, and its slot has no name any more, so the
+//!   rank's next session does not find a slot that is still written to.
 
 use std::{
     os::unix::fs::FileExt,
@@ -301,8 +306,12 @@ fn acquire(storage: &RankStorage, key: &CheckpointKey, len: u64) -> Result<SlotG
     // The resume decision is recorded. All other checkpoints in this rank's slots are older or outside
     // of the lineage.
     let may_go = |held: &CheckpointKey| held != key;
+    let mut fetched_into = locked(&storage.fetched_into);
+    storage.check_closed()?;
     let filling = storage.pool.acquire(len, Memory::AsWritten, &may_go)?;
-    filling.ok_or_else(|| Error::Bug("no slot is free before a restore".into()))
+    let filling = filling.ok_or_else(|| Error::Bug("no slot is free before a restore".into()))?;
+    *fetched_into = Some(filling.slot().path());
+    Ok(filling)
 }
 
 /// Publishes a fetched slot as this rank's shard of `key`.
@@ -313,6 +322,9 @@ fn keep(
     key: &CheckpointKey,
     filling: SlotGuard,
 ) -> Result<()> {
+    let mut fetched_into = locked(&storage.fetched_into);
+    storage.check_closed()?;
+    *fetched_into = None;
     let (identity, payload) = (&manifest.identity, &manifest.payload);
     let slot = SlotPayload { slot: filling.slot().clone(), len: payload.length };
     // An existing payload of this name has no good manifest, so nobody uses it.
@@ -374,7 +386,9 @@ fn fetch_now(
     let length = manifest.payload.length;
     let filling = acquire(storage, key, length)?;
     let incoming = IncomingShard::new(filling, manifest.clone(), first.bytes.to_vec(), false);
-    let told = fetch(peers, key, &holders, &incoming)?;
+    // A silent node may have a good copy.
+    let told = fetch(peers, key, &holders, &incoming)
+        .map_err(|e| silent.into_iter().next().map_or(e, |(_, e)| e))?;
     for why in &told.trouble {
         storage.observer.warn("damaged_copy", Some(key.step.0), format!("{key}: {why}"));
     }

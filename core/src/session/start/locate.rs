@@ -91,6 +91,7 @@ fn find_shard_of(
         match fetch_shard(storage, peers, record, (key, rank), seen, patience) {
             Ok(true) => found = find(&near),
             Ok(false) => {}
+            Err(e @ Error::Lost { .. }) => found = Err(e),
             Err(e) if storage.bucket.is_none() => return Err(e),
             Err(e) => tracing::warn!(
                 "{key}, {rank}: could not fetch a replica from other nodes: {}",
@@ -99,7 +100,8 @@ fn find_shard_of(
         }
     }
     if let Some(bucket) = storage.bucket.as_ref().filter(|_| is_lost(&found)) {
-        found = find(&[&storage.ram, &storage.disk, bucket]);
+        found = find(&[&storage.ram, &storage.disk, bucket])
+            .or_else(|e| if e.is_not_found() { found } else { Err(e) });
         if storage.is_hosted
             && let Ok(there) = &found
         {

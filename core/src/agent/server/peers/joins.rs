@@ -65,6 +65,7 @@ impl AgentServer {
         if world > CLAIM_FILES_MAX && decisions.joined()? >= world as usize {
             storage.disk.create(&all_joined_name(attempt), b"")?;
         }
+        hosted.session.roster(attempt.number, &decisions)?;
         let stored = hosted.session.stored_records()?;
         let lacks =
             stored.records.iter().filter(|(number, _)| known.binary_search(number).is_err());
@@ -88,10 +89,10 @@ impl AgentServer {
     }
 
     pub(super) fn roster(&self, site: &RunLocation, roster: &wire::Roster) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, &roster.attempt)?;
+        let (hosted, record) = self.leader(site, &roster.attempt)?;
         let decisions = self.board(site, &roster.attempt)?;
         if roster.by_node {
-            return hosted.session.roster(&decisions).map(Answer::Ranks);
+            return hosted.session.roster(record.attempt.number, &decisions).map(Answer::Ranks);
         }
         let mut ranks = Vec::new();
         decisions.each_claim(|claim| {

@@ -1,0 +1,75 @@
+//! Violations that the simulation has found. A seed tells another story after any change to the code, so
+//! each one is a test here.
+
+use std::time::Duration;
+
+use tierkeep::{StartOptions, persist::save::Level};
+
+use crate::{
+    PATIENCE,
+    common::{self, SIZES},
+    world::{Job, World},
+};
+
+#[test]
+fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a"], 1, 1);
+    assert_eq!(job.resume(), 0);
+    job.train(1..=2, Level::Peer);
+    world.lose("a");
+    drop(job);
+    world.begin("c");
+    let ram = world.machine("b").ram.clone();
+    let newest = common::files(ram.path())
+        .into_iter()
+        .rfind(|file| file.extension().is_some_and(|end| end == "safetensors"));
+    common::flip(&ram.path().join(newest.unwrap()), 8 << 20);
+    let error = common::resume(&world.open("c", 1), &SIZES).unwrap_err().chain();
+    assert!(error.contains("no tier has a good copy"), "{error}");
+    assert_eq!(common::resume(&world.open("c", 1), &SIZES).unwrap(), 1);
+}
+
+#[test]
+fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
+    let world = World::new(&["a", "b", "c", "d", "e"]);
+    let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    drop(job);
+    ["b", "c", "d", "e"].into_iter().for_each(|node| world.lose(node));
+    world.begin("f");
+    let mut how = StartOptions::default();
+    how.wish.accept_older = true;
+    Job::start(&world, &["a", "f"], 4, 1).each(|ckpt| assert!(ckpt.begin(&how).unwrap().is_none()));
+    assert_eq!(Job::start(&world, &["a", "f"], 4, 1).resume(), 0);
+}
+
+#[test]
+fn a_fetch_of_an_ended_start_leaves_the_slots_to_the_next_one() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a"], 1, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    world.lose("a");
+    drop(job);
+    world.begin("c");
+    let slots = || {
+        let files = common::files(world.machine("c").ram.path()).into_iter();
+        files.filter(|file| file.extension().is_some_and(|end| end == "slot")).count()
+    };
+    let first = world.open("c", 1);
+    std::thread::scope(|scope| {
+        let chunks_wait = world.aim.lock().unwrap();
+        scope.spawn(|| common::resume(&first, &SIZES).unwrap_err());
+        let begun = std::time::Instant::now();
+        while slots() == 0 {
+            assert!(begun.elapsed() < PATIENCE, "no fetch begins");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let second = world.open("c", 1);
+        assert_eq!(slots(), 0, "the next start has a slot that the fetch still writes to");
+        drop(chunks_wait);
+        assert_eq!(common::resume(&second, &SIZES).unwrap(), 1);
+    });
+}

@@ -1,0 +1,141 @@
+//! Parity in place of whole replicas.
+
+use std::{path::PathBuf, sync::atomic::Ordering};
+
+use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level};
+
+use crate::{
+    common::{self, Model, SIZES, wait},
+    world::{Job, World},
+};
+
+const NODES: [&str; 4] = ["a", "b", "c", "d"];
+
+fn start(world: &World, nodes: &[&str], ranks: u32) -> Job {
+    let attempt_id = Some(Id::random().unwrap());
+    let open = |rank: u32| {
+        let (node, redundancy) = (nodes[rank as usize % nodes.len()], "xor:8".parse().unwrap());
+        let config = world.config(node, rank, ranks, 1);
+        let config = Config {
+            attempt_id,
+            redundancy,
+            disk_every: 1000,
+            peer_wait: crate::PATIENCE,
+            ..config
+        };
+        (node.to_owned(), Checkpointer::open(config).unwrap())
+    };
+    Job { ckpts: (0..ranks).map(open).collect() }
+}
+
+fn files_of(world: &World, node: &str, ending: &str) -> Vec<PathBuf> {
+    let ram = world.machine(node).ram.path().to_owned();
+    let all = common::files(&ram).into_iter().map(|file| ram.join(file));
+    all.filter(|file| file.extension().is_some_and(|own| own == ending)).collect()
+}
+
+fn events(job: &Job) -> String {
+    job.each(common::events).concat().join("\n")
+}
+
+#[test]
+fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
+    let (world, mut nodes) = (World::new(&NODES), NODES);
+    // Three nodes have two ranks, and one has one.
+    let mut job = start(&world, &nodes, 7);
+    assert_eq!(job.resume(), 0);
+    for (step, (at, new)) in (1..).zip(["e", "f", "g", "h"].into_iter().enumerate()) {
+        world.flips.store(2, Ordering::Relaxed);
+        job.train([step], Level::Peer);
+        let status = world.machine(nodes[0]).host.across().remove(0);
+        assert!(status.without.iter().all(|(_, left)| *left == Some(step)), "{status:?}");
+        world.lose(std::mem::replace(&mut nodes[at], new));
+        drop(job);
+        world.begin(new);
+        job = start(&world, &nodes, 7);
+        assert_eq!(job.resume(), step);
+        let rebuilt = &job.ckpts[at].1;
+        let event = std::iter::from_fn(|| rebuilt.observer().next(crate::PATIENCE).unwrap())
+            .find(|event| event.kind == "fetched");
+        assert!(event.unwrap().text.contains("from the parity of its group"));
+    }
+}
+
+#[test]
+fn a_node_of_a_group_of_eight_holds_a_seventh_of_its_state_for_each_step() {
+    const STATE: usize = 7 * (4 << 20) - 4096;
+    let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let world = World::new(&nodes);
+    let job = start(&world, &nodes, 8);
+    assert_eq!(job.resume(), 0);
+    for step in 1..=3 {
+        job.each(|ckpt| {
+            wait(
+                &Model::at(ckpt.config().rank, &[STATE], step).save(ckpt, step).unwrap(),
+                Level::Peer,
+            )
+        });
+    }
+    for node in nodes {
+        let times = world.machine(node).host.memory().unwrap().0 as f64 / STATE as f64;
+        assert!((2.14..2.3).contains(&times), "{node} has {times} times its state in RAM");
+    }
+}
+
+#[test]
+fn a_chunk_that_rots_in_its_only_copy_comes_from_parity() {
+    let world = World::new(&NODES);
+    let job = start(&world, &NODES, 4);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    drop(job);
+    common::flip(&files_of(&world, "c", "safetensors")[0], 8 << 20);
+    assert_eq!(start(&world, &NODES, 4).resume(), 1);
+}
+
+#[test]
+fn damaged_parity_gives_an_error_and_no_wrong_bit() {
+    let world = World::new(&NODES);
+    let job = start(&world, &NODES, 4);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    drop(job);
+    common::flip(&files_of(&world, "c", "xor")[0], 8 << 20);
+    world.lose("b");
+    world.begin("e");
+    let mut steps =
+        start(&world, &["a", "e", "c", "d"], 4).each(|ckpt| common::resume(ckpt, &SIZES));
+    let error = steps.remove(1).unwrap_err().chain();
+    assert!(error.contains("no tier has a good copy"), "{error}");
+}
+
+#[test]
+fn a_job_that_cannot_have_parity_has_whole_copies_and_says_why() {
+    for (nodes, why) in
+        [(&NODES[..2], "ranks on 3 nodes or more"), (&NODES[..], "agents are too old")]
+    {
+        let world = World::new(nodes);
+        world.older.lock().unwrap().extend(nodes.get(2).map(|_| "a".to_owned()));
+        let job = start(&world, nodes, 4);
+        assert_eq!(job.resume(), 0);
+        job.train([1], Level::Peer);
+        assert!(events(&job).contains(why));
+        assert_eq!(nodes.iter().flat_map(|node| files_of(&world, node, "safetensors")).count(), 8);
+    }
+}
+
+#[test]
+fn a_wrong_setting_is_refused_by_name() {
+    let check = |text: &str, replicas| {
+        Config { redundancy: text.parse()?, replicas, ..Config::new("/runs/gpt".as_ref())? }.check()
+    };
+    assert!(check("xor:8", None).is_ok() && check("copies", Some(2)).is_ok());
+    for (text, replicas, why) in [
+        ("xor", None, "as in \"xor:8\""),
+        ("xor:2", None, "3 to 32"),
+        ("xor:8", Some(2), "leave out replicas = 2"),
+    ] {
+        let error = check(text, replicas).unwrap_err().chain();
+        assert!(error.contains(why), "{error}");
+    }
+}
