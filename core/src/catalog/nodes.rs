@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    catalog::attempt::AttemptRecord,
     error::{Error, Result},
     format::{
         paths::{AttemptDir, CheckpointKey},
@@ -43,6 +44,12 @@ pub(crate) struct Roster {
 impl Roster {
     pub(crate) fn new(attempt: u32, nodes: BTreeSet<String>, replicas: usize) -> Self {
         Self { format: record::FORMAT, attempt, nodes, replicas }
+    }
+
+    /// Whether the roster of this attempt is stored before its first replicas. It is if the attempt has done
+    /// without something, so that the next one does not wait for that again.
+    pub(crate) fn is_due_at_once(record: &AttemptRecord) -> bool {
+        !record.passed_over.is_empty()
     }
 
     /// Stores the roster in each tier that takes it, and deletes those of older attempts.
@@ -111,10 +118,14 @@ impl Roster {
         2 * nodes >= self.nodes.len()
     }
 
-    /// The nodes of the roster that are not in `seen`, or `None` if no more are missing than may be lost.
-    pub(crate) fn missing(&self, seen: &BTreeSet<String>) -> Option<Vec<String>> {
-        let missing: Vec<String> = self.nodes.difference(seen).cloned().collect();
-        (missing.len() > self.replicas).then_some(missing)
+    /// The nodes of the roster that are not in `seen`.
+    pub(crate) fn missing(&self, seen: &BTreeSet<String>) -> Vec<String> {
+        self.nodes.difference(seen).cloned().collect()
+    }
+
+    /// Whether the replicas make up for the loss of any `count` nodes.
+    pub(crate) fn may_lose(&self, count: usize) -> bool {
+        count <= self.replicas
     }
 }
 

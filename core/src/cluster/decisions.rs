@@ -357,6 +357,13 @@ impl Decisions {
         Ok(self.get(&format!("peers-{step:020}"))?.map(|word| StepOutcome::of(&word)))
     }
 
+    /// The newest step that is recorded as complete on other nodes.
+    pub(crate) fn newest_on_peers(&self) -> Result<Option<u64>> {
+        let is_whole =
+            |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Whole)));
+        Ok(self.steps("peers-")?.into_iter().rfind(is_whole))
+    }
+
     /// Deletes the decisions about other nodes for steps before `step`.
     ///
     /// # Errors

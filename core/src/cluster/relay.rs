@@ -1,5 +1,5 @@
-//! Asks many nodes the same question. Above `Network::fan_out` nodes, some of them ask the others, because one
-//! agent cannot ask thousands: a request and its answer take about 0.3 ms of a core.
+//! Asks many nodes the same question. Above `Network::fan_out` nodes, some of them ask the others, because
+//! one agent cannot ask thousands: a request and its answer take about 0.3 ms of a core.
 //!
 //! # Invariants
 //!

@@ -19,6 +19,7 @@ mod holders;
 mod parity;
 mod repair;
 mod retain;
+mod source;
 
 use std::{
     collections::BTreeSet,
@@ -26,13 +27,14 @@ use std::{
     time::Duration,
 };
 
+use self::source::OwnShard;
 use super::{
     context::{PersistContext, Turn},
     save::{Level, Save},
-    shards::{RamShards, Shard},
+    shards::RamShards,
 };
 use crate::{
-    catalog::nodes::mark_on_peers,
+    catalog::nodes::{Roster, mark_on_peers},
     cluster::{
         Peers,
         decisions::{RankProgress, StepOutcome},
@@ -45,7 +47,6 @@ use crate::{
         paths::{CheckpointKey, ranks},
     },
     ids::{Rank, Step},
-    tier::{Source, memory::slot::SlotPayload},
     util::{clock::Deadline, events::add, notify::locked, parallel::parallel_map},
 };
 
@@ -120,7 +121,13 @@ impl PeerLane {
     ) -> Self {
         let PeerTarget { peers, node, replicas, fallback, holders } = target;
         let holders = holders.into_iter().collect();
-        let state = Mutex::new(ReplicaProgress { holders, ..ReplicaProgress::default() });
+        // An earlier agent of this node may have taken part in this start.
+        let whole = context
+            .decisions
+            .newest_on_peers()
+            .unwrap_or_default()
+            .map(|step| context.key_of(step));
+        let state = Mutex::new(ReplicaProgress { holders, whole, ..ReplicaProgress::default() });
         Self { context, shards, peers, replicas, node, fallback, state }
     }
 
@@ -141,8 +148,8 @@ impl PeerLane {
             return Ok(false);
         }
         let chosen = self.choose()?;
-        if self.chosen().is_none() {
-            let _ = self.protection(); // Stores the roster, even if this start never saves.
+        if self.chosen().is_none() && Roster::is_due_at_once(&self.context.record) {
+            let _ = self.protection(); // Stores the roster.
         }
         let sent = self.send_own()?;
         let watched = self.watch()?;
@@ -191,6 +198,10 @@ impl PeerLane {
             false => decisions.copied()?.filter(newer),
         };
         let Some(step) = next else { return Ok(false) };
+        // The outcome of the older step may have arrived together with this choice.
+        if !leads && self.watch()? {
+            return Ok(true);
+        }
         self.confirm_older();
         if leads {
             decisions.copy(step)?;
@@ -222,21 +233,14 @@ impl PeerLane {
             (now.step, now.deadline)
         };
         let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
-        let done = match &self.shards.get(step) {
-            Some(shard) => {
-                self.make_parity(&shard.key, &deadline).and_then(|parity| match parity {
-                    Some(_) => Ok((parity, Vec::new())),
-                    None => Ok((None, self.send_shard(shard, &deadline)?)),
-                })
+        let done = self.own_shard(step).and_then(|shard| {
+            let why = "a newer step took its slot".into();
+            let shard = shard.ok_or(Error::Skipped { step: Step(step), why })?;
+            match self.make_parity(&shard.key, &deadline)? {
+                None => Ok((None, self.send_shard(&shard, &deadline)?)),
+                parity => Ok((parity, Vec::new())),
             }
-            None => {
-                let why = match self.context.is_parent(step) {
-                    true => "its shard is on disk and not in RAM; the next step gets replicas",
-                    false => "a newer step took its slot",
-                };
-                Err(Error::Skipped { step: Step(step), why: why.into() })
-            }
-        };
+        });
         match done {
             Ok((parity, receipts)) => {
                 let has_parity = parity.is_some();
@@ -271,11 +275,7 @@ impl PeerLane {
     }
 
     /// Sends a shard to the nodes that the placement chooses, until it has all its replicas.
-    pub(super) fn send_shard(
-        &self,
-        shard: &Shard,
-        deadline: &Deadline,
-    ) -> Result<Vec<PeerReceipt>> {
+    fn send_shard(&self, shard: &OwnShard<'_>, deadline: &Deadline) -> Result<Vec<PeerReceipt>> {
         let (key, rank) = (&shard.key, Rank(self.context.config.rank));
         let manifest = decode(&shard.manifest, "a manifest in RAM", key, rank)?;
         let begun = self.context.clock.monotonic();
@@ -326,7 +326,7 @@ impl PeerLane {
                 // The next save needs the slot of this step, so it must not wait for nodes
                 // that are not there.
                 if self.is_superseded(key) {
-                    let why = format!("a newer step is complete; {}", who());
+                    let why = format!("a newer step was saved; {}", who());
                     return Err(Error::Skipped { step: key.step, why });
                 }
                 self.context.clock.pause(AGAIN);
@@ -342,19 +342,19 @@ impl PeerLane {
             || decisions.copied()? > Some(step))
     }
 
-    /// True if a newer step is complete while there are too few nodes for replicas.
+    /// True if this rank has saved a newer step while there are too few nodes for its replicas. That step
+    /// need not be complete: ranks that have their replicas may wait for the slot of this one.
     fn is_superseded(&self, key: &CheckpointKey) -> bool {
         let has_trouble = locked(&self.state).trouble;
-        has_trouble && self.shards.newest().is_some_and(|newest| newest.step > key.step)
+        has_trouble && self.shards.lock().shards.keys().any(|step| *step > key.step.0)
     }
 
     fn send_to(
         &self,
         nodes: &[String],
-        shard: &Shard,
+        shard: &OwnShard<'_>,
         manifest: &ShardManifest,
     ) -> Vec<Result<PeerReceipt>> {
-        let source = SlotSource { payload: &shard.payload, context: &self.context };
         let arrived = |bytes| {
             shard.save.add_bytes(Level::Peer, bytes);
             add(&self.context.observer.counters.peer_bytes, bytes);
@@ -367,7 +367,7 @@ impl PeerLane {
                 rank: Rank(self.context.config.rank),
                 manifest: &shard.manifest,
                 payload: &manifest.payload,
-                source: &source,
+                source: shard,
                 arrived: &arrived,
                 attempt: self.context.record.attempt.number,
                 replicas: self.replicas,
@@ -421,7 +421,13 @@ impl PeerLane {
             false => self.context.others(),
         };
         if missing.is_empty() {
-            let outcome = match say_the_same(decisions.parity_digests(step)?.iter().map(String::as_str)) { true => StepOutcome::Whole, false => StepOutcome::GivenUp("the nodes disagree about their parity groups: give every rank the same `redundancy`".into()), };
+            let digests = decisions.parity_digests(step)?;
+            let why =
+                "the nodes disagree about their parity groups: give all ranks one `redundancy`";
+            let outcome = match say_the_same(digests.iter().map(String::as_str)) {
+                true => StepOutcome::Whole,
+                false => StepOutcome::GivenUp(why.into()),
+            };
             return decisions.on_peers(step, outcome).map(Some);
         }
         if judges && deadline.left(&*self.context.clock).is_none() {
@@ -514,25 +520,4 @@ impl PeerLane {
 
 pub(super) fn not_on_peers(step: u64, why: &str) -> Error {
     Error::Skipped { step: Step(step), why: format!("the replicas on other nodes failed: {why}") }
-}
-
-/// A slot's bytes on their way to other nodes. Reading fails once the `Persister` is stopped.
-struct SlotSource<'a> {
-    payload: &'a SlotPayload,
-    context: &'a PersistContext,
-}
-
-impl Source for SlotSource<'_> {
-    fn len(&self) -> u64 {
-        self.payload.len
-    }
-
-    fn file(&self) -> Option<&std::fs::File> {
-        Some(self.payload.slot.file()).filter(|_| !self.context.lifecycle.is_stopped())
-    }
-
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> Result<()> {
-        self.context.lifecycle.check()?;
-        self.payload.read_into(offset, into)
-    }
 }

@@ -73,3 +73,38 @@ fn a_fetch_of_an_ended_start_leaves_the_slots_to_the_next_one() {
         assert_eq!(common::resume(&second, &SIZES).unwrap(), 1);
     });
 }
+
+#[test]
+fn a_rank_that_restores_from_disk_sends_its_replica_from_there() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Disk);
+    drop(job);
+    world.restart("b", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 1);
+    let begun = std::time::Instant::now();
+    while world.machine("b").host.ranks()[0].on_peers != Some(1) {
+        assert!(begun.elapsed() < PATIENCE, "{:?}", job.each(common::events));
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    world.lose("b");
+    drop(job);
+    let ram = world.machine("a").ram.clone();
+    let replica =
+        common::files(ram.path()).into_iter().find(|file| file.ends_with("rank-000001.json"));
+    std::fs::remove_file(ram.path().join(replica.unwrap())).unwrap();
+    world.begin("c");
+    let job = Job::start_within(&world, &["a", "c"], 2, 1, Duration::from_secs(1));
+    let error = common::resume(&job.ckpts[0].1, &SIZES).unwrap_err().chain();
+    assert!(error.contains("b (needed for step 1 "), "{error}");
+}

@@ -136,7 +136,7 @@ pub fn run_if_child(trial: Trial) {
             .with_target(false)
             .init();
     }
-    // Since Linux 6.17 a process on one core has 16 lists for all its waiting threads, unless it asks for more.
+    // Since Linux 6.17 a process on one core has 16 lists for all its waiting threads, by default.
     const PR_FUTEX_HASH: libc::c_int = 78;
     let lists = (4 * number("TIERKEEP_SIM_NODES").unwrap_or(256)).next_power_of_two();
     // SAFETY: the call takes numbers only.

@@ -43,6 +43,8 @@ pub struct Trial {
     /// The last step that the job has saved or resumed from, and how many starts there were before.
     step: u64,
     start: u64,
+    /// A fault has struck.
+    is_disturbed: bool,
 }
 
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
@@ -69,6 +71,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
         disk_every: *dice.pick(&[1, 1, 3, 1001]),
         step: 0,
         start: 0,
+        is_disturbed: false,
         dice,
     };
     trial.nodes = (0..count).map(|_| trial.add_node()).collect();
@@ -124,6 +127,7 @@ impl Trial {
             let saving = self.begin_save(job, level, SAVE_WAIT);
             if save == before {
                 self.pause(Duration::from_millis(40));
+                self.is_disturbed = true;
                 self.strike(fault, job);
                 if self.dice.once_in(12) {
                     os::sleep(LONG_FAULT);
@@ -193,7 +197,7 @@ impl Trial {
             note!("a start on nodes {:?}", self.nodes);
             let job = self.launch();
             let steps = job.resume(accept_older).within(START_WITHIN);
-            self.note_events(&job);
+            self.note_events(&job)?;
             let steps: BTreeSet<Outcome<u64>> = steps.into_iter().collect();
             note!("it resumes from {steps:?}");
             if steps.iter().flatten().count() > 1 {
@@ -234,7 +238,7 @@ impl Trial {
     ) -> Outcome<BTreeSet<Outcome<bool>>> {
         let (step, outcomes) = (self.step, BTreeSet::from_iter(outcomes));
         note!("step {step} to {level:?}: {outcomes:?}");
-        self.note_events(job);
+        self.note_events(job)?;
         match level {
             _ if !outcomes.contains(&Ok(true)) => {}
             Level::Peer => {
@@ -247,8 +251,14 @@ impl Trial {
         Ok(outcomes)
     }
 
-    fn note_events(&self, job: &Job) {
-        BTreeSet::from_iter(job.events()).iter().for_each(|event| note!("  {event}"));
+    fn note_events(&self, job: &Job) -> Outcome<()> {
+        for event in BTreeSet::from_iter(job.events()) {
+            note!("  {event}");
+            if !self.is_disturbed {
+                return Err(format!("a false alarm: {event}"));
+            }
+        }
+        Ok(())
     }
 
     /// Each shard of the last step must be in the RAM of `wanted` nodes.

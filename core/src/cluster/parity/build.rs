@@ -53,16 +53,15 @@ pub(crate) fn build(
     let holder = holder.ok_or_else(|| Error::Bug("a parity group without this node".into()))?;
     let manifests = try_parallel_map(group.len(), group, |(node, ranks)| {
         let names: Vec<String> = ranks.iter().map(|rank| key.manifest(Rank(*rank))).collect();
-        read_all(peers, node, TierKind::Ram, &names)
+        read_manifests(peers, node, &names)
     })?;
     let (mut layout, mut shards) =
         (Layout { format: record::FORMAT, nodes: Vec::new() }, BTreeMap::new());
     for ((node, ranks), manifests) in group.iter().zip(&manifests) {
         let mut members = Vec::new();
-        for (&rank, bytes) in ranks.iter().zip(manifests) {
+        for (&rank, (kind, bytes)) in ranks.iter().zip(manifests) {
             let payload = decode(bytes, &format!("a manifest on {node}"), key, Rank(rank))?.payload;
-            let file =
-                known_file(peers, (node, TierKind::Ram), key.file(&payload.file), payload.length);
+            let file = known_file(peers, (node, *kind), key.file(&payload.file), payload.length);
             shards.insert(rank, (file, payload.chunks));
             if payload.chunk_bytes != CHUNK_BYTES {
                 return Err(Error::invalid(format!("{node} has chunks of another size")));
@@ -77,7 +76,7 @@ pub(crate) fn build(
     let (stem, digest) = (Stem::new(key, hash), format!("{}:{hash}", shards.len()));
     ram.create(&stem.layout(), &record::seal(&body))?;
     let before = (holder + group.len() - 1) % group.len();
-    for (rank, bytes) in group[before].1.iter().zip(&manifests[before]) {
+    for (rank, (_, bytes)) in group[before].1.iter().zip(&manifests[before]) {
         ram.create(&stem.manifest(*rank), bytes)?;
     }
     if ram.open(&stem.rows(holder)).is_err() {
@@ -88,6 +87,20 @@ pub(crate) fn build(
         drop(ram.put(&stem.rows(holder), &Rows { key, layout, holder, len, shards, progress })?);
     }
     Ok(digest)
+}
+
+/// Reads manifests on a node, each with its tier. A rank that has restored from disk has no shard in RAM.
+fn read_manifests(peers: &Peers, node: &str, names: &[String]) -> Result<Vec<(TierKind, Vec<u8>)>> {
+    let read = |kind, names: &[String]| -> Result<Vec<_>> {
+        Ok(read_all(peers, node, kind, names)?.into_iter().map(|bytes| (kind, bytes)).collect())
+    };
+    match read(TierKind::Ram, names) {
+        Err(e) if e.is_not_found() => {
+            let one = |name| read(TierKind::Ram, name).or_else(|_| read(TierKind::Disk, name));
+            Ok(names.chunks(1).map(one).collect::<Result<Vec<_>>>()?.concat())
+        }
+        other => other,
+    }
 }
 
 /// The rows of one node's parity. Each is made when it is read.
@@ -153,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_checksum_of_a_row_follows_from_those_of_its_chunks(chunks in vec(vec(any::<u8>(), 0..=40), 0..8)) {
+        fn a_rows_checksum_follows_from_its_chunks(chunks in vec(vec(any::<u8>(), 0..=40), 0..8)) {
             let mut row = [0; 40];
             chunks.iter().flat_map(|chunk| chunk.iter().enumerate()).for_each(|(at, byte)| row[at] ^= byte);
             let known: Vec<_> = chunks.iter().map(|chunk| (crc32fast::hash(chunk), chunk.len())).collect();

@@ -50,8 +50,8 @@ impl PeerLane {
         partners.filter(|node| !held.contains(node)).take(wanted).collect()
     }
 
-    /// Whether the job has replicas or parity. The leader's agent is asked until all ranks have joined. Then the
-    /// roster is stored on this node.
+    /// Whether the job has replicas or parity. The leader's agent is asked until all ranks have joined.
+    /// Then the roster is stored on this node.
     ///
     /// # Errors
     /// The leader's agent does not answer, or the job has parity and its groups are not known yet.

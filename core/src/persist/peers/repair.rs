@@ -32,7 +32,7 @@ impl PeerLane {
             let whole = state.whole.as_ref().filter(|_| state.now.is_none());
             (whole.map(|key| key.step.0), state.receipts.clone())
         };
-        let Some(shard) = whole.and_then(|step| self.shards.get(step)) else { return Ok(false) };
+        let Some(step) = whole else { return Ok(false) };
         let members = self.peers.members();
         let holders: BTreeSet<&String> = receipts.iter().map(|receipt| &receipt.node).collect();
         let others = members.staying.iter().any(|node| !holders.contains(node));
@@ -53,6 +53,7 @@ impl PeerLane {
             }
             state.below = Some(now);
         }
+        let Some(shard) = self.own_shard(step)? else { return Ok(false) };
         let deadline = Deadline::after(&*self.context.clock, REPAIR_WITHIN);
         // Nodes that already hold the shard answer at once, without a transfer.
         let receipts = self.send_shard(&shard, &deadline)?;

@@ -116,13 +116,17 @@ impl PeerLane {
     }
 
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
-    /// this start has its replicas, that is the checkpoint that it resumed from, and not one before: the
-    /// first save needs the other slot.
+    /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent, the
+    /// one before stays too, if only that had all replicas.
     pub(in crate::persist) fn needs_slot(&self, key: &CheckpointKey) -> bool {
         let state = locked(&self.state);
         let is_sent = state.now.as_ref().is_some_and(|now| self.context.key_of(now.step) == *key);
         let keeps = self.replicas > 0 && !state.trouble;
         let parent = || self.context.record.parent.map(|parent| parent.key());
-        is_sent || (keeps && state.whole.clone().or_else(parent).as_ref() == Some(key))
+        let sends_parent = state.now.as_ref().is_some_and(|now| self.context.is_parent(now.step));
+        let is_fallback = sends_parent && self.fallback.as_ref() == Some(key);
+        is_sent
+            || (keeps && is_fallback)
+            || (keeps && state.whole.clone().or_else(parent).as_ref() == Some(key))
     }
 }

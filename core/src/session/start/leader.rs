@@ -335,19 +335,30 @@ fn elsewhere(
         let remotes = PeersTier::both(&found);
         let roster = newest_roster(storage, &remotes)?;
         let seen = found.nodes().iter().cloned().chain([peers.network.me()]);
-        let missing = roster.as_ref().and_then(|roster| roster.missing(&seen.collect()));
-        let who = match (silent.first(), missing) {
-            (Some((node, e)), _) => format!("{node}: {}", e.chain()),
-            (None, Some(missing)) => format!("{} (part of the last start)", missing.join(", ")),
-            (None, None) if settled => return Ok((found, Wholes::default())),
-            (None, None) => "agents that gossip has not found yet".into(),
+        let missing =
+            roster.as_ref().map(|roster| roster.missing(&seen.collect())).unwrap_or_default();
+        let answering =
+            || answering_nodes(storage, (&remotes, found.nodes().len() + 1), roster.as_ref());
+        let mut wholes = Wholes::default();
+        let who = match silent.first() {
+            Some((node, e)) => format!("{node}: {}", e.chain()),
+            None if roster.as_ref().is_some_and(|roster| !roster.may_lose(missing.len())) => {
+                format!("{} (part of the last start)", missing.join(", "))
+            }
+            None if !settled => "agents that gossip has not found yet".into(),
+            None if missing.is_empty() || wish.step.is_some() || wish.attempt.is_some() => {
+                return Ok((found, wholes));
+            }
+            None => match answering().and_then(|nodes| nodes.lacks_reported(&mut wholes)) {
+                Ok(Some(key)) => format!("{} (needed for {key})", missing.join(", ")),
+                // After an error, the decision meets it again and reports it.
+                _ => return Ok((found, wholes)),
+            },
         };
         storage.check_closed()?;
         if settled {
-            let mut wholes = Wholes::default();
             let is_late = late.left(&*storage.clock).is_none();
-            let nodes = found.nodes().len() + 1;
-            match suffice(storage, wish, (&remotes, nodes), roster.as_ref(), is_late, &mut wholes) {
+            match answering().and_then(|nodes| nodes.suffice(wish, is_late, &mut wholes)) {
                 Ok(None) => {}
                 Ok(Some(why)) => {
                     passed_over.push(format!("nodes that do not answer ({who}): {why}"));
@@ -380,23 +391,18 @@ fn elsewhere(
     }
 }
 
-/// Whether the tiers that answer are enough for a decision. Returns the reason, or `None` if they are
-/// not.
-fn suffice(
-    storage: &RankStorage,
-    wish: &ResumeRequest,
-    (remotes, nodes): (&[PeersTier; 2], usize),
-    roster: Option<&Roster>,
-    is_late: bool,
-    wholes: &mut Wholes,
-) -> Result<Option<String>> {
+/// The tiers that answer.
+fn answering_nodes<'a>(
+    storage: &'a RankStorage,
+    (remotes, nodes): (&'a [PeersTier; 2], usize),
+    roster: Option<&'a Roster>,
+) -> Result<Answering<'a>> {
     let bucket = answering_bucket(storage, &ResumeRequest::default(), &mut Vec::new())?;
     let [other_rams, other_disks] = remotes;
     let near: [&dyn Tier; 4] = [&*storage.ram, &*storage.disk, other_rams, other_disks];
     let tiers = near.into_iter().chain(bucket).collect();
     let rams = [&*storage.ram, other_rams as &dyn Tier];
-    let answering = Answering { nodes, rams, tiers, marks: &*storage.disk, roster };
-    answering.suffice(wish, is_late, wholes)
+    Ok(Answering { nodes, rams, tiers, marks: &*storage.disk, roster })
 }
 
 /// The nodes of the last attempt, as far as the tiers that answer know them.

@@ -54,6 +54,7 @@ macro_rules! hooks {
     };
 }
 
+type Attributes = *const pthread_attr_t;
 type Routine = extern "C" fn(*mut c_void) -> *mut c_void;
 
 hooks! {
@@ -80,7 +81,7 @@ hooks! {
     }
 
     // Threads and processes. A `pthread_t` is a `Tid`.
-    fn pthread_create(id: *mut pthread_t, how: *const pthread_attr_t, run: Routine, arg: *mut c_void) -> c_int {
+    fn pthread_create(id: *mut pthread_t, how: Attributes, run: Routine, arg: *mut c_void) -> c_int {
         let parent = pid();
         let start = with(|os| {
             let pid = os.forks.take().unwrap_or(parent);

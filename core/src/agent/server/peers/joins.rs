@@ -9,7 +9,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use crate::{
     agent::{protocol::convert, server::AgentServer},
-    catalog::attempt,
+    catalog::{attempt, nodes::Roster},
     cluster::{RunLocation, decisions::claims::Claim, inventory::numbers, wire_key},
     error::{Error, Result},
     ids::Rank,
@@ -65,7 +65,9 @@ impl AgentServer {
         if world > CLAIM_FILES_MAX && decisions.joined()? >= world as usize {
             storage.disk.create(&all_joined_name(attempt), b"")?;
         }
-        hosted.session.roster(attempt.number, &decisions)?;
+        if Roster::is_due_at_once(&record) {
+            hosted.session.roster(attempt.number, &decisions)?;
+        }
         let stored = hosted.session.stored_records()?;
         let lacks =
             stored.records.iter().filter(|(number, _)| known.binary_search(number).is_err());
