@@ -11,7 +11,10 @@
 ##   make check    formatting, lints, types, stubs and tidiness; no behaviour
 ##   make lab      start a cluster of agents on this machine to play with, in network namespaces
 ##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
-##                 and prints what happened, SEEDS=10000 runs so many (default 500, some 9 minutes)
+##                 and prints what happened, SEEDS=10000 runs so many (default 500, 2 minutes);
+##                 NODES=10000 simulates large jobs (docs/simulation.md)
+##   make test-upgrade
+##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
 ##   make bench    measure against the bars in benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-nodes
@@ -40,8 +43,9 @@
 ##                          before a release
 ##   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
 ##                          before a release
-##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64
-##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 24
+##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
+##                          with stand-ins
+##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 200
 ##   TIERKEEP_OUTAGE_SECONDS
 ##                          test: how long a bucket is away under training; default 8; 600 before a
 ##                          release
@@ -106,7 +110,7 @@ endif
 PYTHON_PATHS := python examples charts $(wildcard benches)
 
 .PHONY: help setup wheel dist images test-images demo test check test-rust test-python lab lab-tools slurm browser chart-tools prometheus \
-	sim bench bench-nodes bench-torch bench-object bench-compress clean
+	sim test-upgrade bench bench-nodes bench-torch bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -229,8 +233,13 @@ test-python: $(SETUP) wheel lab-tools slurm browser chart-tools prometheus $(SER
 	$(BIN)/pytest python/tests --numprocesses 4 --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
 
 sim: $(SETUP)
-	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) TIERKEEP_SIM_SEEDS=$(or $(SEEDS),500) \
-		cargo test --quiet --release $(RUST_TESTED) --test sim -- --nocapture
+	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) $(if $(NODES),TIERKEEP_SIM_NODES=$(NODES)) \
+		TIERKEEP_SIM_SEEDS=$(or $(SEEDS),$(if $(NODES),20,500)) \
+		cargo test --quiet $(RUST_TESTED) --test sim -- --nocapture $(if $(NODES),a_large_job,whatever_happens)
+
+test-upgrade: $(SETUP) wheel lab-tools
+	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \
+		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/test_lab_upgrade.py
 
 lab: wheel lab-tools
 	$(BIN)/python python/tests/lab.py --nodes $(or $(NODES),4)

@@ -89,6 +89,7 @@ def opened(wish: dict[str, Any]) -> Any:
         wish["destination"],
         agent=wish["agent"],
         replicas=wish["replicas"],
+        redundancy=wish.get("redundancy"),
         **wish.get("bucket", {}),
         disk_every=wish.get("disk_every", 5) if wish.get("has_disk", True) else None,
         timeouts_s={"attempt_wait_s": 60, "peer_wait_s": wish.get("peer_wait_s", 60)},

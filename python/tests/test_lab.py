@@ -23,7 +23,7 @@ from lab_jobs import ENDLESS, BucketJob, Job, Truth, copies, needs_lab
 import tierkeep
 
 KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
-# Fewer by default where a node hangs, because the leader waits 10 s for it each time.
+# Fewer by default where a node hangs, because the leader may wait 10 s for it.
 HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
 SEED = int(os.environ.get("TIERKEEP_KILL_SEED") or time.time_ns() % 1_000_000)
@@ -123,6 +123,22 @@ def test_any_node_is_killed_and_wiped(four: Lab) -> None:
 def test_with_two_copies_any_two_nodes_are_killed_and_wiped() -> None:
     with lab(4) as made:
         kill_and_resume(made, world=8, replicas=2, victims=2, trials=KILLS)
+
+
+def test_with_parity_any_node_is_killed_and_rebuilt() -> None:
+    with lab(4) as made, Job(made, 8, numbers=SMALL, redundancy="xor:4") as job:
+        kills = Kills(job)
+        for _ in range(KILLS):
+            lost = kills.rng.sample(made.nodes, 1)
+            kills.strike(lost)
+            safe = job.on_peers
+            left = [node for node in made.nodes if node not in lost]
+            assert min(copies(left, safe, job.world)) == 0, "the lost node had whole copies"
+            replace(lost)
+            job.start(made.nodes, ENDLESS)
+            kills.resumes(safe)
+            kills.is_over()
+        print(f"1 of 4 nodes with parity killed: {kills.summary()}")
 
 
 def test_two_nodes_are_killed_at_once_while_a_third_hangs() -> None:

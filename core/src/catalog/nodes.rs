@@ -176,8 +176,8 @@ mod tests {
     fn as_many_nodes_may_be_missing_as_there_are_copies() {
         let nodes = |names: &str| names.split(' ').map(String::from).collect::<BTreeSet<_>>();
         let roster = Roster::new(3, nodes("a b c d"), 1);
-        assert_eq!(roster.missing(&nodes("a b c d e")), None);
-        assert_eq!(roster.missing(&nodes("a b c")), None);
-        assert_eq!(roster.missing(&nodes("a b x")), Some(vec!["c".into(), "d".into()]));
+        assert!(roster.missing(&nodes("a b c d e")).is_empty());
+        assert_eq!(roster.missing(&nodes("a b x")), ["c", "d"]);
+        assert!(roster.may_lose(1) && !roster.may_lose(2));
     }
 }

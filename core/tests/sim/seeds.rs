@@ -84,7 +84,10 @@ pub fn check(count: u64, at_once: usize, trial: Trial) {
     let (failed, faults) = (failed.into_inner().unwrap(), faults.into_inner().unwrap());
     let took = begun.elapsed().as_secs();
     println!("{count} seeds in {took} s, {} violations; faults: {faults:?}", failed.len());
-    assert!(failed.is_empty(), "replay these with `make sim SEED=...`: {failed:?}");
+    assert!(
+        failed.is_empty(),
+        "replay with `make sim SEED=...`, and NODES for a large job: {failed:?}"
+    );
 }
 
 /// Runs the calling test in a child process, and returns what that printed.

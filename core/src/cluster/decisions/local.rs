@@ -372,10 +372,22 @@ fn read(path: &Path) -> Result<Option<String>> {
 mod tests {
     use super::*;
 
+    const ATTEMPT: AttemptRef = AttemptRef { number: 1, id: Id([1; 16]) };
+
+    #[test]
+    fn reports_that_an_agent_of_the_last_release_recorded_count() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let older = LocalDecisions::new(LocalDecisions::dir(dir.path(), &ATTEMPT));
+        older.record("held-7-1", "whole").expect("record");
+        let newer = LocalDecisions::sole(dir.path(), &ATTEMPT, 2);
+        newer.report("held-7", &[0], "whole").expect("report");
+        assert_eq!(newer.topic("held-7", |held| held.count()).expect("topic"), 2);
+    }
+
     #[test]
     fn a_forgotten_decision_reaches_listeners_with_the_next_change() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let decisions = LocalDecisions::sole(dir.path().join("decisions"));
+        let decisions = LocalDecisions::sole(dir.path(), &ATTEMPT, 2);
         let heard_after = |since| {
             let clock = crate::util::clock::SystemClock;
             let life = Some(decisions.life);
@@ -394,7 +406,7 @@ mod tests {
     #[test]
     fn a_report_that_an_earlier_session_made_late_is_listed_once_it_is_made_again() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let [before, now] = [(); 2].map(|()| LocalDecisions::sole(dir.path().join("decisions")));
+        let [before, now] = [(); 2].map(|()| LocalDecisions::sole(dir.path(), &ATTEMPT, 2));
         assert!(now.names("inbucket-").expect("names").is_empty());
         before.record("inbucket-1-0", "whole").expect("record");
         now.record("inbucket-1-0", "whole").expect("record");
