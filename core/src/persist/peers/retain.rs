@@ -116,8 +116,8 @@ impl PeerLane {
     }
 
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
-    /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent, the
-    /// one before stays too, if only that had all replicas.
+    /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent,
+    /// the one before stays too, if only that had all replicas.
     pub(in crate::persist) fn needs_slot(&self, key: &CheckpointKey) -> bool {
         let state = locked(&self.state);
         let is_sent = state.now.as_ref().is_some_and(|now| self.context.key_of(now.step) == *key);
