@@ -53,8 +53,8 @@ pub(crate) struct Inventory {
     ram: Contents,
     disk: Contents,
     parity: parity::KnownParity,
-    /// Some agents are of release 0.1.
-    pub(crate) has_older_agents: bool,
+    /// Some agents are of release 0.1, or did not answer.
+    pub(crate) may_have_older: bool,
 }
 
 /// What one tier of all nodes has.
@@ -128,9 +128,9 @@ impl Inventory {
         nodes: &[String],
         within: Duration,
     ) -> (Arc<Self>, Vec<(String, Error)>) {
-        let (ram, disk, parity, has_older_agents) = Default::default();
+        let (ram, disk, parity, may_have_older) = Default::default();
         let mut all =
-            Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity, has_older_agents };
+            Self { peers: peers.clone(), nodes: Vec::new(), ram, disk, parity, may_have_older };
         let mut silent = Vec::new();
         let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}), within);
         for (node, answer) in nodes.iter().zip(answers) {
@@ -138,7 +138,7 @@ impl Inventory {
                 Ok(Answer::Inventory(said)) => Ok(said.tiers),
                 Ok(_) => Err(unexpected_answer(node)),
                 Err(e) if e.kind() == ErrorKind::Invalid => {
-                    all.has_older_agents = true;
+                    all.may_have_older = true;
                     list_older(peers, node)
                 }
                 Err(e) => Err(e),
@@ -149,6 +149,7 @@ impl Inventory {
                 Err(e) => silent.push((node.clone(), e)),
             }
         }
+        all.may_have_older |= !silent.is_empty();
         if all.ram.files.keys().any(|name| name.starts_with(PARITY)) {
             let me = peers.network.me();
             let (own, failed) = (!nodes.contains(&me)).then(|| Self::take(peers, &[me])).unzip();

@@ -91,6 +91,10 @@ pub trait Network: Send + Sync + std::fmt::Debug {
     fn fan_out(&self) -> usize {
         64
     }
+
+    /// Counts bytes that were pulled in the background towards the rate limit of [`push`](Self::push), and
+    /// waits for as long as that limit asks.
+    fn pace(&self, _bytes: u64) {}
     /// Sends a request to another agent and waits for its answer.
     ///
     /// # Errors

@@ -2,9 +2,9 @@
 //! leader, and the live nodes.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex, OnceLock, Weak},
     time::Duration,
 };
 
@@ -70,6 +70,8 @@ pub(crate) struct LocalSavers {
     pub(crate) informed: Mutex<HashMap<String, Arc<Mutex<bool>>>>,
     /// Known once the roster of the attempt is stored on this node.
     pub(crate) protection: Mutex<Option<Protection>>,
+    /// The nodes of that roster.
+    pub(crate) nodes: OnceLock<BTreeSet<String>>,
     /// The last checkpoint whose parity this node has made, with its digest.
     pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
 }

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Result},
+    format::ranks::RANKS_MAX,
     util::{
         clock::{Clock, SystemClock},
         notify::locked,
@@ -219,8 +220,14 @@ fn merge(asks: &[Ask]) -> Result<Ask> {
     }
     if let Ask::Report(report) = &mut merged {
         let mut alike: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+        let mut count = 0;
         for entry in report.entries.drain(..) {
-            alike.entry((entry.topic, entry.text)).or_default().extend(numbers(&entry.ranks)?);
+            let ranks = numbers(&entry.ranks)?;
+            count += ranks.len();
+            if count > RANKS_MAX {
+                return Err(Error::invalid(format!("a report for more than {RANKS_MAX} ranks")));
+            }
+            alike.entry((entry.topic, entry.text)).or_default().extend(ranks);
         }
         let entry =
             |((topic, text), ranks)| wire::Reported { topic, text, ranks: numbers_text(ranks) };

@@ -206,7 +206,7 @@ impl PeerLane {
         if leads {
             decisions.copy(step)?;
         }
-        let deadline = Deadline::after(&*self.context.clock, self.context.config.peer_wait);
+        let deadline = Deadline::after(&*self.context.clock, self.time_for(step));
         let (old, older) = {
             let shards = self.shards.lock();
             let mut state = locked(&self.state);

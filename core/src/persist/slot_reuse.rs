@@ -7,7 +7,7 @@
 //!   leader is about to choose.
 //! - The newest step that other nodes hold also stays in this rank's slot, until they hold a newer one. The
 //!   reason is that each lost node takes a replica with it. If there are too few nodes, no slot is kept for
-//!   replicas.
+//!   replicas, unless a node of the job itself is gone.
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
 //! - No directory is read while the list of shards is locked.
 
@@ -51,6 +51,14 @@ impl Persister {
             self.shards.report_removed(&shard, newest);
         }
         true
+    }
+
+    /// For messages: why no slot is free.
+    pub(crate) fn why_no_slot(&self) -> String {
+        match self.peers.as_ref().and_then(|peers| peers.lost_node()) {
+            Some(node) => format!("node {node} of this job is gone: restart the job"),
+            None => "the disk has not finished an older step".into(),
+        }
     }
 
     /// Whether a lane needs the slot of `key`, because it is copying from there.

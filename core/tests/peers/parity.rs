@@ -1,6 +1,6 @@
 //! Parity in place of whole replicas.
 
-use std::{path::PathBuf, sync::atomic::Ordering};
+use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level};
 
@@ -12,17 +12,22 @@ use crate::{
 const NODES: [&str; 4] = ["a", "b", "c", "d"];
 
 fn start(world: &World, nodes: &[&str], ranks: u32) -> Job {
+    start_with(world, nodes, ranks, |_| ())
+}
+
+fn start_with(world: &World, nodes: &[&str], ranks: u32, change: impl Fn(&mut Config)) -> Job {
     let attempt_id = Some(Id::random().unwrap());
     let open = |rank: u32| {
         let (node, redundancy) = (nodes[rank as usize % nodes.len()], "xor:8".parse().unwrap());
         let config = world.config(node, rank, ranks, 1);
-        let config = Config {
+        let mut config = Config {
             attempt_id,
             redundancy,
             disk_every: 1000,
             peer_wait: crate::PATIENCE,
             ..config
         };
+        change(&mut config);
         (node.to_owned(), Checkpointer::open(config).unwrap())
     };
     Job { ckpts: (0..ranks).map(open).collect() }
@@ -138,4 +143,44 @@ fn a_wrong_setting_is_refused_by_name() {
         let error = check(text, replicas).unwrap_err().chain();
         assert!(error.contains(why), "{error}");
     }
+}
+
+#[test]
+fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
+    for redundancy in ["copies", "xor:8"] {
+        let world = World::new(&NODES);
+        let mut job = start_with(&world, &NODES, 4, |config| {
+            config.redundancy = redundancy.parse().unwrap();
+            (config.peer_wait, config.slot_wait) =
+                (Duration::from_secs(8), Duration::from_secs(12));
+        });
+        assert_eq!(job.resume(), 0);
+        job.train([1], Level::Peer);
+        let chunks_wait = world.aim.lock().unwrap();
+        job.train([2], Level::Ram);
+        world.lose("d");
+        drop((chunks_wait, job.ckpts.pop()));
+        for saved in
+            job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 3).save(ckpt, 3).map(drop))
+        {
+            let error = saved.unwrap_err().chain();
+            assert!(error.contains("node d of this job is gone"), "{error}");
+        }
+        drop(job);
+        world.begin("e");
+        assert_eq!(start(&world, &["a", "b", "c", "e"], 4).resume(), 1);
+    }
+}
+
+#[test]
+fn parity_outlives_a_clean_end_of_the_job() {
+    let world = World::new(&NODES);
+    let job = start(&world, &NODES, 4);
+    assert_eq!(job.resume(), 0);
+    job.train([1000], Level::Peer);
+    job.each(common::close);
+    drop(job);
+    world.lose("b");
+    world.begin("e");
+    assert_eq!(start(&world, &["a", "e", "c", "d"], 4).resume(), 1000);
 }

@@ -39,7 +39,7 @@ const IDLE_MAX: usize = 16;
 pub(super) struct Carrier {
     tls: Option<Arc<Tls>>,
     connections: usize,
-    pace: Pace,
+    pub(super) pace: Pace,
     idle: Mutex<HashMap<SocketAddr, Vec<Line>>>,
 }
 

@@ -154,6 +154,10 @@ impl Network for Mesh {
         }
     }
 
+    fn pace(&self, bytes: u64) {
+        self.carrier.pace.wait(bytes);
+    }
+
     fn push(
         &self,
         node: &str,

@@ -24,7 +24,7 @@ use crate::{
     agent::protocol::convert,
     catalog::{attempt, nodes::ROSTER},
     cluster::{
-        IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, replica::OfferResult,
+        IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, parity, replica::OfferResult,
         replica_owner::ReplicaOwner, reply_of,
     },
     error::{Error, Result},
@@ -325,6 +325,9 @@ impl AgentServer {
         let keep: Vec<CheckpointKey> =
             release.keep.iter().map(|key| key_of(Some(key))).collect::<Result<_>>()?;
         let (place, replica_store) = self.replica_store(site, Rank(release.rank))?;
+        // The job may have left this node, and then no rank here frees its parity.
+        let age = |key: &CheckpointKey| (key.attempt.number, key.step);
+        parity::free(&**replica_store.ram(), |key| Some(age(key)) < keep.iter().map(age).min())?;
         if replica_store.release(&keep)? {
             locked(&self.replica_stores).remove(&place);
         }

@@ -12,7 +12,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
+    io::{self, Read as _, Write as _},
     os::unix::fs::OpenOptionsExt,
     path::PathBuf,
     sync::{Arc, Mutex},
@@ -27,6 +27,9 @@ use crate::{
         recent::Recent,
     },
 };
+
+/// Enough for the claims of 300,000 ranks. The run's user may have put a longer file there.
+const JOURNAL_BYTES_MAX: u64 = 32 << 20;
 
 /// Ranks in ascending order, and what they report.
 pub(crate) type Entry = (Vec<u32>, String);
@@ -118,7 +121,7 @@ impl Reports {
         let mut journal = Vec::new();
         match self
             .open(name, false)
-            .and_then(|mut file| io::Read::read_to_end(&mut file, &mut journal))
+            .and_then(|file| file.take(JOURNAL_BYTES_MAX).read_to_end(&mut journal))
         {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             other => drop(other.at("read", &self.dir.join(name))?),

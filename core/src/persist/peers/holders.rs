@@ -99,8 +99,11 @@ impl PeerLane {
             return false;
         }
         let nodes = nodes.into_iter().map(|at| at.node).chain(ranks.into_iter().map(|at| at.node));
-        let roster =
-            Roster::new(self.context.record.attempt.number, nodes.collect(), self.replicas);
+        let roster = Roster::new(
+            self.context.record.attempt.number,
+            self.node.nodes.get_or_init(|| nodes.collect()).clone(),
+            self.replicas,
+        );
         roster.keep_in([&*self.context.ram, &*self.context.disk]);
         true
     }

@@ -8,6 +8,8 @@
 //! - One rank of a node does the work, and the others wait for its result.
 //! - A node has the parity of two steps: the newest one that all nodes have, and the next.
 
+use std::time::Duration;
+
 use super::{AGAIN, PATIENCE, PeerLane};
 use crate::{
     cluster::{
@@ -21,10 +23,20 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::save::Level,
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{clock::Deadline, events::add, files::sweep_dead, notify::locked},
 };
 
 impl PeerLane {
+    /// How long `step` may take. The parity of the step that the job resumed from has to wait until lost
+    /// shards are rebuilt, which reads several times their bytes.
+    pub(super) fn time_for(&self, step: u64) -> Duration {
+        let config = &self.context.config;
+        match config.redundancy != Redundancy::Copies && self.context.is_parent(step) {
+            true => config.peer_wait.max(config.disk_wait),
+            false => config.peer_wait,
+        }
+    }
+
     /// Returns the digest to report, or `None` if the job has whole replicas.
     pub(super) fn make_parity(
         &self,
@@ -32,7 +44,7 @@ impl PeerLane {
         deadline: &Deadline,
     ) -> Result<Option<String>> {
         let clock = &*self.context.clock;
-        let (patience, mut pause) = (Deadline::after(clock, PATIENCE), AGAIN / 32);
+        let (mut patience, mut pause) = (None, AGAIN / 32);
         loop {
             let made = match self.protection() {
                 Ok(Protection::Copies) => return Ok(None),
@@ -46,7 +58,11 @@ impl PeerLane {
                 Err(e) => e,
             };
             self.context.lifecycle.check()?;
-            if patience.left(clock).is_none() {
+            if patience
+                .get_or_insert_with(|| Deadline::after(clock, PATIENCE))
+                .left(clock)
+                .is_none()
+            {
                 self.set_trouble(true);
             }
             if deadline.left(clock).is_none() {
@@ -70,10 +86,19 @@ impl PeerLane {
         let mut needed = self.needed_by(&self.peers.network.me());
         needed.push(key.clone());
         self.free_parity(&needed)?;
+        // An agent that was killed in the middle of this has left a file of the full size.
+        sweep_dead(&self.context.config.ram_dir(), Duration::ZERO)?;
         let (shard, counters) = (self.shards.get(key.step.0), &self.context.observer.counters);
         let progress = |bytes| {
             shard.iter().for_each(|shard| shard.save.add_bytes(Level::Peer, bytes));
             add(&counters.peer_bytes, bytes);
+            self.peers.network.pace(bytes);
+            if self.has_failed(key.step.0)? {
+                return Err(Error::Skipped {
+                    step: key.step,
+                    why: "it has failed on another node".into(),
+                });
+            }
             self.context.lifecycle.check()
         };
         let begun = self.context.clock.monotonic();

@@ -115,13 +115,19 @@ impl PeerLane {
         needed
     }
 
+    /// A node of the job whose agent is gone. Without it no step can be complete, and this rank's slot may
+    /// have the last copy of what that node held.
+    pub(in crate::persist) fn lost_node(&self) -> Option<String> {
+        self.node.nodes.get()?.difference(&self.peers.members().alive).next().cloned()
+    }
+
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
     /// this start has its replicas, that is the checkpoint that it resumed from. While that is being sent,
     /// the one before stays too, if only that had all replicas.
     pub(in crate::persist) fn needs_slot(&self, key: &CheckpointKey) -> bool {
         let state = locked(&self.state);
         let is_sent = state.now.as_ref().is_some_and(|now| self.context.key_of(now.step) == *key);
-        let keeps = self.replicas > 0 && !state.trouble;
+        let keeps = self.replicas > 0 && (!state.trouble || self.lost_node().is_some());
         let parent = || self.context.record.parent.map(|parent| parent.key());
         let sends_parent = state.now.as_ref().is_some_and(|now| self.context.is_parent(now.step));
         let is_fallback = sends_parent && self.fallback.as_ref() == Some(key);

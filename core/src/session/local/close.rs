@@ -16,7 +16,6 @@ use super::{
     run::{Running, Worker},
 };
 use crate::{
-    cluster::parity,
     error::{Error, Result},
     format::paths::CheckpointKey,
     session::{CloseMode, context::RankStorage, wait_for_late_ranks},
@@ -78,14 +77,6 @@ impl LocalSession {
         !has_saved && !persister.is_busy() && !persister.is_fenced()
     }
 
-    /// Frees the slots, and this node's parity up to `durable`, which is of no use without them.
-    fn free_memory(&self, durable: Option<CheckpointKey>) -> Result<()> {
-        self.storage.pool.give_back()?;
-        let Some(durable) = durable.filter(|_| self.storage.is_spread()) else { return Ok(()) };
-        let age = |key: &CheckpointKey| (key.attempt.number, key.step);
-        parity::free(&*self.storage.ram, |key| age(key) <= age(&durable))
-    }
-
     /// Ends the session and its threads.
     pub(crate) fn shut(&self, ending: CloseMode) {
         if ending == CloseMode::Done && !self.storage.is_hosted && self.has_saved_nothing() {
@@ -135,7 +126,7 @@ impl LocalSession {
                 && durable
                 && current
                 && stopped.is_ok()
-                && let Err(e) = self.free_memory(persister.newest())
+                && let Err(e) = self.storage.pool.give_back()
             {
                 let text = format!("could not free the memory: {}", e.chain());
                 self.storage.observer.warn("give_back_failed", None, text);

@@ -78,7 +78,7 @@ impl LocalSession {
             if deadline.left(&*storage.clock).is_none() {
                 return Err(deadline.passed(
                     format!("a free slot for step {}", save.step()),
-                    "the disk has not finished an older step",
+                    persister.why_no_slot(),
                 ));
             }
             storage.signal.wait(seen, Duration::from_millis(20));

@@ -67,11 +67,12 @@ struct Around<'a> {
 }
 
 impl<'a> Around<'a> {
-    fn find(storage: &'a RankStorage, wish: &ResumeRequest) -> Result<Self> {
+    /// `wants_newest`: the start resumes from the newest checkpoint.
+    fn find(storage: &'a RankStorage, wish: &ResumeRequest, wants_newest: bool) -> Result<Self> {
         let mut silent = Vec::new();
         let (mut remotes, mut inventory, mut wholes) = (Vec::new(), None, Wholes::default());
         if let Some(peers) = &storage.peers {
-            let (found, whole) = elsewhere(storage, peers, wish, &mut silent)?;
+            let (found, whole) = elsewhere(storage, peers, (wish, wants_newest), &mut silent)?;
             (remotes, inventory, wholes) = (PeersTier::both(&found).into(), Some(found), whole);
         }
         let bucket = answering_bucket(storage, wish, &mut silent)?;
@@ -132,7 +133,8 @@ pub(super) fn record_decision(
     how: &StartOptions,
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
-    let mut around = Around::find(storage, &how.wish)?;
+    let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
+    let mut around = Around::find(storage, &how.wish, !chosen && !how.fresh)?;
     let silent = std::mem::take(&mut around.silent);
     let mut wholes = std::mem::take(&mut around.wholes);
     let tiers = around.nearest_first();
@@ -149,7 +151,7 @@ pub(super) fn record_decision(
         ))
         .with_hint(Hint::RestoreFirst));
     }
-    let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
+
     if chosen && !how.rollback {
         check_newest(storage, &tiers, &attempts, &decided)?;
     }
@@ -204,9 +206,9 @@ pub(super) fn record_decision(
         summary: None,
     };
     // Release 0.1 refuses a run that has a summary.
-    let has_older_agents = around.inventory.as_ref().is_some_and(|all| all.has_older_agents);
+    let may_have_older = around.inventory.as_ref().is_some_and(|all| all.may_have_older);
     if attempts.is_summary_due()
-        && !has_older_agents
+        && !may_have_older
         && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
         attempts.summarize(&survey(&answering(&tiers, &how.wish, &mut Vec::new())?)?, &mut draft);
@@ -223,7 +225,7 @@ pub(super) fn withdraw(
     wish: &ResumeRequest,
     record: &AttemptRecord,
 ) -> Result<()> {
-    let around = Around::find(storage, wish)?;
+    let around = Around::find(storage, wish, false)?;
     let attempts = around.attempts(wish)?;
     let before = attempts.records().iter().rev().find(|r| r.attempt.number < record.attempt.number);
     let number = record.attempt.number + 1;
@@ -314,7 +316,7 @@ fn places(
 fn elsewhere(
     storage: &RankStorage,
     peers: &Peers,
-    wish: &ResumeRequest,
+    (wish, wants_newest): (&ResumeRequest, bool),
     passed_over: &mut Vec<String>,
 ) -> Result<(Arc<Inventory>, Wholes)> {
     let (wait, begun) = (storage.config.attempt_wait, storage.clock.monotonic());
@@ -346,7 +348,7 @@ fn elsewhere(
                 format!("{} (part of the last start)", missing.join(", "))
             }
             None if !settled => "agents that gossip has not found yet".into(),
-            None if missing.is_empty() || wish.step.is_some() || wish.attempt.is_some() => {
+            None if missing.is_empty() || !wants_newest => {
                 return Ok((found, wholes));
             }
             None => match answering().and_then(|nodes| nodes.lacks_reported(&mut wholes)) {
