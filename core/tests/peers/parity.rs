@@ -161,9 +161,9 @@ fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
         world.lose("d");
         drop((chunks_wait, job.ckpts.pop()));
         for saved in
-            job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 3).save(ckpt, 3).map(drop))
+            job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 3).save(ckpt, 3).unwrap())
         {
-            let error = saved.unwrap_err().chain();
+            let error = saved.poll(Level::Staged, false, Duration::ZERO).unwrap_err().chain();
             assert!(error.contains("node d of this job is gone"), "{error}");
         }
         drop(job);

@@ -33,6 +33,8 @@ impl Inventory {
     pub(super) fn find_parity(&mut self, own: Option<Arc<Self>>) {
         let names = self.ram.files.keys().chain(own.iter().flat_map(|own| own.ram.files.keys()));
         for (stem, key, rank) in names.filter_map(|name| Stem::of_manifest(name)) {
+            // After a clean close, RAM has only the parity, and the shards are on disk.
+            self.ram.checkpoints.entry(key.clone()).or_default();
             self.parity.stems.entry((key, Rank(rank))).or_default().push(stem);
         }
         self.parity.own = own;

@@ -221,8 +221,11 @@ impl Tier for PeersTier {
                 [(TOMBSTONE, found.deleted), (NON_FINITE, found.non_finite), (WHOLE, found.sealed)];
             let marks = marks.into_iter().filter(|(_, is_there)| *is_there);
             let mut ranks: BTreeSet<Rank> = found.shards.keys().copied().collect();
+            let on_disk = self.inventory.disk.checkpoints.get(key);
             for rank in self.inventory.with_parity(key) {
-                if !ranks.contains(&rank) && self.can_rebuild(key, rank)? {
+                let has_copy = ranks.contains(&rank)
+                    || on_disk.is_some_and(|all| all.shards.contains_key(&rank));
+                if !has_copy && self.can_rebuild(key, rank)? {
                     ranks.insert(rank);
                 }
             }
