@@ -111,7 +111,8 @@ def train(wish: dict[str, Any]) -> None:
     step = found.step if found else 0
     say(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
     waiting: list[Any] = []
-    while step < wish["steps"]:
+    last = step + wish["more_steps"] if "more_steps" in wish else wish["steps"]
+    while step < last:
         time.sleep(wish.get("step_s", 0))
         total = torch.tensor([state.own()], dtype=torch.int64)
         dist.all_reduce(total)

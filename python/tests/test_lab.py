@@ -100,7 +100,7 @@ def kill_and_resume(made: Lab, world: int, replicas: int, victims: int, trials: 
         # The replacements have their copies, too.
         job.kill()
         # (What is durable on disk need not stay in RAM once a job has ended: nothing goes there.)
-        job.start(made.nodes, job.has_resumed() + 3, disk_every=1_000_000)
+        job.start(made.nodes, ENDLESS, more_steps=3, disk_every=1_000_000)
         job.has_resumed()
         job.has_ended()
         kills.truth.holds(job.ended)
