@@ -84,6 +84,12 @@ def replace(nodes: list[Node]) -> None:
         node.start_agent()
 
 
+def replicas_of(nodes: list[Node], step: int, world: int) -> list[int]:
+    """How many other nodes hold each rank's shard. Its own slot may be freed once a job ends."""
+    held = [copies([node], step, world) for node in nodes]
+    return [sum(one[rank] for one in held) - held[rank % len(nodes)][rank] for rank in range(world)]
+
+
 def kill_and_resume(made: Lab, world: int, replicas: int, victims: int, trials: int) -> None:
     """Kills `victims` nodes at once, wipes them, and resumes; again and again."""
     with Job(made, world, replicas, numbers=SMALL) as job:
@@ -99,13 +105,12 @@ def kill_and_resume(made: Lab, world: int, replicas: int, victims: int, trials: 
         print(f"{victims} of {len(made.nodes)} nodes killed: {kills.summary()}")
         # The replacements have their copies, too.
         job.kill()
-        # (What is durable on disk need not stay in RAM once a job has ended: nothing goes there.)
         job.start(made.nodes, ENDLESS, more_steps=3, disk_every=1_000_000)
         job.has_resumed()
         job.has_ended()
         kills.truth.holds(job.ended)
         step, end = job.ended[0]["step"], time.monotonic() + 20
-        while min(held := copies(made.nodes, step, world)) < 1 + replicas:
+        while min(held := replicas_of(made.nodes, step, world)) < replicas:
             assert time.monotonic() < end, (step, held)
             time.sleep(0.5)  # An agent may be making a copy anew.
 
