@@ -60,9 +60,10 @@ def train(rank: int, port: int) -> None:
 
 
 def main() -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    holder = socket.socket()  # Keeps the port free for rank 0.
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    port = holder.getsockname()[1]
     try:
         # Without a GPU processes may be forked: imports are the longest part of this.
         mp.start_processes(train, (port,), WORLD, start_method="fork")

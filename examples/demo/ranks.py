@@ -28,7 +28,8 @@ class Ranks:
         self.logs = [logs / f"rank-{rank}.log" for rank in range(WORLD)]
         self.unread = b""
         self.processes: list[subprocess.Popen[bytes]] = []
-        port = free_port()
+        self.holder = reserve_port()
+        port = self.holder.getsockname()[1]
         for rank in range(WORLD):
             environment = {
                 **os.environ,
@@ -79,6 +80,7 @@ class Ranks:
                 process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 raise Failed(f"rank {rank} did not end{self.tail(rank)}") from None
+        self.holder.close()
         self.check()
 
     def check(self) -> None:
@@ -98,6 +100,7 @@ class Ranks:
                 process.send_signal(signal.SIGKILL)
         for process in self.processes:
             process.wait()
+        self.holder.close()
 
     def warnings(self, rank: int) -> list[str]:
         """What tierkeep warned of in this rank's log."""
@@ -117,8 +120,9 @@ class Ranks:
         return f"; the end of {self.logs[rank]}:\n  " + "\n  ".join(lines)
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+def reserve_port() -> socket.socket:
+    """While this socket lives, the kernel gives its port to nobody, but rank 0 may listen there."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return holder

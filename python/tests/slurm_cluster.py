@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import ports
 import pytest
 from agents import COMMAND
 
@@ -55,14 +56,6 @@ def why_not() -> str | None:
     return f"{', '.join(missing)} not installed" if missing else None
 
 
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [int(one.getsockname()[1]) for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
 class Slurm:
     def __init__(self, place: Path) -> None:
         self.place = place
@@ -76,7 +69,8 @@ class Slurm:
         if year < 23:
             preempt = "SlurmctldParameters=preempt_send_user_signal"
         host = socket.gethostname().split(".")[0]
-        text = SETTINGS.format(host=host, ports=free_ports(2), place=place, preempt=preempt)
+        two = [ports.reserve(), ports.reserve()]
+        text = SETTINGS.format(host=host, ports=two, place=place, preempt=preempt)
         (place / "slurm.conf").write_text(text)
         munge = place / "munge"
         files = {name: munge / name for name in ("key", "socket", "pid", "log", "seed")}
@@ -106,7 +100,7 @@ class Slurm:
         done = subprocess.run(words, env=self._env(), capture_output=True, text=True, timeout=60)
         return done.stdout.strip()
 
-    def until(self, so: Callable[[], bool], what: str, within: float = 60) -> None:
+    def until(self, so: Callable[[], bool], what: str, within: float = 120) -> None:
         end = time.monotonic() + within
         while not so():
             if time.monotonic() > end:

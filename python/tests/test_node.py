@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import json
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy
+import ports
 import pytest
 from agents import COMMAND, Agent
 from api_server import ApiServer
@@ -180,20 +180,13 @@ def test_another_server_is_not_believed(node: Node, tmp_path: Path) -> None:
     assert (other.asked, other.strangers) == ({}, 0)
 
 
-def free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
 def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
     node: Node, tmp_path: Path
 ) -> None:
     key = tmp_path / "key"
     key.write_text("0123456789abcdef0123456789abcdef")
     node.api.label(topology__zone="a", rack="r1")
-    gossip = ["--gossip", f"127.0.0.1:{free_port()}", "--cluster-key", str(key), "--insecure"]
+    gossip = ["--gossip", f"127.0.0.1:{ports.reserve()}", "--cluster-key", str(key), "--insecure"]
     names = ["--node-labels", "zone=topology/zone,rack=rack", "--labels", "rack=mine"]
     agent = node.start(*gossip, *names)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import random
 import signal
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+import ports
 import pytest
 import torch
 from test_processes import ended, python
@@ -52,9 +52,7 @@ JOB = """
 
 def start(world: int, script: str, *arguments: object) -> list[subprocess.Popen[str]]:
     """One process a rank, with torchrun's environment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = ports.reserve()
     return [
         python(
             script, *arguments,
