@@ -183,7 +183,7 @@ impl Peers {
         self.ask_within(node, ask, ANSWER_WITHIN)
     }
 
-    fn ask_within(&self, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
+    pub(crate) fn ask_within(&self, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
         self.ask_for(self.network.me(), node, ask, within)
     }
 

@@ -2,7 +2,7 @@
 //! leader, and the live nodes.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, OnceLock, Weak},
     time::Duration,
@@ -70,10 +70,19 @@ pub(crate) struct LocalSavers {
     pub(crate) informed: Mutex<HashMap<String, Arc<Mutex<bool>>>>,
     /// Known once the roster of the attempt is stored on this node.
     pub(crate) protection: Mutex<Option<Protection>>,
-    /// The nodes of that roster.
-    pub(crate) nodes: OnceLock<BTreeSet<String>>,
+    /// The nodes of that roster, by name.
+    pub(crate) nodes: OnceLock<BTreeMap<String, JobNode>>,
     /// The last checkpoint whose parity this node has made, with its digest.
     pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
+}
+
+/// A node with ranks that save.
+#[derive(Debug)]
+pub(crate) struct JobNode {
+    /// Its ranks, as ranges. With an older leader, only one of them.
+    pub(crate) ranks: String,
+    /// Its parity group, if the job has parity.
+    pub(crate) group: Option<u32>,
 }
 
 /// What other nodes hold of this node's shards, as the leader has decided.

@@ -16,6 +16,7 @@
 //!   deadline the step fails, and the error names what was missing.
 
 mod holders;
+mod last_copy;
 mod parity;
 mod repair;
 mod retain;
@@ -84,7 +85,8 @@ struct ReplicaProgress {
     holders: BTreeSet<String>,
     /// The last step has parity, and no receipts.
     has_parity: bool,
-
+    /// Set while the slot of `whole` may have the last copy.
+    refusal: Option<last_copy::Refusal>,
     /// Since when a holder of `whole` is known to be lost.
     below: Option<Duration>,
 }
@@ -468,7 +470,7 @@ impl PeerLane {
         let older = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
-            state.trouble = false;
+            (state.trouble, state.refusal) = (false, None);
             let parent = self.context.record.parent.map(|parent| parent.key());
             let before = state.whole.replace(key.clone()).or(parent);
             // If an older step was still kept, it remains the one to keep: every holder was asked to keep it

@@ -7,7 +7,7 @@
 //!   leader is about to choose.
 //! - The newest step that other nodes hold also stays in this rank's slot, until they hold a newer one. The
 //!   reason is that each lost node takes a replica with it. If there are too few nodes, no slot is kept for
-//!   replicas, unless a node of the job itself is gone.
+//!   replicas, unless a node of the job itself is gone or has lost its RAM.
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
 //! - No directory is read while the list of shards is locked.
 
@@ -40,6 +40,9 @@ impl Persister {
         if is_complete && (self.may_go_to_disk(step) || self.may_go_to_bucket(step)) {
             return false;
         }
+        if self.peers.as_ref().is_some_and(|peers| peers.may_be_last_copy(key)) {
+            return false;
+        }
         let removed = {
             let mut shards = self.shards.lock();
             if shards.newest.as_ref() == Some(key) || self.is_copied(key) {
@@ -55,8 +58,8 @@ impl Persister {
 
     /// For messages: why no slot is free.
     pub(crate) fn why_no_slot(&self) -> String {
-        match self.peers.as_ref().and_then(|peers| peers.lost_node()) {
-            Some(node) => format!("node {node} of this job is gone: restart the job"),
+        match self.peers.as_ref().and_then(|peers| peers.why_slot_stays()) {
+            Some(why) => format!("{why}: restart the job"),
             None => "the disk has not finished an older step".into(),
         }
     }

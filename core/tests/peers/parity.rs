@@ -1,6 +1,10 @@
 //! Parity in place of whole replicas.
 
-use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level};
 
@@ -145,8 +149,8 @@ fn a_wrong_setting_is_refused_by_name() {
     }
 }
 
-#[test]
-fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
+/// Node d is lost while step 2 is on its way, and the other ranks try to save step 3.
+fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), error_says: &str, next_node: &str) {
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&NODES);
         let mut job = start_with(&world, &NODES, 4, |config| {
@@ -160,16 +164,33 @@ fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
         job.train([2], Level::Ram);
         world.lose("d");
         drop((chunks_wait, job.ckpts.pop()));
-        for saved in
-            job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 3).save(ckpt, 3).unwrap())
-        {
-            let error = saved.poll(Level::Staged, false, Duration::ZERO).unwrap_err().chain();
-            assert!(error.contains("node d of this job is gone"), "{error}");
-        }
+        then(&world);
+        let saves =
+            job.each(|ckpt| Model::at(ckpt.config().rank, &SIZES, 3).save(ckpt, 3).unwrap());
+        let errors =
+            saves.iter().filter_map(|save| save.poll(Level::Staged, false, Duration::ZERO).err());
+        let errors: Vec<String> = errors.map(|error| error.chain()).collect();
+        // With whole copies, only the partner of a rebooted node has to wait.
+        assert_eq!(errors.len(), if redundancy == "copies" && next_node == "d" { 1 } else { 3 });
+        assert!(errors.iter().all(|error| error.contains(error_says)), "{errors:?}");
         drop(job);
         world.begin("e");
-        assert_eq!(start(&world, &["a", "b", "c", "e"], 4).resume(), 1);
+        assert_eq!(start(&world, &["a", "b", "c", next_node], 4).resume(), 1);
     }
+}
+
+#[test]
+fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
+    saves_wait_and_step_1_stays(|_| {}, "node d of this job is gone", "e");
+}
+
+#[test]
+fn a_save_that_waits_when_a_node_reboots_takes_no_last_copy() {
+    saves_wait_and_step_1_stays(
+        |world| world.begin("d"),
+        "node d of this job has lost its RAM",
+        "d",
+    );
 }
 
 #[test]

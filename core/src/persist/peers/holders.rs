@@ -11,7 +11,12 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::PeerLane;
 use crate::{
     catalog::nodes::Roster,
-    cluster::{convert, inventory::numbers, shared::Protection, unexpected_answer},
+    cluster::{
+        convert,
+        inventory::numbers,
+        shared::{JobNode, Protection},
+        unexpected_answer,
+    },
     error::{Error, Result},
     util::notify::locked,
 };
@@ -84,26 +89,29 @@ impl PeerLane {
                 )
             }
         };
-        if self.store_roster(nodes, said.ranks) {
+        if self.store_roster(nodes, said) {
             *known = Some(protection.clone());
         }
         Ok(protection)
     }
 
     /// False if some ranks have not joined yet.
-    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, mut ranks: Vec<wire::RankAt>) -> bool {
+    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, said: wire::Ranks) -> bool {
         // An older agent names the node of each rank.
-        let savers = &self.context.config.savers;
+        let (mut ranks, savers) = (said.ranks, &self.context.config.savers);
         ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
         if nodes.is_empty() && ranks.len() < savers.len() {
             return false;
         }
-        let nodes = nodes.into_iter().map(|at| at.node).chain(ranks.into_iter().map(|at| at.node));
-        let roster = Roster::new(
-            self.context.record.attempt.number,
-            self.node.nodes.get_or_init(|| nodes.collect()).clone(),
-            self.replicas,
-        );
+        let of_node = |wire::NodeRanks { node, ranks, group }| {
+            (node, JobNode { ranks, group: said.has_parity.then_some(group) })
+        };
+        let of_rank =
+            |wire::RankAt { rank, node }| (node, JobNode { ranks: rank.to_string(), group: None });
+        let nodes = nodes.into_iter().map(of_node).chain(ranks.into_iter().map(of_rank));
+        let nodes = self.node.nodes.get_or_init(|| nodes.collect());
+        let number = self.context.record.attempt.number;
+        let roster = Roster::new(number, nodes.keys().cloned().collect(), self.replicas);
         roster.keep_in([&*self.context.ram, &*self.context.disk]);
         true
     }

@@ -115,10 +115,9 @@ impl PeerLane {
         needed
     }
 
-    /// A node of the job whose agent is gone. Without it no step can be complete, and this rank's slot may
-    /// have the last copy of what that node held.
-    pub(in crate::persist) fn lost_node(&self) -> Option<String> {
-        self.node.nodes.get()?.difference(&self.peers.members().alive).next().cloned()
+    /// The newest step of which all ranks have their replicas, or else the one that this start resumed from.
+    pub(super) fn protected(&self, state: &ReplicaProgress) -> Option<CheckpointKey> {
+        state.whole.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
     }
 
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of
@@ -128,11 +127,8 @@ impl PeerLane {
         let state = locked(&self.state);
         let is_sent = state.now.as_ref().is_some_and(|now| self.context.key_of(now.step) == *key);
         let keeps = self.replicas > 0 && (!state.trouble || self.lost_node().is_some());
-        let parent = || self.context.record.parent.map(|parent| parent.key());
         let sends_parent = state.now.as_ref().is_some_and(|now| self.context.is_parent(now.step));
         let is_fallback = sends_parent && self.fallback.as_ref() == Some(key);
-        is_sent
-            || (keeps && is_fallback)
-            || (keeps && state.whole.clone().or_else(parent).as_ref() == Some(key))
+        is_sent || (keeps && is_fallback) || (keeps && self.protected(&state).as_ref() == Some(key))
     }
 }
