@@ -144,6 +144,10 @@ pub(crate) struct AgentArgs {
     /// after this time without progress; 0s never asks [default: 15m]
     #[arg(long, value_name = "TIME")]
     node_hold: Option<OsString>,
+    /// Where the end of this machine is announced: the metadata service of aws, gcp or azure, or a file that
+    /// appears. The agent then copies the newest steps to other nodes and the bucket [default: none]
+    #[arg(long, value_name = "CLOUD|FILE,...")]
+    node_notices: Option<OsString>,
     /// The API server of this node's cluster [default: https://kubernetes.default.svc]
     #[arg(long, value_name = "URL")]
     kubernetes_api: Option<OsString>,
@@ -155,7 +159,7 @@ pub(crate) struct AgentArgs {
 
 impl AgentArgs {
     /// The settings that the arguments give, by key.
-    pub(crate) fn given(&self) -> [(&'static str, Option<OsString>); 39] {
+    pub(crate) fn given(&self) -> [(&'static str, Option<OsString>); 40] {
         [
             ("socket", self.socket.clone()),
             ("control", self.control.clone()),
@@ -194,6 +198,7 @@ impl AgentArgs {
             ("node_labels", self.node_labels.clone()),
             ("node_taints", self.node_taints.clone()),
             ("node_hold", self.node_hold.clone()),
+            ("node_notices", self.node_notices.clone()),
             ("kubernetes_api", self.kubernetes_api.clone()),
             ("kubernetes_dir", self.kubernetes_dir.clone()),
         ]

@@ -95,9 +95,9 @@ impl Node {
         self.spec.unschedulable.then(|| CORDONED.into())
     }
 
-    /// Whether the Node has the annotation `key`.
-    pub(crate) fn has_annotation(&self, key: &str) -> bool {
-        self.metadata.annotations.contains_key(key)
+    /// The value of the annotation `key`.
+    pub(crate) fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.get(key).map(String::as_str)
     }
 
     /// Where the node is. `names` maps the name of a level to the Node's label. A level without a value is

@@ -11,9 +11,11 @@ mod history;
 pub mod http;
 mod identity;
 mod last_steps;
+mod leaving;
 mod status;
 mod metrics;
 mod node;
+mod notices;
 mod open_files;
 mod page;
 mod peers;
@@ -33,7 +35,7 @@ use tokio::{
 };
 use tracing_subscriber::EnvFilter;
 
-use self::{node_drain::Departure, settings::Settings};
+use self::{leaving::Leaving, node_drain::Departure, notices::Notices, settings::Settings};
 use crate::{
     cli::AgentArgs,
     cluster::{self, Cluster},
@@ -196,8 +198,13 @@ async fn attend(
     let mut servers = JoinSet::new();
     let control = settings.control.clone();
     let cluster = met.as_ref().map(|(cluster, _)| cluster.clone());
+    let leaving = Arc::new(Leaving::new(host.clone(), cluster.clone()));
+    let mut notices = Notices::new(&settings.notices).map_err(|e| Error::Io {
+        what: "make a client for node_notices".into(),
+        source: io::Error::other(e),
+    })?;
     if let Some(departure) = departure {
-        let serving = departure.serve(host.clone(), cluster.clone(), over(ending.clone()));
+        let serving = departure.serve(host.clone(), leaving.clone(), over(ending.clone()));
         servers.spawn(async move {
             serving.await;
             Ok(())
@@ -218,19 +225,22 @@ async fn attend(
     }
     tokio::select! {
         () = ends.come() => {}
+        () = notices.watch(&leaving) => {}
         served = servers.join_next() => {
             let ended = || Error::Bug("a server of the agent ended by itself".into());
             served.and_then(Result::ok).unwrap_or_else(|| Err(ended()))?;
             return Err(ended().into());
         }
     }
+    notices.look(&leaving).await; // The signal may have come with a notice.
     if !settings.drain_on_sigterm.is_zero() {
         drain(host, settings.drain_on_sigterm).await;
     }
-    if settings.watching.is_some() {
+    if settings.watching.is_some() || !settings.notices.is_empty() {
         let has_peers = || cluster.as_ref().is_some_and(|cluster| cluster.members().len() > 1);
         tokio::select! {
             () = last_steps::bring_to_safety(host, has_peers) => {}
+            () = notices.watch(&leaving) => {}
             () = ends.come() => {} // A second signal.
         }
     }

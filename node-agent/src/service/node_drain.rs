@@ -1,6 +1,6 @@
 //! Watches this node's Kubernetes Node, and annotates it.
 //!
-//! If the cluster is about to remove the node, this module informs [`AgentServer`] and the other agents.
+//! If the cluster is about to remove the node, this module informs [`Leaving`].
 //! While the node has state that no bucket has, this module asks autoscalers to keep the node.
 //!
 //! A SIGTERM of the agent does not mean that the node is leaving: usually it comes from an upgrade. If the
@@ -33,23 +33,25 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{blocking::Asking, node::Watching};
-use crate::{
-    cluster::Cluster,
-    kubernetes::{
-        is_conflict,
-        watch::{Heard, follow},
-    },
+use super::{blocking::Asking, leaving::Leaving, node::Watching};
+use crate::kubernetes::{
+    is_conflict,
+    node::CORDONED,
+    watch::{Heard, follow},
 };
 
 /// The annotation that tells people why the node is kept.
 const HELD: &str = "tierkeep.dev/held";
 
-/// The annotations of a Node that autoscalers are to keep.
-const HOLDS: [(&str, &str); 3] = [
+/// Its text on a node that stays, and on one that is leaving.
+const STAYS: &str = "it has state of a training run that no bucket has";
+const LEAVES: &str =
+    "it is leaving, and the agent copies the newest steps to other nodes and the bucket";
+
+/// The annotations that make autoscalers keep a Node.
+const HOLDS: [(&str, &str); 2] = [
     ("cluster-autoscaler.kubernetes.io/scale-down-disabled", "true"),
     ("karpenter.sh/do-not-disrupt", "true"),
-    (HELD, "it has state of a training run that no bucket has"),
 ];
 
 /// The file with the node's labels, for the next agent. It lies in the directory of the ram tier.
@@ -108,20 +110,20 @@ impl Departure {
         (Self { watching, heard, following, copy }, places.unwrap_or_default())
     }
 
-    /// Informs `host` and `cluster` whether the node is leaving, and autoscalers whether to keep it, until
+    /// Informs `leaving` whether the node is leaving, and autoscalers whether to keep it, until
     /// `ending` completes. The two run side by side, so that a slow answer to an annotation does not delay
     /// the news that the node is leaving.
     pub(super) async fn serve(
         self,
         host: Arc<AgentServer>,
-        cluster: Option<Arc<Cluster>>,
+        leaving: Arc<Leaving>,
         ending: impl Future<Output = ()>,
     ) {
         let asking = Asking::new(host.clone(), 1);
         let mut hold = Hold::new(self.watching.hold);
         tokio::select! {
-            () = self.watch(&host, cluster.as_deref()) => {}
-            () = self.hold_on(&asking, &mut hold) => {}
+            () = self.watch(&leaving) => {}
+            () = self.hold_on(&host, &asking, &mut hold) => {}
             () = ending => {}
         }
         self.following.abort();
@@ -144,11 +146,11 @@ impl Departure {
     }
 
     /// Reports the Node after each change, and every [`LOOK`]. Never returns.
-    async fn watch(&self, host: &AgentServer, cluster: Option<&Cluster>) {
+    async fn watch(&self, leaving: &Leaving) {
         let mut heard = self.heard.clone();
         loop {
             let now = heard.borrow_and_update().clone();
-            self.report(&now, host, cluster).await;
+            self.report(&now, leaving).await;
             tokio::select! {
                 Ok(()) = heard.changed() => {}
                 () = sleep(LOOK) => {}
@@ -157,13 +159,16 @@ impl Departure {
     }
 
     /// Checks after each change, and every [`LOOK`], whether autoscalers are to keep the node. Never returns.
-    async fn hold_on(&self, asking: &Asking, hold: &mut Hold) {
+    async fn hold_on(&self, host: &AgentServer, asking: &Asking, hold: &mut Hold) {
         let mut heard = self.heard.clone();
         loop {
             // The Node shows what is in force: an earlier agent may have set the annotation, and somebody may
             // have removed it.
+            let why =
+                if host.leaving().is_some_and(|why| why != CORDONED) { LEAVES } else { STAYS };
             if let Heard::Is(node) = &*heard.borrow_and_update() {
-                hold.is_asked = Some(node.has_annotation(HELD));
+                hold.is_asked = Some(node.annotation(HELD).is_some());
+                hold.is_outdated = node.annotation(HELD) != Some(why);
             }
             if self.watching.hold.is_zero() {
                 hold.wanted = false;
@@ -173,7 +178,7 @@ impl Departure {
                     Err(e) => tracing::debug!("could not check what the node has: {}", e.chain()),
                 }
             }
-            self.ask_autoscalers(hold).await;
+            self.ask_autoscalers(hold, why).await;
             tokio::select! {
                 Ok(()) = heard.changed() => {}
                 () = sleep(LOOK) => {}
@@ -181,9 +186,9 @@ impl Departure {
         }
     }
 
-    /// Reports `heard`, the last known state of the Node, to `host` and to the other agents.
-    async fn report(&self, heard: &Heard, host: &AgentServer, cluster: Option<&Cluster>) {
-        let (leaving, places) = match heard {
+    /// Reports `heard`, the last known state of the Node.
+    async fn report(&self, heard: &Heard, leaving: &Leaving) {
+        let (why, places) = match heard {
             Heard::Nothing | Heard::Away => return,
             Heard::Deleted => (Some("its Node was deleted".to_owned()), None),
             Heard::Is(node) => {
@@ -193,19 +198,7 @@ impl Departure {
         if let Some(places) = &places {
             self.keep(places);
         }
-        let before = host.leaving();
-        host.leave(leaving.as_deref());
-        if let Some(cluster) = cluster {
-            cluster.say(leaving.as_deref(), places.as_ref()).await;
-        }
-        match leaving {
-            Some(why) if before.as_ref() != Some(&why) => tracing::warn!(
-                "this node is leaving the cluster: {why}; the agent writes the newest steps to \
-                 disk and bucket now, and peers move its replicas to other nodes"
-            ),
-            None if before.is_some() => tracing::info!("this node stays in the cluster"),
-            _ => {}
-        }
+        leaving.by_node(why, places.as_ref()).await;
     }
 
     /// Saves the labels for the next agent. If this fails, that agent waits for the API server.
@@ -216,12 +209,16 @@ impl Departure {
         }
     }
 
-    async fn ask_autoscalers(&self, hold: &mut Hold) {
+    async fn ask_autoscalers(&self, hold: &mut Hold, why: &str) {
         let now = SystemClock.monotonic();
         let Some(wanted) = hold.wants(now) else { return };
         hold.asks = true; // Until the server has answered, the annotations may be set or not.
         let annotations = match wanted {
-            true => HOLDS.map(|(key, value)| (key, value.to_owned())).into(),
+            true => HOLDS
+                .into_iter()
+                .chain([(HELD, why)])
+                .map(|(key, text)| (key, text.into()))
+                .collect(),
             false => BTreeMap::new(),
         };
         let asked = self.watching.api.annotate(&self.watching.name, &annotations).await;
@@ -251,7 +248,7 @@ impl Departure {
 }
 
 /// Decides whether autoscalers are to keep the node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Hold {
     most: Duration,
     /// The ranks that had a step in no bucket, at the last check.
@@ -260,6 +257,8 @@ struct Hold {
     wanted: bool,
     /// Whether the Node has the annotations; `None` until the API server has reported it.
     is_asked: Option<bool>,
+    /// The annotation for people has another text than it should.
+    is_outdated: bool,
     asked: Option<Duration>,
     failed: bool,
     /// A request to the API server is under way, or the last one failed.
@@ -272,8 +271,7 @@ type Seen = (PathBuf, u32, [Option<u64>; 3]);
 
 impl Hold {
     fn new(most: Duration) -> Self {
-        let (seen, moved, asked) = (Vec::new(), None, None);
-        Self { most, seen, moved, wanted: false, is_asked: None, asked, failed: false, asks: false }
+        Self { most, ..Self::default() }
     }
 
     /// Updates `wanted` from the state of the ranks.
@@ -298,7 +296,8 @@ impl Hold {
     /// or if it is too early to repeat a failed request.
     fn wants(&self, now: Duration) -> Option<bool> {
         let may = !self.failed || self.asked.is_none_or(|asked| now.saturating_sub(asked) >= AGAIN);
-        (self.is_asked? != self.wanted && may).then_some(self.wanted)
+        let differs = self.is_asked? != self.wanted || (self.wanted && self.is_outdated);
+        (differs && may).then_some(self.wanted)
     }
 
     /// Whether the annotations may be set. A request without an answer may have taken effect.
@@ -312,7 +311,7 @@ impl Hold {
         let first = good || !self.failed;
         (self.failed, self.asked, self.asks) = (!good, Some(now), !good);
         if good {
-            self.is_asked = Some(self.wanted);
+            (self.is_asked, self.is_outdated) = (Some(self.wanted), false);
         }
         first
     }

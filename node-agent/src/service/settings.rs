@@ -26,7 +26,7 @@ use super::{
     http::Readers,
     identity::{self, Tokens},
     node::{self, Watching},
-    peers, selinux, transport,
+    notices, peers, selinux, transport,
 };
 use crate::{
     cli::AgentArgs,
@@ -40,7 +40,7 @@ use crate::{
 const FILE: &str = "/etc/tierkeep/agent.toml";
 
 /// All keys, each with its environment variable.
-const KEYS: [(&str, &str); 40] = [
+const KEYS: [(&str, &str); 41] = [
     ("socket", "TIERKEEP_AGENT"),
     ("control", "TIERKEEP_CONTROL"),
     ("ram_dir", "TIERKEEP_RAM_DIR"),
@@ -79,6 +79,7 @@ const KEYS: [(&str, &str); 40] = [
     ("node_labels", "TIERKEEP_NODE_LABELS"),
     ("node_taints", "TIERKEEP_NODE_TAINTS"),
     ("node_hold", "TIERKEEP_NODE_HOLD"),
+    ("node_notices", "TIERKEEP_NODE_NOTICES"),
     ("kubernetes_api", "TIERKEEP_KUBERNETES_API"),
     ("kubernetes_dir", "TIERKEEP_KUBERNETES_DIR"),
 ];
@@ -114,6 +115,8 @@ pub(crate) struct Settings {
     pub(crate) connections_max: usize,
     /// Set if the agent watches its Kubernetes Node.
     pub(super) watching: Option<Watching>,
+    /// Where the end of this machine is announced.
+    pub(super) notices: Vec<notices::Source>,
     /// The API server, for settings that need it.
     api: Api,
     /// The file that contains the cluster's key.
@@ -264,6 +267,7 @@ impl Settings {
             socket,
             tokens,
             watching: node::settings(&last, hold)?,
+            notices: notices::settings(last("node_notices"))?,
             api: node::api(&last)?,
             ram_bytes_max: size("ram_bytes_max")?,
             run_bytes_max: size("run_bytes_max")?,
@@ -341,6 +345,7 @@ impl Settings {
         let connections = self.mesh.as_ref().map(|_| self.connections_max.to_string());
         let values = values.chain([connections.unwrap_or_else(|| "-".into())]);
         let values = values.chain(node::words(self.watching.as_ref()));
+        let values = values.chain([notices::words(&self.notices)]);
         let values = values.chain([self.api.url.clone(), self.api.dir.display().to_string()]);
         let rows = self.from.iter().zip(values);
         if json {

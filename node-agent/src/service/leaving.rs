@@ -1,0 +1,70 @@
+//! Whether this node is leaving the cluster, from its Kubernetes Node (`node_drain`) and from notices
+//! (`notices`). Passes the answer on to the [`AgentServer`] and to the other agents.
+//!
+//! # Invariants
+//!
+//! - The node stays only if neither source says that it leaves.
+//! - A notice outranks the Node, because a Node that is only cordoned may stay for days.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tierkeep::agent::server::AgentServer;
+use tokio::sync::Mutex;
+
+use crate::cluster::Cluster;
+
+/// Why each source says that the node leaves.
+#[derive(Default)]
+struct Reasons {
+    notice: Option<String>,
+    node: Option<String>,
+}
+
+/// See the module's documentation.
+pub(super) struct Leaving {
+    host: Arc<AgentServer>,
+    cluster: Option<Arc<Cluster>>,
+    reasons: Mutex<Reasons>,
+}
+
+impl Leaving {
+    pub(super) fn new(host: Arc<AgentServer>, cluster: Option<Arc<Cluster>>) -> Self {
+        Self { host, cluster, reasons: Mutex::default() }
+    }
+
+    /// Takes what the Node says: why it leaves, and where it is.
+    pub(super) async fn by_node(
+        &self,
+        why: Option<String>,
+        places: Option<&BTreeMap<String, String>>,
+    ) {
+        let mut reasons = self.reasons.lock().await;
+        reasons.node = why;
+        self.report(&reasons, places).await;
+    }
+
+    /// Takes what the notices say.
+    pub(super) async fn by_notice(&self, why: Option<String>) {
+        let mut reasons = self.reasons.lock().await;
+        reasons.notice = why;
+        self.report(&reasons, None).await;
+    }
+
+    async fn report(&self, reasons: &Reasons, places: Option<&BTreeMap<String, String>>) {
+        let (before, now) =
+            (self.host.leaving(), reasons.notice.as_ref().or(reasons.node.as_ref()));
+        match now {
+            Some(why) if before.as_ref() != Some(why) => tracing::warn!(
+                "this node is leaving the cluster: {why}; the agent writes the newest steps to \
+                 disk and bucket now, and peers move its replicas to other nodes"
+            ),
+            None if before.is_some() => tracing::info!("this node stays in the cluster"),
+            _ => {}
+        }
+        let now = now.map(String::as_str);
+        self.host.leave(now);
+        if let Some(cluster) = &self.cluster {
+            cluster.say(now, places).await;
+        }
+    }
+}

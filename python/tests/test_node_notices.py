@@ -1,0 +1,155 @@
+"""An agent without Kubernetes learns that its machine ends: from a file, or from its cloud."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import signal
+import threading
+
+import pytest
+from agents import Agent
+from test_node import Node, node, save, until
+
+import tierkeep
+
+__all__ = ["node"]  # A fixture.
+
+SPOT = "/latest/meta-data/spot/instance-action"
+INSTANCE = "/computeMetadata/v1/instance"
+EVENTS = "/metadata/scheduledevents"
+
+#: The header without which each cloud refuses a request, by the beginning of the path.
+HEADERS = {
+    "/latest/api/token": ("X-aws-ec2-metadata-token-ttl-seconds", "60"),
+    "/latest/meta-data": ("X-aws-ec2-metadata-token", "a token"),
+    "/computeMetadata": ("Metadata-Flavor", "Google"),
+    "/metadata": ("Metadata", "true"),
+}
+
+
+def events(*pairs):
+    listed = [{"EventType": kind, "Resources": [name]} for kind, name in pairs]
+    return json.dumps({"DocumentIncarnation": 1, "Events": listed})
+
+
+class Metadata(http.server.ThreadingHTTPServer):
+    """The metadata services of all three clouds. Its first answers are no notice for this node."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.is_broken, self.requests = False, 0
+        self.items = {
+            "PUT /latest/api/token": "a token",
+            f"GET {INSTANCE}/preempted": "FALSE",
+            f"GET {INSTANCE}/maintenance-event": "MIGRATE_ON_HOST_MAINTENANCE",
+            f"GET {EVENTS}": events(("Freeze", "gpu_1"), ("Preempt", "gpu_2")),
+            "GET /metadata/instance/compute/name": "gpu_1",
+        }
+
+    def is_asked_again(self):
+        before = self.requests
+        until("the agent asks again", lambda: self.requests >= before + 3)
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        path = self.path.partition("?")[0]
+        [(name, value)] = [pair for start, pair in HEADERS.items() if path.startswith(start)]
+        text = self.server.items.get(f"{self.command} {path}")
+        status = 401 if self.headers[name] != value else 404 if text is None else 200
+        self.server.requests += 1
+        self.send_response(503 if self.server.is_broken else status)
+        self.end_headers()
+        self.wfile.write((text or "").encode())
+
+    def do_PUT(self):
+        self.do_GET()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def metadata():
+    with Metadata() as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def start(node: Node, sources: str) -> Agent:
+    node.agent = Agent(node.ram, "--node-notices", sources)
+    node.wait()
+    return node.agent
+
+
+@pytest.mark.parametrize(
+    ("cloud", "item", "text", "why"),
+    [
+        ("aws", SPOT, '{"action": "terminate"}', "AWS takes this spot instance back"),
+        ("gcp", f"{INSTANCE}/preempted", "TRUE", "Google Cloud has preempted it"),
+        ("gcp", f"{INSTANCE}/maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE", "maintenance"),
+        ("azure", EVENTS, events(("Preempt", "gpu_1")), "the event Preempt"),
+    ],
+    ids=["aws", "gcp-spot", "gcp-maintenance", "azure"],
+)
+def test_a_notice_that_comes_with_the_signal_saves_the_last_step(
+    node, metadata, tmp_path, cloud, item, text, why
+):
+    agent = start(node, f"{cloud}={metadata.url}")
+    ckpt = node.open(disk_every=1000, object_every=1000)
+    save(ckpt, 1)
+    metadata.is_asked_again()
+    assert node.leaving() is None
+    metadata.items[f"GET {item}"] = text
+    agent.process.send_signal(signal.SIGTERM)
+    until("it says why it stays", lambda: "which may save once more" in agent.log.read_text())
+    assert why in node.leaving()
+    save(ckpt, 2)
+    ckpt.close()
+    assert agent.process.wait(40) == 0
+    assert tierkeep.latest_step(f"file://{tmp_path}/bucket/run") == 2
+    assert "could not read notices" not in agent.log.read_text()
+
+
+def test_a_node_leaves_while_the_file_exists(node, tmp_path):
+    file = tmp_path / "node-ends"
+    agent = start(node, str(file))
+    save(node.open(disk_every=1000, object_every=1000), 1)
+    assert node.rank()["object_step"] is None
+    file.touch()
+    until("the bucket has it", lambda: node.rank()["object_step"] == 1)
+    assert node.leaving() == f"the file {file} exists"
+    file.unlink()
+    until("it stays", lambda: node.leaving() is None)
+    assert agent.stop(signal.SIGTERM) == 0, "an upgrade waits for no trainer"
+
+
+def test_a_service_that_fails_takes_no_notice_back_and_is_told_once(node, metadata):
+    metadata.items[f"GET {SPOT}"] = "{}"
+    agent = start(node, f"aws={metadata.url}")
+    until("it leaves", lambda: node.leaving() is not None)
+    metadata.is_broken = True
+    metadata.is_asked_again()
+    assert node.leaving() is not None
+    assert agent.log.read_text().count("could not read notices") == 1
+
+
+def test_a_notice_outranks_a_cordon_and_is_told_on_the_node(node, tmp_path):
+    file = tmp_path / "node-ends"
+    node.start("--node-notices", str(file))
+    save(node.open(object_every=1000), 1)
+
+    def held():
+        return node.api.annotations().get("tierkeep.dev/held", "")
+
+    until("it is held", lambda: "that no bucket has" in held())
+    node.api.spec(unschedulable=True)
+    until("it is cordoned", lambda: node.leaving() == "it is cordoned")
+    file.touch()
+    until("the Node says it", lambda: "it is leaving" in held())
+    assert node.leaving() == f"the file {file} exists"
+    file.unlink()
+    until("the cordon is left", lambda: node.leaving() == "it is cordoned")
