@@ -45,6 +45,7 @@ node:
   labels:
     zone: topology.kubernetes.io/zone
   taints: []
+  notices: []
   hold: 15m
 
 peers:
@@ -98,7 +99,9 @@ accelerators:
     - eks.amazonaws.com/instance-accelerator-name
     - neuron.amazonaws.com/present
     - kubernetes.azure.com/accelerator
-nodeSelector: {}
+nodeSelector:
+  # On a Windows node the pod would never start, and a rollout would never end.
+  kubernetes.io/os: linux
 nodeAffinity: {}
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
@@ -111,6 +114,9 @@ tolerations:
   - {key: sku, operator: Equal, value: gpu, effect: NoSchedule}
   - {key: kubernetes.azure.com/scalesetpriority, operator: Exists, effect: NoSchedule}
   - {key: cloud.google.com/gke-spot, operator: Exists, effect: NoSchedule}
+  # GPU nodes of GKE's queued provisioning.
+  - {key: cloud.google.com/gke-queued, operator: Exists, effect: NoSchedule}
+extraTolerations: []
 
 updateStrategy:
   maxUnavailable: 10%

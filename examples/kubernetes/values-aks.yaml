@@ -4,6 +4,8 @@
 podLabels:
   azure.workload.identity/use: "true"
 # serviceAccount: {annotations: {azure.workload.identity/client-id: CLIENT-ID}}
+# On spot pools, let the agents read Azure's notice, which comes 30 seconds before the end:
+# node: {notices: [azure]}
 disk:
   # The OS disk: checkpoints leave 15 % of it to the node. AKS neither formats nor mounts the NVMe drives of GPU sizes:
   # let a DaemonSet do so, and give that directory.

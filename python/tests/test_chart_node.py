@@ -9,7 +9,7 @@ from typing import Any
 
 import celpy
 import pytest
-from chart import MATRIX, NAMESPACE, Object, pod_of, rendered, settings_of, the
+from chart import MATRIX, NAMESPACE, Object, pod_of, render, rendered, settings_of, the
 
 ACCOUNT = f"system:serviceaccount:{NAMESPACE}:tierkeep"
 NODE_NAME = "authentication.kubernetes.io/node-name"
@@ -60,6 +60,9 @@ def test_what_is_told_of_nodes_is_in_force() -> None:
     assert settings["node_labels"]["rack"] == "example.com/rack"
     assert settings["node_taints"] == ["example.com/retire", "example.com/broken"]
     assert settings["node_hold"] == "1h"
+    assert "node_notices" not in settings, "no cloud is asked unless the operator names it"
+    named = ["azure", "/run/tierkeep/node-ends"]
+    assert settings_of(render({"node": {"notices": named}}))["node_notices"] == named
 
 
 # -- the policy ---------------------------------------------------------------------------------

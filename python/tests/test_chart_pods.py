@@ -111,6 +111,14 @@ def test_nothing_on_a_node_follows_from_the_releases_name() -> None:
     assert marks == [f"{NAMESPACE}/tierkeep", "other/tierkeep"]
 
 
+def test_more_tolerations_and_selectors_keep_the_defaults() -> None:
+    mine = {"key": "example.com/team", "operator": "Exists", "effect": "NoSchedule"}
+    pod = pod_of(render({"extraTolerations": [mine], "nodeSelector": {"pool": "a"}}))
+    assert pod["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "a"}
+    keys = {toleration["key"] for toleration in pod["tolerations"]}
+    assert keys >= {"example.com/team", "nvidia.com/gpu", "sku", "cloud.google.com/gke-queued"}
+
+
 def test_no_trainer_is_put_off_its_node_for_an_agent() -> None:
     found = rendered("everything")
     made = the(found, "PriorityClass")

@@ -225,3 +225,18 @@ def test_an_upgrade_of_an_agent_of_tenants_loses_nothing(node: Node) -> None:
     # Trainers can ask the agent for their own checkpoints, and for nothing that is for its user.
     refused = subprocess.run([*_as(2002), *status], capture_output=True, text=True)
     assert refused.returncode != 0 and "ermission denied" in refused.stderr, refused.stderr
+
+
+def test_a_pod_on_a_node_without_an_agent_says_how_to_bring_one(ram: Path, tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("a token")
+    env = os.environ | {"TIERKEEP_TOKEN_FILE": str(token)}
+    env.pop("TIERKEEP_AGENT", None)
+    script = "import sys, tierkeep; tierkeep.Checkpointer(sys.argv[1]).restore({'step': 0})"
+    trainer = [sys.executable, "-c", script, str(tmp_path / "run")]
+    log = subprocess.run(trainer, env=env, capture_output=True, text=True, check=True).stderr
+    doctor = subprocess.run([COMMAND, "doctor"], env=env, capture_output=True, text=True).stdout
+    for said in (log, doctor):
+        assert "kubectl get daemonsets,pods" in said and "`extraTolerations`" in said, said
+    del env["TIERKEEP_TOKEN_FILE"]
+    assert subprocess.run(trainer, env=env, capture_output=True, check=True).stderr == b""

@@ -21,7 +21,10 @@
       labels: {severity: warning}
       annotations:
         summary: "{{ $labels.daemonset }}: {{ $value }} agents are ready, and fewer than there should be"
-        description: Trainers on a node without an agent wait for its socket, or keep their steps in their own memory.
+        description: >-
+          Trainers on a node without an agent wait for its socket, or keep their steps in their own memory.
+          `kubectl --namespace @NAMESPACE@ describe daemonset @NAME@` shows whether nodes fit its selectors and tolerations.
+          If a pod does not start, as under SELinux, `kubectl --namespace @NAMESPACE@ logs POD --container prepare` says what to set.
         runbook_url: "@RUNBOOKS@#agent-missing"
     - alert: TierkeepCopiesMissing
       expr: tierkeep_copies_there < tierkeep_copies_wanted

@@ -44,6 +44,9 @@ http = {{ printf "%s:9177" .agent.listen | toJson }}
 trainers_max = {{ .agent.trainersMax | int64 }}
 idle = {{ .agent.idle | toJson }}
 drain_on_sigterm = {{ .agent.drainOnSigterm | toJson }}
+{{- with .node.notices }}
+node_notices = {{ . | toJson }}
+{{- end }}
 {{- if .node.watch }}
 node_watch = "kubernetes"
 node_hold = {{ .node.hold | toJson }}

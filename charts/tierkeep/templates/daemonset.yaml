@@ -63,7 +63,7 @@ spec:
         nodeAffinity:
           {{- toYaml .Values.nodeAffinity | nindent 10 }}
       {{- end }}
-      {{- with .Values.tolerations }}
+      {{- with concat (.Values.tolerations | default list) (.Values.extraTolerations | default list) }}
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}

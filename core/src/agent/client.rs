@@ -33,7 +33,7 @@ use std::{
 
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
-pub use self::discover::{Agent, default_sockets, find_agent};
+pub use self::discover::{Agent, NO_AGENT_ON_KUBERNETES, default_sockets, find_agent};
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;
 use crate::{

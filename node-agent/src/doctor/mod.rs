@@ -4,6 +4,7 @@
 //! doctor tries things out (`tierkeep::restore::probe`) instead of reading settings. Problems that only a
 //! log-out or a full machine would show are read from the host's files (`host`).
 
+mod agent;
 mod host;
 mod network;
 mod tiers;
@@ -79,6 +80,7 @@ pub(crate) fn run(
     findings.extend(host.limits());
     findings.extend(host.confinement());
     findings.push(tiers::descriptors());
+    findings.extend(agent::check());
     findings.extend(args.gossip.map(network::port));
     findings.extend(network::seeds(&args.seeds));
     let dest = args.dest.as_deref();

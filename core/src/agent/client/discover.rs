@@ -25,6 +25,11 @@ const SYSTEM_SOCKET: &str = "/run/tierkeep/agent.sock";
 /// What the kernel says for a user that a user namespace does not have.
 const UNKNOWN_USER: u32 = 65534;
 
+/// What to do if a trainer's pod finds no agent on its node.
+pub const NO_AGENT_ON_KUBERNETES: &str = "`kubectl get daemonsets,pods --all-namespaces --output wide \
+     --selector app.kubernetes.io/name=tierkeep` shows the agents. If this node has none, add its taints to \
+     the chart's `extraTolerations`, or match its labels with `nodeSelector` and `accelerators`";
+
 /// Whether a trainer has an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agent {
@@ -50,6 +55,14 @@ impl Agent {
     /// Reports that there is no agent, unless the user wants none.
     pub(crate) fn report(&self, observer: &EventLog) {
         match self {
+            // A token shows that the pod's author expects an agent.
+            Self::None { .. } if token_file().is_some() => {
+                let text = format!(
+                    "no agent listens at {SYSTEM_SOCKET}, so the steps in RAM end with this pod: \
+                     {NO_AGENT_ON_KUBERNETES}"
+                );
+                observer.warn("embedded", None, text);
+            }
             Self::None { gone: Some(socket), .. } => {
                 let text = format!(
                     "the agent at {} does not answer: this process keeps its RAM tier itself, and \
