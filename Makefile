@@ -5,7 +5,7 @@
 ##   make dist     build the packages for other machines into build/dist, and check them
 ##   make images   build the images of the agent and of the example's trainers, with podman or docker
 ##   make test-images
-##                 build the agent's image with buildah, and save through an agent in it; ten minutes, as root
+##                 build both images with buildah, and train in one through the other; twenty minutes, as root
 ##   make setup    make .venv and install what python/requirements-dev.txt names (once)
 ##   make test     everything: check, Rust tests, doctests, Python tests
 ##   make check    formatting, lints, types, stubs and tidiness; no behaviour

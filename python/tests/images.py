@@ -1,8 +1,8 @@
-"""Builds the agent's image, and saves a state through an agent that runs in it.
+"""Builds the images of the agent and of the example's trainer, and runs one through the other.
 
-`make test-images`, as root, with buildah: some ten minutes on two cores. Where no registry answers,
-the base images are made from Debian's packages and this machine's Rust. TIERKEEP_IMAGE names an
-image that is there already.
+`make test-images`, as root, with buildah: some twenty minutes on two cores. Where no registry
+answers, the base images are made from Debian's packages and this machine's Rust. TIERKEEP_IMAGE and
+TIERKEEP_TRAINER_IMAGE name images that are there already.
 """
 
 from __future__ import annotations
@@ -16,10 +16,8 @@ import tempfile
 import time
 from pathlib import Path
 
-import numpy
+import ports
 from chart import ROOT, render, settings_text
-
-import tierkeep
 
 # As it works in containers too: no storage driver that wants a mount, no namespaces.
 ENV = os.environ | {"BUILDAH_ISOLATION": "chroot", "STORAGE_DRIVER": "vfs"}
@@ -54,7 +52,10 @@ def rust_base(place: Path, name: str) -> None:
     shutil.copy(f"/{AUTHORITIES}", root / AUTHORITIES)
     path = "/usr/local/cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     variables = {"PATH": path, "RUSTUP_HOME": "/usr/local/rustup", "RUST_VERSION": version}
-    variables["CARGO_HOME"] = "/usr/local/cargo"
+    variables |= {"CARGO_HOME": "/usr/local/cargo", "PIP_CERT": f"/{AUTHORITIES}"}
+    # The test is about the images, and optimization would take most of its time.
+    quick = {"OPT_LEVEL": "0", "LTO": "off", "DEBUG": "false"}
+    variables |= {f"CARGO_PROFILE_RELEASE_{key}": value for key, value in quick.items()}
     commit(root, name, *(f"--env={key}={value}" for key, value in variables.items()))
 
 
@@ -71,22 +72,43 @@ def distroless_base(place: Path, name: str) -> None:
     commit(root, name, "--user=65532")
 
 
-def build(place: Path) -> str:
-    file = ROOT / "node-agent" / "Containerfile"
-    makers = {"rust": rust_base, "distroless": distroless_base}
-    for base in re.findall(r"^FROM (\S+)", file.read_text(), re.M):
+def python_base(place: Path, name: str) -> None:
+    """`python` and `pip`, which may install for the whole system. It is Debian's version."""
+    root = place / "python"
+    packages = "--include=python3-pip,python-is-python3"
+    run("debootstrap", "--variant=minbase", packages, "bookworm", str(root))
+    shutil.copy(f"/{AUTHORITIES}", root / AUTHORITIES)
+    path = "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+    commit(root, name, path, "--env=PIP_BREAK_SYSTEM_PACKAGES=1", f"--env=PIP_CERT=/{AUTHORITIES}")
+
+
+def build(place: Path, file: str, tag: str, *options: str) -> str:
+    makers = {"rust": rust_base, "distroless": distroless_base, "python": python_base}
+    for base in re.findall(r"^FROM (\S+)", (ROOT / file).read_text(), re.M):
         pull = ["buildah", "pull", "--quiet", "--policy=missing", base]
         if subprocess.run(pull, env=ENV, capture_output=True).returncode != 0:
             print(f"no registry has {base}: making it from Debian's packages", flush=True)
             next(make for word, make in makers.items() if word in base)(place, base)
-    source = place / "source"
-    run("git", "clone", "--quiet", str(ROOT), str(source))
-    words = ["buildah", "build", "--pull=never", "--network=host", "--file", str(file)]
-    subprocess.run([*words, "--tag=tierkeep-agent:test", "."], cwd=source, env=ENV, check=True)
-    return "tierkeep-agent:test"
+    words = ["buildah", "build", "--pull=never", "--network=host", "--file", file, *options]
+    subprocess.run([*words, f"--tag={tag}", "."], cwd=place / "source", env=ENV, check=True)
+    return tag
 
 
-def serve(image: str, place: Path) -> None:
+def train(image: str, sockets: Path, destination: Path, steps: int) -> str:
+    """Runs the example in a new container, which sees only the agent's socket."""
+    variables = {"WORLD_SIZE": 1, "JOB_COMPLETION_INDEX": 0, "DEST": destination, "STEPS": steps}
+    variables["COORDINATOR"] = f"127.0.0.1:{ports.reserve()}"
+    options = [f"--env={name}={value}" for name, value in variables.items()]
+    # With the identity `kernel`, trainers have the agent's user.
+    options += [f"--user={UID}:{UID}", f"--volume={sockets}:/run/tierkeep:ro"]
+    container = run("buildah", "from", "--pull=never", image)
+    try:
+        return run("buildah", "run", *options, container, "--", "python", "train_jax.py")
+    finally:
+        run("buildah", "rm", container)
+
+
+def serve(image: str, trainer: str, place: Path) -> None:
     """The container has the settings, the user and the directories that the chart gives it."""
     names = {name: place / name for name in ("ram", "disk", "socket")}
     values = {name: {"hostPath": str(path)} for name, path in names.items()}
@@ -119,17 +141,10 @@ def serve(image: str, place: Path) -> None:
         while not socket.exists():
             assert agent.poll() is None and time.monotonic() < end, "the agent does not listen"
             time.sleep(0.1)
-        os.setresuid(
-            UID, UID, 0
-        )  # The chart's trainers may be of any user; with `kernel` of its own.
-        try:
-            state = {"x": numpy.arange(100_000)}
-            with tierkeep.Checkpointer(names["disk"] / "run", agent=str(socket)) as ckpt:
-                ckpt.restore(state)
-                ckpt.save(1, state).wait("disk", 60)
-            assert (tierkeep.load(names["disk"] / "run")["x"] == state["x"]).all()
-        finally:
-            os.setresuid(0, 0, 0)
+        for steps, expected in ((100, "starts after step 0"), (200, "starts after step 100 from")):
+            said = train(trainer, names["socket"], names["disk"] / "run", steps)
+            print(said, flush=True)
+            assert expected in said and "agent.sock" in said
     finally:
         agent.terminate()
         agent.wait(60)
@@ -141,10 +156,18 @@ def main() -> None:
     if os.geteuid() != 0 or missing:
         sys.exit(f"error: this needs root and {' and '.join(missing) or 'its rights'}")
     with tempfile.TemporaryDirectory(prefix="tierkeep-images-") as place:
-        image = os.environ.get("TIERKEEP_IMAGE") or build(Path(place))
+        run("git", "clone", "--quiet", str(ROOT), f"{place}/source")
+        image = os.environ.get("TIERKEEP_IMAGE") or build(
+            Path(place), "node-agent/Containerfile", "tierkeep-agent:test"
+        )
+        # JAX, because PyPI has it: torch for CPUs comes from an index of its own.
+        file, framework = "examples/kubernetes/Containerfile", "--build-arg=FRAMEWORK=jax"
+        trainer = os.environ.get("TIERKEEP_TRAINER_IMAGE") or build(
+            Path(place), file, "trainer:test", framework
+        )
     with tempfile.TemporaryDirectory(prefix="tierkeep-test-", dir="/dev/shm") as place:
-        serve(image, Path(place))
-    print(f"{image}: a trainer has saved through the agent in it")
+        serve(image, trainer, Path(place))
+    print(f"{trainer} has saved and resumed through the agent in {image}")
 
 
 if __name__ == "__main__":
