@@ -1,4 +1,4 @@
-"""Jobs of a real Slurm: the batch script of node-agent/AGENT.md, and an agent of the node."""
+"""Jobs of a real Slurm: the batch script of docs/slurm.md, and an agent of the node."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import ports
 import pytest
 from agents import COMMAND
 from chart import ROOT
@@ -18,13 +19,20 @@ TRAIN = """
 import os, sys, time
 import numpy, tierkeep
 
+batches = range(10**6)
+if "RANK" in os.environ:  # Under torchrun. The signal must not kill a loader's worker.
+    import torch
+    batches = torch.utils.data.DataLoader(batches, num_workers=1)
+
 state = {"x": numpy.zeros(1000)}
-with tierkeep.Checkpointer(sys.argv[1], every=10, disk_every=100_000) as ckpt:
+with tierkeep.Checkpointer(
+    sys.argv[1], every=10, disk_every=100_000, stop_signals=["SIGUSR1"]
+) as ckpt:
     found = ckpt.restore(state)
     step = found.step if found else 0
-    rank = os.environ["SLURM_PROCID"]
+    rank = os.environ.get("RANK", os.environ["SLURM_PROCID"])
     print(f"rank {rank} from {step}", flush=True)
-    while True:
+    for _ in batches:
         step += 1
         state["x"][:] = step
         ckpt.step(step, state)
@@ -52,7 +60,8 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
 
 def script(place: Path, text: str) -> Path:
     (place / "train.py").write_text(TRAIN)
-    text = text.replace("python train.py", f"{sys.executable} {place}/train.py {place}/run")
+    text = text.replace("python ", f"{sys.executable} ")
+    text = text.replace("train.py", f"{place}/train.py {place}/run")
     (place / "job.sh").write_text(text)
     return place / "job.sh"
 
@@ -60,12 +69,15 @@ def script(place: Path, text: str) -> Path:
 def test_a_preempted_job_saves_its_last_step_and_goes_on_from_it(
     slurm: Slurm, tmp_path: Path, ram: Path
 ) -> None:
-    page = (ROOT / "node-agent" / "AGENT.md").read_text()
+    page = (ROOT / "docs" / "slurm.md").read_text()
     found = re.search(r"<!-- batch script.*?-->\n\n((?: {4}.*\n)+)", page)
     assert found
     text = re.sub(r"^ {4}", "", found[1], flags=re.M)
     # Two trainers on one node.
-    for old, new in (("8 * ", "2 * "), ("per-node=8", "per-node=2"), ("per-node=9", "per-node=3")):
+    for old, new in (
+        ("per-node=8", "per-node=2"),
+        ("$(hostname):29500", f"127.0.0.1:{ports.reserve()}"),
+    ):
         assert old in text
         text = text.replace(old, new)
     text = text.replace("/dev/shm/tierkeep-$UID", str(ram))
