@@ -101,6 +101,7 @@ def train(image: str, sockets: Path, destination: Path, steps: int) -> str:
     options = [f"--env={name}={value}" for name, value in variables.items()]
     # With the identity `kernel`, trainers have the agent's user.
     options += [f"--user={UID}:{UID}", f"--volume={sockets}:/run/tierkeep:ro"]
+    options.append("--hostname=localhost")  # Gloo looks up the host's name.
     container = run("buildah", "from", "--pull=never", image)
     try:
         return run("buildah", "run", *options, container, "--", "python", "train_jax.py")
