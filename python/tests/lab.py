@@ -156,6 +156,11 @@ class Node:
         text = self.run(self.program, "status", "--cluster", "--json", "--agent", self.socket)
         return json.loads(text)
 
+    def last_words(self) -> str:
+        """For errors: the exit codes of its processes, and the end of its agent's log."""
+        codes = [process.poll() for process in self.processes]
+        return f"{self.name} has the exit codes {codes}:\n{self.log.read_text()[-4000:]}"
+
     # -- what happens to it ------------------------------------------------------------------
 
     def cut(self) -> None:
@@ -265,7 +270,10 @@ class Lab:
         for node in nodes:
             while (seen := [member["name"] for member in node.status()["members"]]) != wanted:
                 if time.monotonic() > end:
-                    raise TimeoutError(f"{node.name} sees {seen}, not {wanted}")
+                    missing = [other.last_words() for other in nodes if other.name not in seen]
+                    raise TimeoutError(
+                        "\n".join([f"{node.name} sees {seen}, not {wanted}", *missing])
+                    )
                 time.sleep(0.05)
 
     def limit(self, mbit: int) -> None:
