@@ -131,7 +131,9 @@ serviceAccount:
   create: true
   name: ""
   annotations: {}
-podAnnotations: {}
+podAnnotations:
+  # The cluster autoscaler would evict the agent together with the trainers.
+  cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
 podLabels: {}
 extraEnv: []
 extraVolumes: []

@@ -119,6 +119,13 @@ def test_more_tolerations_and_selectors_keep_the_defaults() -> None:
     assert keys >= {"example.com/team", "nvidia.com/gpu", "sku", "cloud.google.com/gke-queued"}
 
 
+def test_the_cluster_autoscaler_does_not_evict_the_agent_with_the_trainers() -> None:
+    found = render({"podAnnotations": {"mine": "too"}})
+    annotations = the(found, "DaemonSet")["spec"]["template"]["metadata"]["annotations"]
+    assert annotations["cluster-autoscaler.kubernetes.io/enable-ds-eviction"] == "false"
+    assert annotations["mine"] == "too"
+
+
 def test_no_trainer_is_put_off_its_node_for_an_agent() -> None:
     found = rendered("everything")
     made = the(found, "PriorityClass")
