@@ -227,8 +227,15 @@ impl ReplicaStore {
     }
 
     /// Frees all memory, unless a replica in `keep` is there. True if nothing is held any more.
-    pub(crate) fn release(&self, keep: &[CheckpointKey]) -> Result<bool> {
+    ///
+    /// `attempt` is that of the rank that asks, or 0 if its agent is too old to say it.
+    pub(crate) fn release(&self, keep: &[CheckpointKey], attempt: u32) -> Result<bool> {
         let _changing = self.changing()?;
+        // A request that a partition has held up may arrive after the next start has sent its replicas.
+        if attempt != 0 && self.owner().is_some_and(|owner| owner.attempt > attempt) {
+            let why = format!("a later attempt has sent the replicas of {}", self.rank);
+            return Err(Error::Fenced { why });
+        }
         if self.pool.holds().iter().all(|key| !keep.contains(key)) {
             self.pool.give_back()?;
             replica_owner::forget(&*self.ram, self.rank)?;

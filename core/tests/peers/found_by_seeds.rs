@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
     PATIENCE,
@@ -107,4 +108,26 @@ fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() 
     let job = Job::start_within(&world, &["a", "c"], 2, 1, Duration::from_secs(1));
     let error = common::resume(&job.ckpts[0].1, &SIZES).unwrap_err().chain();
     assert!(error.contains("b (needed for step 1 "), "{error}");
+}
+
+#[test]
+fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
+    let world = World::new(&["a", "b"]);
+    for step in [1, 2] {
+        let job = Job::start(&world, &["a"], 1, 1);
+        assert_eq!(job.resume(), step - 1);
+        job.train([step], Level::Peer);
+    }
+    let b = world.machine("b");
+    let is_held_after_release_by = |attempt| {
+        let destination = b.destination().to_str().unwrap().into();
+        let uid = rustix::process::geteuid().as_raw();
+        let site = Some(wire::Site { destination, uid, gid: 0, groups: vec![] });
+        let ask = Some(Ask::Release(wire::Release { rank: 0, keep: vec![], attempt }));
+        let request = wire::Request { from: "a".into(), site, ask };
+        std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
+        world.holders(2).contains(&"b".into())
+    };
+    assert!(is_held_after_release_by(1));
+    assert!(!is_held_after_release_by(2));
 }

@@ -328,7 +328,7 @@ impl AgentServer {
         // The job may have left this node, and then no rank here frees its parity.
         let age = |key: &CheckpointKey| (key.attempt.number, key.step);
         parity::free(&**replica_store.ram(), |key| Some(age(key)) < keep.iter().map(age).min())?;
-        if replica_store.release(&keep)? {
+        if replica_store.release(&keep, release.attempt)? {
             locked(&self.replica_stores).remove(&place);
         }
         Ok(Answer::Done(wire::Done {}))

@@ -82,8 +82,11 @@ impl PeerLane {
             copies.holders.difference(&now).cloned().collect()
         };
         for node in before {
-            let release =
-                wire::Release { rank: self.context.config.rank, keep: vec![wire_key(key)] };
+            let release = wire::Release {
+                rank: self.context.config.rank,
+                keep: vec![wire_key(key)],
+                attempt: self.context.record.attempt.number,
+            };
             // A node that does not answer keeps its replicas until it is asked again.
             if self
                 .peers
