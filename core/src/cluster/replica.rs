@@ -158,7 +158,8 @@ impl ReplicaStore {
     }
 
     /// Makes room for a shard. `owner` says for whom, if that is known. Other replicas of the rank stay if
-    /// `keep` names them, or if they are newer and of the same start. Without `keep`, all of them stay.
+    /// `keep` names them, or if they are newer and of the same start. Without `keep`, or if a later start
+    /// has sent a shard, all of them stay.
     pub(crate) fn offer(
         &self,
         key: &CheckpointKey,
@@ -185,6 +186,7 @@ impl ReplicaStore {
                 why: format!("this node holds a different replica of {key} of {}", self.rank),
             });
         }
+        let keep = keep.filter(|_| !self.has_ended(attempt));
         let may_go = |old: &CheckpointKey| {
             let over = old.attempt.number < attempt || old.step < key.step;
             over && keep.is_some_and(|keep| !keep.contains(old))
@@ -226,13 +228,17 @@ impl ReplicaStore {
         self.pool.find(key).is_some()
     }
 
+    /// Whether a later attempt has sent a shard. A request that a partition held up can arrive after that.
+    fn has_ended(&self, attempt: u32) -> bool {
+        self.owner().is_some_and(|owner| owner.attempt > attempt)
+    }
+
     /// Frees all memory, unless a replica in `keep` is there. True if nothing is held any more.
     ///
     /// `attempt` is that of the rank that asks, or 0 if its agent is too old to say it.
     pub(crate) fn release(&self, keep: &[CheckpointKey], attempt: u32) -> Result<bool> {
         let _changing = self.changing()?;
-        // A request that a partition has held up may arrive after the next start has sent its replicas.
-        if attempt != 0 && self.owner().is_some_and(|owner| owner.attempt > attempt) {
+        if attempt != 0 && self.has_ended(attempt) {
             let why = format!("a later attempt has sent the replicas of {}", self.rank);
             return Err(Error::Fenced { why });
         }

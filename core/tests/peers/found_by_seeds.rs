@@ -9,6 +9,7 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 use crate::{
     PATIENCE,
     common::{self, SIZES},
+    full::manifest_of,
     world::{Job, World},
 };
 
@@ -118,16 +119,47 @@ fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
         assert_eq!(job.resume(), step - 1);
         job.train([step], Level::Peer);
     }
-    let b = world.machine("b");
     let is_held_after_release_by = |attempt| {
-        let destination = b.destination().to_str().unwrap().into();
-        let uid = rustix::process::geteuid().as_raw();
-        let site = Some(wire::Site { destination, uid, gid: 0, groups: vec![] });
-        let ask = Some(Ask::Release(wire::Release { rank: 0, keep: vec![], attempt }));
-        let request = wire::Request { from: "a".into(), site, ask };
-        std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
+        a_asks_b(&world, Ask::Release(wire::Release { rank: 0, keep: vec![], attempt }));
         world.holders(2).contains(&"b".into())
     };
     assert!(is_held_after_release_by(1));
     assert!(!is_held_after_release_by(2));
+}
+
+#[test]
+fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a"], 1, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    world.cut.lock().unwrap().insert(("a".into(), "b".into()));
+    job.train([9], Level::Ram);
+    let (key, manifest) = manifest_of(&world.machine("a"), 9);
+    let keep = vec![manifest_of(&world.machine("b"), 1).0];
+    world.lose("a");
+    drop(job);
+    world.begin("c");
+    let job = Job::start(&world, &["c"], 1, 1);
+    assert_eq!(job.resume(), 1);
+    job.train([2], Level::Peer);
+    let offer = wire::Offer {
+        key: Some(key),
+        manifest,
+        keep,
+        attempt: 1,
+        replicas: 1,
+        ..Default::default()
+    };
+    a_asks_b(&world, Ask::Offer(offer));
+    assert_eq!(world.holders(2), ["b", "c"]);
+}
+
+fn a_asks_b(world: &World, ask: Ask) {
+    let b = world.machine("b");
+    let destination = b.destination().to_str().unwrap().into();
+    let uid = rustix::process::geteuid().as_raw();
+    let site = Some(wire::Site { destination, uid, gid: 0, groups: vec![] });
+    let request = wire::Request { from: "a".into(), site, ask: Some(ask) };
+    std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
 }

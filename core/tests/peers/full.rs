@@ -72,7 +72,7 @@ fn a_copy_that_one_node_has_no_room_for_goes_to_another() {
 }
 
 /// Rank 0's manifest of a step, as it lies in a node's RAM, and its key.
-fn manifest_of(machine: &Machine, step: u64) -> (wire::Key, Vec<u8>) {
+pub(crate) fn manifest_of(machine: &Machine, step: u64) -> (wire::Key, Vec<u8>) {
     let all = common::files(machine.ram.path());
     let of_step = |f: &&std::path::PathBuf| {
         f.ends_with("rank-000000.json") && f.to_str().unwrap().contains(&format!("{step:020}"))
