@@ -23,6 +23,9 @@ struct Promise {
     /// Nodes that have lost their memory, or all they had, since the save began.
     forgot: BTreeSet<usize>,
     lost: BTreeSet<usize>,
+    /// The replicas of a later step have failed, and the ranks have saved again, perhaps into the slots of
+    /// this step. So it has one copy less (docs/limits.md, "While replicas fail").
+    has_no_slots: bool,
 }
 
 /// One start of the job.
@@ -38,6 +41,8 @@ pub struct Oracle {
     replicas: usize,
     /// How many files were damaged.
     damaged: usize,
+    /// A damaged shard has made the replicas of a step fail, and no step was acknowledged since.
+    replicas_fail: bool,
     starts: Vec<Start>,
     promises: Vec<Promise>,
     /// Nodes that were lost, or have lost their memory, since the last start.
@@ -61,13 +66,22 @@ impl Oracle {
     pub fn save_begins(&mut self) {
         self.forgot.clear();
         self.lost.clear();
+        if self.replicas_fail {
+            self.promises.iter_mut().for_each(|promise| promise.has_no_slots = true);
+        }
+    }
+
+    /// A rank has found its own shard damaged while it sent it. Other failures excuse no loss: while a node
+    /// is out of reach, the ranks must keep their slots.
+    pub fn replicas_fail(&mut self) {
+        self.replicas_fail = true;
     }
 
     /// A rank was told so. `step` is the one whose save began last.
     pub fn acknowledged(&mut self, step: u64, what: Acknowledged) {
         let (forgot, lost) = (self.forgot.clone(), self.lost.clone());
-        self.promises.push(Promise { step, what, forgot, lost });
-
+        self.promises.push(Promise { step, what, forgot, lost, has_no_slots: false });
+        self.replicas_fail &= what != Acknowledged::OnPeers;
         self.starts[start_of(step)].is_complete = true;
         self.gone_before.clear();
     }
@@ -106,7 +120,9 @@ impl Oracle {
 
     fn stands(&self, promise: &Promise) -> bool {
         match promise.what {
-            Acknowledged::OnPeers => promise.forgot.len() <= self.replicas,
+            Acknowledged::OnPeers => {
+                promise.forgot.len() + usize::from(promise.has_no_slots) <= self.replicas
+            }
             Acknowledged::OnDisks => promise.lost.is_empty(),
         }
     }
@@ -151,6 +167,7 @@ impl Oracle {
         self.starts.push(Start { resumed: step, is_complete: false });
         self.promises.retain(|promise| promise.step <= step);
         self.gone_before.append(&mut self.gone);
+        self.replicas_fail = false;
         if step < floor {
             return Err(format!("it resumes from step {step}, and step {floor} was acknowledged"));
         }

@@ -251,11 +251,14 @@ impl Trial {
         Ok(outcomes)
     }
 
-    fn note_events(&self, job: &Job) -> Outcome<()> {
+    fn note_events(&mut self, job: &Job) -> Outcome<()> {
         for event in BTreeSet::from_iter(job.events()) {
             note!("  {event}");
             if !self.is_disturbed {
                 return Err(format!("a false alarm: {event}"));
+            }
+            if event.starts_with("peers_failed") && event.contains("in RAM is damaged") {
+                self.oracle.replicas_fail();
             }
         }
         Ok(())
