@@ -88,8 +88,10 @@ impl Persister {
         }
         let is_held =
             self.context.why_kept(Lane::Disk, step).is_some() && self.context.holds_slot(step);
-        // If only this rank wants the step ahead of the schedule, the leader may never choose it.
-        let is_own_wish = !self.context.config.leads() && !self.context.is_scheduled(step);
+        // The leader may never choose a step that only this rank wants ahead of the schedule. It chooses the
+        // step that this start resumed from at once, or never if it has restored that step from its disk.
+        let is_doubtful = !self.context.is_scheduled(step) || self.context.is_parent(step);
+        let is_own_wish = !self.context.config.leads() && is_doubtful;
         let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_wish {
             true => decisions.pass_over(Lane::Disk, step),
             false => decisions.was_passed_over(Lane::Disk, step),

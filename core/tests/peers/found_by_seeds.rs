@@ -10,6 +10,7 @@ use crate::{
     PATIENCE,
     common::{self, SIZES},
     full::manifest_of,
+    parity::start_with,
     world::{Job, World},
 };
 
@@ -153,6 +154,27 @@ fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
     };
     a_asks_b(&world, Ask::Offer(offer));
     assert_eq!(world.holders(2), ["b", "c"]);
+}
+
+#[test]
+fn a_job_saves_on_after_its_leader_has_rebooted_and_restored_from_disk() {
+    for redundancy in ["copies", "xor:8"] {
+        let world = World::new(&["a", "b", "c"]);
+        let start = || {
+            start_with(&world, &["a", "b", "c"], 3, |config| {
+                config.redundancy = redundancy.parse().unwrap();
+                (config.disk_every, config.slot_wait) = (3, PATIENCE);
+            })
+        };
+        let job = start();
+        assert_eq!(job.resume(), 0);
+        job.train([3], Level::Disk);
+        drop(job);
+        world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        let job = start();
+        assert_eq!(job.resume(), 3);
+        job.train([4, 5], Level::Peer); // Step 5 needs the slot of step 3, and no step is due for disk.
+    }
 }
 
 fn a_asks_b(world: &World, ask: Ask) {

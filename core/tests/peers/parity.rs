@@ -19,7 +19,12 @@ fn start(world: &World, nodes: &[&str], ranks: u32) -> Job {
     start_with(world, nodes, ranks, |_| ())
 }
 
-fn start_with(world: &World, nodes: &[&str], ranks: u32, change: impl Fn(&mut Config)) -> Job {
+pub(crate) fn start_with(
+    world: &World,
+    nodes: &[&str],
+    ranks: u32,
+    change: impl Fn(&mut Config),
+) -> Job {
     let attempt_id = Some(Id::random().unwrap());
     let open = |rank: u32| {
         let (node, redundancy) = (nodes[rank as usize % nodes.len()], "xor:8".parse().unwrap());
