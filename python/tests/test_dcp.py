@@ -88,8 +88,9 @@ def test_one_writer_and_a_checkpoint_id_for_each_save(run: Path) -> None:
     for step in (10, 20):
         found = loaded(run / f"checkpoint-{step}", saved)
         assert int(found["scalar"]) == step
-    with pytest.raises(BaseException, match=r"step 20 of .* was saved before"):
-        dcp.save(saved, storage_writer=writer, checkpoint_id=run / "checkpoint-20")
+    with pytest.raises(BaseException, match=r"step 10 of .* was saved before") as caught:
+        dcp.save(saved, storage_writer=writer, checkpoint_id=run / "checkpoint-10")
+    assert isinstance(caught.value, Exception) and isinstance(caught.value, dcp.CheckpointException)
 
 
 def test_what_file_system_writers_users_pass_keeps_working(run: Path) -> None:

@@ -32,6 +32,7 @@ def anew() -> None:
     """As a new process is."""
     _runs.close_all()
     _runs._seen.clear()
+    _runs._delegated.clear()
 
 
 @pytest.fixture(autouse=True)
@@ -40,9 +41,10 @@ def closed() -> Iterator[None]:
     anew()
 
 
-def save(run: Path, step: int) -> None:
-    state = {"w": torch.full((3,), float(step))}
-    dcp.save(state, storage_writer=StorageWriter(run / f"step-{step}", keep_last=9), no_dist=True)
+def save(run: Path, step: int, value: float | None = None, **options: Any) -> None:
+    state = {"w": torch.full((3,), float(step if value is None else value))}
+    writer = StorageWriter(run / f"step-{step}", **{"keep_last": 9, **options})
+    dcp.save(state, storage_writer=writer, no_dist=True)
 
 
 def lineage(run: Path) -> list[int]:
@@ -75,6 +77,9 @@ REOPENED = """
         state = {"w": torch.full((3,), float(step))}
         writer = StorageWriter(f"{run}/step-{step}", timeout_s=30, keep_last=9)
         dcp.save(state, storage_writer=writer)
+    for value in (7.0, 5.0):
+        writer = StorageWriter(f"{run}/step-5", timeout_s=30, keep_last=9)
+        dcp.save({"w": torch.full((3,), value)}, storage_writer=writer)
     _runs.close_all()
     dist.destroy_process_group()
 """
@@ -83,9 +88,9 @@ REOPENED = """
 def test_a_rank_that_opens_the_run_anew_saves_with_the_others(run: Path) -> None:
     results = [ended(rank) for rank in start(2, REOPENED, run)]
     assert all(code == 0 for code, *_ in results), results
-    for step in range(1, 5):
+    for step in range(1, 6):
         assert tierkeep.load(run, step, rank=0)["w"].tolist() == [float(step)] * 3
-    assert lineage(run) == [1, 2, 3, 4]
+    assert lineage(run) == [1, 2, 3, 4, 5]
 
 
 def test_a_process_of_its_own_goes_on_from_what_the_training_loaded(
@@ -106,9 +111,11 @@ def test_a_process_of_its_own_goes_on_from_what_the_training_loaded(
             storage_writer=StorageWriter(run / "step-4", keep_last=9),
             async_checkpointer_type=AsyncCheckpointerType.PROCESS,
         ).result()
+        assert lineage(run) == [1, 2, 4]
+        save(run, 5)  # As torchtitan saves its last step, while torch's process has the rank.
     finally:
         dist.destroy_process_group()
-    assert lineage(run) == [1, 2, 4]
+    assert lineage(run) == [1, 2, 4, 5]
 
 
 def test_a_save_before_all_there_is_abandons_nothing_but_where_it_was_asked_to(run: Path) -> None:
@@ -172,3 +179,49 @@ def test_a_plan_that_torch_kept_says_nothing_of_what_a_run_goes_on_from(run: Pat
         writer = StorageWriter(run / f"step-{step}", keep_last=9)
         dcp.save(state, storage_writer=writer, planner=planner, no_dist=True)
     assert lineage(run) == [1, 5, 6, 7, 8]
+
+
+def test_a_run_may_begin_with_step_0(run: Path) -> None:
+    save(run, 0)
+    assert tierkeep.latest_step(run) == 0
+    anew()
+    save(run, 1)
+    assert lineage(run) == [0, 1]
+
+
+@pytest.mark.parametrize("keep_last", [1, 9])
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("steps", [[0], [3], [2, 3]])
+def test_a_second_save_of_a_step_replaces_the_first(
+    run: Path, steps: list[int], restarts: bool, keep_last: int
+) -> None:
+    for step in steps:
+        save(run, step, keep_last=keep_last)
+    if restarts:
+        anew()
+    save(run, step, 7.5, keep_last=keep_last)
+    assert tierkeep.latest_step(run) == step
+    assert tierkeep.load(run)["w"].tolist() == [7.5] * 3
+    save(run, 4, keep_last=keep_last)
+    assert keep_last == 1 or lineage(run) == [*steps, 4]
+
+
+def test_an_async_save_replaces_a_step_too(run: Path) -> None:
+    for value in (1.0, 2.0):
+        state = {"w": torch.full((3,), value)}
+        dcp.async_save(state, storage_writer=StorageWriter(run / "step-1"), no_dist=True).result()
+    assert tierkeep.load(run)["w"].tolist() == [2.0] * 3
+
+
+def test_without_overwrite_a_step_stays(run: Path) -> None:
+    save(run, 0)
+    with pytest.raises(dcp.CheckpointException, match=r"step 0 of .* was saved before"):
+        save(run, 0, 7.5, overwrite=False)
+    assert tierkeep.load(run)["w"].tolist() == [0.0] * 3
+
+
+def test_a_pinned_step_outlives_retention(run: Path) -> None:
+    for step in range(1, 6):
+        save(run, step, keep_last=1, pin=step == 2)
+    anew()
+    assert [info.step for info in tierkeep.steps(run) if "disk" in info.tiers] == [2, 5]

@@ -16,10 +16,11 @@ import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import load
 from torch.distributed.checkpoint import FsspecReader, FsspecWriter
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
 from tierkeep._sharded import Box, Pieces
-from tierkeep.torch import StorageReader, StorageWriter, _runs
+from tierkeep.torch import StorageReader, StorageWriter, _runs, _titan
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
@@ -142,3 +143,61 @@ def test_what_is_not_there_or_cannot_be_is_an_error_that_says_so(run: Path) -> N
         fs.open(f"{run}/step-1/rank-0.safetensors", "wb")
     with pytest.raises(IsADirectoryError):
         fs.open(f"{run}/step-1")
+
+
+def test_a_script_finds_its_newest_step_by_torchs_metadata(run: Path) -> None:
+    fs = fsspec.filesystem("tierkeep")
+    assert not fs.exists(str(run))
+    dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-0")
+    assert [fs.isfile(f"{step}/.metadata") for step in fs.ls(str(run), detail=False)] == [True]
+    assert not fs.exists(f"{run}/step-1/.metadata") and not fs.exists(f"{run}/.metadata")
+    with pytest.raises(tierkeep.InvalidError, match="TIERKEEP_KEEP_LAST"):
+        fs.rm(f"{run}/step-0", recursive=True)
+
+
+@pytest.mark.parametrize("question", ["exists", "isdir", "isfile"])
+def test_a_bucket_that_does_not_answer_is_no_new_run(
+    question: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def silent(*_: Any) -> None:
+        raise tierkeep.UnavailableError("the bucket does not answer")
+
+    fs = fsspec.filesystem("tierkeep")
+    monkeypatch.setattr(fs, "_reader", silent)
+    with pytest.raises(tierkeep.UnavailableError):
+        getattr(fs, question)("s3://bucket/gpt")
+
+
+def test_torch_converts_a_step_to_its_own_file(run: Path, tmp_path: Path) -> None:
+    dcp.save(state(1), checkpoint_id=f"tierkeep://{run}/step-5")
+    dcp_to_torch_save(f"tierkeep://{run}/step-5", tmp_path / "state.pt")
+    converted = torch.load(tmp_path / "state.pt")
+    assert torch.equal(converted["model"]["w"], state(1)["model"]["w"]) and converted["lr"] == 0.1
+    assert type(dcp.FileSystemReader(tmp_path)) is dcp.FileSystemReader
+
+
+MANAGER = """
+class Manager:
+    keep_latest_k, async_mode = 3, "async"
+
+    def __init__(self, folder):
+        self.folder, self.purge_exempt = folder, lambda step: step == 1
+
+    def load(self):
+        return fsspec.filesystem("tierkeep").isdir(self.folder)
+"""
+
+
+def test_a_run_keeps_what_torchtitans_manager_would(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a double. `make test-hosts` has the real one."""
+    monkeypatch.setenv(_titan._COUNTS, "{}")
+    module = {"__name__": "torchtitan.checkpointer", "fsspec": fsspec}
+    exec(MANAGER, module)
+    assert not module["Manager"](f"tierkeep://{run}").load()
+    for step in range(1, 7):
+        dcp.async_save(state(), checkpoint_id=f"tierkeep://{run}/step-{step}").result()
+    fsspec.filesystem("tierkeep").rm(f"{run}/step-3", recursive=True)
+    _runs.close_all()
+    assert [info.step for info in tierkeep.steps(run)] == [1, 4, 5, 6]

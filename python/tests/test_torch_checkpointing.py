@@ -168,10 +168,10 @@ def test_files_are_those_of_a_storage(run: Path) -> None:
         assert stream.read() == b"789"
         stream.seek(2)
         assert stream.read(4) == b"2345"
-    # A committed step is not changed, and goes by the run's retention alone.
+    # A committed step goes by the run's retention alone, and no older one comes after it.
     storage.rmdir(run / "step_7")
     assert storage.exists(run / "step_7")
-    storage.write(run / "step_7" / "late", b"x")
+    storage.write(run / "step_6" / "late", b"x")
     with pytest.raises(ValueError, match="saved before"):
         storage.publish((0, 1), 60)
     with pytest.raises(ValueError, match="no file of a step"):

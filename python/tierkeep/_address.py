@@ -99,6 +99,19 @@ def bucket(
     return {"object": url, "storage_options": None if options is None else dict(options), **named}
 
 
+def keeping(
+    destination: str | os.PathLike[str], count: int | None, options: Mapping[str, Any]
+) -> dict[str, Any]:
+    """`options` of a `Checkpointer`, and those that keep the newest `count` steps (None: all) in
+    the run's most durable tier. If an option or its variable says what to keep, that counts.
+    """
+    tier = "object_" if is_url(os.fsdecode(destination)) else ""
+    last, every = f"{tier}keep_last", f"{tier}keep_every"
+    if options.get(last) is not None or os.environ.get(f"TIERKEEP_{last.upper()}"):
+        return dict(options)
+    return {**options, last: count} if count else {every: 1, **options}
+
+
 def anywhere(destination: str | os.PathLike[str], options: Mapping[str, str] | None) -> str:
     """The directory or the place in a bucket that `destination` names."""
     path = os.fsdecode(destination)

@@ -8,7 +8,10 @@ A run is a directory of steps. A step is a directory with one `.safetensors` fil
 These files have whole tensors, even if several ranks hold the parts. Only the bytes that a program
 asks for are read, and they are checked. The files cannot be written, because a checkpoint exists
 only after its commit, and files have no commit. For a path that begins with `tierkeep://`, torch's
-`FsspecWriter` and `FsspecReader` use the classes of `tierkeep.torch` instead.
+writers and readers are those of `tierkeep.torch`.
+
+Scripts take a step for complete if it has torch's file `.metadata`. So `exists` and `isfile` find
+that name in each complete step. It is not listed and cannot be opened.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 
 _FILE = re.compile(r"rank-([0-9]{1,9})\.safetensors")
+_METADATA = "/.metadata"
 
 
 class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -75,6 +79,9 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
     def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
         """Name, size and kind."""
         path = self._strip_protocol(path)
+        if path.endswith(_METADATA):
+            self._check_complete(path.removesuffix(_METADATA))
+            return {"name": path, "size": 0, "type": "file"}
         at, file = _parts(path)
         if file is not None:
             return self._file(path, at, file)
@@ -84,11 +91,41 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
             self._reader(at).steps()
         return {"name": path, "size": 0, "type": "directory"}
 
+    def exists(self, path: str, **kwargs: Any) -> bool:
+        """Whether there is such a run, step or file."""
+        return self._kind(path) is not None
+
+    def isdir(self, path: str) -> bool:
+        """Whether there is such a run or step."""
+        return self._kind(path) == "directory"
+
+    def isfile(self, path: str) -> bool:
+        """Whether there is such a file."""
+        return self._kind(path) == "file"
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Removes nothing. If torchtitan asks, the run's retention removes the same steps.
+
+        Raises:
+            InvalidError: for anybody else.
+        """
+        titan = sys.modules.get("tierkeep.torch._titan")
+        if not (titan and isinstance(path, str) and titan.is_managed(path)):
+            raise InvalidError(
+                f"{path}: a run removes its old steps itself. Say how many stay with "
+                "TIERKEEP_KEEP_LAST (in a bucket: TIERKEEP_OBJECT_KEEP_LAST), or use `tierkeep gc`"
+            )
+
     def _open(self, path: str, mode: str = "rb", **kwargs: Any) -> _File:
         if mode != "rb":
             raise InvalidError(
                 f"{path}: files of a run are read-only. Save with tierkeep.Checkpointer or "
                 "torch.distributed.checkpoint"
+            )
+        if path.endswith(_METADATA):
+            raise InvalidError(
+                f"{path} only marks a complete step: get torch's metadata from "
+                "tierkeep.torch.StorageReader(path).read_metadata()"
             )
         at, rank = _parts(path)
         if rank is None:
@@ -96,6 +133,22 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         return _File(self, path, self._shard(path, at, rank))
 
     # -- helpers -----------------------------------------------------------------------------
+
+    def _kind(self, path: str) -> str | None:
+        """None if nothing is there. fsspec says so after any error, and a script would then start
+        over because its bucket did not answer.
+        """
+        try:
+            kind: str = self.info(path)["type"]
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        return kind
+
+    def _check_complete(self, path: str) -> None:
+        at = place(path)
+        if at.step is None:
+            raise CheckpointNotFoundError(f"{path} is no step")
+        self._chosen(at)
 
     def _reader(self, at: Place) -> Reader:
         options = dict(self._options or {})
@@ -194,7 +247,9 @@ def _join_torch() -> None:
     last time. torch creates the file system of a URL before it asks for a writer.
     """
     if "torch" in sys.modules:
-        import tierkeep.torch  # noqa: F401
+        from tierkeep.torch import _titan
+
+        _titan.notice()
 
 
 _join_torch()

@@ -216,8 +216,7 @@ class Storage(host.Storage):
                 "storage_options": self._config.storage_options,
             }
             ckpt = _runs.handle(at.run, *who, None, options, told=False).ckpt
-            _runs.check_new(ckpt, at.run, at.step)
-            _runs.begin(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
+            _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
             save = ckpt.save(at.step, {_FILES: {n: _tensor(data) for n, data in files.items()}})
             level = self._config.level or ("object" if not save.is_due_for_disk else "disk")
             save.wait(level, timeout_s)

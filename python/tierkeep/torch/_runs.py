@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -42,6 +43,32 @@ _open: dict[str, Open] = {}
 
 #: Maps each run to the steps that this process has loaded or saved, without abandoned ones.
 _seen: dict[str, set[int]] = {}
+
+#: The runs that this process has saved through torch's background process.
+_delegated: set[str] = set()
+
+
+def delegate(run: str) -> None:
+    """Lets torch's background process take this rank of the run."""
+    known = opened(run)
+    if known is not None:
+        known.ckpt.close()
+    _delegated.add(_key(run))
+    _seen.pop(_key(run), None)  # The other process saves newer steps, which must not be abandoned.
+
+
+def was_delegated(run: str) -> bool:
+    """Whether torch's background process has ever saved this run for this process."""
+    return _key(run) in _delegated
+
+
+def _take_back(run: str) -> None:
+    """Ends torch's background process if it has this rank, because this process saves now.
+    torchtitan saves its last step so. torch starts another process for the next `async_save`.
+    """
+    executor = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
+    if was_delegated(run) and executor is not None:
+        vars(executor)["_CHECKPOINT_PROCESS"] = None  # Its destructor waits for the end.
 
 
 def note(run: str, steps: Iterable[int]) -> None:
@@ -80,6 +107,7 @@ def handle(
         if known.who == who and (known.start == start or not told):
             return known
         known.ckpt.close()
+    _take_back(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
     _open[_key(run)] = Open(ckpt, who, start, os.getpid())
     return _open[_key(run)]
@@ -116,17 +144,63 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
     if before is None and found.step < step:
         before = found.step
     if before is None:
-        complete = [i.step for i in ckpt.steps() if i.complete and i.in_lineage and i.step < step]
-        before = max(complete, default=None)
-    if before is None:
+        before = _complete_before(ckpt, step)
+    if before is None and found.step > step:
         raise InvalidError(
             f"step {step} comes before all checkpoints of {run} (the newest is {found.step}): "
             "to start over and abandon them, use fresh=True; for another training, another path"
         )
-    if before != found.step:
+    if before is not None and before == found.step:
+        _seen[_key(run)] = {known for known in seen(run) if known <= before}
+    else:
+        _go_back(ckpt, run, before, found.step)
+
+
+def make_room(
+    ckpt: Checkpointer, run: str, step: int, before: int | None, *, overwrite: bool = True
+) -> None:
+    """Gets the run ready for a save of `step`. If that is the newest step already, a new attempt
+    replaces it. The old checkpoint is abandoned, and stays until `tierkeep gc --abandoned`.
+
+    Args:
+        before: as in `begin`.
+
+    Raises:
+        InvalidError: this process has saved a newer step, or `overwrite` forbids to replace.
+    """
+    check_order(ckpt, run, step)
+    if not overwrite and _has(ckpt, step):
+        raise InvalidError(
+            f"step {step} of {run} was saved before: give this save a higher step, or use "
+            "overwrite=True to replace the step"
+        )
+    if not ckpt._begun:
+        begin(ckpt, run, step, before)
+    elif step == ckpt._newest:
+        _go_back(ckpt, run, _complete_before(ckpt, step), step)
+
+
+def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
+    steps = [i for i in ckpt.steps() if i.complete and i.in_lineage and i.step < step]
+    settings = ckpt.settings
+    tier = "object_" if settings.get("object") == os.fsdecode(settings["destination"]) else ""
+    if settings[f"{tier}keep_last"] == 1 and not settings.get("keep_best"):
+        # Retention may be deleting the step before the newest one at this moment.
+        every = settings.get(f"{tier}keep_every")
+        steps = [info for info in steps if info.pinned or (every and info.step % every == 0)]
+    return max((info.step for info in steps), default=None)
+
+
+def _go_back(ckpt: Checkpointer, run: str, before: int | None, newest: int) -> None:
+    """Begins an attempt that goes on from `before`, or from nothing."""
+    if before is None:
+        logger.warning("%s abandons step %s, because it is saved again", run, newest)
+        ckpt._fresh = True
+        ckpt._find(None, None, False, False, False)
+    else:
         logger.warning("%s goes on from step %s and abandons newer steps", run, before)
         ckpt._find(before, None, True, False, False)
-    _seen[_key(run)] = {known for known in seen(run) if known <= before}
+    _seen[_key(run)] = {known for known in seen(run) if before is not None and known <= before}
 
 
 def next_step(ckpt: Checkpointer, told: int | None = None) -> int:
@@ -140,12 +214,12 @@ def next_step(ckpt: Checkpointer, told: int | None = None) -> int:
     return max(newest or 0, ckpt._newest) + 1
 
 
-def check_new(ckpt: Checkpointer, run: str, step: int, *, overwrite: bool = True) -> None:
-    """Raises if `step` was saved before."""
-    if step <= ckpt._newest or (not overwrite and _has(ckpt, step)):
+def check_order(ckpt: Checkpointer, run: str, step: int) -> None:
+    """Raises if this handle has a newer step than `step`."""
+    if step < ckpt._newest:
         raise InvalidError(
-            f"step {step} of {run} was saved before (the newest is {ckpt._newest}): tierkeep never "
-            "overwrites a checkpoint, so give each save a higher step"
+            f"step {step} of {run} was saved before, or comes too late (the newest is "
+            f"{ckpt._newest}): only the newest step can be replaced, so save a higher step"
         )
 
 

@@ -1,6 +1,6 @@
 """Makes torch use tierkeep's writer and reader for `checkpoint_id="tierkeep://..."`.
 
-torch has a fixed list of storages: the file system, then fsspec. So torch's two classes for fsspec
+torch has a fixed list of storages: the file system, then fsspec. So torch's classes for both
 create ours instead if a path begins with `tierkeep://`. `tierkeep.fsspec` is the file system that
 they look for. Saving through that file system alone would need a second copy and torch's
 serialisation, and would have no commit.
@@ -9,8 +9,10 @@ serialisation, and would have no commit.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Any
 
+from tierkeep.torch import _titan
 from tierkeep.torch._reader import StorageReader
 from tierkeep.torch._writer import StorageWriter
 
@@ -23,15 +25,24 @@ def register() -> None:
         import fsspec
     except ImportError:
         return
-    from torch.distributed.checkpoint import fsspec_filesystem as host
+    from torch.distributed.checkpoint import filesystem, fsspec_filesystem
 
     # The entry point of the package registers the same class.
     fsspec.register_implementation("tierkeep", "tierkeep.fsspec.FileSystem", clobber=True)
-    for theirs, ours in ((host.FsspecWriter, StorageWriter), (host.FsspecReader, StorageReader)):
+    for theirs, ours in (
+        (filesystem.FileSystemWriter, _writer),
+        (filesystem.FileSystemReader, StorageReader),
+        (fsspec_filesystem.FsspecWriter, _writer),
+        (fsspec_filesystem.FsspecReader, StorageReader),
+    ):
         theirs.__new__ = staticmethod(_chosen(theirs, ours))  # type: ignore[method-assign]
 
 
-def _chosen(theirs: type, ours: type) -> Any:
+def _writer(path: str, *args: Any, **kwargs: Any) -> StorageWriter:
+    return StorageWriter(path, *args, **{**_titan.options(path), **kwargs})
+
+
+def _chosen(theirs: type, ours: Callable[..., Any]) -> Any:
     def new(cls: type, path: Any = None, *args: Any, **kwargs: Any) -> Any:
         named = isinstance(path, str | os.PathLike) and os.fsdecode(path).startswith(SCHEME)
         # Subclasses of torch's classes stay as they are, because they expect files.

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import traceback
 import uuid
 from collections.abc import Sequence
 from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.staging import BlockingAsyncStager
@@ -46,6 +48,13 @@ class _Has:
     start: str | None
 
 
+class _Refused(CheckpointException, InvalidError):
+    """Scripts catch this as an error of torch's checkpoints, or as any other `Exception`."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
 class StorageWriter(_StorageWriter, BlockingAsyncStager):
     """Writes a distributed checkpoint of torch to a run of tierkeep.
 
@@ -66,12 +75,13 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         sync_files: False: `dcp.save` returns after the checkpoint is in RAM.
         thread_count: number of threads of the copy; 1, torch's default, means as many as help.
         cache_staged_state_dict: as in `FileSystemWriter`, for `async_save`.
-        overwrite: False: saving an existing step is an error. True: it is an error only in the
-            process that saved the step; a later process goes on from the newest step before it and
-            abandons the old one.
+        overwrite: False: saving an existing step is an error. True: the run goes on from the step
+            before it, and abandons the old checkpoint and newer ones. A process cannot go back
+            behind the newest step that it has saved.
         level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
             the most durable of disk and bucket that the run has.
         timeout_s: how many seconds a save waits at most.
+        pin: keep this step for ever.
         options: of the `tierkeep.Checkpointer` that it opens for the run. `fresh=True`: the first
             save of this process abandons the existing checkpoints.
 
@@ -93,6 +103,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         *,
         level: Literal["ram", "peer", "disk", "object"] | None = None,
         timeout_s: float = 1800.0,
+        pin: bool = False,
         **options: Any,
     ) -> None:
         del single_file_per_rank, per_thread_copy_ahead, serialization_format
@@ -108,6 +119,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         self._level = level if sync_files else level or "ram"
         self._timeout_s = timeout_s
         self._overwrite = overwrite
+        self._pin = pin
         self._options = options
         if thread_count > 1:
             options.setdefault("threads", thread_count)
@@ -122,7 +134,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
 
     def __getstate__(self) -> dict[str, Any]:
         # For a separate process (`AsyncCheckpointerType.PROCESS`), which cannot use open saves.
-        told = {"_seen": _runs.seen(place(self.path).run)}
+        run = place(self.path).run
+        told = {"_seen": _runs.seen(run)}
+        if self._staged is None:  # Else this process has the step, and the other must not write it.
+            _runs.delegate(run)
         return {**self.__dict__, **told, "_save": None, "_staged": None, "state_dict_cache": None}
 
     # -- the protocol ------------------------------------------------------------------------
@@ -137,6 +152,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         if checkpoint_id:
             self.path = checkpoint_id
         self._save = self.save_id = None
+        self._check_order()
 
     def stage(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """`dcp.async_save`: copies the state, and returns when the script may change it.
@@ -146,13 +162,13 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         first save, after a change of the form, and with another planner than torch's default, torch
         makes a copy of its own before that.
         """
+        self._check_order()
         run, step = place(self.path)
         known = _runs.opened(run)
         if known is not None and known.kept is not None and known.ckpt._begun:
             source = Source(state_dict, known.kept)
-            if source.fits:
-                step = _runs.next_step(known.ckpt) if step is None else step
-                _runs.check_new(known.ckpt, run, step, overwrite=self._overwrite)
+            step = _runs.next_step(known.ckpt) if step is None else step
+            if source.fits and step > known.ckpt._newest and not _runs.was_delegated(run):
                 save = known.ckpt.save(step, _items.tree(known.kept.plan, source))
                 self._staged = Staged(known.kept.plan, save)
                 return state_dict
@@ -216,11 +232,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         else:
             if step is None:
                 step = _runs.next_step(known.ckpt, told and told.step)
-            _runs.check_new(known.ckpt, run, step, overwrite=self._overwrite)
             # If torch has kept the plan of an earlier save, `told` is out of date.
             is_new = told is not None and told.step == step
             before = told.before if told and is_new else self._before(run, step)
-            _runs.begin(known.ckpt, run, step, before)
+            _runs.make_room(known.ckpt, run, step, before, overwrite=self._overwrite)
             self._save = known.ckpt.save(step, _items.tree(plan, planner))
         _runs.note(run, [self._save.step])
         self.save_id = _runs.save_id(self._save.step, known.ckpt._handle.attempt)
@@ -237,6 +252,9 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             raise InvalidError("call write_data before finish")
         level = self._level or ("object" if not save.is_due_for_disk else "disk")
         save.wait(level, self._timeout_s)
+        known = _runs.opened(place(self.path).run)
+        if self._pin and known is not None:
+            known.ckpt.pin(save.step)
         metadata.version = _items.VERSION
         metadata.storage_meta = StorageMeta(checkpoint_id=self.path, save_id=self.save_id)
 
@@ -246,6 +264,19 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         return is_place(checkpoint_id)
 
     # -- helpers -----------------------------------------------------------------------------
+
+    def _check_order(self) -> None:
+        """Refuses an old step before torch plans the save. From then on, torch turns every error
+        into a `CheckpointException`, which `except Exception` does not catch.
+        """
+        run, step = place(self.path)
+        known = _runs.opened(run)
+        if known is not None and step is not None:
+            try:
+                _runs.check_order(known.ckpt, run, step)
+            except InvalidError as error:
+                failure = (error, traceback.extract_tb(error.__traceback__))
+                raise _Refused(str(error), {known.ckpt.rank: failure}) from None
 
     def _before(self, run: str, step: int) -> int | None:
         _runs.note(run, self._seen)
