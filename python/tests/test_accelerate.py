@@ -15,7 +15,7 @@ import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState, GradientState, PartialState
-from accelerate.utils import DataLoaderConfiguration, DistributedType
+from accelerate.utils import DataLoaderConfiguration, DistributedType, ProjectConfiguration
 from same import fingerprint, same
 from test_processes import ended
 from test_ranks import start
@@ -405,3 +405,15 @@ def test_two_ranks_go_on_and_what_is_the_same_is_saved_once(run: Path, kind: str
     own = {"accelerator", "dataloader", "rng"}
     second = set(tierkeep.load(run, rank=1))
     assert second == (own if kind == "DDP" else {"model", "optimizer", *own})
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, [3, 4, 5, 6]), ({"keep_last": 3}, [4, 5, 6])])
+def test_total_limit_says_how_many_steps_stay(
+    run: Path, options: dict[str, Any], kept: list[int]
+) -> None:
+    limited = Accelerator(cpu=True, project_config=ProjectConfiguration(total_limit=4))
+    limited.prepare(nn.Linear(2, 2))
+    with Keeper(limited, run, **options) as keeper:
+        for step in range(1, 7):
+            keeper.save(step).wait("disk")
+    assert [info.step for info in tierkeep.steps(run)] == kept

@@ -19,6 +19,7 @@ import numpy
 import pytest
 import torch
 from lightning.pytorch.callbacks import (
+    BackboneFinetuning,
     EarlyStopping,
     EMAWeightAveraging,
     LearningRateFinder,
@@ -511,3 +512,24 @@ def test_the_other_name_of_lightning_is_served_too(run: Path) -> None:
     [done] = [ended(process) for process in start(1, script, run)]
     assert done[0] == 0, done
     assert done[1].split() == ["None", "3", "3", "5"]
+
+
+class Finetuned(Net):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.net = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 4))
+
+    @property
+    def backbone(self) -> nn.Module:
+        return self.net[:2]
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=0.1)
+
+
+def test_a_backbone_that_is_unfrozen_later_goes_on_before_and_after_that(run: Path) -> None:
+    def finetuning() -> Any:
+        return BackboneFinetuning(unfreeze_backbone_at_epoch=1, train_bn=False)
+
+    stops = (2, STEPS, STEPS + 2, 2 * STEPS + 1)
+    ends_the_same(run, stops, net=Finetuned, callbacks=[finetuning], validates=None)

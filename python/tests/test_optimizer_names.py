@@ -7,10 +7,14 @@ from typing import Any
 
 import pytest
 import torch
+from same import fingerprint
 from test_restore import restore, save
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import tierkeep
+from tierkeep._named_optimizer import NamedOptimizer
+from tierkeep.torch import training_state
 
 
 def stepped(
@@ -115,3 +119,73 @@ def test_torch_finds_a_parameter_without_a_search(
     restore(run, stepped("abc"))
     assert asked
     assert all(params == range(3) for params in asked)
+
+
+WRAPPERS = {
+    "none": lambda layer: layer,
+    "checkpointed": checkpoint_wrapper,
+    "compiled": lambda layer: torch.compile(layer, backend="eager"),
+    "both": lambda layer: torch.compile(checkpoint_wrapper(layer), backend="eager"),
+}
+
+
+def wrapped(how, is_trained):
+    model = nn.Sequential(WRAPPERS[how](nn.Linear(4, 4)), nn.Linear(4, 2))
+    optimizer = torch.optim.AdamW(model.parameters())
+    if is_trained:
+        step(model, optimizer)
+    return model, optimizer
+
+
+def step(model, optimizer):
+    for param in model.parameters():
+        param.grad = torch.randn_like(param)
+    optimizer.step()
+    model.zero_grad()
+
+
+def all_of(model, optimizer):
+    return fingerprint([[param, optimizer.state[param]] for param in model.parameters()])
+
+
+@pytest.mark.parametrize("after", WRAPPERS)
+@pytest.mark.parametrize("before", WRAPPERS)
+def test_wrappers_of_layers_change_no_name_in_an_optimizer(run, before, after):
+    saved, live = wrapped(before, True), wrapped(after, False)
+    save(run, training_state(*saved))
+    assert set(tierkeep.load(run)["optim"]["state"]) == {"0.weight", "0.bias", "1.weight", "1.bias"}
+    restore(run, training_state(*live))
+    assert all_of(*live) == all_of(*saved)
+
+
+@pytest.mark.parametrize("after", ["none", "both"])
+def test_the_names_that_0_1_saved_with_wrappers_are_found(run, after):
+    (model, optimizer), live = wrapped("both", True), wrapped(after, False)
+    named = NamedOptimizer.of(optimizer, [name for name, _ in model.named_parameters()])
+    save(run, {**training_state(model), "optim": named})
+    restore(run, training_state(*live))
+    assert all_of(*live) == all_of(model, optimizer)
+
+
+def test_a_group_that_joins_during_the_training_is_saved_by_name(run):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+    optimizer = torch.optim.AdamW(model[1].parameters())
+    state = training_state(model, optimizer)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state)
+        optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.5})
+        step(model, optimizer)
+        ckpt.save(2, state)
+    other = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+    live = torch.optim.AdamW([{"params": layer.parameters()} for layer in other])
+    restore(run, training_state(other, live))
+    assert all_of(other, live) == all_of(model, optimizer)
+    assert [group["lr"] for group in live.param_groups] == [0.5, 0.001]
+
+
+def test_param_names_keep_the_order_of_the_live_optimizer(run):
+    model = nn.Linear(4, 2)
+    save(run, training_state(model, torch.optim.AdamW(model.named_parameters())))
+    live = torch.optim.AdamW(reversed([*model.named_parameters()]))
+    restore(run, training_state(model, live))
+    assert live.param_groups[0]["param_names"] == ["bias", "weight"]

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy
 import pytest
 import torch
 from accelerate.utils import DistributedType
@@ -26,7 +27,7 @@ from transformers import (
 from transformers.trainer_callback import ExportableState
 
 import tierkeep
-from tierkeep import _stop
+from tierkeep import _stop, _trainer_log
 from tierkeep.transformers import CheckpointCallback
 
 ROWS, BATCH = 40, 4
@@ -305,20 +306,34 @@ def test_a_job_that_is_stopped_in_an_epoch_has_its_best_model(
     assert all_of(trainer) == all_of(whole)
 
 
-@pytest.mark.parametrize(("rows", "kind"), [(1, str), (1000, list)], ids=["text", "0.1.0"])
-def test_a_long_log_is_one_text_and_comes_back(
+@pytest.mark.parametrize(
+    ("rows", "kind"), [(1, numpy.ndarray), (1000, list)], ids=["bytes", "0.1.0"]
+)
+def test_a_long_log_is_one_tensor_and_comes_back(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, kind: type
 ) -> None:
     whole = make(tmp_path / "whole", 0)
     whole.train()
-    monkeypatch.setattr(tierkeep.transformers, "_LOG_ROWS_MAX", rows)
+    monkeypatch.setattr(_trainer_log, "_ROWS_MAX", rows)
     killed(run, tmp_path / "out", 7)
     assert isinstance(tierkeep.load(run)["trainer"]["state"]["log_history"], kind)
-    monkeypatch.setattr(tierkeep.transformers, "_LOG_ROWS_MAX", 1)
+    monkeypatch.setattr(_trainer_log, "_ROWS_MAX", 1)
     keeper = CheckpointCallback(run, every=1)
     trainer = make(tmp_path / "out", 1, keeper)
     trainer.train(resume_from_checkpoint=keeper.newest(trainer))
     assert all_of(trainer) == all_of(whole)
+
+
+def test_a_save_encodes_only_the_new_rows_of_a_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, rows = _trainer_log.Log(), [{"step": n, "text": "a\nb"} for n in range(2000)]
+    log.stored(rows)
+    rows.append({"step": torch.tensor(2000)})
+    encoded, dumps = [], json.dumps
+    monkeypatch.setattr(json, "dumps", lambda row, **how: encoded.append(row) or dumps(row, **how))
+    assert _trainer_log.rows_of(log.stored(rows)) == rows
+    assert encoded == rows[-1:]
+    for changed in (rows[500:], [*rows[501:], {"step": 0}]):
+        assert _trainer_log.rows_of(log.stored(changed)) == changed
 
 
 def test_a_training_that_would_not_go_on_is_refused(run: Path, tmp_path: Path) -> None:
@@ -461,8 +476,6 @@ def test_what_keeps_its_state_itself_is_refused(run: Path, kind: str) -> None:
 
 
 def test_metrics_of_numpy_come_back_as_numbers(run: Path, tmp_path: Path) -> None:
-    import numpy
-
     class Odd(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
             state.log_history.append({"odd": numpy.float32(0.5), "even": torch.tensor(2)})

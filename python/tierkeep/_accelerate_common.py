@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from tierkeep import _trained
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._copy_plan import Strict
 from tierkeep._facts import Restored
@@ -50,12 +51,23 @@ def check(accelerator: Any) -> None:
         )
 
 
-def named(models: Sequence[Any], optimizers: Sequence[Any]) -> State:
-    """Models and optimizers under the names that Accelerate gives its files: `model`, `model_1`."""
+def named(
+    models: Sequence[Any], optimizers: Sequence[Any], trained: dict[int, State] | None
+) -> State:
+    """Models and optimizers under the names that Accelerate gives its files: `model`, `model_1`.
+
+    `trained`: None saves whole models. Otherwise it remembers what is trained of each model,
+    because the base must be hashed before the training begins.
+    """
     inner = [unwrapped(model) for model in models]
     state: State = {numbered("model", index): model for index, model in enumerate(inner)}
     # An optimizer may step several models, so the parameters of all models share one namespace.
     known = inner[0] if len(inner) == 1 else torch.nn.ModuleDict(state)
+    if trained is not None:
+        for name, model in list(state.items()):
+            if id(model) not in trained:
+                trained[id(model)] = _trained.split(name, model)
+            state.update(trained[id(model)])
     ours = {id(param) for param in known.parameters()}
     for index, wrapped in enumerate(optimizers):
         optimizer = own(wrapped)
@@ -162,7 +174,8 @@ class Held:
 
 
 def _is_sharded(state: State) -> bool:
-    models = (part for part in state.values() if isinstance(part, torch.nn.Module))
+    parts = (part.model if isinstance(part, _trained.Trained) else part for part in state.values())
+    models = (part for part in parts if isinstance(part, torch.nn.Module))
     return any(isinstance(param, DTensor) for model in models for param in model.parameters())
 
 

@@ -7,16 +7,17 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from tierkeep import _data_position, _markers, _rates, _torch, _types, _wrappers
+from tierkeep import _data_position, _fsdp1, _markers, _rates, _torch, _types, _wrappers
 from tierkeep._copy_plan import Filling, facts_of, is_tensor
 from tierkeep._loads import Load
-from tierkeep._named_optimizer import NamedOptimizer
+from tierkeep._named_optimizer import NamedOptimizer, with_live_names
 from tierkeep._rebuild import Keys, Make, Source, key_of, own, place
 from tierkeep._rng import Rng
+from tierkeep._trained import Base, Trained
 from tierkeep._types import MISSING
 
 
@@ -52,6 +53,8 @@ class Job(NamedTuple):
     #: saved, and as they are now.
     saved_params: Mapping[str, list[str]] = MappingProxyType({})
     params: Mapping[str, list[str]] = MappingProxyType({})
+    #: The paths of the optimizers whose moments FSDP1 has divided among the ranks.
+    flat: Container[Keys] = ()
 
 
 class Objects(Filling):
@@ -75,7 +78,16 @@ class Objects(Filling):
         torch = _types.torch_if_imported()
         if torch is not None and isinstance(live, torch.nn.Module):
             return self._match_module(tree, live, keys, included)
+        if isinstance(live, Trained):
+            return self._match_trained(tree, live, keys, included)
         if not included:
+            return lambda: live
+        if isinstance(live, NamedOptimizer):
+            tree = with_live_names(tree, live.known_names())
+            live.expect(_torch.names_by_group(tree) if isinstance(tree, _markers.Mapping) else [])
+        difference = live.differs(tree) if isinstance(live, Base) else None
+        if difference := difference or self._pieces_differ(tree, live, keys):
+            self._differ(keys, difference)
             return lambda: live
         if torch is not None and isinstance(live, torch.optim.Optimizer):
             self.optimizers.append(live)
@@ -142,18 +154,33 @@ class Objects(Filling):
 
     # -- modules -----------------------------------------------------------------------------
 
-    def _match_module(self, tree: Any, live: Any, keys: Keys, included: bool) -> Make:
+    def _match_trained(self, tree: Any, live: Trained, keys: Keys, included: bool) -> Make:
+        make = self._match_module(tree, live.model, keys, included, live.frozen)
+        rows = self.entries(tree, keys, live.frozen) if isinstance(tree, _markers.Mapping) else []
+        saved = [name for name, _ in _wrappers.aligned(rows, _torch.module_state(live.model))]
+
+        def load() -> Trained:
+            make()
+            live.keep(saved)
+            return live
+
+        return load
+
+    def _match_module(
+        self, tree: Any, live: Any, keys: Keys, included: bool, optional: Collection[str] = ()
+    ) -> Make:
+        """Plans a module. The checkpoint may lack the `optional` names."""
         if not isinstance(tree, _markers.Mapping):
             if included:
                 self._differ(keys, f"saved as {_markers.kind(tree)}, a torch module in the state")
             return lambda: live
         if not _torch.needs_load_state_dict(live):
-            self._match_rows(tree, live, keys, included, None)
+            self._match_rows(tree, live, keys, included, None, optional)
             return lambda: live
-        where, strict = place(keys), self.strict and included
+        where, strict = place(keys), self.strict and included and not optional
         with self.reading_first():
             makes: dict[str, Make] = {}
-            current = self._match_rows(tree, live, keys, included, makes)
+            current = self._match_rows(tree, live, keys, included, makes, optional)
 
         def load() -> Any:
             state = {key: make() for key, make in makes.items()}
@@ -169,7 +196,13 @@ class Objects(Filling):
         return lambda: live
 
     def _match_rows(
-        self, tree: Any, live: Any, keys: Keys, included: bool, makes: dict[str, Make] | None
+        self,
+        tree: Any,
+        live: Any,
+        keys: Keys,
+        included: bool,
+        makes: dict[str, Make] | None,
+        optional: Collection[str],
     ) -> dict[str, Any]:
         """Plans the tensors of a module: into its own tensors, or into `makes` if the module loads
         by itself. Returns the module's current state.
@@ -193,7 +226,7 @@ class Objects(Filling):
             else:
                 resizes = _is_quantizer(live, key, current[key])
                 makes[key] = self._beside(value, MISSING if resizes else current[key], below)
-        saved_keys = {key for key, _ in rows}
+        saved_keys = {*optional, *(key for key, _ in rows)}
         for key in current:
             if included and key not in saved_keys and not self.exclude((*keys, key)):
                 self.lacks = True
@@ -247,7 +280,9 @@ class Objects(Filling):
             if named is not None:
                 make = self._match_named(named, NamedOptimizer.of(live, params), keys)
                 return lambda: make() and live
-        difference = _torch.groups_differ(tree, live) or self._moments_differ(tree, live, keys)
+        difference = _torch.groups_differ(tree, live) or self._moments_differ(
+            tree, live, _torch.params_by_index(live), keys
+        )
         if difference:
             self._differ(keys, difference)
             return lambda: live
@@ -296,14 +331,36 @@ class Objects(Filling):
             if now is not MISSING:
                 self._keep_rates(tree, live, now["param_groups"], keys)
 
-    def _moments_differ(self, tree: Any, live: Any, keys: Keys) -> str | None:
+    def _pieces_differ(self, tree: Any, live: Any, keys: Keys) -> str | None:
+        """Why the saved moments are not those of this rank's pieces of FSDP1's parameters. None if
+        they are, or if `live` is no optimizer of FSDP1.
+        """
+        is_named = isinstance(live, NamedOptimizer)
+        optimizer, worlds = live.optimizer if is_named else live, self.job.worlds
+        if not isinstance(tree, _markers.Mapping) or not _fsdp1.is_flat(optimizer):
+            return None
+        params = live.tierkeep_params() if is_named else _torch.params_by_index(live)
+        if keys in self.job.flat and worlds is not None and worlds.saved != worlds.now:
+            why = f"saved on {worlds.saved} ranks, and this job has {worlds.now}"
+        elif self._moments_differ(tree, optimizer, params, keys):
+            why = "saved with other ranks, another sharding strategy or another optimizer"
+        else:
+            return None
+        return (
+            f"{why}, but FSDP1's moments fit only the ranks and sharding that saved them. Start as "
+            f"before, or leave them out with restore(exclude={[place(keys)]}). To change ranks "
+            f"later, {_fsdp1.WAY_OUT}"
+        )
+
+    def _moments_differ(
+        self, tree: Any, live: Any, params: dict[Any, Any], keys: Keys
+    ) -> str | None:
         """Why the saved moments fit neither these parameters nor this optimizer; None
         if they fit.
         """
         state = dict(self.entries(tree, keys)).get("state")
         if not _torch.has_known_moments(live) or not isinstance(state, _markers.Mapping):
             return None
-        params = _torch.params_by_index(live)
         for index, of_param in self.entries(state, (*keys, "state"), params):
             moments = dict(getattr(of_param, "entries", ()))
             others = _torch.other_moments(live, moments)

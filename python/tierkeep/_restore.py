@@ -14,7 +14,18 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from tierkeep import _jax, _markers, _merge, _rates, _rename, _script, _torch, _types, _wrappers
+from tierkeep import (
+    _fsdp1,
+    _jax,
+    _markers,
+    _merge,
+    _rates,
+    _rename,
+    _script,
+    _torch,
+    _types,
+    _wrappers,
+)
 from tierkeep._copy_plan import Strict, is_tensor
 from tierkeep._data_position import Worlds
 from tierkeep._left_out import is_copy
@@ -425,7 +436,8 @@ def _job(found: Found, state: Any, wish: Wish, record: _script.Record | None) ->
     saved_params = record.params if record is not None and wish.rename is None else {}
     params = _script.param_names(state) if saved_params else {}
     guest = None if wish.rank in wish.savers else wish.rank
-    return Job(wish.rank if is_new else None, guest, worlds, saved_params, params)
+    flat = _fsdp1.sharded_optimizers(state) if worlds and worlds.saved != worlds.now else ()
+    return Job(wish.rank if is_new else None, guest, worlds, saved_params, params, flat)
 
 
 def _items(saved: Any) -> Sequence[Any]:

@@ -18,7 +18,7 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from tierkeep import _early
+from tierkeep import _early, _fsdp1
 from tierkeep._beginning import begins_new
 from tierkeep._copy_plan import Strict
 from tierkeep._facts import Restored
@@ -164,6 +164,7 @@ class Resuming(RunView):
         # With `include`, `state` may be only a part of what the script will save.
         is_whole = not read_only and include is None
         if is_whole:
+            _fsdp1.check_savers(state, self.settings["savers"], self.world_size)
             _early.examine(self._session, state)
         self._script.look(state)
         grow = (grow,) if isinstance(grow, str) else tuple(grow)

@@ -397,9 +397,13 @@ def names_differ(tree: Any, params: Collection[Any]) -> str | None:
 
 def in_groups(tree: _markers.Mapping) -> set[Any]:
     """The names of all parameters in the saved parameter groups."""
-    groups = dict(row for row in tree.entries if isinstance(row[0], str)).get("param_groups")
-    rows = [row for group in _here(groups) or () for row in getattr(_here(group), "entries", ())]
-    return {_here(name) for key, names in rows if key == "params" for name in _here(names)}
+    return {name for names in names_by_group(tree) for name in names}
+
+
+def names_by_group(tree: _markers.Mapping) -> list[list[Any]]:
+    """The names of the parameters in each saved parameter group."""
+    rows = [row for group in saved_groups(tree) for row in getattr(_here(group), "entries", ())]
+    return [[_here(name) for name in _here(names)] for key, names in rows if key == "params"]
 
 
 def saved_groups(tree: _markers.Mapping) -> list[Any]:

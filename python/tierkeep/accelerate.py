@@ -42,6 +42,7 @@ from accelerate import Accelerator
 from tierkeep import _accelerate_common
 from tierkeep._accelerate_common import Held, Order, State, numbered
 from tierkeep._accelerate_hooks import FILES, Hooks
+from tierkeep._address import keeping
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._facts import Restored
 from tierkeep._rng import Rng
@@ -68,7 +69,9 @@ class Keeper:
 
     Args:
         accelerator: after `prepare` and `register_for_checkpointing`, at the first call at least.
-        destination, every, options: of `tierkeep.Checkpointer`, which is `keeper.ckpt`.
+        destination, every, options: of `tierkeep.Checkpointer`, which is `keeper.ckpt`. If the
+            accelerator has a `total_limit`, that many steps stay, unless `options` say otherwise.
+        trainable_only: as in `tierkeep.torch.training_state`.
 
     Raises:
         InvalidError: DeepSpeed, Megatron-LM and FSDP1, which keep their state themselves.
@@ -80,10 +83,14 @@ class Keeper:
         destination: str | os.PathLike[str],
         *,
         every: int | None = None,
+        trainable_only: bool = False,
         **options: Any,
     ) -> None:
         _accelerate_common.check(accelerator)
         self.accelerator = accelerator
+        if limit := accelerator.project_configuration.total_limit:
+            options = keeping(destination, limit, options)
+        self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         self._hooks = Hooks(accelerator)
         self._held: Held | None = None
@@ -161,7 +168,7 @@ class Keeper:
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
-            big = _accelerate_common.named(acc._models, acc._optimizers)
+            big = _accelerate_common.named(acc._models, acc._optimizers, self._trained)
             self._held, self._parts = Held(self.ckpt, big, rest), parts
             self.ckpt.guard(*map(_accelerate_common.own, acc._optimizers))
         return self._held

@@ -51,14 +51,11 @@ from tierkeep._accelerate_common import Held, Order, State
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Found
+from tierkeep._trainer_log import Log, plain, rows_of
 from tierkeep.errors import InvalidError
 
 #: Sums since the Trainer has last logged. It keeps them in none of its files.
 _SINCE_LOGGED = ("_tr_loss", "_globalstep_last_logged", "current_flos")
-
-#: A longer log is stored as one JSON text, because 100,000 rows take a second if they are
-#: stored value by value.
-_LOG_ROWS_MAX = 1000
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -82,15 +79,23 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         destination, every, options: of `tierkeep.Checkpointer`, which is `keeper.ckpt` from
             `newest` to the end of the training. With `fresh=True` the training begins anew, or
             at the checkpoint of the Trainer's that is given to `resume_from_checkpoint`.
+        trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
     """
 
     def __init__(
-        self, destination: str | os.PathLike[str], *, every: int | None = None, **options: Any
+        self,
+        destination: str | os.PathLike[str],
+        *,
+        every: int | None = None,
+        trainable_only: bool = False,
+        **options: Any,
     ) -> None:
         self.ckpt: Checkpointer | None = None
         #: Whether a SIGTERM has ended the training.
         self.stopped = False
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
+        self._trainable_only = trainable_only
+        self._log = Log()
         self._trainer: Trainer | None = None
         self._held: Held | None = None
         self._rng, self._epoch_rng = _Numbers(), _Numbers()
@@ -153,12 +158,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         make()
         self._folder = tempfile.TemporaryDirectory(prefix="tierkeep-")
         fields = only["trainer"]["state"]
-        if isinstance(fields["log_history"], str):
-            fields["log_history"] = json.loads(fields["log_history"])
+        fields["log_history"] = rows_of(fields["log_history"])
         path = os.path.join(self._folder.name, f"{PREFIX_CHECKPOINT_DIR}-{found.step}")
         os.mkdir(path)
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
-            json.dump(fields, file, default=_plain)
+            json.dump(fields, file, default=plain)
         _without_weights(trainer, path)
         return path
 
@@ -198,9 +202,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "fresh=True"
             )
         self._begun_at = state.global_step
+        self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
         optimizer = _accelerate_common.own(optimizer)
         rest: State = {
-            "trainer": _exported(trainer, state),
+            "trainer": _exported(trainer, state, None),
             "scheduler": lr_scheduler,
             "order": Order(train_dataloader),
             "rng": self._rng,
@@ -209,7 +214,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         scaler = getattr(trainer.accelerator, "scaler", None)
         if scaler is not None:
             rest["scaler"] = scaler
-        self._held = Held(ckpt, _accelerate_common.named([model], [optimizer]), rest)
+        big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
+        self._held = Held(ckpt, big, rest)
         ckpt.guard(optimizer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
@@ -326,7 +332,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _save(self, state: TrainerState) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
-        self._held.saved["trainer"].update(_exported(self._trainer, state))
+        log = self._log.stored(state.log_history)
+        self._held.saved["trainer"].update(_exported(self._trainer, state, log))
         self.ckpt.save(state.global_step, self._held.saved)
 
 
@@ -369,14 +376,13 @@ def _is_between_epochs(state: TrainerState) -> bool:
     return float(state.epoch).is_integer()
 
 
-def _exported(trainer: Trainer, state: TrainerState) -> State:
+def _exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
     """The content of the Trainer's `trainer_state.json`, and the sums that are not logged yet."""
     parts = [*trainer.callback_handler.callbacks, trainer.control]
     callbacks = [part for part in parts if isinstance(part, ExportableState)]
     fields = {field.name: getattr(state, field.name) for field in dataclasses.fields(state)}
     fields["stateful_callbacks"] = TrainerState(stateful_callbacks=callbacks).stateful_callbacks
-    if len(state.log_history) > _LOG_ROWS_MAX:
-        fields["log_history"] = json.dumps(state.log_history, default=_plain)
+    fields["log_history"] = log
     sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
     return {"state": fields, "sums": sums}
 
@@ -411,10 +417,3 @@ def _without_weights(trainer: Trainer, folder: str) -> None:
             load(path, *rest, **more)
 
     trainer._load_from_checkpoint = load_others
-
-
-def _plain(value: Any) -> Any:
-    """A number of numpy or torch as a plain number, because JSON needs one.
-    Metrics may have such numbers.
-    """
-    return value.item()

@@ -56,6 +56,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every: optimizer steps from save to save.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
             Without it, Lightning ends with an exception.
+        trainable_only: as in `tierkeep.torch.training_state`.
         options: of the `tierkeep.Checkpointer`.
 
     Raises (at `fit`):
@@ -69,11 +70,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         *,
         every: int | None = None,
         stop_on_sigterm: bool = False,
+        trainable_only: bool = False,
         allow_pickle: Iterable[str] = (),
         **options: Any,
     ) -> None:
         self._destination = destination
         self._stop_on_sigterm = stop_on_sigterm
+        self._trainable_only = trainable_only
         self._allow_pickle = frozenset(allow_pickle)
         self._options = {"every": every, "allow_pickle": self._allow_pickle, **options}
         self._ckpt: Checkpointer | None = None
@@ -108,7 +111,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Restores the newest checkpoint, because Lightning has now created everything."""
         if trainer.fast_dev_run:
             return
-        self._state, self._rest = state_of(trainer, self._allow_pickle)
+        self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
         self._ckpt = ckpt = Checkpointer(self._destination, **self._options)
         if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
             ckpt.stop_requested()  # Installs our signal handler before Lightning's.

@@ -14,8 +14,8 @@ from typing import Any
 
 from tierkeep import _restore, _tierkeep
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _host
-from tierkeep.torch import training_state
+from tierkeep.lightning import _finetuning, _host
+from tierkeep.torch._training import training_state, unwrapped
 
 logger = logging.getLogger("tierkeep")
 
@@ -29,7 +29,9 @@ _REFUSED = {
 }
 
 
-def state_of(trainer: Any, allow_pickle: Collection[str]) -> tuple[dict[str, Any], Rest]:
+def state_of(
+    trainer: Any, allow_pickle: Collection[str], trainable_only: bool
+) -> tuple[dict[str, Any], Rest]:
     """The whole state of a training, and the part of it that belongs to Lightning.
 
     Raises:
@@ -48,7 +50,11 @@ def state_of(trainer: Any, allow_pickle: Collection[str]) -> tuple[dict[str, Any
     rest = Rest(trainer, allow_pickle)
     # `configure_optimizers` may return None. Then Lightning has a mock without state.
     optimizers = [one for one in trainer.optimizers if type(one).__name__ != "_MockOptimizer"]
-    return training_state(trainer.lightning_module, optimizers, lightning=rest), rest
+    model = trainer.lightning_module
+    state = training_state(model, optimizers, trainable_only=trainable_only, lightning=rest)
+    if optimizers and _finetuning.callbacks(trainer):
+        state["optim"] = [_finetuning.Unfreezing(unwrapped(model), one) for one in optimizers]
+    return state, rest
 
 
 class Rest:
@@ -101,6 +107,8 @@ class Rest:
             trainer.lightning_module.on_load_checkpoint(connector._loaded_checkpoint)
             connector.restore_datamodule()
             connector.restore_callbacks()
+            for callback in _finetuning.callbacks(trainer):
+                callback._restarting = False  # The optimizers have their groups already.
             connector.restore_precision_plugin_state()
             connector.restore_loops()
             connector.restore_lr_schedulers()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import operator
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
 
+from tierkeep import _trained, _wrappers
 from tierkeep._named_optimizer import NamedOptimizer
 from tierkeep._rng import Rng
 from tierkeep.errors import InvalidError
@@ -18,6 +20,7 @@ def training_state(
     *,
     scheduler: Any = None,
     loader: Any = None,
+    trainable_only: bool = False,
     **more: Any,
 ) -> dict[str, Any]:
     """Returns the state of a training job for a `Checkpointer`: create it once, then restore and
@@ -36,6 +39,9 @@ def training_state(
         optimizer: one or several, of this model.
         scheduler, loader: anything with `state_dict` and `load_state_dict`, as torchdata's
             `StatefulDataLoader`, whose position comes back too.
+        trainable_only: leave out the parameters that are frozen now, as the base model of LoRA, for
+            as long as they stay unchanged. Load them before this call, at every start: a restore
+            compares their hash. If they are sharded, call this on all ranks.
         more: anything else by name, as `scaler=`, `ema=`, or plain values.
 
     Raises:
@@ -46,6 +52,8 @@ def training_state(
     optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
     named = [OptimizerState(model, one) for one in optimizers]
     state: dict[str, Any] = {"model": model, "rng": Rng()}
+    if trainable_only:
+        state.update(_trained.split("model", model))
     if named:
         state["optim"] = named[0] if single else named
     given = {"scheduler": scheduler, "loader": loader, **more}
@@ -71,6 +79,8 @@ def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
 class OptimizerState(NamedOptimizer):
     """Saves and restores an optimizer's state by the names of its parameters, not by their order.
 
+    Activation checkpointing and `torch.compile` of layers do not change these names.
+
     Args:
         model: the module whose parameters it steps.
         optimizer: of torch, or one with its `state_dict`.
@@ -80,14 +90,39 @@ class OptimizerState(NamedOptimizer):
     """
 
     def __init__(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        # A tied parameter gets its first name.
-        known = {id(param): name for name, param in reversed([*model.named_parameters()])}
-        names: list[list[str]] = []
-        for index, group in enumerate(optimizer.param_groups):
-            if any(id(param) not in known for param in group["params"]):
+        super().__init__(optimizer, [])
+        self._model = model
+        #: The parameters that `_names` was made for.
+        self._params: list[list[Any]] = []
+        self.names()
+
+    def names(self) -> list[list[str]]:
+        """The names of the parameters of each group. Groups may join during the training."""
+        params = [group["params"] for group in self.optimizer.param_groups]
+        if _are_same(params, self._params):
+            return self._names
+        known = {id(param): name for name, param in self.model_params().items()}
+        for index, group in enumerate(params):
+            if any(id(param) not in known for param in group):
                 raise InvalidError(
                     f"group {index} of the optimizer has a parameter that the model does not have: "
                     "create the optimizer after you wrap or shard the model"
                 )
-            names.append([known[id(param)] for param in group["params"]])
-        super().__init__(optimizer, names)
+        self._names = [[known[id(param)] for param in group] for group in params]
+        self._params = [list(group) for group in params]
+        return self._names
+
+    def known_names(self) -> Collection[str]:
+        """The names of all parameters of the model."""
+        return self.model_params()
+
+    def model_params(self) -> dict[str, Any]:
+        """The model's parameters by name. A tied parameter has its first name."""
+        params = dict(self._model.named_parameters())
+        return {name: params[full] for name, full in _wrappers.as_in_torch(params).items()}
+
+
+def _are_same(one: list[list[Any]], other: list[list[Any]]) -> bool:
+    return len(one) == len(other) and all(
+        len(a) == len(b) and all(map(operator.is_, a, b)) for a, b in zip(one, other, strict=True)
+    )

@@ -1,0 +1,128 @@
+"""With a frozen base, a checkpoint has only what is trained, and fits only that base."""
+
+import copy
+
+import pytest
+import torch
+from accelerate import Accelerator
+from accelerate.state import AcceleratorState
+from jobs import interrupted, regression
+from peft import LoraConfig, get_peft_model
+from same import fingerprint
+from test_restore import restore, save
+from test_transformers import Kill, Killed, data
+from test_transformers import Model as Regression
+from torch import nn
+from transformers import Trainer, TrainingArguments
+
+import tierkeep
+from tierkeep.accelerate import Keeper
+from tierkeep.torch import training_state
+from tierkeep.transformers import CheckpointCallback
+
+
+def base(seed=0):
+    with torch.random.fork_rng():
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Linear(16, 3))
+
+
+def lora(model):
+    return get_peft_model(model, LoraConfig(r=2, target_modules=["0"], modules_to_save=["2"]))
+
+
+def job(model, **options):
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    return training_state(model, optimizer, **options), regression(model, [optimizer])
+
+
+def saved_names(run):
+    return {name.removeprefix("base_model.model.") for name in tierkeep.load(run)["model"]}
+
+
+def test_lora_goes_on_bit_for_bit_without_its_base_in_the_checkpoint(run):
+    interrupted(lambda: job(lora(base()), trainable_only=True), run, 3, 3)
+    names = saved_names(run)
+    assert {"0.lora_A.default.weight", "1.running_mean"} <= names
+    assert not {"0.base_layer.weight", "1.weight"} & names
+
+
+def test_another_base_is_refused_and_nothing_changes(run):
+    save(run, job(lora(base()), trainable_only=True)[0])
+    model = lora(base(1))
+    before = fingerprint(model)
+    with pytest.raises(tierkeep.MismatchError, match="model_base: trained on frozen weights with"):
+        restore(run, job(model, trainable_only=True)[0])
+    assert fingerprint(model) == before
+
+
+def test_compiling_a_layer_does_not_change_the_base(run):
+    saved, live = lora(base()), lora(base())
+    save(run, job(saved, trainable_only=True)[0])
+    live.base_model.model[0] = torch.compile(live.base_model.model[0], backend="eager")
+    restore(run, job(live, trainable_only=True)[0])
+    assert fingerprint([*live.parameters()]) == fingerprint([*saved.parameters()])
+
+
+def test_a_frozen_tensor_that_has_changed_is_in_all_later_saves(run):
+    def frozen():
+        model = base()
+        model[0].requires_grad_(False)
+        return model, training_state(model, trainable_only=True)
+
+    changed, state = frozen()
+    with torch.no_grad():
+        changed[0].bias.add_(1)
+    for step in (1, 2, 3):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(state)
+            assert fingerprint(state["model"].model) == fingerprint(changed)
+            ckpt.save(step, state)
+        assert "0.bias" in saved_names(run) and "0.weight" not in saved_names(run)
+        _, state = frozen()
+
+
+def test_peft_can_be_turned_on_and_off_between_two_starts(run, tmp_path):
+    plain, adapted, again = base(1), lora(base(2)), base(3)
+    save(run, {"model": plain})
+    restore(run, {"model": adapted}, strict=False)
+    rows = torch.randn(4, 6)
+    assert torch.equal(adapted.eval()(rows), plain.eval()(rows))
+    save(tmp_path / "adapted", {"model": adapted})
+    restore(tmp_path / "adapted", {"model": again}, strict=False)
+    assert fingerprint(again) == fingerprint(plain)
+
+
+def test_a_trainer_saves_the_adapters_and_goes_on(run, tmp_path):
+    def train(*callbacks):
+        model = get_peft_model(Regression(0), LoraConfig(r=2, target_modules=["net.0"]))
+        options = {"report_to": "none", "disable_tqdm": True, "remove_unused_columns": False}
+        args = TrainingArguments(
+            str(tmp_path / "out"), max_steps=4, save_strategy="no", use_cpu=True, **options
+        )
+        trainer = Trainer(model, args, train_dataset=data(), callbacks=list(callbacks))
+        trainer.train(resume_from_checkpoint=callbacks[0].newest(trainer) if callbacks else None)
+        return fingerprint(model)
+
+    keeper = CheckpointCallback(run, trainable_only=True)
+    with pytest.raises(Killed):
+        train(keeper, Kill(3))
+    keeper.ckpt.close()
+    assert "net.3.weight" not in saved_names(run)
+    assert train(CheckpointCallback(run, trainable_only=True)) == train()
+    AcceleratorState._reset_state(reset_partial_state=True)
+
+
+def test_accelerate_saves_the_adapters_and_goes_on(run):
+    first = lora(base())
+    second = copy.deepcopy(first)
+    regression(first, [torch.optim.SGD(first.parameters(), lr=0.1)])()
+    for model in (first, second):
+        accelerator = Accelerator(cpu=True)
+        accelerator.prepare(model)
+        with Keeper(accelerator, run, trainable_only=True) as keeper:
+            if keeper.restore() is None:
+                keeper.save(1)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    assert "0.base_layer.weight" not in saved_names(run)
+    assert fingerprint(second) == fingerprint(first)
