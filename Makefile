@@ -203,7 +203,15 @@ test-images: wheel chart-tools
 demo: wheel
 	$(BIN)/python examples/demo/demo.py $(if $(SEED),--seed $(SEED))
 
-test: check test-rust test-python
+test: prepare check test-rust test-python
+
+# Fetching keeps at most one core busy, so the Rust tests compile meanwhile.
+prepare:
+	@$(MAKE) --no-print-directory fetch & fetching=$$!; \
+	cargo test --no-run $(RUST_TESTED) --lib --bins --tests; compiled=$$?; \
+	wait $$fetching && exit $$compiled
+
+fetch: $(SETUP) lab-tools slurm browser chart-tools prometheus $(SERVERS) $(STORES)
 
 check: $(SETUP) wheel
 	cargo fmt --all --check
