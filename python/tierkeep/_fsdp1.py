@@ -23,7 +23,11 @@ def is_flat(optimizer: Any) -> bool:
     """Whether FSDP1 has flattened parameters of `optimizer`."""
     if "torch.distributed.fsdp" not in sys.modules:
         return False
-    groups = getattr(optimizer, "param_groups", ())
+    groups = (
+        optimizer.param_groups
+        if isinstance(optimizer, sys.modules["torch"].optim.Optimizer)
+        else ()
+    )
     return any(getattr(p, "_fsdp_flattened", False) for group in groups for p in group["params"])
 
 

@@ -271,7 +271,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         """
         run, step = place(self.path)
         known = _runs.opened(run)
-        if known is not None and step is not None:
+        if known is not None and step is not None and self._staged is None:
             try:
                 _runs.check_order(known.ckpt, run, step)
             except InvalidError as error:
