@@ -15,6 +15,8 @@
 ##                 NODES=10000 simulates large jobs (docs/simulation.md)
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
+##   make test-hosts
+##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=orbax runs one of them
 ##   make bench    measure against the bars in benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-nodes
@@ -109,8 +111,8 @@ endif
 
 PYTHON_PATHS := python examples charts $(wildcard benches)
 
-.PHONY: help setup wheel dist images test-images demo test check test-rust test-python lab lab-tools slurm browser chart-tools prometheus \
-	sim test-upgrade bench bench-nodes bench-torch bench-object bench-compress clean
+.PHONY: help setup wheel dist images test-images demo test prepare fetch check test-rust test-python lab lab-tools slurm browser chart-tools prometheus \
+	sim test-upgrade test-hosts bench bench-nodes bench-torch bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -248,6 +250,9 @@ sim: $(SETUP)
 test-upgrade: $(SETUP) wheel lab-tools
 	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \
 		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/test_lab_upgrade.py
+
+test-hosts: $(SETUP) wheel
+	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
 
 lab: wheel lab-tools
 	$(BIN)/python python/tests/lab.py --nodes $(or $(NODES),4)

@@ -1,0 +1,61 @@
+"""torchtitan's own CheckpointManager saves to a run and resumes from it, by the URL alone."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import ports
+import pytest
+
+import tierkeep
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "torchtitan" / "train.py"
+
+
+def train(folder, *arguments, world=2, code=0):
+    """The lines with the losses, and what all ranks have logged."""
+    job = {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(ports.reserve()),
+        "WORLD_SIZE": str(world),
+    }
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, EXAMPLE, folder, *arguments],
+            env={**os.environ, **job, "RANK": str(rank), "GLOO_SOCKET_IFNAME": "lo"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for rank in range(world)
+    ]
+    outputs = [rank.communicate(timeout=300) for rank in ranks]
+    log = "".join(err for _, err in outputs)
+    assert [rank.returncode for rank in ranks] == [code] * world, log
+    return outputs[-1][0].splitlines(), log
+
+
+@pytest.mark.parametrize(
+    ("parallel", "mode"), [("fsdp", "async"), ("tensor", "disabled"), ("pipeline", "async")]
+)
+def test_a_killed_job_goes_on_as_with_torchs_own_files(run, tmp_path, parallel, mode):
+    how = ("--parallel", parallel, "--async-mode", mode)
+    whole, _ = train(tmp_path / "files", *how)
+    train(f"tierkeep://{run}", *how, "--kill-at", "9", code=-signal.SIGKILL)
+    begin = tierkeep.latest_step(run)
+    rest, log = train(f"tierkeep://{run}", *how, "--seed", "1")
+    assert begin in (6, 8) and rest == whole[begin:]
+    assert "failed to delete" not in log
+    kept = sorted(int(name.removeprefix("step-")) for name in os.listdir(tmp_path / "files"))
+    assert [info.step for info in tierkeep.steps(run) if info.complete] == kept == [6, 8, 10, 12]
+    assert "optimizer" in tierkeep.load(run, 10)
+    assert all(name.startswith("layer") for name in tierkeep.load(run, 12))  # The model only.
+
+
+def test_a_seed_checkpoint_of_one_rank_starts_a_pipeline(run, tmp_path):
+    whole, _ = train(tmp_path / "files", "--parallel", "pipeline", "--seed", "5")
+    train(f"tierkeep://{run}", "--create-seed-checkpoint", "--seed", "5", world=1)
+    assert tierkeep.latest_step(run) == 0
+    assert train(f"tierkeep://{run}", "--parallel", "pipeline")[0] == whole
