@@ -111,8 +111,9 @@ endif
 
 PYTHON_PATHS := python examples charts $(wildcard benches)
 
-.PHONY: help setup wheel dist images test-images demo test prepare fetch check test-rust test-python lab lab-tools slurm browser chart-tools prometheus \
-	sim test-upgrade test-hosts bench bench-nodes bench-torch bench-object bench-compress clean
+.PHONY: help setup wheel dist images test-images demo test prepare fetch compile check test-rust test-python lab \
+	lab-tools slurm browser chart-tools prometheus sim test-upgrade test-hosts bench bench-nodes \
+	bench-torch bench-object bench-compress clean
 
 help:
 	@sed -n 's/^## \{0,1\}//p' Makefile
@@ -210,8 +211,11 @@ test: prepare check test-rust test-python
 # Fetching keeps at most one core busy, so the Rust tests compile meanwhile.
 prepare:
 	@$(MAKE) --no-print-directory fetch & fetching=$$!; \
-	cargo test --no-run $(RUST_TESTED) --lib --bins --tests; compiled=$$?; \
+	$(MAKE) --no-print-directory compile; compiled=$$?; \
 	wait $$fetching && exit $$compiled
+
+compile:
+	cargo test --no-run $(RUST_TESTED) --lib --bins --tests
 
 fetch: $(SETUP) lab-tools slurm browser chart-tools prometheus $(SERVERS) $(STORES)
 
