@@ -83,12 +83,18 @@ fn a_rank_that_restores_from_disk_sends_its_replica_from_there() {
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
     job.train([1], Level::Disk);
-    drop(job);
+    wait_for_replicas(&world, &job, 1);
     world.restart("b", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    drop(job); // Only now, because an agent soon frees the slots of an ended job whose step is on disk.
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 1);
+    wait_for_replicas(&world, &job, 1);
+}
+
+fn wait_for_replicas(world: &World, job: &Job, step: u64) {
     let begun = std::time::Instant::now();
-    while world.machine("b").host.ranks()[0].on_peers != Some(1) {
+    let knows = |node: &str| world.machine(node).host.ranks()[0].on_peers == Some(step);
+    while !job.ckpts.iter().all(|(node, _)| knows(node)) {
         assert!(begun.elapsed() < PATIENCE, "{:?}", job.each(common::events));
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -169,6 +175,7 @@ fn a_job_saves_on_after_its_leader_has_rebooted_and_restored_from_disk() {
         let job = start();
         assert_eq!(job.resume(), 0);
         job.train([3], Level::Disk);
+        wait_for_replicas(&world, &job, 3);
         drop(job);
         world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
         let job = start();
