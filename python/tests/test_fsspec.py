@@ -151,8 +151,9 @@ def test_a_script_finds_its_newest_step_by_torchs_metadata(run: Path) -> None:
     dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-0")
     assert [fs.isfile(f"{step}/.metadata") for step in fs.ls(str(run), detail=False)] == [True]
     assert not fs.exists(f"{run}/step-1/.metadata") and not fs.exists(f"{run}/.metadata")
-    with pytest.raises(tierkeep.InvalidError, match="TIERKEEP_KEEP_LAST"):
+    with pytest.raises(tierkeep.InvalidError, match="TIERKEEP_KEEP_LAST") as caught:
         fs.rm(f"{run}/step-0", recursive=True)
+    assert isinstance(caught.value, NotImplementedError)
 
 
 @pytest.mark.parametrize("question", ["exists", "isdir", "isfile"])

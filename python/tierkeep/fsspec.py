@@ -35,6 +35,10 @@ _FILE = re.compile(r"rank-([0-9]{1,9})\.safetensors")
 _METADATA = "/.metadata"
 
 
+class _NotRemoved(InvalidError, NotImplementedError):
+    """Scripts know a file system that cannot remove by fsspec's `NotImplementedError`."""
+
+
 class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
     """A read-only file system with the checkpoints of runs.
 
@@ -111,7 +115,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         """
         titan = sys.modules.get("tierkeep.torch._titan")
         if not (titan and isinstance(path, str) and titan.is_managed(path)):
-            raise InvalidError(
+            raise _NotRemoved(
                 f"{path}: a run removes its old steps itself. Say how many stay with "
                 "TIERKEEP_KEEP_LAST (in a bucket: TIERKEEP_OBJECT_KEEP_LAST), or use `tierkeep gc`"
             )
