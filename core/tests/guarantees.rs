@@ -266,6 +266,41 @@ fn a_resumed_run_never_falls_back_onto_an_abandoned_branch() {
 }
 
 #[test]
+fn a_step_that_is_saved_again_is_the_old_one_until_the_new_one_is_complete() {
+    // How far the second save gets, whether the machine loses its memory, and whose step 2 counts then.
+    let cases = [
+        (None, false, 1),
+        (Some(Level::Ram), false, 2),
+        (Some(Level::Ram), true, 1),
+        (Some(Level::Disk), true, 2),
+    ];
+    for (first, (level, reboots, attempt)) in [1, 2].into_iter().flat_map(|n| cases.map(|c| (n, c)))
+    {
+        let places = Places::new();
+        let ckpt = Checkpointer::open(places.alone()).unwrap();
+        resume(&ckpt, &SMALL).unwrap();
+        train(&ckpt, &SMALL, first..=2);
+        drop(ckpt);
+        let disk_every = if level == Some(Level::Disk) { 1 } else { 1000 };
+        let ckpt = Checkpointer::open(Config { disk_every, ..places.alone() }).unwrap();
+        let before = ckpt.begin(&StartOptions::replacing(Step(2))).unwrap();
+        assert_eq!(before.map(|found| found.step()), (first == 1).then_some(Step(1)));
+        if let Some(level) = level {
+            wait(&Model::at(0, &SMALL, 2).save(&ckpt, 2).unwrap(), level);
+            std::thread::sleep(Duration::from_millis(100)); // Time for a mark that comes too early.
+        }
+        drop(ckpt);
+        if reboots {
+            places.wipe_ram();
+        }
+        let ckpt = Checkpointer::open(places.alone()).unwrap();
+        assert_eq!(resume(&ckpt, &SMALL).unwrap(), 2, "{first}, {level:?}, {reboots}");
+        let parent = ckpt.attempt().unwrap().parent.unwrap();
+        assert_eq!(parent.attempt.number, attempt, "{first}, {level:?}, {reboots}");
+    }
+}
+
+#[test]
 fn a_state_that_changes_shape_between_steps_is_saved_as_it_is() {
     let places = Places::new();
     let ckpt = places.open();

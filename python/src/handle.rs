@@ -172,8 +172,8 @@ impl Handle {
 
     /// Decides which checkpoint this attempt starts from, and records the decision. Returns the shard to
     /// restore, or `None`. `how` is `"newest"`, `"older"` (accept an older checkpoint if a tier does not
-    /// answer), `"rollback"`, `"fresh"` (start at step 0), or `"new"` (start at step 0, but only if the
-    /// run has no checkpoint).
+    /// answer), `"rollback"`, `"fresh"` (start at step 0), `"new"` (start at step 0, but only if the
+    /// run has no checkpoint), or `"replace"` (save `step` again).
     #[pyo3(signature = (how, step = None, attempt = None))]
     fn begin(
         &self,
@@ -193,6 +193,7 @@ impl Handle {
             "rollback" => begin.rollback = true,
             "fresh" => begin.fresh = true,
             "new" => begin.only_new = true,
+            "replace" => begin = StartOptions::replacing(Step(step.unwrap_or(0))),
             other => return Err(invalid(py, format!("how = {other:?}"))),
         }
         let core = self.core();

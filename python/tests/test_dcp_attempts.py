@@ -213,6 +213,33 @@ def test_an_async_save_replaces_a_step_too(run: Path) -> None:
     assert tierkeep.load(run)["w"].tolist() == [2.0] * 3
 
 
+@pytest.mark.parametrize("keep_last", [1, 9])
+@pytest.mark.parametrize("steps", [[0], [2, 3]])
+def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
+    class Failing(DefaultSavePlanner):
+        def resolve_data(self, write_item):
+            raise OSError("the device is gone")
+
+    for step in steps:
+        save(run, step, keep_last=keep_last)
+    writer = StorageWriter(run / f"step-{step}", keep_last=keep_last)
+    with pytest.raises(dcp.CheckpointException, match="the device is gone"):
+        dcp.save({"w": torch.ones(3)}, storage_writer=writer, planner=Failing(), no_dist=True)
+    anew()
+    assert tierkeep.latest_step(run) == step
+    assert tierkeep.load(run)["w"].tolist() == [step] * 3
+
+
+def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch):
+    def refuse(ckpt, step):
+        raise tierkeep.InvalidError("the run already has checkpoints or attempts")
+
+    monkeypatch.setattr(tierkeep.Checkpointer, "_begin_before", refuse)
+    for step, value in [(1, 1.0), (2, 2.0), (2, 7.5)]:
+        save(run, step, value)
+    assert lineage(run) == [1, 2] and tierkeep.load(run)["w"].tolist() == [7.5] * 3
+
+
 def test_without_overwrite_a_step_stays(run: Path) -> None:
     save(run, 0)
     with pytest.raises(dcp.CheckpointException, match=r"step 0 of .* was saved before"):

@@ -287,6 +287,13 @@ class Resuming(RunView):
         self._newest = found.step if found else 0
         return found
 
+    def _begin_before(self, step: int) -> None:
+        """Begins an attempt that goes on from the newest checkpoint before `step`. Newer ones count
+        until the attempt has a complete checkpoint. An agent of release 0.1 refuses this.
+        """
+        found = self._handle.begin("replace", step)
+        self._newest = found.step if found else 0
+
     @contextlib.contextmanager
     def _bringing_back(self, found: Found | None) -> Iterator[None]:
         """Blocks saves while an adapter restores `found`. They stay blocked if that fails, because

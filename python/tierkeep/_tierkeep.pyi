@@ -284,7 +284,7 @@ class Handle:
 
     def begin(
         self,
-        how: Literal["newest", "older", "rollback", "fresh", "new"] | str,
+        how: Literal["newest", "older", "rollback", "fresh", "new", "replace"] | str,
         step: int | None = None,
         attempt: int | None = None,
     ) -> Found | None:

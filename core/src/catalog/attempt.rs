@@ -81,6 +81,10 @@ pub struct AttemptRecord {
     /// was gone before any rank had restored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdraws: Option<u32>,
+    /// True if the attempt saves a step again. It gets its mark ([`join`]) only when it has a checkpoint on
+    /// disk: if the new checkpoint is lost with RAM, the old one counts again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces: bool,
     /// The ranks that save, in ascending order.
     #[serde(with = "ranks")]
     pub savers: Vec<u32>,
@@ -518,6 +522,7 @@ pub(crate) mod tests {
             rollback,
             savers: vec![0],
             never_skips: false,
+            replaces: false,
             replicated: false,
             host: String::new(),
             pid: 1,

@@ -145,6 +145,29 @@ pub(crate) fn decide_once(
     Ok(decision)
 }
 
+/// Chooses the newest checkpoint of the lineage before `step`, or none.
+///
+/// # Errors
+/// A tier did not answer.
+pub(crate) fn decide_before(
+    tiers: &[&dyn Tier],
+    marks: &dyn Tier,
+    attempts: &Attempts,
+    step: Step,
+    wholes: &mut Wholes,
+) -> Result<ResumePoint> {
+    let newest = decide_once(tiers, marks, attempts, &ResumeRequest::default(), wholes)?;
+    let mut chosen = newest.parent.map(|parent| parent.key());
+    while let Some(later) = chosen.take_if(|key| key.step >= step) {
+        chosen = whole_before(tiers, attempts, &later, wholes)?;
+    }
+    let Some(key) = chosen else {
+        return Ok(ResumePoint { parent: None, savers: vec![], ..newest });
+    };
+    let wish = ResumeRequest { step: Some(key.step), ..ResumeRequest::default() };
+    decide_once(tiers, marks, attempts, &wish, wholes)
+}
+
 /// The newest restorable checkpoint of the lineage before `parent`.
 ///
 /// # Errors

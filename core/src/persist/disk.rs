@@ -191,7 +191,8 @@ impl DiskLane {
         if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
             return Ok(false);
         }
-        let is_due = {
+        let has_sealed = self.sealed().is_some_and(|step| !self.context.is_parent(step));
+        let is_due = (has_sealed || !self.context.record.replaces) && {
             let shards = self.shards.lock();
             shards.shards.values().any(|s| s.complete && self.context.is_own(&s.key))
         };

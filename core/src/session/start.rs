@@ -37,7 +37,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
-    ids::Rank,
+    ids::{Rank, Step},
     persist::shards::absent::{REPORT_AFTER, if_alone},
     restore::shard::ShardReader,
     session::context::RankStorage,
@@ -59,8 +59,25 @@ pub struct StartOptions {
     /// Start at step 0 and abandon all existing checkpoints.
     pub fresh: bool,
     /// Start at step 0, and fail if the run has a history. A save without a restore before it uses
-    /// this.
+    /// this. With `wish.step`, only that step must be new: see [`replacing`](Self::replacing).
     pub only_new: bool,
+}
+
+impl StartOptions {
+    /// A start that saves `step` again. It goes on from the newest checkpoint before `step`, or from none.
+    /// Unlike a rollback it abandons nothing until its own first checkpoint is complete. So after a crash
+    /// the run resumes from the new `step`, or from the old one if a disk or the bucket has that.
+    #[must_use]
+    pub fn replacing(step: Step) -> Self {
+        // No field of its own: an agent of release 0.1 would ignore that, and it refuses this.
+        let wish = ResumeRequest { step: Some(step), ..ResumeRequest::default() };
+        Self { wish, only_new: true, ..Self::default() }
+    }
+
+    /// The step of [`replacing`](Self::replacing).
+    fn replaces(&self) -> Option<Step> {
+        self.wish.step.filter(|_| self.only_new)
+    }
 }
 
 /// An attempt that has started.

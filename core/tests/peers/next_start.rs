@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::{
     PATIENCE,
@@ -105,4 +105,20 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
         std::thread::sleep(Duration::from_millis(20));
     }
     job.train(4..=5, Level::Disk);
+}
+
+#[test]
+fn a_step_that_is_saved_again_follows_the_step_before_which_no_node_has_alone() {
+    let world = World::new(&["a", "b", "c"]);
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 0);
+    job.train(1..=2, Level::Disk);
+    let again = StartOptions::replacing(Step(2));
+    assert_eq!(job.each(|ckpt| ckpt.begin(&again).unwrap().unwrap().step().0), [1, 1]);
+    job.train([2], Level::Peer);
+    world.lose("b");
+    drop(job);
+    let job = Job::start(&world, &["a", "c"], 2, 1);
+    assert_eq!(job.resume(), 2);
+    assert_eq!(job.each(|ckpt| ckpt.attempt().unwrap().parent.unwrap().attempt.number), [2, 2]);
 }

@@ -141,26 +141,27 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
     found = ckpt._find(None, None, False, False, False)
     if found is None:
         return
-    if before is None and found.step < step:
-        before = found.step
+    if found.step == step:
+        _replace(ckpt, run, step, before)
+        return
     if before is None:
-        before = _complete_before(ckpt, step)
-    if before is None and found.step > step:
+        before = found.step if found.step < step else _complete_before(ckpt, step)
+    if before is None:
         raise InvalidError(
             f"step {step} comes before all checkpoints of {run} (the newest is {found.step}): "
             "to start over and abandon them, use fresh=True; for another training, another path"
         )
-    if before is not None and before == found.step:
-        _seen[_key(run)] = {known for known in seen(run) if known <= before}
-    else:
-        _go_back(ckpt, run, before, found.step)
+    if before != found.step:
+        logger.warning("%s goes on from step %s and abandons newer steps", run, before)
+        ckpt._find(before, None, True, False, False)
+    _forget_after(run, before)
 
 
 def make_room(
     ckpt: Checkpointer, run: str, step: int, before: int | None, *, overwrite: bool = True
 ) -> None:
     """Gets the run ready for a save of `step`. If that is the newest step already, a new attempt
-    replaces it. The old checkpoint is abandoned, and stays until `tierkeep gc --abandoned`.
+    replaces it.
 
     Args:
         before: as in `begin`.
@@ -177,30 +178,49 @@ def make_room(
     if not ckpt._begun:
         begin(ckpt, run, step, before)
     elif step == ckpt._newest:
-        _go_back(ckpt, run, _complete_before(ckpt, step), step)
+        _replace(ckpt, run, step, None)
+
+
+def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
+    """Begins an attempt that saves `step` again. The old checkpoint counts until the new one is
+    complete, and then stays until `tierkeep gc --abandoned`.
+    """
+    logger.info("%s replaces step %s, because it is saved again", run, step)
+    below = step if before is None else before + 1
+    if _keeps_one(ckpt):
+        kept = _complete_before(ckpt, below)
+        below = 0 if kept is None else kept + 1
+    try:
+        ckpt._begin_before(below)
+    except InvalidError:  # An agent of release 0.1 can only roll back.
+        if (before := _complete_before(ckpt, below)) is None:
+            raise
+        ckpt._find(before, None, True, False, False)
+    _forget_after(run, below - 1)
+
+
+def _forget_after(run: str, step: int) -> None:
+    _seen[_key(run)] = {known for known in seen(run) if known <= step}
+
+
+def _setting(ckpt: Checkpointer, name: str) -> Any:
+    """A setting of retention, for the most durable tier of the run."""
+    settings = ckpt.settings
+    is_bucket = settings.get("object") == os.fsdecode(settings["destination"])
+    return settings.get(f"object_{name}" if is_bucket else name)
+
+
+def _keeps_one(ckpt: Checkpointer) -> bool:
+    """Whether retention may be deleting the step before the newest one at this moment."""
+    return _setting(ckpt, "keep_last") == 1 and not ckpt.settings.get("keep_best")
 
 
 def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
     steps = [i for i in ckpt.steps() if i.complete and i.in_lineage and i.step < step]
-    settings = ckpt.settings
-    tier = "object_" if settings.get("object") == os.fsdecode(settings["destination"]) else ""
-    if settings[f"{tier}keep_last"] == 1 and not settings.get("keep_best"):
-        # Retention may be deleting the step before the newest one at this moment.
-        every = settings.get(f"{tier}keep_every")
+    if _keeps_one(ckpt):
+        every = _setting(ckpt, "keep_every")
         steps = [info for info in steps if info.pinned or (every and info.step % every == 0)]
     return max((info.step for info in steps), default=None)
-
-
-def _go_back(ckpt: Checkpointer, run: str, before: int | None, newest: int) -> None:
-    """Begins an attempt that goes on from `before`, or from nothing."""
-    if before is None:
-        logger.warning("%s abandons step %s, because it is saved again", run, newest)
-        ckpt._fresh = True
-        ckpt._find(None, None, False, False, False)
-    else:
-        logger.warning("%s goes on from step %s and abandons newer steps", run, before)
-        ckpt._find(before, None, True, False, False)
-    _seen[_key(run)] = {known for known in seen(run) if before is not None and known <= before}
 
 
 def next_step(ckpt: Checkpointer, told: int | None = None) -> int:

@@ -62,6 +62,7 @@ fn first_record(tiers: &[&dyn Tier], steps: &[CheckpointListing]) -> Result<Opti
                     savers: manifest.identity.savers,
                     replicated: manifest.replicated.is_some(),
                     never_skips: false,
+                    replaces: false,
                     host: String::new(),
                     pid: 0,
                     created_unix_ms: manifest.meta.saved_unix_ms,

@@ -176,6 +176,7 @@ impl Attempts {
             savers,
             replicated: false,
             never_skips: false,
+            replaces: false,
             host: String::new(),
             pid: 0,
             created_unix_ms: 0,

@@ -25,8 +25,8 @@ use crate::{
         commit::TierListing,
         nodes::{Roster, marked_on_peers},
         resume_point::{
-            ResumePoint, ResumeRequest, Wholes, answering, decide, decide_once, lineage_of,
-            whole_before,
+            ResumePoint, ResumeRequest, Wholes, answering, decide, decide_before, decide_once,
+            lineage_of, whole_before,
         },
         survey::{InBucket, in_bucket, survey},
     },
@@ -141,9 +141,13 @@ pub(super) fn record_decision(
     let attempts = around.attempts(&how.wish)?;
     attempts.keep_copied(&around.deciding())?;
     keep_records(&attempts, &around.durable_first(), &around.own())?;
-    let mut decided = decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?;
+    let mut decided = match how.replaces() {
+        Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut wholes)?,
+        None => decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?,
+    };
     decided.passed_over.splice(0..0, silent);
-    if how.only_new && decided.has_history {
+    let replaces = how.replaces().is_some();
+    if how.only_new && !replaces && decided.has_history {
         return Err(Error::invalid(format!(
             "{} already has checkpoints or attempts: a save without a restore before it would \
              start the run over",
@@ -152,7 +156,7 @@ pub(super) fn record_decision(
         .with_hint(Hint::RestoreFirst));
     }
 
-    if chosen && !how.rollback {
+    if chosen && !how.rollback && !replaces {
         check_newest(storage, &tiers, &attempts, &decided)?;
     }
     let parent = decided.parent.map(|parent| parent.key());
@@ -196,6 +200,7 @@ pub(super) fn record_decision(
         parent_in_bucket: around.in_bucket(&decided),
         rollback: how.rollback || (how.fresh && decided.has_history),
         withdraws: None,
+        replaces,
         savers: storage.config.savers.clone(),
         replicated: !storage.config.replicated.is_empty(),
         never_skips: storage.config.never_skips,
