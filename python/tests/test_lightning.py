@@ -393,6 +393,16 @@ def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step:
     assert (again[0], seen + again[1]) == whole
 
 
+def test_a_second_fit_after_a_sigterm_goes_on_to_the_end(run):
+    callback, ends = CheckpointCallback(run, every=1, stop_on_sigterm=True), []
+    for stop in [(1, lambda: os.kill(os.getpid(), signal.SIGTERM)), None]:
+        model, trains = Net(), trainer([callback], max_epochs=2)
+        model.stop = stop
+        trains.fit(model, *loaders(ROWS))
+        ends.append(trains.global_step)
+    assert ends == [2, 2 * STEPS]
+
+
 def test_a_file_of_lightnings_counts_until_the_run_has_a_checkpoint(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -28,6 +28,7 @@ from transformers.trainer_callback import ExportableState
 
 import tierkeep
 from tierkeep import _stop, _trainer_log
+from tierkeep._tierkeep import Reader
 from tierkeep.transformers import CheckpointCallback
 
 ROWS, BATCH = 40, 4
@@ -256,6 +257,20 @@ def test_the_newer_one_of_both_checkpoints_wins_if_it_is_whole(run: Path, tmp_pa
         assert ckpt.latest_step() == 15
 
 
+def test_a_second_training_after_a_sigterm_goes_on_to_the_end(run, tmp_path):
+    class Ask(TrainerCallback):
+        def on_step_end(self, args, state, control, **more):
+            if state.global_step == 3:
+                signal.raise_signal(signal.SIGTERM)
+
+    keeper, ends = CheckpointCallback(run, every=100), []
+    for _ in range(2):
+        trainer = make(tmp_path / "out", 0, Ask(), keeper)
+        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+        ends.append((keeper.stopped, trainer.state.global_step))
+    assert ends == [(True, 3), (False, trainer.state.max_steps)]
+
+
 @pytest.mark.parametrize("at", [7, STEPS], ids=["within", "end of"])
 def test_sigterm_ends_the_training_saved_in_an_epoch(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
@@ -316,7 +331,10 @@ def test_a_long_log_is_one_tensor_and_comes_back(
     whole.train()
     monkeypatch.setattr(_trainer_log, "_ROWS_MAX", rows)
     killed(run, tmp_path / "out", 7)
-    assert isinstance(tierkeep.load(run)["trainer"]["state"]["log_history"], kind)
+    log = tierkeep.load(run)["trainer"]["state"]["log_history"]
+    assert [row["step"] for row in log] == [2, 3, 4, 6, 6]
+    is_tensor = any("log_history" in name for name in Reader(str(run)).choose_for(0).tensors)
+    assert is_tensor == (kind is numpy.ndarray)
     monkeypatch.setattr(_trainer_log, "_ROWS_MAX", 1)
     keeper = CheckpointCallback(run, every=1)
     trainer = make(tmp_path / "out", 1, keeper)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 from collections.abc import Iterable, Mapping
@@ -71,7 +72,7 @@ def load(
     chosen: list[Found] = []
     for tries_left in reversed(range(_TRIES)):
         try:
-            return _read(reader, (step, attempt), *how, chosen)
+            return _with_log(_read(reader, (step, attempt), *how, chosen))
         except (CheckpointNotFoundError, CorruptError, UnavailableError):
             # A live job may have replaced the checkpoint with a newer one during the read.
             if step is not None or not chosen or not tries_left:
@@ -163,6 +164,19 @@ def _read(
     if gathered is not None and len(gathered.ranks) > 1:
         _report(gathered, wanted, builder)
     return make()
+
+
+def _with_log(state: Any) -> Any:
+    """Makes a list again of the long `log_history` of a Trainer, which is stored as bytes."""
+    fields = state
+    for key in ("trainer", "state"):
+        fields = fields.get(key) if type(fields) is dict else None
+    if type(fields) is dict and str(getattr(fields.get("log_history"), "dtype", "")) == "uint8":
+        from tierkeep._trainer_log import rows_of  # It imports numpy.
+
+        with contextlib.suppress(ValueError):  # Other bytes, of a script's own.
+            fields["log_history"] = rows_of(fields["log_history"])
+    return state
 
 
 def _report(gathered: Gathered, wanted: Include, builder: Builder) -> None:

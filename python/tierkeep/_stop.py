@@ -65,7 +65,7 @@ class _Stop:
         self._before: dict[int, Any] = {}
         #: The signals that `install` has looked at, whether they are handled here or not.
         self._seen: set[int] = set()
-        self._first_term = 0.0
+        self.first_term = 0.0
 
     def install(self, wanted: frozenset[int] | None) -> None:
         numbers = _UNLESS_HANDLED | {signal.SIGTERM} if wanted is None else wanted
@@ -94,9 +94,9 @@ class _Stop:
         if number != signal.SIGTERM:
             return
         now = time.monotonic()
-        if not self._first_term:
-            self._first_term = now
-        elif now - self._first_term > _ONE_REQUEST_SECONDS:
+        if not self.first_term:
+            self.first_term = now
+        elif now - self.first_term > _ONE_REQUEST_SECONDS:
             # A second SIGTERM ends the process at once.
             _end(number)
 
@@ -122,6 +122,11 @@ def requested(wanted: frozenset[int] | None) -> bool:
     """Whether this process has received one of the `wanted` signals."""
     _stop.install(wanted)
     return _stop.requested
+
+
+def forget() -> None:
+    """Forgets the signals so far, because the script has stopped for them and now trains again."""
+    _stop.requested, _stop.first_term = False, 0.0
 
 
 class LastStep:

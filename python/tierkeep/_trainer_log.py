@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-#: A log up to this length stays a list, which `tierkeep.load` and `inspect` show as it is.
+#: A log up to this length stays a list, which `tierkeep inspect` shows as it is.
 _ROWS_MAX = 1000
 
 

@@ -102,6 +102,8 @@ class Keeper:
         """
         for trouble in _without_place(self.accelerator._dataloaders):
             logger.warning("%s", trouble)
+        if not self.accelerator._models and self.ckpt.latest_step() is None:
+            raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         held = self._all()
         found = self.ckpt._find(step, None, rollback, False, False)
         restored = held.fill(found)
@@ -157,8 +159,6 @@ class Keeper:
         lists = (acc._models, acc._optimizers, acc._schedulers, acc._dataloaders)
         parts = [id(part) for some in (*lists, acc._custom_objects) for part in some]
         if self._held is None or parts != self._parts:
-            if not acc._models:
-                raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
             rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
             for name, some in (
                 ("scheduler", acc._schedulers),

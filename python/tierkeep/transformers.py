@@ -46,7 +46,7 @@ from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from tierkeep import _accelerate_common, _ranks
+from tierkeep import _accelerate_common, _ranks, _stop
 from tierkeep._accelerate_common import Held, Order, State
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._rng import Rng
@@ -68,7 +68,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     first rank saves it, as in the Trainer. If it is sharded (FSDP2), every rank saves its part.
 
     After SIGTERM all ranks save the same step and stop; `train` returns, and `stopped` is True. See
-    `Checkpointer.stop_requested`.
+    `Checkpointer.stop_requested`. If the script then trains again with this keeper, only another
+    signal stops it.
 
     With `capture="overlap"` the optimizer waits for the copy before it steps. So does the end of an
     epoch, because other weights may follow (`load_best_model_at_end`). A callback that writes to
@@ -131,7 +132,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self.ckpt is not None:
             self.ckpt.close()
         self._trainer, self._held = trainer, None
-        self._resumes = self._unsaved = False
+        if self.stopped:
+            _stop.forget()
+        self._resumes = self._unsaved = self.stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
         self.ckpt = ckpt = Checkpointer(**self._open)

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
+from tierkeep import _stop
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._facts import Restored
 from tierkeep._rng import Rng
@@ -86,6 +87,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._rest: Rest | None = None
         self._rng: dict[str, Any] | None = None
         self._handler: Any = None
+        self._stopped = False
         self._loaders: list[dict[str, Any]] = []
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
@@ -113,6 +115,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             return
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
         self._ckpt = ckpt = Checkpointer(self._destination, **self._options)
+        if self._stopped:
+            _stop.forget()
+            self._stopped = False
         if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
             ckpt.stop_requested()  # Installs our signal handler before Lightning's.
             self._handler = signal.getsignal(signal.SIGTERM)
@@ -209,7 +214,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         every = self._ckpt.every
         is_last = 0 < trainer.max_steps <= step
         if self._stop_on_sigterm and self._ckpt.stop_requested():
-            is_last = trainer.should_stop = True
+            is_last = trainer.should_stop = self._stopped = True
         if is_last or step // every > before // every:
             self._is_due = True
             if not trainer.fit_loop.epoch_loop._num_ready_batches_reached():
