@@ -105,6 +105,41 @@ def test_a_step_of_orbax_holds_a_name_and_the_run_the_arrays(root: Path) -> None
         assert equal(found.state, made(1))
 
 
+def test_without_a_target_arrays_get_their_saved_sharding(root):
+    tree = {"a/b": put(jnp.ones((8, 12)), mesh(2, 2), "a", "b"), "host": np.arange(3), "n": 4}
+    tree |= {"key": jax.random.key(1), "opt": optax.adam(0.1).init(tree["a/b"])}
+    with manager(root) as one:
+        one.save(1, args=Save(tree))
+        one.wait_until_finished()
+        back = one.restore(1, args=Restore())
+        assert back["a/b"].sharding == back["opt"][0].mu.sharding == tree["a/b"].sharding
+        assert type(back["host"]) is np.ndarray and back.pop("key") == tree.pop("key")
+        assert equal(back, tree)
+        file = root / "1/default/tierkeep-shardings.json"
+        rows = [{**row, "devices": [[96, 97], [98, 99]]} for row in json.loads(file.read_text())]
+        file.write_text(json.dumps(rows))
+        assert len(one.restore(1, args=Restore())["a/b"].devices()) == 1
+
+
+@pytest.mark.parametrize("item", [None, {"w": object()}, {"w": np.zeros((8, 12), "f4")}])
+def test_restore_args_give_the_shardings(root, item):
+    tree, sharding = {"w": jnp.ones((8, 12))}, NamedSharding(mesh(4), PartitionSpec("a"))
+    with manager(root) as one:
+        one.save(1, args=Save(tree))
+        one.wait_until_finished()
+        how = {"w": ocp.ArrayRestoreArgs(sharding=sharding)}
+        back = one.restore(1, args=Restore(item, restore_args=how))
+    assert back["w"].sharding == sharding and equal(back, tree)
+
+
+def test_a_placeholder_stays_one(root):
+    saved(root, 1)
+    like = {**made(0), "params": {"w": ocp.PLACEHOLDER, "b": jnp.zeros(12)}, "step": ...}
+    back = restored(root, 1, like)
+    assert back["params"]["w"] is back["step"] is ocp.PLACEHOLDER
+    assert equal(back["params"]["b"], made(1)["params"]["b"])
+
+
 SHARDINGS = [((4,), ("a",)), ((2, 2), (None, "b")), ((2, 2), ("a", "b")), ((1,), ())]
 
 

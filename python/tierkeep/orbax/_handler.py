@@ -73,7 +73,8 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         directory = epath.Path(directory)
         if not _runs.is_ours(directory):
             return _theirs(directory, args)
-        return _runs.restore(directory, self._how, args.item, partial=args.partial_restore)
+        partial, given = args.partial_restore, args.restore_args
+        return _runs.restore(directory, self._how, args.item, partial=partial, restore_args=given)
 
     def metadata(self, directory: epath.Path) -> Any:
         """The tree with a `jax.ShapeDtypeStruct` for each array: a target of `Restore`."""
@@ -126,20 +127,23 @@ class Restore(ocp.args.CheckpointArgs):  # type: ignore[misc]
         item: a tree of the same form with `jax.ShapeDtypeStruct`s (or arrays) that give the
             sharding; an array without one goes to the first device of the process. If a name, shape
             or dtype differs, one error lists every difference: tierkeep casts and cuts nothing.
-            Default: as saved, with dicts for unknown classes, and every array whole on the first
-            device of each process.
+            Nothing is read for a leaf that is `ocp.PLACEHOLDER`. Default: as saved, with dicts for
+            unknown classes. Arrays get their saved sharding if the job has the same devices; else
+            they come whole to the first device of each process.
         partial_restore: leave out names that only the checkpoint has.
+        restore_args: a tree of Orbax's `ArrayRestoreArgs`. Only their shardings count.
     """
 
     item: Any = None
     partial_restore: bool = False
+    restore_args: Any = None
 
 
 def _theirs(directory: epath.Path, args: Restore) -> Any:
     """Restores what Orbax's own handlers have saved, so that a script can switch to tierkeep."""
-    if not args.partial_restore:
+    if not args.partial_restore and args.restore_args is None:
         like = ocp.args.StandardRestore(args.item)
         return ocp.StandardCheckpointHandler().restore(directory, args=like)
-    fitting = ocp.checkpoint_utils.construct_restore_args(args.item)
-    some = ocp.args.PyTreeRestore(args.item, restore_args=fitting, partial_restore=True)
+    fitting = args.restore_args or ocp.checkpoint_utils.construct_restore_args(args.item)
+    some = ocp.args.PyTreeRestore(args.item, fitting, partial_restore=args.partial_restore)
     return ocp.PyTreeCheckpointHandler().restore(directory, args=some)

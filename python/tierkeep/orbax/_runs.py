@@ -39,7 +39,7 @@ from tierkeep._restore import Wish, planned
 from tierkeep._saves import most_durable
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
-from tierkeep.orbax import _cleanup, _places, _trees
+from tierkeep.orbax import _cleanup, _places, _shardings, _trees
 
 logger = logging.getLogger("tierkeep")
 
@@ -89,6 +89,7 @@ class Commit:
     save: Save
     at: _places.Place
     reference: _places.Reference
+    shardings: _shardings.Shardings
 
     @property
     def key(self) -> str:
@@ -108,6 +109,7 @@ class Commit:
             at.pins.mkdir(parents=True, exist_ok=True)
             (at.pins / at.name).touch()
             known.ckpt.pin(at.step)
+            _shardings.write(directory, self.shardings)
             _places.write(directory, at, self.reference)
 
 
@@ -123,7 +125,8 @@ def save(directory: epath.Path, tree: Any, how: How) -> Commit:
     attempt = known.ckpt._handle.attempt
     assert attempt is not None
     _seen.setdefault(_key(run), {})[at.step] = attempt
-    return Commit(known, saved, at, _places.Reference(run, at.step, attempt, kinds))
+    reference = _places.Reference(run, at.step, attempt, kinds)
+    return Commit(known, saved, at, reference, _shardings.of(stored) if how.is_primary else {})
 
 
 def is_ours(directory: epath.Path) -> bool:
@@ -131,7 +134,9 @@ def is_ours(directory: epath.Path) -> bool:
     return _places.read(directory) is not None
 
 
-def restore(directory: epath.Path, how: How, target: Any, *, partial: bool) -> Any:
+def restore(
+    directory: epath.Path, how: How, target: Any, *, partial: bool, restore_args: Any = None
+) -> Any:
     """The tree of a committed directory. This takes no lock. An attempt that begins
     later goes on from this step.
     """
@@ -139,16 +144,21 @@ def restore(directory: epath.Path, how: How, target: Any, *, partial: bool) -> A
     found = _find(reference, how)
     allow_pickle = names(how.options.get("allow_pickle", ()))
     threads = how.options.get("threads")
-    if target is None:
+    mine, kinds = (None, reference.keys) if target is None else _trees.own(target)
+    given = _shardings.given(restore_args)
+    if given or target is None or _trees.has_stand_ins(target):
+        saved = _shardings.read(directory)
+        if saved or given or target is not None:
+            mine = _trees.Target(found, allow_pickle, saved, given).complete(mine, found.tree)
+    if mine is None:
         builder = Builder(found, allow_pickle)
-        make, kinds = builder.make(found.tree, ()), reference.keys
+        make = builder.make(found.tree, ())
         if builder.targets:
             builder.read(threads)
     else:
-        mine, kinds = _trees.own(target)
         savers = list(how.options.get("ranks") or range(_who(how.options)[1]))
         strict: Any = "state" if partial else True
-        wish = Wish(None, Include(None), strict, savers, allow_pickle)
+        wish = Wish(None, Include(None), strict, savers, allow_pickle, _trees.placeholders(mine))
         plan, make = planned(found, mine, wish)
         plan.check()
         plan.fill(threads)

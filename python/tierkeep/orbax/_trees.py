@@ -6,14 +6,17 @@ stored as their data (`jax.random.key_data`), just as users of a `Checkpointer` 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import glob
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax as _jax_module
 import numpy as np
+from orbax.checkpoint import RestoreArgs
 
 from tierkeep import _jax, _markers, _types
-from tierkeep._rebuild import Builder, Keys, Make
+from tierkeep._rebuild import Builder, Exclude, Keys, Make, Source
+from tierkeep._tierkeep import join_path
 
 jax: Any = _jax_module  # Parts of it have no types.
 
@@ -21,7 +24,7 @@ jax: Any = _jax_module  # Parts of it have no types.
 def without_keys(tree: Any) -> tuple[Any, dict[str, str]]:
     """The tree with its typed random keys replaced by their data, and a map from paths to kinds."""
     kinds = {
-        _path(path): _kind(leaf)
+        path_text(path): _kind(leaf)
         for path, leaf in jax.tree_util.tree_leaves_with_path(tree)
         if _is_key(leaf)
     }
@@ -36,7 +39,7 @@ def with_keys(tree: Any, kinds: Mapping[str, str]) -> Any:
         return tree
 
     def key(path: Any, leaf: Any) -> Any:
-        kind = kinds.get(_path(path))
+        kind = kinds.get(path_text(path))
         if kind is None:
             return leaf
         if isinstance(leaf, jax.ShapeDtypeStruct):
@@ -58,7 +61,7 @@ def own(target: Any) -> tuple[Any, dict[str, str]]:
         if not _is_key(value):
             return value
         data = jax.eval_shape(jax.random.key_data, value)
-        kinds[_path(path)] = _kind(value)
+        kinds[path_text(path)] = _kind(value)
         return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=value.sharding)
 
     return jax.tree_util.tree_map_with_path(leaf, target), kinds
@@ -66,8 +69,8 @@ def own(target: Any) -> tuple[Any, dict[str, str]]:
 
 def part(tree: Any, like: Any) -> Any:
     """The part of `tree` that `like` has too."""
-    leaves = {_path(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(tree)}
-    return jax.tree_util.tree_map_with_path(lambda path, _: leaves[_path(path)], like)
+    leaves = {path_text(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(tree)}
+    return jax.tree_util.tree_map_with_path(lambda path, _: leaves[path_text(path)], like)
 
 
 def has_arrays(tree: Any) -> bool:
@@ -89,6 +92,63 @@ class Abstract(Builder):
         return lambda: abstract
 
 
+class Target(Abstract):
+    """Makes a target for a saved tree. `saved` and `given` map paths to shardings."""
+
+    def __init__(
+        self,
+        found: Source,
+        allow_pickle: Collection[str],
+        saved: Mapping[str, Any],
+        given: Mapping[str, Any],
+    ) -> None:
+        super().__init__(found, allow_pickle)
+        self._saved, self._given = saved, given
+        self._arrays: dict[str, Any] = {}
+
+    def make_tensor(self, saved: _markers.Tensor, keys: Keys) -> Make:
+        like, path = super().make_tensor(saved, keys)(), "/".join(map(str, keys))
+        sharding = self._given.get(path, self._saved.get(path))
+        if saved.lib == "jax" or sharding is not None:
+            self._arrays[path] = jax.ShapeDtypeStruct(like.shape, like.dtype, sharding=sharding)
+        else:
+            self._arrays[path] = np.empty(like.shape, like.dtype)
+        return lambda: self._arrays[path]
+
+    def complete(self, target: Any, tree: Any) -> Any:
+        """`target` with the given shardings, and with the arrays of the saved `tree` where it has
+        only a stand-in. Without a target, the whole saved tree.
+        """
+        make = self.make(tree, ())
+
+        def leaf(path: Any, value: Any) -> Any:
+            text = path_text(path)
+            if text in self._given and hasattr(value, "shape"):
+                return jax.ShapeDtypeStruct(value.shape, value.dtype, sharding=self._given[text])
+            if is_stand_in(value) or (text in self._given and value is not ...):
+                return self._arrays.get(text, value)
+            return value
+
+        return make() if target is None else jax.tree_util.tree_map_with_path(leaf, target)
+
+
+def is_stand_in(leaf: Any) -> bool:
+    """Whether a leaf of a target says only that there is a value, as Orbax allows."""
+    return type(leaf) is object or isinstance(leaf, RestoreArgs)
+
+
+def has_stand_ins(target: Any) -> bool:
+    """Whether any leaf of `target` is a stand-in."""
+    return any(map(is_stand_in, jax.tree.leaves(target)))
+
+
+def placeholders(target: Any) -> Exclude:
+    """The paths at which `target` has Orbax's `PLACEHOLDER`: a restore reads nothing for them."""
+    leaves = jax.tree_util.tree_leaves_with_path(target)
+    paths = (tuple(map(_jax._key, path)) for path, leaf in leaves if leaf is ...)
+    return Exclude([glob.escape(join_path(keys)) for keys in paths], "PLACEHOLDER")
+
+
 def _is_key(leaf: Any) -> bool:
     return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
@@ -100,5 +160,6 @@ def _kind(key: Any) -> str:
     return kinds[0]
 
 
-def _path(path: Any) -> str:
+def path_text(path: Any) -> str:
+    """A path of JAX's as text."""
     return "/".join(str(_jax._key(entry)) for entry in path)
