@@ -224,7 +224,11 @@ class Objects(Filling):
             elif makes is None:
                 self.match(value, current[key], below, True)
             else:
-                resizes = _is_quantizer(live, key, current[key])
+                resizes = _is_quantizer(live, key, current[key]) or (
+                    isinstance(value, _markers.Tensor)
+                    and is_tensor(current[key])
+                    and self.replaces_empty(value, current[key], below)
+                )
                 makes[key] = self._beside(value, MISSING if resizes else current[key], below)
         saved_keys = {*optional, *(key for key, _ in rows)}
         for key in current:
