@@ -1,4 +1,4 @@
-"""What torch's own tests of distributed checkpoints ask for (`torch_own.py` runs those)."""
+"""What torch's own tests of distributed checkpoints ask for (`make test-hosts` runs those)."""
 
 from __future__ import annotations
 

@@ -2,157 +2,150 @@
 
     python python/tests/hosts/run.py [HOST or HOST==VERSION ...]
 
-Each version gets an environment in build/hosts, on top of the one that runs this. The tests come
-from the trainer's own package on PyPI, and are not in this repository. Tests that are left out run
-too: one that passes is an error in the list. Prints a table, and ends with 1 if something failed.
+Each version gets an environment in build/hosts, on top of the one that runs this. A test that
+fails runs again without tierkeep, to tell whose fault it is. Tests that `table.py` leaves out run
+too: one that passes is an error in the table. Prints the counts, and ends with 1 if a test fails
+only with tierkeep.
 """
 
 import fnmatch
-import io
+import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 import sysconfig
-import tarfile
 import tempfile
-import urllib.parse
-import urllib.request
 import venv
 from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
-from xml.etree import ElementTree
+
+from sources import fetched
+from table import HOSTS
 
 HERE = Path(__file__).parent
 BUILD = HERE.parents[2] / "build" / "hosts"
 
-
-class Host(NamedTuple):
-    package: str
-    #: The newest first.
-    versions: tuple[str, ...]
-    #: A file beside this one, or else in the host's source package.
-    tests: str
-    #: The module beside this one that puts tierkeep in place.
-    plugin: str | None = None
-    needs: tuple[str, ...] = ()
-    #: Maps patterns of tests that must fail to the reason.
-    left_out: tuple[tuple[str, str], ...] = ()
-
-
-HOSTS = {
-    "torchtitan": Host("torchtitan", ("0.4.0",), "torchtitan_cases.py"),
-    "accelerate": Host(
-        "accelerate",
-        ("1.16.0", "1.15.0"),
-        "tests/test_state_checkpointing.py",
-        plugin="accelerate_plugin",
-        needs=("parameterized",),
-        left_out=(
-            ("*.test_rng_state_restored", "Keeper refuses to save before a model is prepared"),
-        ),
-    ),
-    "orbax": Host(
-        "orbax-checkpoint",
-        ("0.12.13", "0.12.12"),
-        "orbax_cases.py",
-        left_out=(
-            ("*.test_save_async", "it waits for files of TensorStore"),
-            ("*.test_save_restore_pytree", "ours: without a target, arrays come to one device"),
-            ("*.test_custom_checkpointables", "the same, and it loads outside tierkeep's context"),
-        ),
-    ),
-}
+OUTCOMES = ("passed", "skipped", "fails anyway", "left out", "failed")
 
 
 def environment(host, version):
     """The interpreter of an environment with this version, and all that this one has."""
     folder = BUILD / f"{host.package}-{version}" / "venv"
     python = folder / "bin" / "python"
-    if not (folder / "done").exists():
-        venv.create(folder, clear=True, symlinks=True)
+    wanted = [f"{host.package}=={version}", *host.needs]
+    if not (folder / "done").exists() or (folder / "done").read_text().split() != wanted:
+        venv.create(folder, symlinks=True)
         packages = sysconfig.get_path("purelib", vars={"base": str(folder)})
         Path(packages, "base.pth").write_text(sysconfig.get_path("purelib"))
         install = [python, "-m", "pip", "install", "--quiet", "--no-warn-conflicts"]
-        subprocess.run([*install, f"{host.package}=={version}", *host.needs], check=True)
-        (folder / "done").touch()
+        subprocess.run([*install, *wanted], env={**os.environ, **host.variables}, check=True)
+        (folder / "done").write_text("\n".join(wanted))
     return python
 
 
-def test_file(host, version):
-    if (HERE / host.tests).exists():
-        return HERE / host.tests
-    file = BUILD / f"{host.package}-{version}" / Path(host.tests).name
-    if not file.exists():
-        index = f"{os.environ.get('PIP_INDEX_URL', 'https://pypi.org/simple')}/{host.package}/"
-        links = urllib.request.urlopen(index).read().decode()
-        link = re.search(rf'href="([^"]*-{re.escape(version)}\.tar\.gz)', links)[1]
-        source = urllib.request.urlopen(urllib.parse.urljoin(index, link)).read()
-        with tarfile.open(fileobj=io.BytesIO(source)) as archive:
-            tests = archive.extractfile(f"{host.package}-{version}/{host.tests}")
-            file.write_bytes(tests.read())
-    return file
-
-
-def outcomes(host, version):
-    """Maps the name of each test to its outcome, and the reason for that."""
-    python, file = environment(host, version), test_file(host, version)
+def outcomes(host, python, root, tests, plugins, log):
+    """Runs `tests` below `root`. Maps the id of each test to its outcome and the reason."""
     work = Path(tempfile.mkdtemp(prefix="tierkeep-hosts-"))
     ram = tempfile.mkdtemp(prefix="tierkeep-test-", dir="/dev/shm")
     paths = [HERE, HERE.parent, os.environ.get("PYTHONPATH")]
     env = {
         "PYTHONPATH": os.pathsep.join(str(path) for path in paths if path),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # The host may have replaced their packages.
+        "HOSTS_REPORT": str(work / "report"),
         "TIERKEEP_RAM_DIR": ram,
         "TIERKEEP_AGENT": "off",
         "XLA_FLAGS": "--xla_force_host_platform_device_count=8",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "OMP_NUM_THREADS": "1",
         "TMPDIR": str(work),
+        "DISTRIBUTED_TESTS_DEFAULT_TIMEOUT": "120",
+        **host.variables,
     }
-    plugin = ["-p", host.plugin] if host.plugin else []
-    options = ["-q", "--tb=short", "-p", "no:cacheprovider", f"--junitxml={work}/result.xml"]
+    options = [
+        "-q",
+        "--tb=short",
+        "--color=no",
+        "-c",
+        os.devnull,
+        f"--rootdir={root}",
+        f"--confcutdir={root}",
+    ]
+    for plugin in ("no:cacheprovider", "report_plugin", *host.set_up, *plugins):
+        options += ["-p", plugin]
+    command = [python, "-m", "pytest", *options, *(f"{root}/{test}" for test in tests)]
     try:
-        with open(BUILD / f"{host.package}-{version}" / "log", "w") as log:
-            command = [python, "-m", "pytest", *options, *plugin, file]
-            subprocess.run(command, env=os.environ | env, cwd=work, stdout=log, stderr=log)
-        cases = ElementTree.parse(work / "result.xml").iter("testcase")
-        return dict(judged(host, case) for case in cases)
+        (work / "report").touch()
+        with open(log, "w") as file:
+            done = subprocess.run(command, env=os.environ | env, cwd=work, stdout=file, stderr=file)
+        results = {}
+        for test, outcome, why in map(json.loads, (work / "report").read_text().splitlines()):
+            if results.get(test, ("passed",))[0] == "passed":
+                results[test] = (outcome, why)
+        if done.returncode not in (0, 1):
+            results["pytest"] = ("broken", f"it ended with {done.returncode}: see {log}")
+        return results
     finally:
         shutil.rmtree(work, ignore_errors=True)
         shutil.rmtree(ram, ignore_errors=True)
 
 
-def judged(host, case):
-    name = f"{case.get('classname').rpartition('.')[2]}.{case.get('name')}"
-    failure = next((part for part in case if part.tag in ("failure", "error")), None)
-    reason = next((why for tests, why in host.left_out if fnmatch.fnmatchcase(name, tests)), None)
-    if (skipped := case.find("skipped")) is not None:
-        return name, ("skipped", skipped.get("message"))
-    if failure is None:
-        return name, ("passed", "") if reason is None else ("failed", "it passes, and is left out")
-    return name, ("left out", reason) if reason else ("failed", failure.get("message")[:300])
+def judged(name, version):
+    """The version of the tests, and a map from each test to one of OUTCOMES and the reason."""
+    host = HOSTS[name]
+    python, folder = environment(host, version), BUILD / f"{host.package}-{version}"
+    root, of = HERE.parent, "ours"
+    if host.source is not None:
+        root = folder / "source"
+        of = fetched(host.source, host.package, version, root)
+    results = outcomes(host, python, root, host.tests, host.plugins, folder / f"{name}.log")
+    for test, (outcome, _) in results.items():
+        reasons = (why for why, tests in host.left_out.items() if matches(test, tests))
+        if outcome != "skipped" and (reason := next(reasons, None)):
+            is_wrong = outcome == "passed"
+            results[test] = (
+                ("broken", "passes, but is left out") if is_wrong else ("left out", reason)
+            )
+    failed = [
+        test for test, (outcome, _) in results.items() if outcome == "failed" and "::" in test
+    ]
+    if failed and host.plugins:
+        plain = outcomes(host, python, root, failed, (), folder / f"{name}-without.log")
+        for test in set(failed) & set(plain):
+            if plain[test][0] == "failed":
+                results[test] = ("fails anyway", plain[test][1])
+    return of, {t: ("failed" if o == "broken" else o, why) for t, (o, why) in results.items()}
+
+
+def matches(test, patterns):
+    """Patterns name a function, or a class and a method, and may name parameters in brackets."""
+    names = (test, test.partition("[")[0])
+    globs = [f"*::{pattern}".replace("[", "[[]") for pattern in patterns]
+    return any(fnmatch.fnmatchcase(name, glob) for name in names for glob in globs)
 
 
 def main():
-    rows, failed = [], False
+    rows, has_failed = [], False
     for wish in sys.argv[1:] or HOSTS:
         name, _, wished = wish.partition("==")
         if name not in HOSTS:
             sys.exit(f"error: there is no host {name}: choose from {', '.join(HOSTS)}")
         for version in [wished] if wished else HOSTS[name].versions:
-            results = outcomes(HOSTS[name], version)
+            try:
+                of, results = judged(name, version)
+            except (OSError, subprocess.CalledProcessError) as error:
+                of, results = "none", {"all": ("failed", f"could not be fetched: {error}")}
             for test, (outcome, why) in results.items():
-                if outcome != "passed":
-                    print(f"{name} {version}: {outcome}: {test}: {why}", flush=True)
+                if outcome not in ("passed", "skipped"):
+                    line = " ".join(why.split())[:200]
+                    print(f"{name} {version}: {outcome}: {test}: {line}", flush=True)
             counts = Counter(outcome for outcome, _ in results.values())
-            failed |= counts["failed"] > 0 or counts["passed"] == 0
-            columns = [counts[outcome] for outcome in ("passed", "skipped", "left out", "failed")]
-            rows.append([f"{name} {version}", len(results), *columns])
-    for row in [["host", "run", "passed", "skipped", "left out", "failed"], *rows]:
-        print(f"{row[0]:20}", *(f"{column:>8}" for column in row[1:]))
+            has_failed |= counts["failed"] > 0 or counts["passed"] == 0
+            rows.append([f"{name} {version}", of, len(results), *(counts[o] for o in OUTCOMES)])
+    for row in [["host", "tests", "run", *OUTCOMES], *rows]:
+        print(f"{row[0]:26}", *(f"{column:>12}" for column in row[1:]))
     print(f"The logs are in {BUILD}")
-    return int(failed)
+    return int(has_failed)
 
 
 if __name__ == "__main__":

@@ -2,12 +2,10 @@
 
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
-import ports
 import pytest
+from rank_job import job
 
 import tierkeep
 
@@ -16,25 +14,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "torchtitan" / "train.py"
 
 def train(folder, *arguments, world=2, code=0):
     """The lines with the losses, and what all ranks have logged."""
-    job = {
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(ports.reserve()),
-        "WORLD_SIZE": str(world),
-    }
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, EXAMPLE, folder, *arguments],
-            env={**os.environ, **job, "RANK": str(rank), "GLOO_SOCKET_IFNAME": "lo"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for rank in range(world)
-    ]
-    outputs = [rank.communicate(timeout=300) for rank in ranks]
-    log = "".join(err for _, err in outputs)
-    assert [rank.returncode for rank in ranks] == [code] * world, log
-    return outputs[-1][0].splitlines(), log
+    return job(EXAMPLE, folder, *arguments, world=world, code=code)
 
 
 @pytest.mark.parametrize(
