@@ -17,7 +17,7 @@ from tierkeep.torch import _runs
 
 
 @pytest.fixture(autouse=True)
-def io_in_place(monkeypatch):
+def io_in_place():
     torch_load, run = torch.load, f"{tempfile.mkdtemp()}/run"
 
     def load(file, map_location=None, *arguments, **options):
@@ -26,9 +26,12 @@ def io_in_place(monkeypatch):
             return torch_load(file, map_location, *arguments, **options)
         return CheckpointIO().load_checkpoint(path, map_location)
 
-    monkeypatch.setattr(torch, "load", load)
     ours = functools.partial(CheckpointIO, run)
-    monkeypatch.setattr(lightning.pytorch.strategies.strategy, "TorchCheckpointIO", ours)
+    # Not the fixture `monkeypatch`: it would then end after Lightning's check of the environment.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch, "load", load)
+        patch.setattr(lightning.pytorch.strategies.strategy, "TorchCheckpointIO", ours)
+        yield
 
 
 @pytest.hookimpl(wrapper=True)

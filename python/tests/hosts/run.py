@@ -136,7 +136,7 @@ def main():
             except (OSError, subprocess.CalledProcessError) as error:
                 of, results = "none", {"all": ("failed", f"could not be fetched: {error}")}
             for test, (outcome, why) in results.items():
-                if outcome not in ("passed", "skipped"):
+                if outcome != "passed":
                     line = " ".join(why.split())[:200]
                     print(f"{name} {version}: {outcome}: {test}: {line}", flush=True)
             counts = Counter(outcome for outcome, _ in results.values())

@@ -145,7 +145,7 @@ HOSTS = {
             "it reads DeepSpeed's files with torch.load, which needs `export` first": (
                 "test_save_exclude_frozen_weights",
                 "test_save_exclude_custom_frozen_weights",
-                "test_save_tensor_clone",
+                "test_checkpoint_shared_weights",
             )
         },
     ),

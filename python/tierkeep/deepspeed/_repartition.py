@@ -27,7 +27,7 @@ _FILE = re.compile(r"(?P<kind>(?:bf16_)?zero_pp_rank_)(?P<rank>\d+)(?P<rest>_mp_
 _MODEL = re.compile(r"(?:zero_pp_rank_\d+_)?mp_rank_\d+_model_states\.pt")
 
 #: The entries in a model's file that say how the optimizer's state is partitioned.
-_FACTS = ("dp_world_size", "param_shapes", "frozen_param_shapes")
+_FACTS = ("dp_world_size", "param_shapes", "frozen_param_shapes", "ds_config")
 
 
 class _Keys(NamedTuple):
@@ -64,9 +64,17 @@ def repartition(engine: Any, own: Iterable[str], read: Read) -> Repartition | No
         return None
     whole = f"{_model_parallel(engine)}_model_states.pt"
     facts = read(next(filter(_MODEL.fullmatch, own), whole), _FACTS)
-    if facts.get("dp_world_size") in (None, engine.seq_dp_world_size):
+    if facts.get("dp_world_size") in (None, engine.seq_dp_world_size) or _is_elastic(facts):
         return None
     return Repartition(engine, facts, read)
+
+
+def _is_elastic(facts: dict[str, Any]) -> bool:
+    """Whether ZeRO 1 or 2 saved with `elastic_checkpoint`. DeepSpeed divides such files itself."""
+    config = facts.get("ds_config")
+    zero = config.get("zero_optimization") if isinstance(config, dict) else None
+    zero = zero if isinstance(zero, dict) else {}
+    return bool(zero.get("elastic_checkpoint")) and zero.get("stage") != 3
 
 
 class Repartition:
