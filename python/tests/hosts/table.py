@@ -124,7 +124,10 @@ HOSTS = {
         ("0.12.13", "0.12.12"),
         None,
         ("hosts/orbax_cases.py",),
-        left_out={"it waits for files of TensorStore": ("test_save_async",)},
+        left_out={
+            "it waits for files of TensorStore": ("test_save_async",),
+            "it loads outside tierkeep's context": ("test_custom_checkpointables",),
+        },
     ),
     "deepspeed": Host(
         "deepspeed",
