@@ -189,3 +189,26 @@ def test_param_names_keep_the_order_of_the_live_optimizer(run):
     live = torch.optim.AdamW(reversed([*model.named_parameters()]))
     restore(run, training_state(model, live))
     assert live.param_groups[0]["param_names"] == ["bias", "weight"]
+
+
+class Container(torch.optim.Optimizer):
+    """Several optimizers behind one, with a flat state, as torchtitan has."""
+
+    def __init__(self, model, value):
+        super().__init__(model.parameters(), {})
+        self.moments = {n: torch.full_like(p, value) for n, p in model.named_parameters()}
+
+    def state_dict(self):
+        return dict(self.moments)
+
+    def load_state_dict(self, state):
+        self.moments = state
+
+
+@pytest.mark.parametrize("state_of", [training_state, lambda m, o: {"model": m, "optim": o}])
+def test_an_optimizer_with_a_state_of_its_own_form_comes_back(run, state_of):
+    model = nn.Linear(2, 2)
+    save(run, state_of(model, Container(model, 7.0)))
+    container = Container(model, 0.0)
+    restore(run, state_of(model, container))
+    assert container.moments["bias"].tolist() == [7.0, 7.0]

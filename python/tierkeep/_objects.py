@@ -292,7 +292,7 @@ class Objects(Filling):
             return lambda: live
         now = _torch.optimizer_state(live)
         if now is not MISSING:
-            self._keep_rates(tree, live, now["param_groups"], keys)
+            self._keep_rates(tree, live, now.get("param_groups", []), keys)
         if not _torch.loads_by_reference(live):
             return self._load_first(tree, live, now, keys)
         if _torch.may_refuse(live):
@@ -333,7 +333,7 @@ class Objects(Filling):
         if torch is not None and isinstance(live, torch.optim.Optimizer):
             now = _torch.optimizer_state(live)
             if now is not MISSING:
-                self._keep_rates(tree, live, now["param_groups"], keys)
+                self._keep_rates(tree, live, now.get("param_groups", []), keys)
 
     def _pieces_differ(self, tree: Any, live: Any, keys: Keys) -> str | None:
         """Why the saved moments are not those of this rank's pieces of FSDP1's parameters. None if

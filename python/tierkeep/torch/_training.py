@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from tierkeep import _trained, _wrappers
+from tierkeep import _torch, _trained, _wrappers
 from tierkeep._named_optimizer import NamedOptimizer
 from tierkeep._rng import Rng
 from tierkeep.errors import InvalidError
@@ -50,7 +50,7 @@ def training_state(
     model = unwrapped(model)
     single = isinstance(optimizer, torch.optim.Optimizer)
     optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
-    named = [OptimizerState(model, one) for one in optimizers]
+    named = [one if _is_container(one) else OptimizerState(model, one) for one in optimizers]
     state: dict[str, Any] = {"model": model, "rng": Rng()}
     if trainable_only:
         state.update(_trained.split("model", model))
@@ -64,6 +64,14 @@ def training_state(
             raise InvalidError(f"{name}: the state already has this name, choose another one")
         state[name] = value
     return state
+
+
+def _is_container(optimizer: Any) -> bool:
+    """Whether `optimizer` has a state of its own form, as several optimizers behind one have."""
+    if _torch.loads_by_reference(optimizer):
+        return False
+    state = _torch.optimizer_state(optimizer)
+    return isinstance(state, dict) and "param_groups" not in state
 
 
 def unwrapped(model: torch.nn.Module) -> torch.nn.Module:
