@@ -128,3 +128,27 @@ def test_random_numbers_of_more_devices_than_there_are_are_left_out(
         rng.load_state_dict(state)
     assert list(put) == [0]
     assert "of 3 CUDA devices were saved, this process has 1" in caplog.text
+
+
+@pytest.mark.parametrize("resizes", [True, False])
+def test_a_module_that_loads_by_itself_may_resize_an_empty_buffer(run, resizes):
+    class History(torch.nn.Module):
+        def __init__(self, length):
+            super().__init__()
+            self.seen = torch.nn.Buffer(torch.arange(length))
+
+        def load_state_dict(self, state, strict=True):
+            if resizes:
+                self.seen = torch.empty_like(state["seen"])
+            return super().load_state_dict(state, strict)
+
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"model": History(3)})
+    model = History(0)
+    with tierkeep.Checkpointer(run) as ckpt:
+        if resizes:
+            ckpt.restore({"model": model})
+        else:
+            with pytest.raises(tierkeep.MismatchError, match="seen"):
+                ckpt.restore({"model": model})
+    assert model.seen.tolist() == ([0, 1, 2] if resizes else [])

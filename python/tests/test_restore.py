@@ -575,27 +575,3 @@ def test_what_include_does_not_name_stays_as_it_is(run: Path) -> None:
     assert live["own"] == 8
     assert list(live["deep"].items()) == [("n", 6), ("x", torch.ones(1))]
     assert live["m"].tolist() == [1, 1]
-
-
-@pytest.mark.parametrize("resizes", [True, False])
-def test_a_module_that_loads_by_itself_may_resize_an_empty_buffer(run, resizes):
-    class History(torch.nn.Module):
-        def __init__(self, length):
-            super().__init__()
-            self.seen = torch.nn.Buffer(torch.arange(length))
-
-        def load_state_dict(self, state, strict=True):
-            if resizes:
-                self.seen = torch.empty_like(state["seen"])
-            return super().load_state_dict(state, strict)
-
-    with tierkeep.Checkpointer(run) as ckpt:
-        ckpt.save(1, {"model": History(3)})
-    model = History(0)
-    with tierkeep.Checkpointer(run) as ckpt:
-        if resizes:
-            ckpt.restore({"model": model})
-        else:
-            with pytest.raises(tierkeep.MismatchError, match="seen"):
-                ckpt.restore({"model": model})
-    assert model.seen.tolist() == ([0, 1, 2] if resizes else [])
