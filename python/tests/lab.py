@@ -151,6 +151,18 @@ class Node:
             time.sleep(0.01)
         return agent
 
+    def members(self, end: float) -> list[str]:
+        """The nodes that its agent sees. Tries until `end`, because an agent opens the socket for
+        `status` a moment after that for trainers.
+        """
+        while True:
+            try:
+                return [member["name"] for member in self.status()["members"]]
+            except LabUnavailableError:
+                if time.monotonic() > end:
+                    raise
+                time.sleep(0.05)
+
     def status(self) -> Any:
         """`tierkeep status --cluster` there."""
         text = self.run(self.program, "status", "--cluster", "--json", "--agent", self.socket)
@@ -268,7 +280,7 @@ class Lab:
         wanted = sorted(node.name for node in nodes)
         end = time.monotonic() + within
         for node in nodes:
-            while (seen := [member["name"] for member in node.status()["members"]]) != wanted:
+            while (seen := node.members(end)) != wanted:
                 if time.monotonic() > end:
                     missing = [other.last_words() for other in nodes if other.name not in seen]
                     raise TimeoutError(
