@@ -185,7 +185,10 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
     """Begins an attempt that saves `step` again. The old checkpoint counts until the new one is
     complete, and then stays until `tierkeep gc --abandoned`.
     """
-    logger.info("%s replaces step %s, because it is saved again", run, step)
+    if before is None:
+        logger.info("%s replaces step %s, because it is saved again", run, step)
+    else:
+        logger.warning("%s goes on from step %s and abandons newer steps", run, before)
     below = step if before is None else before + 1
     if _keeps_one(ckpt):
         kept = _complete_before(ckpt, below)
