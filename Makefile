@@ -16,7 +16,7 @@
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
 ##   make test-hosts
-##                 the trainers' own tests, with tierkeep in place of their files; an hour. HOSTS=deepspeed runs one
+##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 ##   make bench    measure against the bars in benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-nodes

@@ -417,3 +417,9 @@ def test_total_limit_says_how_many_steps_stay(
         for step in range(1, 7):
             keeper.save(step).wait("disk")
     assert [info.step for info in tierkeep.steps(run)] == kept
+
+
+def test_a_save_without_a_prepared_model_warns(run, caplog):
+    with Keeper(accelerator(), run) as keeper:
+        keeper.save(1)
+    assert "the checkpoint has no model" in caplog.text

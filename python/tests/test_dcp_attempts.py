@@ -230,7 +230,7 @@ def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
     assert tierkeep.load(run)["w"].tolist() == [step] * 3
 
 
-def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch):
+def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch, caplog):
     def refuse(ckpt, step):
         raise tierkeep.InvalidError("the run already has checkpoints or attempts")
 
@@ -238,6 +238,7 @@ def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch):
     for step, value in [(1, 1.0), (2, 2.0), (2, 7.5)]:
         save(run, step, value)
     assert lineage(run) == [1, 2] and tierkeep.load(run)["w"].tolist() == [7.5] * 3
+    assert "cannot replace step 2 atomically" in caplog.text
 
 
 def test_without_overwrite_a_step_stays(run: Path) -> None:

@@ -159,6 +159,8 @@ class Keeper:
         lists = (acc._models, acc._optimizers, acc._schedulers, acc._dataloaders)
         parts = [id(part) for some in (*lists, acc._custom_objects) for part in some]
         if self._held is None or parts != self._parts:
+            if not acc._models:
+                logger.warning("the checkpoint has no model: call accelerator.prepare(...) first")
             rest: State = {"accelerator": _Count(acc, self._hooks), "rng": Rng()}
             for name, some in (
                 ("scheduler", acc._schedulers),

@@ -195,9 +195,12 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
         below = 0 if kept is None else kept + 1
     try:
         ckpt._begin_before(below)
-    except InvalidError:  # An agent of release 0.1 can only roll back.
+    except InvalidError as error:  # An agent of release 0.1 can only roll back.
         if (before := _complete_before(ckpt, below)) is None:
+            error.add_note(f"(while replacing step {step}: if the agent is of 0.1, upgrade it)")
             raise
+        why = "%s goes back to step %s, because it cannot replace step %s atomically: %s"
+        logger.warning(why, run, before, step, error)
         ckpt._find(before, None, True, False, False)
     _forget_after(run, below - 1)
 
