@@ -24,7 +24,7 @@ from tierkeep._checkpointer import Checkpointer
 from tierkeep._rebuild import Include
 from tierkeep._restore import Wish, planned
 from tierkeep._tierkeep import Reader
-from tierkeep.deepspeed import _files, _values
+from tierkeep.deepspeed import _files, _values, _zero_to_fp32
 from tierkeep.deepspeed._reading import OWN, Reading, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -68,6 +68,7 @@ def attach(
     ours = CheckpointEngine(destination, own=own, step=lambda: engine.global_steps, **options)
     ours._engine = engine
     engine.checkpoint_engine = ours
+    _zero_to_fp32.read_with(engine, ours._load_as_saved)
     return ours
 
 
@@ -346,6 +347,11 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             self._made = {} if name is None else {name: anew.load(name)}
 
     # -- helpers -----------------------------------------------------------------------------
+
+    def _load_as_saved(self, path: str) -> Any:
+        """As `load`, but the partitions stay those of the ranks that saved them."""
+        directory, name = os.path.split(path)
+        return self._read(self._open(_files.place(directory)), name, hint=_files.rank_of(path))
 
     def _repartition(self, reading: Reading) -> Repartition | None:
         if self._engine is None:
