@@ -11,6 +11,8 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+from importlib.metadata import version
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,7 +21,6 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torchtitan.components.checkpointer import CheckpointManager
-from torchtitan.components.optim import AdamW, LRSchedulersContainer, OptimizersContainer
 
 STEPS, WIDTH, BATCH, LAYERS = 12, 16, 8, 2
 
@@ -87,23 +88,39 @@ def backward(layers: nn.ModuleDict, rows: torch.Tensor, parallel: str) -> float 
     return loss.item()
 
 
+def components(layers: nn.ModuleDict, progress: Progress, **config: Any) -> tuple[Any, Any, Any]:
+    """Optimizers, schedulers and the checkpoint manager, as torchtitan's Trainer builds them."""
+    if version("torchtitan").startswith("0.3."):
+        from torchtitan.components.optimizer import LRSchedulersContainer, default_adamw
+
+        optimizer = default_adamw(lr=0.01)
+        optimizer.implementation, config["enable"] = "for-loop", True
+        more = {"dataloader": None, "states": {"train_state": progress}}
+    else:
+        from torchtitan.components.optim import AdamW, LRSchedulersContainer, OptimizersContainer
+
+        adamw = AdamW.Config(pattern=".*", lr=0.01, fused=False, foreach=False)
+        optimizer = OptimizersContainer.Config(optimizers=[adamw])
+        more = {"ema": None, "extra_states": {"train_state": progress}}
+    optimizers = optimizer.build(model_parts=[layers])
+    warm_up = LRSchedulersContainer.Config(warmup_steps=3)
+    schedulers = warm_up.build(optimizers=optimizers, training_steps=STEPS)
+    manager = CheckpointManager.Config(interval=2, keep_latest_k=4, **config).build(
+        model_parts=[layers],
+        optimizers=optimizers,
+        lr_schedulers=schedulers,
+        sd_adapter=None,
+        **more,
+    )
+    return optimizers, schedulers, manager
+
+
 def main() -> None:
     args = arguments()
     dist.init_process_group("gloo")
     layers, progress = model_part(args.parallel, args.seed), Progress()
-    adamw = AdamW.Config(pattern=".*", lr=0.01, fused=False, foreach=False)
-    optimizers = OptimizersContainer.Config(optimizers=[adamw]).build(model_parts=[layers])
-    warm_up = LRSchedulersContainer.Config(warmup_steps=3)
-    schedulers = warm_up.build(optimizers=optimizers, training_steps=STEPS)
-    manager = CheckpointManager.Config(
-        folder=args.folder, interval=2, keep_latest_k=4, async_mode=args.async_mode
-    ).build(
-        model_parts=[layers],
-        optimizers=optimizers,
-        lr_schedulers=schedulers,
-        ema=None,
-        extra_states={"train_state": progress},
-        sd_adapter=None,
+    optimizers, schedulers, manager = components(
+        layers, progress, folder=args.folder, async_mode=args.async_mode
     )
     if args.create_seed_checkpoint:
         manager.save(0, last_step=True)

@@ -175,7 +175,7 @@ HOSTS = {
     ),
     "torch-2-ranks": TORCH._replace(variables={"HOSTS_RANKS": "2"}),
     "torch-4-ranks": TORCH._replace(variables={"HOSTS_RANKS": "4"}),
-    "torchtitan": Host("torchtitan", ("0.4.0",), None, ("hosts/torchtitan_cases.py",)),
+    "torchtitan": Host("torchtitan", ("0.4.0", "0.3.0"), None, ("hosts/torchtitan_cases.py",)),
     "habits": Host(
         "lightning", ("2.6.6",), None, ("hosts/habits_cases.py",), needs=LIGHTNING.needs
     ),
