@@ -7,6 +7,7 @@ use std::{
 
 use tierkeep::{
     checkpointer::Checkpointer, config::Config, persist::save::Level, restore::reader::Reader,
+    state::replicated::Rule,
 };
 
 use crate::{
@@ -105,6 +106,44 @@ fn what_ranks_share_is_read_from_the_bucket_by_one_of_them() {
     });
     assert_eq!(steps, [1; 3]);
     assert_eq!(came_from_bucket(&job), [1, 0, 0], "the others have it from the first one's node");
+}
+
+/// The leader needs tensors that other ranks have stored, and those ranks wait for the leader.
+#[test]
+fn a_job_with_replicated_tensors_goes_on_from_the_bucket_after_all_nodes_are_lost() {
+    let (world, _bucket) = world(&["a", "b", "c"]);
+    // Every rank has the tensors of rank 0, and stores one of them.
+    let sizes = [40_000; 3];
+    let start = |nodes: &[&str]| {
+        let (start, ranks) = (tierkeep::ids::Id::random().unwrap(), nodes.len() as u32);
+        let open = |(rank, node): (u32, &&str)| {
+            let config = Config {
+                replicated: vec![Rule { pattern: "*".into(), ranks: (0..ranks).collect() }],
+                attempt_id: Some(start),
+                ..world.config(node, rank, ranks, 1)
+            };
+            ((*node).to_owned(), Checkpointer::open(config).unwrap())
+        };
+        Job { ckpts: (0..).zip(nodes).map(open).collect() }
+    };
+    let job = start(&["a", "b", "c"]);
+    job.each(|ckpt| {
+        assert_eq!(common::resume(ckpt, &sizes).unwrap(), 0);
+        wait(&Model::at(0, &sizes, 1).save(ckpt, 1).unwrap(), Level::Object);
+    });
+    drop(job);
+    for nodes in [&["d", "e", "f"][..], &["g", "h"]] {
+        let all: Vec<String> = world.machines.lock().unwrap().keys().cloned().collect();
+        all.iter().for_each(|name| world.lose(name));
+        world.lost.lock().unwrap().clear();
+        nodes.iter().for_each(|name| world.begin(name));
+        start(nodes).each(|ckpt| {
+            let found = ckpt.begin(&tierkeep::StartOptions::default()).unwrap().expect("step 1");
+            let mut model = Model::new(0, &sizes);
+            model.read(&found).unwrap();
+            assert!(model.is_at(1));
+        });
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@
 //! - If each node has its own disk, a checkpoint that is being deleted on one of them still counts
 //!   elsewhere. An agent may begin to delete it while the leader of a new start chooses it.
 //! - With agents, the agent of the shard's own rank reads it from the bucket, and the others fetch it
-//!   from that agent. So each byte is downloaded once for the whole cluster.
+//!   from that agent. Only the leader never waits for another rank: it downloads the shards that it needs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ pub(super) fn locate_shard(
     let rank = Rank(nearest_saver(&savers_of(storage, key)?, storage.config.rank));
     let mends = storage.config.saves() && rank.0 == storage.config.rank;
     let mut own = find_shard_of(storage, record, key, (rank, mends), seen)?;
-    // Each rank repairs only its own shard. But any rank marks a shard that it cannot restore, because
+    // Each rank looks after its own shard only. But any rank marks a shard that it cannot restore, because
     // the shard's own rank may never read the lost part.
     let savers = own.savers_of_replicated().into_iter();
     let others = savers.map(|saver| find_shard_of(storage, record, key, (saver, false), seen));
@@ -125,6 +125,9 @@ fn patience(storage: &RankStorage, key: &CheckpointKey, rank: Rank) -> Duration 
     match storage.bucket.as_ref().is_some_and(in_bucket) {
         // Ask once, because the bucket has the shard anyway.
         true if rank.0 == storage.config.rank => Duration::ZERO,
+        // Nobody else will fetch it now: the other ranks start only after the leader has found its shards,
+        // and a smaller job lacks the shard's rank.
+        true if storage.config.leads() || rank.0 >= storage.config.world => Duration::ZERO,
         // The agent of the shard's own rank will soon have it from the bucket.
         true => storage.config.attempt_wait,
         false => SEEN_WITHIN.min(storage.config.attempt_wait),
