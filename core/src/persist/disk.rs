@@ -42,6 +42,7 @@ use crate::{
         paths::{ATTEMPTS, CheckpointKey, TOMBSTONE, parse_attempt_file, ranks},
     },
     ids::{Rank, Step},
+    restore::priority::RESTORES,
     tier::{Payload, payload::ObservedPayload},
     util::{clock::Deadline, events::add, notify::locked},
 };
@@ -49,6 +50,9 @@ use crate::{
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
 /// is not copied to disk before that.
 const READ_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long a payload that is being written waits for restores in this process.
+const GIVE_WAY: Duration = Duration::from_secs(10);
 
 /// The step that is being copied to disk.
 #[derive(Debug)]
@@ -311,7 +315,9 @@ impl DiskLane {
             let begun = self.context.clock.monotonic();
             let name = shard.key.file(&shard.identity.payload_name());
             let chunks = shard.chunks.as_deref().map(|chunks| ChunkCheck::new(&shard.key, chunks));
+            let giving_way = RESTORES.giving_way(GIVE_WAY.min(self.context.config.disk_wait / 4));
             let on_block = |offset, bytes: &[u8]| {
+                giving_way.wait(&*self.context.clock);
                 self.context.lifecycle.check()?;
                 chunks.as_ref().map_or(Ok(()), |c| c.add(offset, bytes, shard.payload.len()))?;
                 shard.save.add_bytes(Level::Disk, bytes.len() as u64);

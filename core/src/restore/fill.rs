@@ -24,6 +24,7 @@ use std::{
 };
 
 use super::{
+    priority::RESTORES,
     reshard::Catalog,
     shard::{READERS, ReadReport, ShardReader, read_chunk, run_on},
     sources::RestoreEnd,
@@ -212,11 +213,10 @@ impl ShardRestore {
         Err(self.from.lost(&self.sentences()))
     }
 
-    /// Asks the agent to repair chunks that no copy on this node has, from replicas on other nodes.
+    /// Asks the agent to repair chunks that no copy on this node has, from other nodes or the bucket. The
+    /// shard may be another rank's, of which this node holds a replica.
     fn fetch(&mut self) -> bool {
-        let Some(care) = self.from.repair_service.as_ref().filter(|_| self.from.repairs) else {
-            return false;
-        };
+        let Some(care) = &self.from.repair_service else { return false };
         let damaged: Vec<_> = self.read.iter().map(|copy| &copy.bad - &copy.mended).collect();
         if !care.fetch(self.from.rank, &damaged) {
             return false;
@@ -252,6 +252,7 @@ impl ShardRestore {
         mut left: Vec<usize>,
         threads: Option<usize>,
     ) -> Left {
+        let _restoring = RESTORES.begin();
         let (mut retired, mut unanswered) = (false, None);
         for index in 0..self.read.len() {
             if left.is_empty() {

@@ -9,6 +9,7 @@ pub mod gather;
 pub mod gc;
 pub mod origin;
 pub mod parts;
+pub(crate) mod priority;
 pub mod probe;
 pub mod reader;
 pub mod reshard;

@@ -119,6 +119,29 @@ pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io:
     }
 }
 
+/// Allocates the pages of a range that is about to be overwritten, if its last whole page has no memory
+/// yet. One call takes about half the time of a page fault for each page. It changes no byte, and where
+/// the kernel refuses it, the page faults do the work.
+pub(crate) fn populate_if_new(start: *mut u8, len: usize) {
+    static PAGE: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
+        // SAFETY: `sysconf` reads no memory of ours.
+        usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
+    });
+    let (page, skipped) = (*PAGE, start.align_offset(*PAGE));
+    let (first, len) = (start.wrapping_add(skipped), len.saturating_sub(skipped) / page * page);
+    let mut resident = 1_u8;
+    // SAFETY: the kernel checks both ranges. `mincore` writes one byte for one page, and
+    // `MADV_POPULATE_WRITE` leaves the content of the pages as it is.
+    unsafe {
+        if len > 0
+            && libc::mincore(first.wrapping_add(len - page).cast(), page, &raw mut resident) == 0
+            && resident & 1 == 0
+        {
+            libc::madvise(first.cast(), len, libc::MADV_POPULATE_WRITE);
+        }
+    }
+}
+
 /// The number of pages of a range that are in the page cache. `None` if the kernel (before 6.5) or the
 /// file system cannot say.
 pub(crate) fn cached_pages(file: &File, offset: u64, len: u64) -> Option<u64> {
@@ -326,6 +349,19 @@ pub(crate) fn give_free_memory_back(_now: std::time::Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn populating_new_memory_allocates_its_pages_and_changes_no_byte() {
+        const LEN: usize = 1 << 20;
+        let mut map = memmap2::MmapMut::map_anon(LEN).unwrap();
+        map[..10_000].fill(7);
+        populate_if_new(map[100..].as_mut_ptr(), LEN - 100);
+        let mut resident = [1_u8; LEN / 4096];
+        // SAFETY: `resident` has a byte for each page of the map.
+        let code = unsafe { libc::mincore(map.as_mut_ptr().cast(), LEN, resident.as_mut_ptr()) };
+        assert!(code == 0 && resident.iter().all(|page| page & 1 == 1));
+        assert!(map[..10_000] == [7; 10_000] && map[10_000..].iter().all(|byte| *byte == 0));
+    }
 
     #[test]
     fn who_opens_a_file_while_it_is_probed_ends_nobody() {

@@ -82,3 +82,24 @@ fn a_hint_for_what_is_nowhere_or_here_says_so() {
         a.host.prefetch(Path::new(odd), None, &[0], WITHIN).unwrap_err();
     }
 }
+
+#[test]
+fn a_damaged_replica_of_another_ranks_shard_is_repaired_for_the_rank_that_reads_it() {
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Peer);
+    drop(job);
+    let ram = world.machine("a").ram.path().to_owned();
+    let is_replica = |file: &std::path::PathBuf| {
+        let name = file.file_name().unwrap().to_string_lossy();
+        name.starts_with("rank-000001-") && name.ends_with(".safetensors")
+    };
+    flip(&ram.join(files(&ram).into_iter().find(is_replica).unwrap()), 4096 * 8);
+    let damaged = Job::start(&world, &["a", "b"], 2, 1).each(|ckpt| {
+        let own = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
+        let others = own.find_rest(&[Rank(1 - own.rank.0)]).unwrap();
+        read_whole(&others[0], &SIZES).unwrap().damaged.len()
+    });
+    assert_eq!(damaged, [1, 0]);
+}

@@ -31,7 +31,7 @@ use crate::{
     session::{
         CloseMode, FilledSlot, RunningAttempt, Session,
         local::LocalAttempt,
-        start::{fetch::with_remotes, locate::with_bucket},
+        start::{fetch::with_remotes, locate::with_bucket, other_ranks::shard_here},
     },
     tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
@@ -502,13 +502,19 @@ fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
     let shard = hosted.shard().ok_or_else(|| Error::invalid("nothing was restored"))?;
     let rank = Rank(mend.rank);
     let all = std::iter::once(&shard).chain(&shard.others);
-    let found = all.into_iter().find(|shard| shard.rank == rank);
-    let found = found.ok_or_else(|| Error::invalid(format!("{rank} was not restored")))?;
+    let storage = &hosted.session.storage;
+    let found = &match all.into_iter().find(|shard| shard.rank == rank) {
+        Some(found) => found.clone(),
+        // The trainer reads parts of it, because its tensors are cut in another way now.
+        None if mend.from_peers => shard_here(storage, &attempt(hosted)?.record, &shard.key, rank)?,
+        None => return Err(Error::invalid(format!("{rank} was not restored"))),
+    };
     if mend.lost {
         found.mark_lost();
         return done();
     }
-    if !found.repairs {
+    // A rank repairs another rank's shard only if it cannot go on otherwise.
+    if !found.repairs && !mend.from_peers {
         return done();
     }
     let mut damaged = vec![BTreeSet::new(); found.copies.len()];
@@ -519,7 +525,6 @@ fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
         let chunks = chunks.iter().filter_map(|chunk| usize::try_from(*chunk).ok());
         bad.extend(chunks.filter(|chunk| *chunk < count));
     }
-    let storage = &hosted.session.storage;
     if !mend.from_peers {
         found.repair(&damaged);
         return done();

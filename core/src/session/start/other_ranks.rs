@@ -48,7 +48,7 @@ pub(crate) fn find_others(
     let mut found: BTreeMap<Rank, ShardLocation> = BTreeMap::new();
     let mut missing = Vec::new();
     for rank in ranks {
-        match here(storage, record, key, *rank) {
+        match shard_here(storage, record, key, *rank) {
             Ok(shard) => drop(found.insert(*rank, ShardLocation::Here(Box::new(shard)))),
             Err(e) if is_elsewhere(&e) => missing.push(*rank),
             Err(e) => return Err(e),
@@ -76,7 +76,7 @@ pub(crate) fn open(
     key: &CheckpointKey,
     rank: Rank,
 ) -> Result<Box<dyn Source>> {
-    match here(storage, record, key, rank) {
+    match shard_here(storage, record, key, rank) {
         Ok(shard) => return shard.open_first(),
         Err(e) if is_elsewhere(&e) => {}
         Err(e) => return Err(e),
@@ -89,7 +89,8 @@ pub(crate) fn open(
     gone.map(|()| source)
 }
 
-fn here(
+/// The copies of a rank's shard that this node has.
+pub(crate) fn shard_here(
     storage: &RankStorage,
     record: &AttemptRecord,
     key: &CheckpointKey,

@@ -2,11 +2,27 @@
 
 use crc32fast::Hasher;
 
-use super::{Address, Moved, Plan, Work, on_threads, pass};
+use super::{Address, Memory, Moved, Plan, Work, on_threads, pass};
+use crate::util::sys::populate_if_new;
+
+/// For smaller parts of tensors, asking the kernel costs more than it saves.
+const POPULATED_BYTES_MIN: usize = 128 << 10;
+
+/// Gives memory to the new tensors of a chunk: those of `load`, and the moments of a new optimizer.
+fn populate(plan: &Plan, chunk: usize) {
+    let range = plan.chunk(chunk);
+    for (_, piece) in plan.pieces_in(&range) {
+        let start = piece.offset.max(range.start);
+        let len = piece.end().min(range.end) - start;
+        if let (Memory::Bytes(address), POPULATED_BYTES_MIN..) = (&piece.memory, len) {
+            populate_if_new(address.get().wrapping_add(start - piece.offset), len);
+        }
+    }
+}
 
 /// Copies the slot into the live tensors and checks each chunk. Returns the damaged chunks in ascending
 /// order. The tensors then have wrong bytes from these chunks: the caller takes them from another tier
-/// with [`restore_chunk`], or fails. Pieces that are [`Memory::InPlace`](super::Memory::InPlace) are
+/// with [`restore_chunk`], or fails. Pieces that are [`Memory::InPlace`] are
 /// checked and not copied. Chunks without a wanted byte are not read.
 ///
 /// # Panics
@@ -29,6 +45,7 @@ pub unsafe fn restore(plan: &Plan, slot: *const u8, crcs: &[u32], threads: usize
         if !plan.wants(chunk) {
             return None;
         }
+        populate(plan, chunk);
         // SAFETY: the slot has `plan.len()` bytes and is only read. Each chunk is given to one thread,
         // and no two chunks share a byte of memory.
         let crc = unsafe {
@@ -68,6 +85,7 @@ pub unsafe fn restore_passing<E>(
     let work = Work { to_slot: false, moved: Moved::All, checksum: true };
     let mut sum = Hasher::new();
     let whole = plan.chunk(chunk);
+    populate(plan, chunk);
     for start in whole.clone().step_by(buffer.len()) {
         let range = start..whole.end.min(start + buffer.len());
         let piece = &mut buffer[..range.len()];
@@ -98,6 +116,7 @@ pub unsafe fn restore_chunk(plan: &Plan, chunk: usize, bytes: &[u8], crc: u32) -
         return false;
     }
     let work = Work { to_slot: false, moved: Moved::All, checksum: false };
+    populate(plan, chunk);
     // SAFETY: `bytes` is as long as the chunk and is only read. The caller vouches for the memory of the
     // plan.
     unsafe { pass(plan, plan.chunk(chunk), bytes.as_ptr().cast_mut(), work) };

@@ -1,0 +1,104 @@
+//! A restore comes before the copies to disk of the same process, because a training waits for it.
+//!
+//! # Invariants
+//!
+//! - Restores delay one payload by [`GivingWay`]'s limit at most, however many follow each other. So a thread
+//!   that reads checkpoints without a pause does not keep a step from the disk.
+
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use crate::util::clock::{Clock, Deadline};
+
+/// How often a waiting writer checks whether the restores have ended.
+const POLL: Duration = Duration::from_millis(2);
+
+/// Counts the restores that are copying bytes.
+#[derive(Debug, Default)]
+pub(crate) struct Restores(AtomicUsize);
+
+/// Those of this process.
+pub(crate) static RESTORES: Restores = Restores(AtomicUsize::new(0));
+
+impl Restores {
+    /// Writers wait until the result is dropped.
+    pub(crate) fn begin(&self) -> Restoring<'_> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Restoring(self)
+    }
+
+    /// For the threads that write one payload. They wait only within `limit` of their first wait.
+    pub(crate) fn giving_way(&self, limit: Duration) -> GivingWay<'_> {
+        GivingWay { restores: self, limit, until: OnceLock::new() }
+    }
+}
+
+/// A restore that is copying bytes.
+pub(crate) struct Restoring<'a>(&'a Restores);
+
+impl Drop for Restoring<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// See [`Restores::giving_way`].
+pub(crate) struct GivingWay<'a> {
+    restores: &'a Restores,
+    limit: Duration,
+    until: OnceLock<Deadline>,
+}
+
+impl GivingWay<'_> {
+    /// Called before each block is written.
+    pub(crate) fn wait(&self, clock: &dyn Clock) {
+        while self.restores.0.load(Ordering::Relaxed) > 0
+            && self.until.get_or_init(|| Deadline::after(clock, self.limit)).left(clock).is_some()
+        {
+            clock.pause(POLL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    /// Its time passes only in pauses.
+    #[derive(Debug, Default)]
+    struct Paused(Mutex<Duration>);
+
+    impl Clock for Paused {
+        fn monotonic(&self) -> Duration {
+            *self.0.lock().unwrap()
+        }
+        fn unix_ms(&self) -> u64 {
+            0
+        }
+        fn pause(&self, time: Duration) {
+            *self.0.lock().unwrap() += time;
+        }
+    }
+
+    #[test]
+    fn a_writer_waits_for_restores_but_not_for_ever() {
+        let (restores, clock, limit) =
+            (Restores::default(), Paused::default(), Duration::from_secs(1));
+        let writer = restores.giving_way(limit);
+        drop(restores.begin());
+        writer.wait(&clock);
+        assert_eq!(clock.monotonic(), Duration::ZERO);
+        for _ in 0..3 {
+            let _restoring = restores.begin();
+            writer.wait(&clock);
+            assert_eq!(clock.monotonic(), limit);
+        }
+    }
+}
