@@ -260,6 +260,7 @@ impl LocalSession {
         let record = started.record.clone();
         let found = ResumeState {
             parent_waits: waits,
+            parent_stays_in_ram: is_others && !is_durable,
             first_for_bucket: step.filter(|_| storage.lacks_in_bucket(started.stands)),
             in_bucket: step.filter(|_| in_bucket),
             shards: resumed,

@@ -115,6 +115,9 @@ impl LocalSession {
                     persister.stop(fenced.as_ref());
                 }
             }
+            // On several nodes, this node's disk does not tell whether the others have the checkpoint.
+            let stays = running.parent_stays_in_ram && !self.storage.is_spread();
+            let parent = running.record.parent.filter(|_| stays).map(|parent| parent.key());
             let has_time = ending == CloseMode::Done && !self.storage.is_hosted;
             let stopped = running.join(&self.storage, if has_time { DONE_WAIT } else { STOP_WAIT });
             if let Err(e) = &stopped {
@@ -122,11 +125,12 @@ impl LocalSession {
                 is_over = false;
             }
             let durable = persister.newest().is_some() && persister.is_durable();
+            let only_copy = parent.filter(|parent| persister.newest().as_ref() == Some(parent));
             if matches!(ending, CloseMode::Done | CloseMode::Failed)
                 && durable
                 && current
                 && stopped.is_ok()
-                && let Err(e) = self.storage.pool.give_back()
+                && let Err(e) = self.storage.pool.give_back_but(only_copy.as_ref())
             {
                 let text = format!("could not free the memory: {}", e.chain());
                 self.storage.observer.warn("give_back_failed", None, text);

@@ -47,6 +47,7 @@ impl LocalSession {
         let shards = held.filter_map(|key| self.shard_in_ram(key)).collect();
         let found = ResumeState {
             parent_waits: in_ram && !storage.config.is_bucket_only(),
+            parent_stays_in_ram: stands.is_others && !durable,
             first_for_bucket: step.filter(|_| storage.lacks_in_bucket(stands)),
             in_bucket: step.filter(|_| stands.in_bucket),
             shards,

@@ -30,6 +30,8 @@ pub(super) struct Running {
     pub(super) record: Arc<AttemptRecord>,
     pub(super) persister: Arc<Persister>,
     pub(super) threads: Vec<Worker>,
+    /// See [`ResumeState::parent_stays_in_ram`].
+    pub(super) parent_stays_in_ram: bool,
 }
 
 /// A background thread of a `Persister`.
@@ -64,6 +66,8 @@ impl Worker {
 pub(super) struct ResumeState {
     /// The checkpoint that the attempt resumed from is durable nowhere, and has to go to disk.
     pub(super) parent_waits: bool,
+    /// That checkpoint is durable nowhere either, but nobody writes it, because other ranks saved it.
+    pub(super) parent_stays_in_ram: bool,
     /// The step that the attempt resumed from. It is in `first_for_bucket` if the bucket lacks it, and
     /// in `in_bucket` if the bucket has it.
     pub(super) first_for_bucket: Option<u64>,
@@ -142,7 +146,12 @@ impl LocalSession {
             let begun = Worker::start("tierkeep-scrub", &persister, storage, Persister::run_scrub);
             threads.push(begun.inspect_err(|_| persister.stop(None))?);
         }
-        *running = Some(Running { record: record.into(), persister: persister.clone(), threads });
+        *running = Some(Running {
+            record: record.into(),
+            persister: persister.clone(),
+            threads,
+            parent_stays_in_ram: found.parent_stays_in_ram,
+        });
         Ok(persister)
     }
 }
