@@ -13,7 +13,7 @@
 //! - Processes that seal the same step write the same bytes, so all of them succeed.
 //! - A step that has a tombstone is not sealed. Neither is a step whose ranks disagree
 //!   about replicated tensors.
-//! - This module deletes nothing except a seal that it wrote while a tombstone appeared.
+//! - This module deletes nothing except a seal that it wrote while a collector deleted the checkpoint.
 //!
 //! ```compile_fail
 //! # use tierkeep::commit::Complete;
@@ -283,8 +283,14 @@ impl Complete {
             ));
         }
         // A collector may have written its tombstone after `gather` listed the directory. That collector
-        // found no seal to delete, so delete ours here.
-        if TierListing::of(tier, &key)?.deleted {
+        // found no seal to delete, so delete ours here. If it has finished, the tombstone is gone too, and so
+        // are the manifests. A listing may lag, so a manifest that it lacks is looked for by name.
+        let listing = TierListing::of(tier, &key)?;
+        let is_gone = match seal.ranks().find(|rank| !listing.has(*rank)) {
+            Some(rank) => find_record(tier, &key.manifest(rank))?.is_none(),
+            None => false,
+        };
+        if listing.deleted || is_gone {
             tier.delete(&name)?;
             return Err(Error::Fenced { why: format!("{key} is being deleted") });
         }
