@@ -21,6 +21,8 @@ mod exit;
 pub mod identity;
 mod kubernetes;
 pub mod mesh;
+#[doc(hidden)]
+pub mod parsers;
 mod progress;
 mod text;
 mod status_json;

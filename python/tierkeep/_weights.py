@@ -17,6 +17,8 @@ from tierkeep._rebuild import Key, Part
 from tierkeep._tierkeep import describe, join_path
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, InvalidError
 
+# What JSON of another form raises when it is read as a header.
+_NOT_A_HEADER = (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError)
 # The safetensors library also refuses a longer header.
 _HEADER_BYTES_MAX = 100_000_000
 
@@ -127,7 +129,7 @@ class _Safetensors:
                     self._add(name, row, 8 + length, size)
         except FileNotFoundError as error:
             raise CheckpointNotFoundError(f"{path} does not exist") from error
-        except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        except _NOT_A_HEADER as error:
             raise CorruptError(f"{path} is not a safetensors file: {error}") from error
 
     def _add(self, name: str, row: Any, data: int, size: int) -> None:

@@ -4,3 +4,5 @@
 pub mod contract;
 pub mod faulty;
 pub mod hooked;
+#[doc(hidden)]
+pub mod parsers;

@@ -10,10 +10,10 @@
 //! - A packet without the cluster's key changes nothing.
 
 mod live;
-mod packet;
+pub(crate) mod packet;
 mod running;
 mod socket;
-mod swim;
+pub(crate) mod swim;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -32,7 +32,7 @@ const UNFINISHED_MAX: usize = 64;
 
 /// Which protocol a message belongs to. Agents of earlier releases refuse all but the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(crate) enum Protocol {
     Gossip = 1,
     Swim = 2,
 }
@@ -61,6 +61,13 @@ impl Key {
         let mut derive = hmac(bytes);
         derive.update(b"tierkeep gossip 1");
         Self(hmac(&derive.finalize().into_bytes()))
+    }
+
+    /// Appends the tag.
+    pub(crate) fn signed(&self, mut datagram: Vec<u8>) -> Vec<u8> {
+        let tag = self.tag(&datagram).finalize().into_bytes();
+        datagram.extend(&tag[..TAG_BYTES]);
+        datagram
     }
 
     fn tag(&self, bytes: &[u8]) -> Hmac<Sha256> {
@@ -95,9 +102,7 @@ pub(super) fn pack(
         datagram.extend(message.to_le_bytes());
         datagram.extend([part, parts]);
         datagram.extend(piece);
-        let tag = key.tag(&datagram).finalize().into_bytes();
-        datagram.extend(&tag[..TAG_BYTES]);
-        datagram
+        key.signed(datagram)
     };
     Some((0..).zip(packed.chunks(PART_BYTES)).map(datagram).collect())
 }
@@ -111,14 +116,14 @@ struct Unfinished<From> {
 }
 
 /// Joins datagrams to messages.
-pub(super) struct Unpacking<From> {
+pub(crate) struct Unpacking<From> {
     key: Key,
     /// The oldest first.
     unfinished: VecDeque<Unfinished<From>>,
 }
 
 impl<From: PartialEq> Unpacking<From> {
-    pub(super) fn new(key: Key) -> Self {
+    pub(crate) fn new(key: Key) -> Self {
         Self { key, unfinished: VecDeque::new() }
     }
 
@@ -126,7 +131,7 @@ impl<From: PartialEq> Unpacking<From> {
     ///
     /// # Errors
     /// The datagram is not from this cluster, or is damaged. The text says why.
-    pub(super) fn take(
+    pub(crate) fn take(
         &mut self,
         from: From,
         datagram: &[u8],

@@ -71,13 +71,13 @@ const NOTICES: usize = 64;
 
 /// What an agent tells the others about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Agent {
-    pub(super) name: String,
+pub(crate) struct Agent {
+    pub(crate) name: String,
     /// When the agent started, in milliseconds since 1970.
-    pub(super) life: u64,
-    pub(super) address: SocketAddr,
+    pub(crate) life: u64,
+    pub(crate) address: SocketAddr,
     /// Labels and the like, by the same keys as in gossip.
-    pub(super) keys: BTreeMap<String, String>,
+    pub(crate) keys: BTreeMap<String, String>,
 }
 
 /// One start of an agent.
@@ -221,7 +221,7 @@ impl Runtime<Start> for Todo {
 }
 
 /// This agent's part in the protocol.
-pub(super) struct Swim {
+pub(crate) struct Swim {
     /// The first bytes of each message say for which cluster it is.
     mark: Mark,
     foca: Foca<Start, PostcardCodec, StdRng, Notices>,
@@ -241,7 +241,7 @@ pub(super) struct Swim {
 
 impl Swim {
     /// `cluster` is its name; agents of other clusters are ignored. `seed` must be random.
-    pub(super) fn new(cluster: &str, agent: Agent, seed: u64) -> Self {
+    pub(crate) fn new(cluster: &str, agent: Agent, seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let own = Start { id: random.random(), revision: 0, agent: Arc::new(agent) };
         let older = Arc::new(AtomicBool::new(false));
@@ -267,7 +267,7 @@ impl Swim {
     ///
     /// # Errors
     /// It is no message of this protocol.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         from: SocketAddr,
         message: &[u8],
@@ -392,7 +392,7 @@ impl Swim {
     }
 
     /// Does what is due.
-    pub(super) fn tick(&mut self, now: Duration) {
+    pub(crate) fn tick(&mut self, now: Duration) {
         self.todo.now = now;
         while let Some(timer) = self.due(now) {
             if let Err(e) = self.foca.handle_timer(timer, &mut self.todo) {
@@ -430,7 +430,7 @@ impl Swim {
     }
 
     /// The messages that are to be sent.
-    pub(super) fn packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
+    pub(crate) fn packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let packets = std::mem::take(&mut self.todo.packets).into_iter();
         let packets = packets.map(|(to, message)| {
             let bytes = postcard::to_extend(&message, self.mark.to_vec()).ok()?;
@@ -494,7 +494,7 @@ impl Swim {
 
 type Mark = [u8; 8];
 
-fn mark(cluster: &str) -> Mark {
+pub(crate) fn mark(cluster: &str) -> Mark {
     let mut mark = Mark::default();
     mark.copy_from_slice(&Sha256::digest(cluster)[..size_of::<Mark>()]);
     mark

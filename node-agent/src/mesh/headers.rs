@@ -23,7 +23,7 @@ pub(super) enum Method {
 
 /// A request for a chunk.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(crate) struct Request {
     pub(super) method: Method,
     /// `None` if the path names no chunk.
     pub(super) chunk: Option<(Ticket, usize)>,
@@ -36,7 +36,7 @@ pub(super) struct Request {
 impl Request {
     /// # Errors
     /// The headers are not those of a valid request. The text says why.
-    pub(super) fn parse(head: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(head: &[u8]) -> Result<Self, String> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut parsed = httparse::Request::new(&mut headers);
         whole(parsed.parse(head))?;
@@ -69,7 +69,7 @@ pub(super) fn request(method: Method, ticket: &Ticket, chunk: usize, length: u64
 
 /// An answer to a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub(super) status: u16,
     /// Length of the body.
     pub(super) length: u64,
@@ -78,7 +78,7 @@ pub(super) struct Answer {
 impl Answer {
     /// # Errors
     /// The headers are not those of a valid answer. The text says why.
-    pub(super) fn parse(head: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(head: &[u8]) -> Result<Self, String> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut parsed = httparse::Response::new(&mut headers);
         whole(parsed.parse(head))?;

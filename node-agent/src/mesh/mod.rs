@@ -17,7 +17,7 @@
 mod body;
 mod server;
 mod control;
-mod headers;
+pub(crate) mod headers;
 mod connection;
 mod rate_limit;
 mod serve;

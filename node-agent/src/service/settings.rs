@@ -126,7 +126,7 @@ pub(crate) struct Settings {
 }
 
 /// One value, and where it was given.
-pub(super) struct Given {
+pub(crate) struct Given {
     pub(super) text: String,
     from: String,
 }
@@ -171,7 +171,7 @@ impl Settings {
         Self::of(&all)
     }
 
-    fn of(all: &[(&'static str, Given)]) -> Result<Self, Failure> {
+    pub(crate) fn of(all: &[(&'static str, Given)]) -> Result<Self, Failure> {
         let last = |key: &str| all.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         let path = |key: &str, default: PathBuf| match last(key) {
             Some(given) if !Path::new(&given.text).is_absolute() => {
@@ -371,9 +371,19 @@ fn utf8(key: &str, from: &str, value: OsString) -> Result<String, Failure> {
 }
 
 fn file(path: &Path, by: &str) -> Result<Vec<(&'static str, Given)>, Failure> {
-    let name = format!("{} ({by})", path.display());
+    let name = path.display().to_string();
     let text = tierkeep::util::text::read_text(path)
-        .map_err(|e| Failure::own(USAGE, format!("could not read {name}: {e}"), ""))?;
+        .map_err(|e| Failure::own(USAGE, format!("could not read {name} ({by}): {e}"), ""))?;
+    parse(&text, &name, by)
+}
+
+/// The values in the text of the file at `path`. `by` is what has named the file.
+pub(crate) fn parse(
+    text: &str,
+    path: &str,
+    by: &str,
+) -> Result<Vec<(&'static str, Given)>, Failure> {
+    let name = format!("{path} ({by})");
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         let why = e.message();
         let line = e.span().map_or(0, |at| text[..at.start.min(text.len())].lines().count().max(1));
@@ -394,7 +404,7 @@ fn file(path: &Path, by: &str) -> Result<Vec<(&'static str, Given)>, Failure> {
             let given = Given { text: format!("{value:?}"), from: name };
             return Err(wrong(known, &given, "must be text or a whole number", ""));
         };
-        all.push((*known, Given { text, from: path.display().to_string() }));
+        all.push((*known, Given { text, from: path.into() }));
     }
     Ok(all)
 }

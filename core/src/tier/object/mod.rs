@@ -28,7 +28,7 @@ mod federation;
 mod generic;
 mod http;
 mod memory;
-mod profile;
+pub(crate) mod profile;
 mod read;
 mod readahead;
 mod requests;

@@ -219,7 +219,7 @@ fn sections((path, is_named): &(PathBuf, bool)) -> Result<BTreeMap<String, Setti
 }
 
 /// Parses a file. The error is the number of a line that is neither a heading nor a setting.
-fn parse(text: &str) -> Result<BTreeMap<String, Settings>, usize> {
+pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Settings>, usize> {
     let mut all = BTreeMap::<String, Settings>::new();
     let (mut section, mut above) = (None, String::new());
     for (number, line) in (1..).zip(text.lines()) {
