@@ -15,10 +15,17 @@
 ##                 NODES=10000 simulates large jobs (docs/simulation.md)
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
+##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/testing.md)
+##   make soak     train and save for an hour, and draw memory, descriptors and threads
+##   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
+##   make sanitize the tests of the unsafe code under AddressSanitizer
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 ##   make bench    measure against the bars in benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
+##   make bench-peers
+##                 tierkeep beside torch.save, DCP, safetensors, Orbax, DLRover and others, into
+##                 build/peers; an hour, wants 16 GiB of free memory and a quiet machine
 ##   make bench-nodes
 ##                 the same between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 ##                 free memory and a quiet machine; prints JSON
@@ -112,7 +119,8 @@ endif
 PYTHON_PATHS := python examples charts $(wildcard benches)
 
 .PHONY: help setup wheel dist images test-images demo test prepare fetch compile check test-rust test-python lab \
-	lab-tools slurm browser chart-tools prometheus sim test-upgrade test-hosts bench bench-nodes \
+	lab-tools faketime slurm browser chart-tools prometheus sim test-upgrade test-hosts gameday soak fuzz sanitize \
+	bench bench-peers bench-nodes \
 	bench-torch bench-object bench-compress clean
 
 help:
@@ -217,7 +225,7 @@ prepare:
 compile:
 	cargo test --no-run $(RUST_TESTED) --lib --bins --tests
 
-fetch: $(SETUP) lab-tools slurm browser chart-tools prometheus $(SERVERS) $(STORES)
+fetch: $(SETUP) lab-tools faketime slurm browser chart-tools prometheus $(SERVERS) $(STORES)
 
 check: $(SETUP) wheel
 	cargo fmt --all --check
@@ -243,7 +251,7 @@ test-rust: $(SETUP) $(SERVERS) $(STORES)
 	fi
 	cargo test --quiet --doc $(RUST_TESTED)
 
-test-python: $(SETUP) wheel lab-tools slurm browser chart-tools prometheus $(SERVERS) $(STORES)
+test-python: $(SETUP) wheel lab-tools faketime slurm browser chart-tools prometheus $(SERVERS) $(STORES)
 	$(BIN)/pytest python/tests --numprocesses 4 --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
 
 sim: $(SETUP)
@@ -257,6 +265,20 @@ test-upgrade: $(SETUP) wheel lab-tools
 
 test-hosts: $(SETUP) wheel
 	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
+
+gameday: $(SETUP) wheel lab-tools faketime
+	old=$$($(BIN)/python python/tests/lab_release.py) && PYTHONPATH=python/tests $(BIN)/python -m gameday \
+		--old-command $$old $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+
+soak: $(SETUP) wheel lab-tools faketime
+	PYTHONPATH=python/tests $(BIN)/python -m gameday.soak $(if $(MINUTES),--minutes $(MINUTES))
+
+fuzz:
+	fuzz/run.sh $(or $(SECONDS_EACH),60) $(TARGETS)
+
+sanitize:
+	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/fuzz/instrument.sh ASAN_OPTIONS=detect_leaks=0 \
+		cargo test $(RUST_TESTED) --lib --test guarantees --test reshard --test device --test model
 
 lab: wheel lab-tools
 	$(BIN)/python python/tests/lab.py --nodes $(or $(NODES),4)
@@ -273,6 +295,13 @@ lab-tools:
 			echo "note: no lab of several nodes without $${tool##*:}: install it" >&2; \
 		fi; \
 	done
+
+# A gameday moves the clocks of agents with it.
+faketime:
+	@ls /usr/lib*/faketime/libfaketimeMT.so.1 /usr/lib*/*/faketime/libfaketimeMT.so.1 2>/dev/null | grep -q . || { \
+		[ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && \
+		{ apt-get install -qq -y libfaketime || { apt-get update -qq && apt-get install -qq -y libfaketime; }; } >/dev/null; \
+	} || echo "note: no gameday without libfaketime: install it" >&2
 
 # Debian's packages start Slurm's daemons on a machine with systemd. So only CI installs them.
 slurm:
@@ -320,6 +349,10 @@ bench: $(SETUP) wheel
 	cargo build --quiet --release --package tierkeep-benches
 	$(BIN)/python benches/run.py --write build/measured.md
 
+bench-peers: $(SETUP) wheel
+	@command -v fio >/dev/null || { echo "error: fio is needed; on Debian: apt-get install fio" >&2; exit 1; }
+	$(BIN)/python benches/compare/run.py $(BENCH_ARGS)
+
 bench-nodes: wheel lab-tools
 	@command -v openssl >/dev/null || { echo "error: openssl is needed; on Debian: apt-get install openssl" >&2; exit 1; }
 	$(BIN)/python benches/peers.py
@@ -330,6 +363,7 @@ bench-nodes: wheel lab-tools
 bench-torch: wheel
 	$(BIN)/python benches/metadata.py
 	$(BIN)/python benches/adapters.py
+	$(BIN)/python benches/long_log.py
 
 bench-object: $(SETUP) wheel
 	$(BIN)/python -m pip install --quiet --requirement benches/requirements-object.txt

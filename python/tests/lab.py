@@ -57,6 +57,8 @@ class Node:
         self.labels: dict[str, str] = {}
         # The `tierkeep` command that its agent is started with.
         self.program = COMMAND
+        # More variables for its agent.
+        self.variables: dict[str, str] = {}
         self._holder: subprocess.Popen[str] | None = None
 
     def begin(self) -> None:
@@ -74,7 +76,7 @@ class Node:
         hold = (
             f"mount --make-rprivate / && mount --bind {self.root} {self.lab.here} && "
             f"mkdir -p {self.lab.here}/ram {self.lab.here}/disk && {self._mount()} && "
-            "echo ready && exec sleep infinity"
+            f"{self._mount_disk()} && echo ready && exec sleep infinity"
         )
         self._holder = subprocess.Popen(
             ["ip", "netns", "exec", self.namespace, "unshare", "--mount", "sh", "-c", hold],
@@ -90,6 +92,16 @@ class Node:
     def _mount(self) -> str:
         size = f"size={self.lab.ram_mib}m"
         return f"mount -t tmpfs -o {size} tierkeep-lab {self.lab.here}/ram"
+
+    def _mount_disk(self) -> str:
+        """A new file system for its disk, if the lab's disks have a size."""
+        if self.lab.disk_mib is None:
+            return "true"
+        image = f"{self.lab.here}/disk.img"
+        return (
+            f"rm -f {image} && truncate -s {self.lab.disk_mib}M {image} && "
+            f"mkfs.ext4 -q -m 0 {image} && mount -o loop {image} {self.lab.here}/disk"
+        )
 
     @property
     def pid(self) -> int:
@@ -142,8 +154,9 @@ class Node:
         (self.root / "agent.toml").write_text(text)
         (self.root / "agent.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
-            config = f"{self.lab.here}/agent.toml"
-            agent = self.start(self.program, "agent", "--config", config, stdout=log, stderr=log)
+            variables = (f"{name}={value}" for name, value in self.variables.items())
+            command = (self.program, "agent", "--config", f"{self.lab.here}/agent.toml")
+            agent = self.start("env", *variables, *command, stdout=log, stderr=log)
         end = time.monotonic() + 20
         while not (self.root / "agent.sock").exists():
             if agent.poll() is not None or time.monotonic() > end:
@@ -207,11 +220,17 @@ class Node:
         self.cut()
         self.kill()
 
+    def reboot(self) -> None:
+        """It comes back after `lose`, with its disk and with empty memory."""
+        self.run("sh", "-c", f"umount {self.lab.here}/ram && {self._mount()}")
+        self.mend()
+
     def replace(self) -> None:
         """Another host in its place: the same name and address, and nothing on it."""
-        self.run("sh", "-c", f"umount {self.lab.here}/ram && rm -rf {self.lab.here}/disk")
-        self.run("sh", "-c", f"mkdir {self.lab.here}/disk && {self._mount()}")
-        self.mend()
+        disk = f"{self.lab.here}/disk"
+        clear = f"rm -rf {disk} && mkdir {disk}" if self.lab.disk_mib is None else f"umount {disk}"
+        self.run("sh", "-c", f"{clear} && {self._mount_disk()}")
+        self.reboot()
 
     def end(self) -> None:
         self.kill()
@@ -225,10 +244,18 @@ class Node:
 class Lab:
     """Nodes, joined by a bridge; gone at the end, with all that was on them."""
 
-    def __init__(self, nodes: int, ram_mib: int = 1024, transport: dict[str, str] | None = None):
+    def __init__(
+        self,
+        nodes: int,
+        ram_mib: int = 1024,
+        transport: dict[str, str] | None = None,
+        disk_mib: int | None = None,
+    ):
         self.word = f"tklab{os.getpid()}{secrets.token_hex(2)}"
         self.hub = f"{self.word}-hub"
         self.ram_mib = ram_mib
+        # The size of each node's disk. None: a folder of the machine's disk.
+        self.disk_mib = disk_mib
         self.transport = {"insecure": "true"} if transport is None else transport
         self.key = secrets.token_hex(16)
         self.root = Path(tempfile.mkdtemp(prefix="tierkeep-lab-"))

@@ -19,7 +19,7 @@ import signal
 import sys
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -68,12 +68,10 @@ def say(**words: Any) -> None:
     os.write(1, (json.dumps(words) + "\n").encode())
 
 
-def opened(wish: dict[str, Any]) -> Any:
-    """The process group, and the handle."""
+def join(wish: dict[str, Any]) -> None:
+    """Joins the process group."""
     import torch
     import torch.distributed as dist
-
-    import tierkeep
 
     rank, world = wish["rank"], wish["world"]
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
@@ -85,6 +83,13 @@ def opened(wish: dict[str, Any]) -> Any:
         world_size=world,
         timeout=datetime.timedelta(seconds=300),
     )
+
+
+def opened(wish: dict[str, Any]) -> Any:
+    """The process group, and the handle."""
+    import tierkeep
+
+    join(wish)
     return tierkeep.Checkpointer(
         wish["destination"],
         agent=wish["agent"],
@@ -167,7 +172,8 @@ def train_cut(wish: dict[str, Any]) -> None:
     ckpt.close()
 
 
-def main() -> None:
+def serve(rank: Callable[[dict[str, Any]], None]) -> None:
+    """Forks a process for each wish, which calls `rank`."""
     import torch  # noqa: F401  (imported once, for all ranks that are forked)
 
     import tierkeep  # noqa: F401
@@ -185,7 +191,7 @@ def main() -> None:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             sys.stdin.close()
             try:
-                (train_cut if wish.get("cut") else train)(wish)
+                rank(wish)
             except BaseException as e:
                 say(event="failed", rank=wish["rank"], why=f"{type(e).__name__}: {e}")
                 os._exit(1)
@@ -194,4 +200,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    serve(lambda wish: (train_cut if wish.get("cut") else train)(wish))

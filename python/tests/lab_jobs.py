@@ -19,7 +19,6 @@ from lab import Lab, LabUnavailableError, Node, check
 from lab_job import checksums
 from servers import BUCKET
 
-SCRIPT = str(Path(__file__).with_name("lab_job.py"))
 ENDLESS = 10**9  # Steps of a job that runs until it is killed.
 
 
@@ -50,14 +49,15 @@ class Truth:
 class Launcher:
     """Starts ranks on one node. It is the scheduler's: it outlives what happens to the node."""
 
-    def __init__(self, node: Node, heard: queue.Queue[dict[str, Any]]) -> None:
+    def __init__(self, node: Node, heard: queue.Queue[dict[str, Any]], script: str) -> None:
         self.node = node
         self._heard = heard
         self._process = subprocess.Popen(
-            node.command(sys.executable, SCRIPT),
+            node.command(sys.executable, script),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            process_group=0,  # After Ctrl-C, `Job.kill` still needs its answer.
             # Each rank would warn that the nodes' addresses have no names.
             env={**os.environ, "TORCH_CPP_LOG_LEVEL": "ERROR"},
         )
@@ -80,6 +80,9 @@ class Launcher:
 
 class Job:
     """One run of some ranks, started as often as a test likes."""
+
+    #: What forks the ranks on each node.
+    script = str(Path(__file__).with_name("lab_job.py"))
 
     def __init__(
         self, lab: Lab, world: int, replicas: int = 1, run: str = "run", **wishes: Any
@@ -122,7 +125,7 @@ class Job:
 
     def _launcher(self, node: Node) -> Launcher:
         if node.name not in self._launchers:
-            self._launchers[node.name] = Launcher(node, self._heard)
+            self._launchers[node.name] = Launcher(node, self._heard, self.script)
         return self._launchers[node.name]
 
     def _place(self) -> dict[str, Any]:

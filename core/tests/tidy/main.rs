@@ -1,6 +1,7 @@
 //! What a review should not have to say: files stay small, lines stay short, nothing is left half
 //! done, and every promise in `GUARANTEES.md` is a test.
 
+mod guarantees;
 mod imports;
 mod words;
 
@@ -40,59 +41,6 @@ fn sources_are_tidy() {
         }
     }
     assert!(faults.is_empty(), "not tidy:\n{}", faults.join("\n"));
-}
-
-#[test]
-fn every_guarantee_is_a_test() {
-    let page = root().join("core/GUARANTEES.md");
-    let tests: Vec<String> = ["core/tests", "core/src", "node-agent/tests", "python/tests"]
-        .iter()
-        .flat_map(|folder| sources(&root().join(folder), &["rs", "py"]))
-        .map(|path| read(&path))
-        .collect();
-    let exists = |name: &str| {
-        let heads = [format!("fn {name}("), format!("def {name}("), format!("def test_{name}(")];
-        tests.iter().any(|text| heads.iter().any(|head| text.contains(head)))
-    };
-
-    let promises = bullets(&read(&page));
-    assert!(!promises.is_empty(), "{} promises nothing", page.display());
-    let mut faults = Vec::new();
-    for promise in &promises {
-        let names = test_names(promise);
-        if names.is_empty() {
-            faults.push(format!("names no test: {promise}"));
-        }
-        for name in names.into_iter().filter(|name| !exists(name)) {
-            faults.push(format!("`{name}` does not exist: {promise}"));
-        }
-    }
-    assert!(faults.is_empty(), "{}:\n{}", page.display(), faults.join("\n"));
-}
-
-/// The bullets of a page, each with the indented lines that continue it.
-fn bullets(page: &str) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
-    let mut open = false;
-    for line in page.lines() {
-        if let Some(first) = line.strip_prefix("- ") {
-            found.push(first.to_owned());
-            open = true;
-        } else if open && line.starts_with(' ') && !line.trim().is_empty() {
-            let last = found.len() - 1;
-            found[last].push(' ');
-            found[last].push_str(line.trim());
-        } else {
-            open = false;
-        }
-    }
-    found
-}
-
-/// A promise ends with its tests in brackets: "Nothing is lost. (`one_test`, `another_test`)".
-fn test_names(promise: &str) -> Vec<&str> {
-    let inside = promise.rsplit_once("(`").and_then(|(_, rest)| rest.trim().strip_suffix("`)"));
-    inside.map(|names| names.split("`, `").collect()).unwrap_or_default()
 }
 
 /// Whether `word` stands in `line` by itself: not as a part of a longer name.

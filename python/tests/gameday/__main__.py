@@ -1,0 +1,93 @@
+"""Trains on four nodes while faults strike, then compares the bits with an undisturbed training."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import secrets
+import shutil
+import sys
+import time
+from pathlib import Path
+from random import Random
+
+from lab import LabUnavailableError
+
+from gameday import report
+from gameday.day import Day, cluster
+from gameday.faults import FAULTS, Fault, agents_rolled, schedule
+
+BY_NAME = {fault.__name__: fault for fault in FAULTS}
+
+
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser("gameday", description=__doc__)
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(1_000_000))
+    parser.add_argument("--minutes", type=float, default=15, help="default: 15")
+    parser.add_argument("--faults", nargs="+", choices=BY_NAME, default=list(BY_NAME))
+    parser.add_argument("--old-command", help="the agents start as this older `tierkeep`")
+    parser.add_argument("--into", type=Path, default=Path("build/gameday"), help="for the report")
+    return parser.parse_args()
+
+
+def strike(day: Day, fault: Fault, dice: Random, strikes: list[report.Strike]) -> None:
+    day.listen(dice.uniform(1, 5))  # So the fault meets any phase of a save.
+    strikes.append(this := report.Strike(fault.__name__.replace("_", " "), time.monotonic()))
+    this.detail = fault(day, dice)
+    this.ended = time.monotonic()
+    print(f"step {day.step}: {this.name}: {this.detail}", file=sys.stderr, flush=True)
+    day.wait_until_safe()
+    this.safe = time.monotonic()
+
+
+def play(day: Day, wish: argparse.Namespace, strikes: list[report.Strike]) -> str:
+    day.begin("ram")
+    day.wait_until_safe()
+    end = time.monotonic() + 60 * wish.minutes
+    # The upgrade comes first, because the old release has faults of its own.
+    first = [(agents_rolled, Random(wish.seed))] if wish.old_command else []
+    later = schedule(wish.seed, [BY_NAME[name] for name in wish.faults])
+    for fault, dice in itertools.chain(first, later):
+        if time.monotonic() > end:
+            break
+        strike(day, fault, dice, strikes)
+    return day.check_bits()
+
+
+def keep_logs(day: Day, folder: Path) -> None:
+    for node in day.nodes:
+        shutil.copy(node.log, folder / f"agent-{node.name}.log")
+    zero = day.resumes[0].at if day.resumes else 0
+    lines = (
+        f"{m['at'] - zero:.1f} rank {m['rank']} {m['level']} {m['text']}" for m in day.messages
+    )
+    (folder / "trainers.log").write_text("".join(f"{line}\n" for line in lines))
+
+
+def main() -> int:
+    wish = arguments()
+    folder = wish.into / f"seed-{wish.seed}"
+    folder.mkdir(parents=True, exist_ok=True)
+    print(f"seed {wish.seed}, {wish.minutes:g} minutes", file=sys.stderr)
+    strikes: list[report.Strike] = []
+    with cluster(replicated=wish.seed % 2 == 0, first_agent=wish.old_command) as day:
+        try:
+            digest = play(day, wish, strikes)
+            verdict = (
+                "PASSED: at each resume and at the end, all ranks had the bits of an undisturbed "
+                f"training (SHA-256 of rank 0: {digest[:16]}...)."
+            )
+        except AssertionError as error:
+            verdict = f"FAILED: {str(error).splitlines()[0]}"
+        finally:
+            keep_logs(day, folder)
+        print(report.write(day, strikes, f"Gameday, seed {wish.seed}", verdict, folder))
+    print(f"The report, its picture and the logs are in {folder}", file=sys.stderr)
+    return int(verdict.startswith("FAILED"))
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except LabUnavailableError as e:
+        sys.exit(f"error: no lab here: {e}")
