@@ -18,3 +18,9 @@ def pytest_runtest_logreport(report):
 def pytest_collectreport(report):
     if report.failed:
         pytest_runtest_logreport(report)
+
+
+def pytest_keyboard_interrupt(excinfo):
+    """Also called for `pytest.exit`, by which DeepSpeed's tests end the whole run after a hang."""
+    with open(FILE, "a") as file:
+        print(json.dumps(["pytest", "broken", f"it ended early: {excinfo.value}"]), file=file)

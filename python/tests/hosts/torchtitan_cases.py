@@ -29,7 +29,8 @@ def test_a_killed_job_goes_on_as_with_torchs_own_files(run, tmp_path, parallel, 
     assert begin in (6, 8) and rest == whole[begin:]
     assert "failed to delete" not in log
     kept = sorted(int(name.removeprefix("step-")) for name in os.listdir(tmp_path / "files"))
-    assert [info.step for info in tierkeep.steps(run) if info.complete] == kept == [6, 8, 10, 12]
+    assert kept[-4:] == [6, 8, 10, 12]  # 0.3 ends before it has deleted all of its own older files.
+    assert [info.step for info in tierkeep.steps(run) if info.complete] == kept[-4:]
     assert "optimizer" in tierkeep.load(run, 10)
     assert all(name.startswith("layer") for name in tierkeep.load(run, 12))  # The model only.
 
