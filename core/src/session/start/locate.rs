@@ -11,7 +11,7 @@
 //! - If each node has its own disk, a checkpoint that is being deleted on one of them still counts
 //!   elsewhere. An agent may begin to delete it while the leader of a new start chooses it.
 //! - With agents, the agent of the shard's own rank reads it from the bucket, and the others fetch it
-//!   from that agent. Only the leader never waits for another rank: it downloads the shards that it needs.
+//!   from that agent. The leader waits for no other rank, and nobody waits for a rank that the job lacks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ pub(super) fn locate_shard(
     let rank = Rank(nearest_saver(&savers_of(storage, key)?, storage.config.rank));
     let mends = storage.config.saves() && rank.0 == storage.config.rank;
     let mut own = find_shard_of(storage, record, key, (rank, mends), seen)?;
-    // Each rank looks after its own shard only. But any rank marks a shard that it cannot restore, because
+    // A rank is in charge of its own shard only. But any rank marks a shard that it cannot restore, because
     // the shard's own rank may never read the lost part.
     let savers = own.savers_of_replicated().into_iter();
     let others = savers.map(|saver| find_shard_of(storage, record, key, (saver, false), seen));
