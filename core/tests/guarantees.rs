@@ -3,20 +3,29 @@
 
 mod common;
 
-use std::time::Duration;
+use std::{
+    path::Path,
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use common::{Model, Places, SIZES, SMALL, close, files, flip, resume, train, wait};
+use common::{Model, Places, SIZES, SMALL, close, files, flip, read_whole, resume, train, wait};
 use tierkeep::{
     Error, ErrorKind, StartOptions,
     catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
-    config::Config,
+    config::{Config, bucket::Bucket},
     ids::{Rank, Step},
     persist::save::Level,
     restore::reader::Reader,
+    testing::hooked::{Hooked, Op},
+    tier::Tier,
 };
 
-fn payload_of(dir: &std::path::Path, step: u64) -> std::path::PathBuf {
+fn payload_of(dir: &Path, step: u64) -> std::path::PathBuf {
     let prefix = format!("{step:020}");
     let all = files(dir);
     let found = all.iter().find(|p| {
@@ -373,4 +382,54 @@ fn sixteen_jobs_share_one_ram_directory() {
             });
         }
     });
+}
+
+#[test]
+fn writers_to_disk_and_bucket_wait_for_a_restore_in_their_process() {
+    let restored = Places::new();
+    let ckpt = Checkpointer::open(restored.alone()).unwrap();
+    resume(&ckpt, &SIZES).unwrap();
+    train(&ckpt, &SIZES, [1]);
+    close(&ckpt);
+    restored.wipe_ram();
+    for level in [Level::Disk, Level::Object] {
+        let places = Places::new();
+        let mut config = places.alone();
+        if level == Level::Object {
+            std::fs::create_dir_all(places.destination()).unwrap();
+            let url = format!("file://{}", places.destination().display());
+            (config.slots, config.bucket) = (3, Some(Bucket::new(&url, 1).unwrap()));
+            config.destination = Config::new(Path::new(&url)).unwrap().destination;
+        }
+        let writer = Checkpointer::open(config).unwrap();
+        resume(&writer, &SIZES).unwrap();
+
+        // The restore hangs where it opens the payload, between two meetings at the barrier.
+        let (hangs, barrier) = (Arc::new(AtomicBool::new(false)), Arc::new(Barrier::new(2)));
+        let hanging = |tier| -> Arc<dyn Tier> {
+            let (hangs, barrier) = (hangs.clone(), barrier.clone());
+            Arc::new(Hooked::before(tier, move |call| {
+                let is_payload = call.op == Op::Open && call.name.ends_with(".safetensors");
+                if is_payload && hangs.swap(false, Ordering::SeqCst) {
+                    barrier.wait();
+                    barrier.wait();
+                }
+                Ok(())
+            }))
+        };
+        let reader = Checkpointer::open_wrapped(restored.alone(), &hanging).unwrap();
+        let found = reader.begin(&StartOptions::default()).unwrap().unwrap();
+        hangs.store(true, Ordering::SeqCst);
+        let restore = std::thread::spawn(move || read_whole(&found, &SIZES).unwrap());
+        barrier.wait();
+
+        let save = Model::at(0, &SIZES, 1).save(&writer, 1).unwrap();
+        let is_written = save.poll(level, false, Duration::from_secs(1)).unwrap();
+        barrier.wait();
+        assert!(!is_written, "{level:?} did not wait");
+        restore.join().unwrap();
+        wait(&save, level);
+        close(&writer);
+        close(&reader);
+    }
 }

@@ -51,9 +51,6 @@ use crate::{
 /// is not copied to disk before that.
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a payload that is being written waits for restores in this process.
-const GIVE_WAY: Duration = Duration::from_secs(10);
-
 /// The step that is being copied to disk.
 #[derive(Debug)]
 struct DiskTransfer {
@@ -130,6 +127,7 @@ impl DiskLane {
             true => decisions.was_sealed(step)?,
             false => self.is_sealed(&self.context.key_of(step))?,
         };
+        self.mark_sealed_shards(step);
         let mut state = locked(&self.state);
         state.chosen = Some(step);
         if sealed {
@@ -138,6 +136,18 @@ impl DiskLane {
             state.now = Some(self.transfer(step));
         }
         Ok(())
+    }
+
+    /// Marks the shards in slots that the earlier owner has sealed on disk, up to step `chosen`. Otherwise
+    /// they would count as skipped when their slots are reused.
+    fn mark_sealed_shards(&self, chosen: u64) {
+        let held: Vec<Shard> =
+            self.shards.lock().shards.range(..=chosen).map(|(_, shard)| shard.clone()).collect();
+        for shard in held.iter().filter(|shard| self.context.is_own(&shard.key)) {
+            if self.is_sealed(&shard.key).unwrap_or(false) {
+                shard.save.reach(Level::Disk, false);
+            }
+        }
     }
 
     fn transfer(&self, step: u64) -> DiskTransfer {
@@ -315,7 +325,7 @@ impl DiskLane {
             let begun = self.context.clock.monotonic();
             let name = shard.key.file(&shard.identity.payload_name());
             let chunks = shard.chunks.as_deref().map(|chunks| ChunkCheck::new(&shard.key, chunks));
-            let giving_way = RESTORES.giving_way(GIVE_WAY.min(self.context.config.disk_wait / 4));
+            let giving_way = RESTORES.giving_way(self.context.config.disk_wait);
             let on_block = |offset, bytes: &[u8]| {
                 giving_way.wait(&*self.context.clock);
                 self.context.lifecycle.check()?;

@@ -1,4 +1,4 @@
-//! A restore comes before the copies to disk of the same process, because a training waits for it.
+//! A restore comes before the copies to disk and bucket of the same process, because a training waits for it.
 //!
 //! # Invariants
 //!
@@ -18,6 +18,9 @@ use crate::util::clock::{Clock, Deadline};
 /// How often a waiting writer checks whether the restores have ended.
 const POLL: Duration = Duration::from_millis(2);
 
+/// The longest that one payload waits for restores.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Counts the restores that are copying bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Restores(AtomicUsize);
@@ -32,9 +35,9 @@ impl Restores {
         Restoring(self)
     }
 
-    /// For the threads that write one payload. They wait only within `limit` of their first wait.
-    pub(crate) fn giving_way(&self, limit: Duration) -> GivingWay<'_> {
-        GivingWay { restores: self, limit, until: OnceLock::new() }
+    /// For the threads that must write one payload within `allowed`. They wait for a quarter of that at most.
+    pub(crate) fn giving_way(&self, allowed: Duration) -> GivingWay<'_> {
+        GivingWay { restores: self, limit: WAIT_MAX.min(allowed / 4), until: OnceLock::new() }
     }
 }
 
@@ -91,7 +94,7 @@ mod tests {
     fn a_writer_waits_for_restores_but_not_for_ever() {
         let (restores, clock, limit) =
             (Restores::default(), Paused::default(), Duration::from_secs(1));
-        let writer = restores.giving_way(limit);
+        let writer = restores.giving_way(4 * limit);
         drop(restores.begin());
         writer.wait(&clock);
         assert_eq!(clock.monotonic(), Duration::ZERO);

@@ -2,7 +2,7 @@
 
 use crate::{
     common::{Places, files, settings},
-    world::{Actor, Hosted, agent, trainer, until},
+    world::{Actor, Hosted, agent, trainer, trainer_with, until},
 };
 
 fn sealed(places: &Places) -> usize {
@@ -128,6 +128,43 @@ fn a_trainer_whose_agent_is_killed_goes_on_with_the_next_one() {
     assert_eq!(trainer.ask("wait disk"), "true");
     assert_eq!(trainer.ask("close"), "");
     assert_eq!(sealed(&places), 2);
+}
+
+#[test]
+fn a_new_agent_does_not_warn_of_a_kept_step_that_the_old_one_has_sealed() {
+    let places = Places::new();
+    let first = agent(places.ram());
+    // A lone rank records no decisions, so its new agent would seal the step again.
+    let start = |rank: u32| {
+        let more = [
+            ("TIERKEEP_TEST_RANK", rank),
+            ("TIERKEEP_TEST_WORLD", 2),
+            ("TIERKEEP_TEST_DISK_EVERY", 2),
+            ("TIERKEEP_TEST_KEEP_EVERY", 2),
+        ];
+        let more = more.map(|(name, value)| (name, value.to_string()));
+        trainer_with(&places.destination(), places.ram(), &more)
+    };
+    let mut ranks = [start(0), start(1)];
+    let mut all = |line: &str, answer: &str| {
+        ranks.iter_mut().for_each(|rank| rank.tell(line));
+        let word = line.split(' ').next().unwrap();
+        ranks.iter().for_each(|rank| assert_eq!(rank.hear(word), answer));
+    };
+    all("resume", "0");
+    let mut save = |step: u64, level: &str| {
+        all(&format!("save {step}"), "ok");
+        all(&format!("wait {level}"), "true");
+    };
+    save(2, "disk");
+    save(3, "ram");
+    first.kill();
+    let _second = agent(places.ram());
+    save(4, "disk"); // It takes the slot of step 2.
+    save(6, "disk");
+    let told = ranks[0].ask("events");
+    assert!(!told.contains("not_kept"), "{told}");
+    assert_eq!(sealed(&places), 3);
 }
 
 #[test]

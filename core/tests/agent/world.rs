@@ -230,6 +230,9 @@ fn train(ram: &Path) {
     if std::env::var_os("TIERKEEP_TEST_DISK_EVERY").is_some() {
         config.disk_every = number("TIERKEEP_TEST_DISK_EVERY").into();
     }
+    if std::env::var_os("TIERKEEP_TEST_KEEP_EVERY").is_some() {
+        config.keep_every = Some(number("TIERKEEP_TEST_KEEP_EVERY").into());
+    }
     let ckpt = match Checkpointer::open(config) {
         Ok(ckpt) => ckpt,
         Err(e) => return say(&format!("refused {}", e.chain())),

@@ -15,7 +15,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::save::Level,
-    restore::reader::Reader,
+    restore::{priority::RESTORES, reader::Reader},
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
     util::{events::add, notify::locked},
 };
@@ -109,7 +109,9 @@ impl BucketLane {
             Some(packed) => (packed.name.clone(), packed.manifest.as_slice(), packed),
             None => (identity.payload_name(), shard.manifest_bytes(), &whole),
         };
+        let giving_way = RESTORES.giving_way(self.settings.wait);
         let on_block = |_, bytes: &[u8]| {
+            giving_way.wait(&*self.context.clock);
             self.context.lifecycle.check()?;
             save.iter().for_each(|save| save.add_bytes(Level::Object, bytes.len() as u64));
             Ok(())
