@@ -25,3 +25,19 @@ def with_torchs_adam(engine, parameters):
 
 deepspeed.DeepSpeedEngine._configure_basic_optimizer = with_torchs_adam
 deepspeed.DeepSpeedEngine.sparse_tensor_module_names = set()  # The tests of 0.19 compare it.
+
+gather = deepspeed.comm.all_gather_into_tensor
+
+
+def gather_at_once(*arguments, **options):
+    """ZeRO 3 of 0.19 starts one gather for each parameter, and waits only for the last. That is
+    enough with NCCL. With gloo, it then trains on memory that was never written.
+    """
+    work = gather(*arguments, **options)
+    if work is not None:
+        work.wait()
+    return work
+
+
+if deepspeed.__version__.startswith("0.19."):
+    deepspeed.comm.all_gather_into_tensor = gather_at_once

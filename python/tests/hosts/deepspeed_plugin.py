@@ -5,24 +5,11 @@ import os
 
 import deepspeed_on_cpus
 import pytest
-import torch
-from deepspeed import DeepSpeedEngine, zero
+from deepspeed import DeepSpeedEngine
 
 import tierkeep.deepspeed
 
 deepspeed_on_cpus.PRELOADED.append(__name__)
-
-
-def skip_if_trained_into_nan(engine):
-    """ZeRO 3 of 0.19 does that now and then on CPUs, before tierkeep is attached. No NaN equals
-    another, so the test would fail whatever is restored.
-    """
-    if engine.zero_optimization_stage() == 3 and engine.global_steps > 0:
-        with zero.GatheredParameters(list(engine.module.parameters())):
-            nans = sum(param.isnan().sum() for param in engine.module.parameters())
-        torch.distributed.all_reduce(nans)  # All ranks skip, or none.
-        if nans:
-            pytest.skip("DeepSpeed has trained into NaN before the first save")
 
 
 def attaching(method):
@@ -30,7 +17,6 @@ def attaching(method):
     def attached(engine, folder, *arguments, **options):
         run = f"{os.fspath(folder).rstrip('/')}/run"
         if getattr(engine.checkpoint_engine, "_run", None) != run:
-            skip_if_trained_into_nan(engine)
             tierkeep.deepspeed.attach(engine, run, level="disk")
         return method(engine, folder, *arguments, **options)
 
