@@ -139,6 +139,7 @@ class Filling(Builder):
         #: Maps a `Key` to (address range, whether contiguous) of the live tensor that its bytes
         #: are read straight into.
         self._spans: dict[Key, tuple[tuple[int, int], bool]] = {}
+        self._plain_types = _types.plain_tensor_types()
 
     def check(self) -> None:
         """Raises an error with every difference, if one of them is an error."""
@@ -235,6 +236,24 @@ class Filling(Builder):
                 self.casts.setdefault(key, (facts["cast_from"], []))[1].append(local)
             else:
                 self._read_into(key, local, describe(local) if sharded else facts, keys)
+
+    def into_plain(self, saved: Any, live: Any) -> bool:
+        """A shortcut of `into` for most tensors: whole, of this rank, and with a contiguous tensor
+        of torch on the CPU that fits. For any other value, it plans nothing and returns False.
+        """
+        if type(saved) is not _markers.Tensor or type(live) not in self._plain_types:
+            return False
+        name = saved.name
+        if saved.rank is not None or name.endswith("#") or name in self.targets or self._is_first:
+            return False
+        if self.grow:
+            return False
+        facts = describe(live)
+        is_plain = facts["contiguous"] and facts["writable"] and facts["device"] == "cpu"
+        if not is_plain or (facts["dtype"], facts["shape"]) != self.table.get(name):
+            return False
+        self.targets[name], self._spans[name] = live, (facts["span"], True)
+        return True
 
     def replaces_empty(self, saved: _markers.Tensor, live: Any, keys: Keys) -> bool:
         """Whether `live` has no elements and `saved` has some, of the same dtype. An example is a

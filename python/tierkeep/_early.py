@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tierkeep import _jax
+from tierkeep import _jax, _types
 from tierkeep._address import is_url
 from tierkeep._session import Session
 from tierkeep.errors import InvalidError, TierkeepError
@@ -130,19 +130,20 @@ def size_in_words(count: float) -> str:
 
 
 def _leaves(state: Any) -> Iterator[Any]:
-    """The values in the containers of `state`. Does not look inside objects."""
-    rows = _jax.children(state) if not isinstance(state, dict | list | tuple) else None
-    if isinstance(state, dict):
-        for value in state.values():
-            yield from _leaves(value)
-    elif isinstance(state, list | tuple):
-        for value in state:
-            yield from _leaves(value)
-    elif rows is not None:
-        for _, value in rows:
-            yield from _leaves(value)
+    """The values in the containers of `state`, without torch's plain tensors. Does not look inside
+    objects.
+    """
+    if isinstance(state, dict | list | tuple):
+        values = state.values() if isinstance(state, dict) else state
+    elif (rows := _jax.children(state)) is not None:
+        values = [value for _, value in rows]
     else:
         yield state
+        return
+    plain = _types.plain_tensor_types()
+    for value in values:
+        if type(value) not in plain:
+            yield from _leaves(value)
 
 
 def _is_shape_alone(leaf: Any) -> bool:

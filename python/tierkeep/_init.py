@@ -118,6 +118,7 @@ class _Plan(Plan):
         #: The live tensors whose shape is not the saved one, and whether that is allowed.
         self.misfits: list[str] = []
         self.leaves_misfits = False
+        self._plain_types = ()  # No shortcut, because `_fits` must see each tensor.
 
     def _fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
         if self.entry(saved, keys)[1] != tuple(facts_of(live)["shape"]):

@@ -11,7 +11,7 @@ from typing import Any
 from tierkeep import _markers
 from tierkeep._address import anywhere
 from tierkeep._facts import StepInfo, newest
-from tierkeep._rebuild import Builder, Include, Keys
+from tierkeep._rebuild import Builder, Include, Keys, collector_paused
 from tierkeep._tierkeep import Found, Gathered, Reader, split_path
 from tierkeep._types import MISSING
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, UnavailableError
@@ -129,6 +129,7 @@ def _newest(reader: Reader) -> tuple[int, int]:
     return max(rows, default=(0, 0))
 
 
+@collector_paused()
 def _read(
     reader: Reader,
     which: tuple[int | None, int | None],

@@ -7,8 +7,10 @@ bytes are read. This module does not know the live state: `_restore` does.
 from __future__ import annotations
 
 import collections
+import contextlib
 import fnmatch
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+import gc
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax, _markers, _merge, _types
@@ -48,6 +50,20 @@ def key_of(saved: _markers.Tensor, shape: tuple[int, ...]) -> Key:
 
 def place(keys: Keys) -> str:
     return join_path(keys) if keys else "the state"
+
+
+@contextlib.contextmanager
+def collector_paused() -> Iterator[None]:
+    """Pauses Python's garbage collector. A plan makes several objects for each tensor, and all stay
+    alive. With many tensors, the collector would search the whole heap again and again for nothing.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class Include:

@@ -31,7 +31,7 @@ from tierkeep._data_position import Worlds
 from tierkeep._left_out import is_copy
 from tierkeep._objects import Job, Objects
 from tierkeep._objects import is_object as is_object
-from tierkeep._rebuild import Exclude, Include, Keys, Make, Source, own, place
+from tierkeep._rebuild import Exclude, Include, Keys, Make, Source, collector_paused, own, place
 from tierkeep._rng import Rng
 from tierkeep._tierkeep import Found
 from tierkeep._types import MISSING
@@ -91,6 +91,8 @@ class Plan(Objects):
         included = included or self.include(keys)
         if self.exclude(keys):
             self.keep_optimizer(saved, live, keys)
+            return lambda: live
+        if included and self.into_plain(saved, live):
             return lambda: live
         if isinstance(saved, _markers.Foreign):
             saved = self.foreign(saved, keys)
@@ -381,6 +383,7 @@ class Wish(NamedTuple):
     grow: tuple[str, ...] = ()
 
 
+@collector_paused()
 def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
     """Plans how to fill `state` from a checkpoint. Looks in this rank's own shard first. If that
     lacks something that the state has, or that `include` names, looks in the shards of all ranks.

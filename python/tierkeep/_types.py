@@ -49,6 +49,12 @@ def torch_if_imported() -> Any:
     return sys.modules.get("torch")
 
 
+def plain_tensor_types() -> tuple[type, ...]:
+    """torch's `Tensor` and `Parameter`. Their subclasses may be sharded, lazy or quantized."""
+    torch = torch_if_imported()
+    return () if torch is None else (torch.Tensor, torch.nn.Parameter)
+
+
 def library(name: str) -> Any:
     """torch, numpy or ml_dtypes; imported if necessary, None if not installed.
 
