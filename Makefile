@@ -348,6 +348,8 @@ bench: $(SETUP) wheel
 	@command -v fio >/dev/null || { echo "error: fio is needed; on Debian: apt-get install fio" >&2; exit 1; }
 	cargo build --quiet --release --package tierkeep-benches
 	$(BIN)/python benches/run.py --write build/measured.md
+	$(BIN)/python benches/reading.py
+	$(BIN)/python benches/restart.py --picture build/restart.png
 
 bench-peers: $(SETUP) wheel
 	@command -v fio >/dev/null || { echo "error: fio is needed; on Debian: apt-get install fio" >&2; exit 1; }

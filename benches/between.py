@@ -86,6 +86,18 @@ def iperf(server: Node, client: Node, seconds: int = 3, streams: int = 4) -> tup
     return received["bits_per_second"] / 8, spent / (received["bytes"] / 1e9)
 
 
+def bare_copy(sender: Node, receiver: Node, size: int, way: str) -> tuple[float, float]:
+    """Seconds of `bare_copy.py`, and its CPU seconds a GB at both ends."""
+    command = [sys.executable, str(HERE / "bare_copy.py"), f"{sender.lab.here}/ram", str(size)]
+    sending = sender.start(*command, stdout=subprocess.PIPE, text=True)
+    assert sending.stdout is not None
+    sending.stdout.readline()
+    received = json.loads(receiver.run(*command, sender.address, way).splitlines()[-1])
+    sent = json.loads(sending.communicate(timeout=20)[0])
+    sender.processes.remove(sending)
+    return received["seconds"], (received["cpu"] + sent["cpu"]) / (size / 1e9)
+
+
 # Of openssl's own settings nothing is taken: they differ from one distribution to the next.
 OPENSSL = """
 [req]

@@ -4,7 +4,8 @@
 
 Replication goes in plain text and with TLS, in turns. Nodes are network namespaces of this machine,
 so both ends of a transfer share its cores: rates are compared with iperf3's between two such nodes,
-and CPU seconds are those of both ends together. Takes memory of about 12 shards.
+and CPU seconds are those of both ends together. `bare_copy` is the same transfer with nothing but
+the kernel's copies. Takes memory of about 14 shards.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from between import Saver, begin, certificates, cpu_seconds, iperf, machine, say, turn
+from between import Saver, bare_copy, begin, certificates, cpu_seconds, iperf, machine, say, turn
 from lab import Lab
 
 GIB = 1 << 30
@@ -61,12 +62,13 @@ def replication(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
         for name, transport in (("plain", None), ("tls", certificates(place))):
             lab = stack.enter_context(lab_of(2, size, mbit, transport))
             pairs[name] = Pair(lab, size)
-        rates, costs = [], []
+        rates, costs, bare = [], [], []
         for round_ in range(rounds):
             a, b = pairs["plain"].lab.nodes
             rate, cost = iperf(b, a)
             rates.append(rate)
             costs.append(cost)
+            bare.append(bare_copy(a, b, size, "replica"))
             for pair in turn(list(pairs.values()), round_):
                 pair.save()
             say(f"replication: {round_ + 1} of {rounds} rounds")
@@ -77,10 +79,16 @@ def replication(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
             "cpu_s_per_GB": statistics.median(costs),
         }
     }
+    bare_rates = [size / seconds for seconds, _ in bare]
+    found["bare_copy"] = {
+        "GB_per_s": statistics.median(bare_rates) / 1e9,
+        "cpu_s_per_GB": statistics.median(cost for _, cost in bare),
+    }
     for name, pair in pairs.items():
         found[name] = {
             "GB_per_s": statistics.median(pair.rates) / 1e9,
             "rate_over_iperf3": ratio(pair.rates, rates),
+            "rate_over_bare_copy": ratio(pair.rates, bare_rates),
             "cpu_s_per_GB": statistics.median(pair.costs),
         }
     found["tls_over_plain"] = {
@@ -92,7 +100,7 @@ def replication(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
 
 def restore(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
     """A lost node's shard, fetched from the two nodes that hold it."""
-    ratios, seconds = [], []
+    ratios, seconds, bare = [], [], []
     with lab_of(3, size, mbit) as lab:
         lab.start_agents()
         saver = Saver(lab, lab.nodes[0], size, 2)
@@ -104,7 +112,9 @@ def restore(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
             node.start_agent()
             lab.gathered(lab.nodes)
             time.sleep(4)  # An agent that has just begun waits until gossip has settled.
-            rate, _ = iperf(node, lab.nodes[1 + round_ % 2])
+            holder = lab.nodes[1 + round_ % 2]
+            bare.append(bare_copy(holder, node, size, "restore")[0])
+            rate, _ = iperf(node, holder)
             saver = Saver(lab, node, size, 2)
             assert saver.begun["restored"] and saver.begun["good"], saver.begun
             seconds.append(saver.begun["seconds"])
@@ -114,6 +124,8 @@ def restore(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
     return {
         "seconds": statistics.median(seconds),
         "seconds_over_iperf3": statistics.median(ratios),
+        "bare_copy_seconds": statistics.median(bare),
+        "seconds_over_bare_copy": ratio(seconds, bare),
     }
 
 
