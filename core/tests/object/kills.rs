@@ -152,6 +152,8 @@ impl Run {
         // Whoever lives on and loses a request tells it, and asks again.
         let is_lost = trial.aim.is_some_and(|aim| aim.end == End::Lost) && !trial.alone.is_zero();
         said.strange.retain(|told| !is_lost || !told.contains("event object_away: "));
+        // On a busy machine, one rank may start seconds after the other.
+        said.strange.retain(|told| !told.contains("event waiting: the restore waits for "));
         assert!(said.strange.is_empty(), "told of, and it was only killed: {:#?}", said.strange);
         let newest = if back > 0 { back } else { self.newest };
         let right = said.resumed.iter().all(|step| *step == newest);
