@@ -4,8 +4,17 @@
 //! page border, because the allocator puts its header there. Copying a page of a file to such an address
 //! took twice the time on an AMD EPYC (`rep movsb` through a socket, 1.6 instead of 2.9 GB/s). 64 bytes
 //! after a border are as fast as 0.
+//!
+//! A large buffer asks for huge pages. A disk takes a limited number of memory segments in one request, so the
+//! kernel splits a direct read into scattered pages of 4 KiB. Four threads read 1 GB from a virtio disk in
+//! 0.40 s into huge pages, and in 1.24 s into small ones (medians of 4, in turns).
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+
+use memmap2::{Advice, MmapMut};
+
+/// The size of a transparent huge page, where ordinary pages have 4 KiB.
+const HUGE_PAGE: usize = 2 << 20;
 
 /// The alignment that O_DIRECT needs for addresses, offsets and lengths, on every file system that we
 /// know.
@@ -22,6 +31,8 @@ pub fn padded(len: usize) -> usize {
 pub struct AlignedBuf {
     ptr: *mut u8,
     len: usize,
+    /// The map that `ptr` points into. `None`: the memory comes from the allocator.
+    map: Option<MmapMut>,
 }
 
 // SAFETY: only this value owns the buffer, like a `Vec`.
@@ -34,13 +45,27 @@ impl AlignedBuf {
     #[must_use]
     pub fn new(len: usize) -> Self {
         let len = padded(len.max(1));
+        if len >= HUGE_PAGE
+            && let Some(buffer) = Self::in_huge_pages(len)
+        {
+            return buffer;
+        }
         let layout = Self::layout(len);
         // SAFETY: the layout has a length above zero.
         let ptr = unsafe { alloc_zeroed(layout) };
         if ptr.is_null() {
             handle_alloc_error(layout);
         }
-        Self { ptr, len }
+        Self { ptr, len, map: None }
+    }
+
+    /// A map of its own, because memory that the allocator has used before keeps its small pages.
+    fn in_huge_pages(len: usize) -> Option<Self> {
+        let mut map = MmapMut::map_anon(len.checked_add(HUGE_PAGE)?).ok()?;
+        let skipped = map.as_ptr().align_offset(HUGE_PAGE);
+        // A kernel without huge pages refuses, and small pages work too.
+        let _ = map.advise_range(Advice::HugePage, skipped, len);
+        Some(Self { ptr: map[skipped..][..len].as_mut_ptr(), len, map: Some(map) })
     }
 
     /// Grows the buffer to at least `len` bytes. If it grows, its content is lost.
@@ -76,7 +101,27 @@ impl std::ops::DerefMut for AlignedBuf {
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        // SAFETY: `new` allocated it with this layout, and it is freed once.
-        unsafe { dealloc(self.ptr, Self::layout(self.len)) };
+        if self.map.is_none() {
+            // SAFETY: `new` allocated it with this layout, and it is freed once.
+            unsafe { dealloc(self.ptr, Self::layout(self.len)) };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_has_zeros_and_a_large_one_begins_at_a_huge_page() {
+        for len in [0, 1, HUGE_PAGE - ALIGN, HUGE_PAGE, 2 * HUGE_PAGE + 1] {
+            let mut buffer = AlignedBuf::new(1);
+            buffer.ensure(len);
+            assert_eq!(buffer.len(), padded(len.max(1)));
+            let border = if len < HUGE_PAGE { ALIGN } else { HUGE_PAGE };
+            assert!(buffer.as_ptr().addr().is_multiple_of(border), "{len} bytes");
+            assert!(buffer.iter().all(|byte| *byte == 0));
+            buffer.fill(1);
+        }
     }
 }
