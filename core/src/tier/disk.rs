@@ -269,6 +269,11 @@ impl Tier for DiskTier {
             file = create_staged(&staged)?;
             written = write_in_order(&file, &staged, payload);
         }
+        if matches!(written, Err(Error::Fenced { .. })) && payload.len() >= FREED_BEHIND_BYTES {
+            let _ = remove(&staged);
+            close_behind(file);
+            return written.map(|()| receipt);
+        }
         match written.and_then(|()| publish(Some(file), &staged, &dest, true)) {
             Ok(Created::New) => Ok(receipt),
             Ok(Created::Exists) => self.dir.put_before(name, payload).map(|()| receipt),
@@ -326,6 +331,16 @@ impl Tier for DiskTier {
         }
         self.delete(name)
     }
+}
+
+/// The length from which on [`close_behind`] is worth a thread.
+const FREED_BEHIND_BYTES: u64 = 64 << 20;
+
+/// Closes the deleted file of a stopped write on a thread of its own. The close frees the file's blocks, which
+/// took 0.4 s for 1 GiB on ext4, and the restore that has stopped the write waits for the writer to end.
+fn close_behind(file: File) {
+    // If no thread starts, the file is closed here.
+    let _ = std::thread::Builder::new().name("tierkeep-close".into()).spawn(move || drop(file));
 }
 
 /// Writes the payload to an open file of any length, and cuts the file to the payload's length.
