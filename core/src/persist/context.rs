@@ -22,6 +22,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Step,
+    restore::priority::Resuming,
     tier::Tier,
     util::{
         clock::SharedClock,
@@ -55,6 +56,7 @@ pub(crate) struct PersistContext {
     pub(crate) schedule: Schedule,
     pub(crate) kept: KeptSteps,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) resuming: Resuming,
 }
 
 /// Steps that are copied although `disk_every` and `object_every` leave them out.

@@ -71,9 +71,6 @@ struct DiskState {
     sealed: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
-    /// Set while this rank's trainer reads the checkpoint that it resumes from. Until this deadline, at the
-    /// latest, that checkpoint is not copied to disk.
-    read_until: Option<Deadline>,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
     /// Steps of this start whose copy to disk failed. Retention deletes what they left there.
@@ -103,16 +100,14 @@ pub(super) struct DiskLane {
 }
 
 impl DiskLane {
-    /// `parent_waits`: the checkpoint that this start resumed from is not sealed on disk. `is_read`: a
-    /// trainer is about to read it.
+    /// `parent_waits`: the checkpoint that this start resumed from is not sealed on disk.
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
         (peers, bucket): (Option<Arc<PeerLane>>, Option<Arc<BucketLane>>),
-        (parent_waits, is_read): (bool, bool),
+        parent_waits: bool,
     ) -> Self {
-        let read_until = is_read.then(|| Deadline::after(&*context.clock, READ_WITHIN));
-        let state = Mutex::new(DiskState { parent_waits, read_until, ..DiskState::default() });
+        let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
         Self { context, shards, peers, bucket, state }
     }
 
@@ -192,12 +187,6 @@ impl DiskLane {
         std::mem::replace(&mut locked(&self.state).trouble, trouble).is_some() != has_trouble
     }
 
-    /// The trainer has read the checkpoint that it resumes from, or will not read it. True if it had not
-    /// until now.
-    pub(super) fn end_reading(&self) -> bool {
-        locked(&self.state).read_until.take().is_some()
-    }
-
     /// Records that this start has its first complete checkpoint. From then on it leads the lineage of the
     /// run.
     pub(super) fn join(&self) -> Result<bool> {
@@ -255,8 +244,7 @@ impl DiskLane {
             let Some(now) = state.now.as_ref().filter(|now| !now.own_done) else {
                 return Ok(false);
             };
-            let until = state.read_until.as_ref();
-            let is_read = until.is_some_and(|until| until.left(&*self.context.clock).is_some());
+            let is_read = self.context.resuming.delays(&*self.context.clock, READ_WITHIN);
             if self.context.is_parent(now.step) && is_read {
                 return Ok(false);
             }

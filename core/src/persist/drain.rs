@@ -32,7 +32,7 @@ impl Persister {
         let Some(newest) = self.newest() else { return };
         let step = newest.step.0;
         let is_new = self.context.schedule.hurry(step);
-        self.disk.end_reading();
+        self.context.resuming.end();
         self.shards.lock().shards.get(&step).iter().for_each(|shard| self.mark_due(&shard.save));
         if self.disk.ask_for_retry(step) || is_new {
             self.offer_from_ram(step);

@@ -62,8 +62,6 @@ pub(crate) struct PersistStart {
     pub(crate) shards: Vec<Shard>,
     /// The checkpoint that this start resumed from is not sealed on disk.
     pub(crate) parent_waits: bool,
-    /// A trainer is about to read that checkpoint.
-    pub(crate) is_read: bool,
     /// The agents of other nodes, if this node has one.
     pub(crate) peers: Option<PeerTarget>,
     /// The bucket, if the run has one.
@@ -100,8 +98,7 @@ impl Persister {
             .bucket
             .map(|target| Arc::new(BucketLane::new(context.clone(), shards.clone(), target)));
         let lanes = (peers.clone(), bucket.clone());
-        let parent = (start.parent_waits, start.is_read);
-        let disk = DiskLane::new(context.clone(), shards.clone(), lanes, parent);
+        let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
         let persister = Self { context, shards, disk, peers, bucket, pace: Mutex::default() };
         if persister.context.config.saves() {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save
@@ -182,7 +179,7 @@ impl Persister {
 
     /// Adds a shard that is about to be published in RAM, before anybody can see its manifest.
     pub(crate) fn announce(&self, shard: Shard) {
-        self.disk.end_reading(); // A trainer that saves has finished its restore.
+        self.context.resuming.end(); // A trainer that saves has finished its restore.
         self.mark_kept(&shard);
         self.mark_due(&shard.save);
         self.shards.lock().shards.insert(shard.key.step.0, shard);

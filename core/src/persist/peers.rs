@@ -48,6 +48,7 @@ use crate::{
         paths::{CheckpointKey, ranks},
     },
     ids::{Rank, Step},
+    restore::priority::wait_within,
     util::{clock::Deadline, events::add, notify::locked, parallel::parallel_map},
 };
 
@@ -234,6 +235,9 @@ impl PeerLane {
             };
             (now.step, now.deadline)
         };
+        if self.context.resuming.delays(&*self.context.clock, wait_within(self.time_for(step))) {
+            return Ok(false);
+        }
         let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
         let done = self.own_shard(step).and_then(|shard| {
             let why = "a newer step took its slot".into();

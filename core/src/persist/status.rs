@@ -30,7 +30,7 @@ impl Persister {
 
     /// The trainer has read the checkpoint that it resumes from, or will not read it.
     pub(crate) fn was_read(&self) {
-        if self.disk.end_reading() {
+        if self.context.resuming.end() {
             self.context.signal.notify();
         }
     }

@@ -1,4 +1,7 @@
-//! A restore comes before the copies to disk and bucket of the same process, because a training waits for it.
+//! A restore comes before copies in the background, because a training waits for it.
+//!
+//! [`Restores`] pauses the writers to disk and bucket of the same process between two blocks. [`Resuming`]
+//! delays the first copies of a rank, also in an agent, until its trainer has read the step that it resumes from.
 //!
 //! # Invariants
 //!
@@ -8,7 +11,7 @@
 use std::{
     sync::{
         OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -37,7 +40,37 @@ impl Restores {
 
     /// For the threads that must write one payload within `allowed`. They wait for a quarter of that at most.
     pub(crate) fn giving_way(&self, allowed: Duration) -> GivingWay<'_> {
-        GivingWay { restores: self, limit: WAIT_MAX.min(allowed / 4), until: OnceLock::new() }
+        GivingWay { restores: self, limit: wait_within(allowed), until: OnceLock::new() }
+    }
+}
+
+/// How long a copy that must end within `allowed` may wait for restores.
+pub(crate) fn wait_within(allowed: Duration) -> Duration {
+    WAIT_MAX.min(allowed / 4)
+}
+
+/// Whether a rank's trainer still reads the checkpoint that it resumes from.
+#[derive(Debug)]
+pub(crate) struct Resuming {
+    begun: Duration,
+    is_reading: AtomicBool,
+}
+
+impl Resuming {
+    pub(crate) fn new(clock: &dyn Clock, is_reading: bool) -> Self {
+        Self { begun: clock.monotonic(), is_reading: is_reading.into() }
+    }
+
+    /// Whether a copy still waits for the trainer. It waits for `limit` at most, because the trainer may have
+    /// died.
+    pub(crate) fn delays(&self, clock: &dyn Clock, limit: Duration) -> bool {
+        self.is_reading.load(Ordering::Acquire)
+            && clock.monotonic().saturating_sub(self.begun) < limit
+    }
+
+    /// The trainer has read the checkpoint, or will not read it. False if that was known.
+    pub(crate) fn end(&self) -> bool {
+        self.is_reading.swap(false, Ordering::AcqRel)
     }
 }
 
@@ -88,6 +121,16 @@ mod tests {
         fn pause(&self, time: Duration) {
             *self.0.lock().unwrap() += time;
         }
+    }
+
+    #[test]
+    fn a_copy_waits_until_the_trainer_has_read_or_the_limit_has_passed() {
+        let (clock, limit) = (Paused::default(), Duration::from_secs(1));
+        let (quick, dead) = (Resuming::new(&clock, true), Resuming::new(&clock, true));
+        assert!(quick.delays(&clock, limit) && quick.end());
+        assert!(!quick.delays(&clock, limit) && dead.delays(&clock, limit));
+        clock.pause(limit);
+        assert!(!dead.delays(&clock, limit));
     }
 
     #[test]

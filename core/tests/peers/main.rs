@@ -8,6 +8,7 @@ mod bucket;
 mod found_by_seeds;
 mod full;
 mod parity;
+mod priority;
 mod heal;
 mod next_start;
 mod older;

@@ -15,7 +15,10 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::save::Level,
-    restore::{priority::RESTORES, reader::Reader},
+    restore::{
+        priority::{RESTORES, wait_within},
+        reader::Reader,
+    },
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
     util::{events::add, notify::locked},
 };
@@ -30,6 +33,9 @@ impl BucketLane {
             let Some(now) = state.now.as_ref().filter(due) else { return Ok(false) };
             (now.step, now.deadline)
         };
+        if self.context.resuming.delays(clock, wait_within(self.settings.wait)) {
+            return Ok(false);
+        }
         let key = self.context.key_of(step);
         match self.send_shard(&key) {
             Ok(()) => {

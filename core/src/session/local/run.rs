@@ -21,6 +21,7 @@ use crate::{
         peers::PeerTarget,
         shards::Shard,
     },
+    restore::priority::Resuming,
     session::{context::RankStorage, start::KnownReplicas},
     util::notify::locked,
 };
@@ -103,13 +104,13 @@ impl LocalSession {
             schedule: Schedule::default(),
             kept: KeptSteps::default(),
             lifecycle: Lifecycle::default(),
+            resuming: Resuming::new(&*storage.clock, found.is_read),
         };
         let (first, sealed) = (found.first_for_bucket, found.in_bucket);
         let bucket = storage.bucket.clone().zip(storage.config.bucket.clone());
         let start = PersistStart {
             shards: found.shards,
             parent_waits: found.parent_waits,
-            is_read: found.is_read,
             peers: storage.peers.clone().map(|peers| PeerTarget {
                 peers,
                 node: node.unwrap_or_default(),
