@@ -21,7 +21,6 @@ from tierkeep._address import absolute, bucket, expanded, of_disk, places
 from tierkeep._checks import at_least_one, minutes_of, names, numbers, one_of, setting, size, words
 from tierkeep._keeping import Keeping
 from tierkeep._optimizer_guard import Guarded
-from tierkeep._publish import Publisher
 from tierkeep._resuming import Beginning, Resuming
 from tierkeep._saves import (
     Saves,
@@ -253,7 +252,11 @@ class Checkpointer(Resuming):
         self._saves = Saves()
         self._keeping = Keeping(self.settings, self.every)
         runs = [path] if url in (None, path) else [path, url]
-        publisher = None if publish is None else Publisher(publish, runs, storage_options)
+        publisher = None
+        if publish is not None:
+            from tierkeep._publish import Publisher  # Only here: most runs do not need it.
+
+            publisher = Publisher(publish, runs, storage_options)
         self._publisher = publisher if found.rank == min(savers) else None
         self._session.callbacks.append(disk_failures(weakref.ref(self._saves)))
         _atexit.remember(self, self._session, self._saves)

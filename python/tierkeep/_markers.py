@@ -2,6 +2,7 @@
 look up a type, allocate a tensor, make the keys of a dict.
 
 This module only defines the markers. `_rebuild` and `_restore` make the values.
+Each marker has a docstring, because `dataclass` otherwise computes one, which slows the import.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ SCRIPT = "tierkeep:script"
 
 @dataclass(slots=True, eq=False)
 class Tensor:
+    """A tensor or an array, whose bytes are in the payload."""
+
     #: The name in the shard's tensor table. A `#` at the end marks a sharded tensor.
     name: str
     lib: str
@@ -44,6 +47,8 @@ class Foreign:
 
 @dataclass(slots=True, eq=False)
 class Mapping:
+    """A dict of any kind."""
+
     kind: str
     entries: list[tuple[Any, Any]]
     factory: str | None
@@ -51,57 +56,77 @@ class Mapping:
 
 @dataclass(slots=True, eq=False)
 class Set:
+    """A set or a frozenset."""
+
     kind: str
     items: list[Any]
 
 
 @dataclass(slots=True, eq=False)
 class Deque:
+    """A `collections.deque`."""
+
     maxlen: int | None
     items: list[Any]
 
 
 @dataclass(slots=True, eq=False)
 class NamedTuple:
+    """A named tuple."""
+
     type_name: str
     fields: dict[str, Any]
 
 
 @dataclass(slots=True, eq=False)
 class Dataclass:
+    """An instance of a dataclass."""
+
     type_name: str
     fields: dict[str, Any]
 
 
 @dataclass(slots=True, eq=False)
 class Enum:
+    """A member of an enum."""
+
     type_name: str
     name: str
 
 
 @dataclass(slots=True, eq=False)
 class NumpyScalar:
+    """One of numpy's numbers."""
+
     dtype: str
     data: bytes
 
 
 @dataclass(slots=True, eq=False)
 class TorchDtype:
+    """A `torch.dtype`."""
+
     name: str
 
 
 @dataclass(slots=True, eq=False)
 class TorchSize:
+    """A `torch.Size`."""
+
     dims: tuple[int, ...]
 
 
 @dataclass(slots=True, eq=False)
 class TorchDevice:
+    """A `torch.device`."""
+
     name: str
 
 
 @dataclass(slots=True, eq=False)
 class Pickle:
+    """A pickled value."""
+
     data: bytes
 
 

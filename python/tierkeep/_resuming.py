@@ -23,7 +23,6 @@ from tierkeep._beginning import begins_new
 from tierkeep._copy_plan import Strict
 from tierkeep._facts import Restored
 from tierkeep._inference import outside_inference_mode
-from tierkeep._init import Origin
 from tierkeep._left_out import LeftOut
 from tierkeep._optimizer_guard import FENCE_SECONDS
 from tierkeep._ranks import Ranks
@@ -248,6 +247,8 @@ class Resuming(RunView):
         grow: tuple[str, ...],
         leaves_misfits: bool,
     ) -> None:
+        from tierkeep._init import Origin  # Only here: a restart does not need it.
+
         assert self._init_from is not None
         agree = (lambda wish: wish) if read_only else self._handle.agree_on_init
         savers, shard = self.settings["savers"], self._session.shard_rank
