@@ -120,7 +120,7 @@ PYTHON_PATHS := python examples charts $(wildcard benches)
 
 .PHONY: help setup wheel dist images test-images demo test prepare fetch compile check test-rust test-python lab \
 	lab-tools faketime slurm browser chart-tools prometheus sim test-upgrade test-hosts gameday soak fuzz sanitize \
-	bench bench-peers bench-nodes \
+	fio bench bench-peers bench-nodes \
 	bench-torch bench-object bench-compress clean
 
 help:
@@ -344,15 +344,20 @@ $(PROMETHEUS): $(SETUP)
 	@cp build/prometheus/usr/bin/promtool build/prometheus/usr/bin/prometheus $(BIN)/
 	@rm -rf build/prometheus
 
-bench: $(SETUP) wheel
-	@command -v fio >/dev/null || { echo "error: fio is needed; on Debian: apt-get install fio" >&2; exit 1; }
+# It measures what the disk allows.
+fio:
+	@command -v fio >/dev/null || { \
+		[ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "installing fio, to measure the disk" >&2 && \
+		{ apt-get install -qq -y fio || { apt-get update -qq && apt-get install -qq -y fio; }; } >/dev/null; \
+	} || { echo "error: fio is needed to measure the disk: install it" >&2; exit 1; }
+
+bench: $(SETUP) wheel fio
 	cargo build --quiet --release --package tierkeep-benches
 	$(BIN)/python benches/run.py --write build/measured.md
 	$(BIN)/python benches/reading.py
 	$(BIN)/python benches/restart.py --picture build/restart.png
 
-bench-peers: $(SETUP) wheel
-	@command -v fio >/dev/null || { echo "error: fio is needed; on Debian: apt-get install fio" >&2; exit 1; }
+bench-peers: $(SETUP) wheel fio
 	$(BIN)/python benches/compare/run.py $(BENCH_ARGS)
 
 bench-nodes: wheel lab-tools

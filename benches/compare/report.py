@@ -33,8 +33,8 @@ def values(rows: Rows, tool: str, workload: str, column: str) -> list[Any]:
 def cell(found: list[float], has_spread: bool) -> str:
     if not found:
         return ""
-    spread = f" ({min(found):.2f}-{max(found):.2f})" if has_spread else ""
-    return f"{statistics.median(found):.2f}{spread}"
+    spread = f" ({min(found):.2f}-{max(found):.2f})" if len(found) > 1 else " (once)"
+    return f"{statistics.median(found):.2f}{spread if has_spread else ''}"
 
 
 def table(head: list[str], lines: list[list[str]]) -> str:

@@ -19,6 +19,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import time
 import venv
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,6 +34,9 @@ WORKLOADS = ("0.5 GB", "1 GB", "2 GB", "20,000 tensors")
 
 #: One and a half times the state of the trials with faults.
 FULL_DISK = "size=84m"
+
+#: A trial that takes longer than this many seconds is not repeated in later rounds.
+REPEATED_UP_TO = 75
 
 
 def environment(packages: tuple[str, ...], into: Path) -> Path:
@@ -85,7 +89,8 @@ class Worker:
         if self.error:
             return {"error": self.error}
         result = self._into / "result.json"
-        result.write_text(json.dumps({"error": f"its process died: see {self._log.name}"}))
+        died = f"its process died or ran out of time: see {self._log.name}"
+        result.write_text(json.dumps({"error": died}))
         wish = {"trial": trial, "workload": workload, "folder": str(folder), "result": str(result)}
         print(json.dumps(wish), file=self._process.stdin)
         self._answer()
@@ -126,13 +131,19 @@ def measure(wish: argparse.Namespace) -> Iterator[dict[str, Any]]:
             with new_folder(wish.into) as folder:
                 yield about | worker.trial("flipped", "faults", folder)
             yield about | with_full_disk(worker, wish.into)
+        slow = set()
         for number in range(wish.rounds):
             with new_folder(wish.into) as folder:
                 yield {"tool": "limits", "workload": "1 GB", **limits.measure(folder)}
             for workload in wish.workloads:
                 for name in random.Random(number).sample(wish.tools, len(wish.tools)):
+                    if (name, workload) in slow:
+                        continue
                     with new_folder(wish.into) as folder:
+                        begun = time.monotonic()
                         found = workers[name].trial("timed", workload, folder)
+                        if time.monotonic() - begun > REPEATED_UP_TO:
+                            slow.add((name, workload))
                     yield {"tool": name, "workload": workload, **found}
 
 

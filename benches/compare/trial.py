@@ -28,7 +28,7 @@ from tools import Tool, files_below
 Result = dict[str, Any]
 
 #: The longest that a trial may take.
-TRIAL_SECONDS = 600
+TRIAL_SECONDS = 240
 
 
 def seconds_of(deed: Callable[[], object]) -> float:
