@@ -1,7 +1,7 @@
 //! A restore comes before copies in the background, because a training waits for it.
 //!
 //! [`Restores`] pauses the writers to disk and bucket of the same process between two blocks. [`Resuming`]
-//! delays the first copies of a rank, also in an agent, until its trainer has read the step that it resumes from.
+//! delays the first copies of a rank, also in an agent, until its trainer has read the resumed step.
 //!
 //! # Invariants
 //!

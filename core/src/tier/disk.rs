@@ -336,8 +336,8 @@ impl Tier for DiskTier {
 /// The length from which on [`close_behind`] is worth a thread.
 const FREED_BEHIND_BYTES: u64 = 64 << 20;
 
-/// Closes the deleted file of a stopped write on a thread of its own. The close frees the file's blocks, which
-/// took 0.4 s for 1 GiB on ext4, and the restore that has stopped the write waits for the writer to end.
+/// Closes the deleted file of a stopped write on a thread of its own. The close frees the file's blocks,
+/// which took 0.4 s for 1 GiB on ext4, and the restore that has stopped the write waits for the writer.
 fn close_behind(file: File) {
     // If no thread starts, the file is closed here.
     let _ = std::thread::Builder::new().name("tierkeep-close".into()).spawn(move || drop(file));

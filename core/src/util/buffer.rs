@@ -5,9 +5,9 @@
 //! took twice the time on an AMD EPYC (`rep movsb` through a socket, 1.6 instead of 2.9 GB/s). 64 bytes
 //! after a border are as fast as 0.
 //!
-//! A large buffer asks for huge pages. A disk takes a limited number of memory segments in one request, so the
-//! kernel splits a direct read into scattered pages of 4 KiB. Four threads read 1 GB from a virtio disk in
-//! 0.40 s into huge pages, and in 1.24 s into small ones (medians of 4, in turns).
+//! A large buffer asks for huge pages. A disk takes a limited number of memory segments in one request, so
+//! the kernel splits a direct read into scattered pages of 4 KiB. Four threads read 1 GB from a virtio disk
+//! in 0.40 s into huge pages, and in 1.24 s into small ones (medians of 4, in turns).
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 
