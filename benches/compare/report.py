@@ -65,7 +65,8 @@ def write(rows: Rows, machine: str, into: Path) -> str:
     for workload in (workload for workload in workloads if workload != "faults"):
         lines = [[n, *(cell(values(rows, n, workload, c), True) for c in COLUMNS)] for n in names]
         parts.append(table([workload, *COLUMNS.values()], lines))
-    errors = {f"- {r['tool']}, {r['workload']}: {r['error']}" for r in rows if "error" in r}
+    last = {(row["tool"], row["workload"]): row["error"] for row in rows if "error" in row}
+    errors = [f"- {tool}, {workload}: {error}" for (tool, workload), error in last.items()]
     if errors:
         parts += ["These trials did not run:", "\n".join(sorted(errors))]
     text = "\n\n".join(parts) + "\n"

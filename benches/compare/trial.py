@@ -188,13 +188,14 @@ def run(kind: type[Tool], wish: dict[str, str]) -> None:
     """In a new process, whose group ends with it."""
     os.setpgid(0, 0)
     signal.alarm(TRIAL_SECONDS)
+    file = os.open(wish["result"], os.O_WRONLY)  # Now, because a tool may use up all descriptors.
     try:
         result = TRIALS[wish["trial"]](kind, wish["workload"], Path(wish["folder"]))
     except BaseException as error:
         traceback.print_exc()
         line = str(error).strip().rpartition("\n")[2]
         result = {"error": f"{type(error).__name__}: {line[:200]}"}
-    Path(wish["result"]).write_text(json.dumps(result))
+    os.ftruncate(file, os.write(file, json.dumps(result).encode()))
     os._exit(0)
 
 
