@@ -25,7 +25,7 @@
 ##                 quiet machine
 ##   make bench-peers
 ##                 tierkeep beside torch.save, DCP, safetensors, Orbax, DLRover and others, into
-##                 build/peers; an hour, wants 16 GiB of free memory and a quiet machine
+##                 build/peers; 80 minutes, wants 16 GiB of free memory and a quiet machine
 ##   make bench-nodes
 ##                 the same between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 ##                 free memory and a quiet machine; prints JSON
