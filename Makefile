@@ -25,7 +25,7 @@
 ##                 quiet machine
 ##   make bench-peers
 ##                 tierkeep beside torch.save, DCP, safetensors, Orbax, DLRover and others, into
-##                 build/peers; 80 minutes, wants 16 GiB of free memory and a quiet machine
+##                 build/peers; over an hour, wants 16 GiB of free memory and a quiet machine
 ##   make bench-nodes
 ##                 the same between nodes, in network namespaces: half an hour, wants root, 12 GiB of
 ##                 free memory and a quiet machine; prints JSON
@@ -344,7 +344,7 @@ $(PROMETHEUS): $(SETUP)
 	@cp build/prometheus/usr/bin/promtool build/prometheus/usr/bin/prometheus $(BIN)/
 	@rm -rf build/prometheus
 
-# It measures what the disk allows.
+# The benches measure the limits of the disk with fio.
 fio:
 	@command -v fio >/dev/null || { \
 		[ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && echo "installing fio, to measure the disk" >&2 && \

@@ -498,4 +498,22 @@ mod tests {
         }
         assert_eq!(buffer_bytes(1000), BLOCK_BYTES_MIN);
     }
+
+    #[test]
+    fn a_large_write_that_is_stopped_fails_and_leaves_no_file() {
+        use crate::{testing::contract::Bytes, tier::payload::ObservedPayload};
+
+        let dir = tempfile::tempdir().unwrap();
+        let tier = DiskTier::open(dir.path()).unwrap();
+        let bytes = Bytes(vec![1; usize::try_from(FREED_BEHIND_BYTES).unwrap()]);
+        let stop = |offset, _: &[u8]| match offset {
+            0 => Ok(()),
+            _ => Err(Error::Fenced { why: "stopped".into() }),
+        };
+        let put = tier.put("shard", &ObservedPayload::new(&bytes, stop));
+        assert!(matches!(put, Err(Error::Fenced { .. })), "{put:?}");
+        assert!(!dir.path().join("shard").exists());
+        let staged = staging_path(dir.path(), "shard");
+        assert_eq!(std::fs::read_dir(staged.parent().unwrap()).unwrap().count(), 0);
+    }
 }
