@@ -1,14 +1,13 @@
 //! Bad input gets a clear error; nothing is lost, nothing panics.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use common::{Model, Places, SIZES, SMALL, close, files, mount::Mount, resume, train, wait};
+use crate::common::{
+    self, Model, Places, SIZES, SMALL, close, files, mount::Mount, resume, train, wait,
+};
 use tierkeep::{
     Error, ErrorKind, Hint, StartOptions,
     catalog::resume_point::ResumeRequest,

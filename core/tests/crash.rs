@@ -1,8 +1,5 @@
 //! The tier dies after operation 0, 1, 2, ... of a save and of a retention pass: whatever that
 //! number is, a complete checkpoint restores bit for bit, and none that was promised is lost.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::{
     sync::{
@@ -12,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Model, Places, SMALL, resume};
+use crate::common::{self, Model, Places, SMALL, resume};
 use tierkeep::{
     checkpointer::Checkpointer,
     persist::save::Level,

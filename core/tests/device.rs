@@ -1,9 +1,6 @@
 //! Tensors that lie in no memory of the host: a device brings their bytes into the slot, and they
 //! are read in parts.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
-mod common;
-
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, mpsc},
@@ -11,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Model, Places, close, events, read_whole, resume, wait};
+use crate::common::{self, Model, Places, close, events, read_whole, resume, wait};
 use tierkeep::{
     Error, Result, StartOptions,
     checkpointer::{

@@ -1,13 +1,10 @@
 //! One flipped bit at any offset of any file of a checkpoint is found, by restore and by verify.
 //! `TIERKEEP_FLIPS` says how many offsets of each file (default 40, and every byte of small files'
 //! first and last 64).
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::path::Path;
 
-use common::{Model, Places, close, files, flip, train};
+use crate::common::{self, Model, Places, close, files, flip, train};
 use tierkeep::{
     Error,
     catalog::resume_point::ResumeRequest,

@@ -1,7 +1,4 @@
 //! One test for each sentence of GUARANTEES.md that Rust can show alone.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::{
     path::Path,
@@ -12,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use common::{Model, Places, SIZES, SMALL, close, files, flip, read_whole, resume, train, wait};
+use crate::common::{
+    self, Model, Places, SIZES, SMALL, close, files, flip, read_whole, resume, train, wait,
+};
 use tierkeep::{
     Error, ErrorKind, StartOptions,
     catalog::resume_point::ResumeRequest,

@@ -1,8 +1,6 @@
 //! Ranks, handles and disks at odds: followers and leaders, take-overs, forks, disks that hang.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
 
-mod common;
-use common::{
+use crate::common::{
     gate::{Gate, broken},
     *,
 };

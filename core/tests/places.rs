@@ -1,8 +1,5 @@
 //! Names and places as people have them: any directory name, a full disk, a step that was copied alone, a
 //! mount of a bucket.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::{
     path::Path,
@@ -10,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Places, SIZES, SMALL, close, config, files, mount::Mount, resume, train};
+use crate::common::{Places, SIZES, SMALL, close, config, files, mount::Mount, resume, train};
 use tierkeep::{
     ErrorKind,
     catalog::{

@@ -1,8 +1,6 @@
 //! Interleavings that once lost or sealed wrong bytes: each was proven against an earlier version.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
 
-mod common;
-use common::{
+use crate::common::{
     gate::{Gate, broken},
     *,
 };

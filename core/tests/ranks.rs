@@ -1,7 +1,4 @@
 //! Several ranks, no barrier: what is global is the same on all of them.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
-
-mod common;
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Model, Places, SMALL, close, events, files, gate::Gate, resume, train, wait};
+use crate::common::{Model, Places, SMALL, close, events, files, gate::Gate, resume, train, wait};
 use tierkeep::{
     ErrorKind, StartOptions,
     catalog::resume_point::ResumeRequest,

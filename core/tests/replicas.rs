@@ -1,11 +1,8 @@
 //! Tensors that several ranks hold alike: stored once, compared at every save, back on every rank.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
-
-mod common;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use common::{Model, Places, close, events, files, flip, overlap_save, verify_all, wait};
+use crate::common::{Model, Places, close, events, files, flip, overlap_save, verify_all, wait};
 use tierkeep::{
     ErrorKind, StartOptions,
     catalog::availability::Availability,

@@ -1,11 +1,8 @@
 //! Tensors of which each rank holds a part: saved by some ranks, restored by others.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
-
-mod common;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use common::{Places, close, events, files, flip, wait};
+use crate::common::{Places, close, events, files, flip, wait};
 use tierkeep::{
     Error, ErrorKind, Result, StartOptions,
     checkpointer::{Checkpointer, SaveRequest},

@@ -1,11 +1,10 @@
 //! Ranks that do not save: they follow the checkpoints of those that do, and restore from them.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
-
-mod common;
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use common::{Model, Places, SMALL, close, events, files, flip, gate::Gate, resume, train, wait};
+use crate::common::{
+    self, Model, Places, SMALL, close, events, files, flip, gate::Gate, resume, train, wait,
+};
 use tierkeep::{
     ErrorKind, StartOptions,
     checkpointer::{Checkpointer, SaveRequest},

@@ -1,11 +1,8 @@
 //! An agent that knows trainers by a token, as on Kubernetes: by namespace and service account.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real time.
-
-mod common;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use common::{Model, SMALL, close, ram, settings, wait};
+use crate::common::{self, Model, SMALL, close, ram, settings, wait};
 use tierkeep::{
     Error, ErrorKind,
     agent::server::{AgentServer, Identify, Settings, Shares, Tenancy, Tenant},

@@ -1,5 +1,4 @@
 //! Every tier and every wrapper keeps the contract.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout)] // Tests.
 
 use std::{path::Path, sync::Arc, time::Duration};
 

@@ -1,15 +1,11 @@
 //! `verify`, `restore`, `pin`, `gc`.
 
-#![allow(clippy::unwrap_used)] // In helpers of tests, as in tests.
-
-mod common;
-
 use std::{
     path::Path,
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use common::{Place, find, flip, model};
+use crate::common::{self, Place, find, flip, model};
 use tierkeep::{
     StartOptions, catalog::resume_point::ResumeRequest, ids::Step, restore::reader::Reader,
 };

@@ -1,5 +1,4 @@
 //! Agents that find and miss each other, by real UDP on this machine; the last test by the command.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real sockets, real time.
 
 use std::{
     collections::BTreeMap,

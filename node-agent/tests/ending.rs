@@ -1,7 +1,4 @@
 //! `tierkeep agent` as a process, and what SIGTERM makes of it.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real processes, real time.
-
-mod common;
 
 use std::{
     path::PathBuf,
@@ -9,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Place, model, save};
+use crate::common::{Place, model, save};
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with},
     process::{Pid, Signal, kill_process},

@@ -1,15 +1,11 @@
 //! `export`: what other people's readers make of it.
 
-#![allow(clippy::unwrap_used)] // In helpers of tests, as in tests.
-
-mod common;
-
 use std::{
     path::{Path, PathBuf},
     process::Command,
 };
 
-use common::{Place, Stored, flip, model, part, whole};
+use crate::common::{Place, Stored, flip, model, part, whole};
 use safetensors::SafeTensors;
 use tierkeep::{
     StartOptions,

@@ -1,10 +1,8 @@
 //! `ls`, `inspect`, and what they say about places that are not as they should be.
 
-mod common;
-
 use std::process::{Command, Stdio};
 
-use common::{Place, flip, forge, model, replace};
+use crate::common::{Place, flip, forge, model, replace};
 use tierkeep::{StartOptions, catalog::resume_point::ResumeRequest, ids::Step};
 
 fn two_ranks() -> Place {

@@ -1,7 +1,4 @@
 //! What people and programs see of a running agent: over its control socket, over HTTP, by command.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real processes, real time.
-
-mod common;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -13,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Place, Ran, model, save};
+use crate::common::{Place, Ran, model, save};
 use serde_json::json;
 use tierkeep::{
     ErrorKind, StartOptions,

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
+    agent::world::{Actor, trainer_with},
     common::{Places, files},
-    world::{Actor, trainer_with},
 };
 
 /// Adds the seconds in a file to the wall clock of the process that loads it; the monotonic clocks stay.

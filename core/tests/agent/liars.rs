@@ -19,8 +19,8 @@ use tierkeep_proto::trainer::{
 };
 
 use crate::{
+    agent::world::{Hosted, far, until},
     common::{Places, SMALL, close, files, resume, settings, train},
-    world::{Hosted, far, until},
 };
 
 struct Client {
@@ -364,7 +364,7 @@ fn who_greets_and_asks_for_no_rank_is_let_go() {
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
     client.greet();
-    client.socket.set_read_timeout(Some(crate::world::PATIENCE)).unwrap();
+    client.socket.set_read_timeout(Some(crate::agent::world::PATIENCE)).unwrap();
     assert!(client.fill(&mut [0; 4], &mut Vec::new()).is_none(), "it is told something");
     let closed = std::io::Read::read(&mut &client.socket, &mut [0]).unwrap();
     assert_eq!(closed, 0);

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::{
+    agent::world::{Actor, trainer},
     common::{Places, files, settings},
-    world::{Actor, trainer},
 };
 
 const MIB: u64 = 1 << 20;

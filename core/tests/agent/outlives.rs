@@ -1,8 +1,8 @@
 //! RAM that outlives the trainer, and trainers that outlive the agent.
 
 use crate::{
+    agent::world::{Actor, Hosted, agent, trainer, trainer_with, until},
     common::{Places, files, settings},
-    world::{Actor, Hosted, agent, trainer, trainer_with, until},
 };
 
 fn sealed(places: &Places) -> usize {

@@ -3,8 +3,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use crate::{
+    agent::world::{Actor, Hosted, trainer, trainer_with, until},
     common::{Places, files, mount::Mount, settings},
-    world::{Actor, Hosted, trainer, trainer_with, until},
 };
 
 fn ends(root: &Path, end: &str) -> usize {

@@ -3,10 +3,10 @@
 use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level, tier::TierKind};
 
 use crate::{
+    agent::world::{Hosted, far},
     common::{
         Model, Places, SIZES, close, events, files, read_whole, resume, settings, train, wait,
     },
-    world::{Hosted, far},
 };
 
 #[test]
@@ -69,7 +69,7 @@ fn a_damaged_copy_is_mended_by_the_agent() {
     let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
     let report = read_whole(&found, &SIZES).unwrap();
     assert_eq!((report.damaged.len(), report.tier), (1, TierKind::Ram), "{report:?}");
-    crate::world::until("it is mended", || {
+    crate::agent::world::until("it is mended", || {
         events(&ckpt)
             .iter()
             .any(|e| e.starts_with("repaired: step 1: repaired the copy in the ram tier"))

@@ -7,8 +7,8 @@ use std::{
 };
 
 use crate::{
+    agent::world::{Actor, Hosted, trainer_as, until},
     common::{Places, files, settings},
-    world::{Actor, Hosted, trainer_as, until},
 };
 
 /// Nobody's on any machine.
@@ -198,7 +198,7 @@ fn a_run_has_no_more_than_its_quota_and_its_training_goes_on() {
     let mut settings = settings(places.ram());
     settings.run_bytes_max = Some(60_000);
     let hosted = Hosted::new(settings);
-    let mut actor = crate::world::trainer(&places.destination(), places.ram(), 0, 1);
+    let mut actor = crate::agent::world::trainer(&places.destination(), places.ram(), 0, 1);
     actor.hear("open");
     assert_eq!(actor.ask("resume"), "0");
     saves(&mut actor, 1);

@@ -99,7 +99,7 @@ impl Actor {
         more: &[(&str, String)],
         uid: Option<u32>,
     ) -> Self {
-        command.args(["world::a_part", "--exact", "--nocapture", "--test-threads=1"]);
+        command.args(["agent::world::a_part", "--exact", "--nocapture", "--test-threads=1"]);
         command.env("TIERKEEP_TEST_PART", part).env("TIERKEEP_TEST_PLACE", place);
         command.envs(more.iter().map(|(name, value)| (*name, value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -20,9 +20,8 @@ use tierkeep::{
 };
 
 use crate::{
-    Weights,
+    best::{Weights, sealed},
     common::{Places, close, events, wait},
-    sealed,
 };
 
 /// The tiers of a run below RAM. The last one is slow.

@@ -71,7 +71,7 @@ pub struct Agent {
 impl Agent {
     fn start(&mut self) {
         let child = Command::new(std::env::current_exe().expect("self"))
-            .args(["a_rank_of_the_job", "--exact", "--nocapture"])
+            .args(["kill::a_rank_of_the_job", "--exact", "--nocapture"])
             .env("TIERKEEP_TEST_AGENT", &self.ram)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -6,12 +6,11 @@ use std::collections::BTreeSet;
 use tierkeep::{Error, ids::Rank, restore::reader::Reader};
 
 use crate::{
-    WORLD,
     common::{
         Places, SMALL, files, read_whole,
         whole::{everything_is_whole, newest},
     },
-    draw::Settings,
+    kill::{WORLD, draw::Settings},
 };
 
 /// The highest steps that any rank was told to be in a tier, all ranks' shards of them.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tierkeep::{config::Config, state::replicated::Rule};
 
 use crate::{
-    WORLD,
     common::{ALIKE, lives::Random},
+    kill::WORLD,
 };
 
 /// The settings of one start of the job; the next start may have others, as users change theirs.

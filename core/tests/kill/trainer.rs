@@ -12,9 +12,8 @@ use tierkeep::{
 };
 
 use crate::{
-    WORLD,
     common::{Model, SMALL, config, events, lives::say, resume},
-    draw::rules,
+    kill::{WORLD, draw::rules},
 };
 
 pub fn live(place: &Path) {

@@ -23,7 +23,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, Places, close, wait},
-    reference::{Run, Settings},
+    model::reference::{Run, Settings},
 };
 
 const BYTES: u64 = 6_000;

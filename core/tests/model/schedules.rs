@@ -31,7 +31,7 @@ use tierkeep::{
     },
 };
 
-use crate::{cases, common};
+use crate::{common, model::cases};
 
 /// Calls `test` with random schedules, and with those that PCT takes to find bugs of few preemptions.
 fn explore(test: impl Fn() + Clone + Send + Sync + 'static) {
@@ -70,8 +70,8 @@ struct Shard {
 
 /// The shards of a checkpoint that real ranks have saved.
 fn shards() -> Arc<Vec<Shard>> {
-    let run =
-        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests/golden/format1/two");
+    let run = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../python/tests/golden/format1/two");
     let attempt = AttemptDir::parse("00000001-55555555").unwrap();
     let key = CheckpointKey { step: Step(2), attempt };
     let shard = |rank| {

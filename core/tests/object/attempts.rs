@@ -25,8 +25,8 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::save,
     common::{Places, SMALL, close, files, flip, gate::broken, read_whole, resume, wait},
+    object::cascade::save,
 };
 
 /// A run whose bucket is a directory.

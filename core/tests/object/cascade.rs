@@ -22,9 +22,11 @@ use tierkeep::{
 
 use crate::{
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
-    open,
-    proxy::{Fate, Proxy},
-    servers::{self, Place},
+    object::{
+        open,
+        proxy::{Fate, Proxy},
+        servers::{self, Place},
+    },
 };
 
 pub(crate) fn config(places: &Places, place: &Place) -> Config {
@@ -402,7 +404,7 @@ fn what_a_dead_process_began_to_send_is_ended_by_the_next_job_and_by_gc() {
     let tier = open(&place);
     let dies = |step: u64| {
         let name = format!("{step:020}/00000009-aabbccdd/rank-000000-01020304.safetensors");
-        tier.put(&name, &crate::uploads::dying()).map(drop).expect_err("it dies");
+        tier.put(&name, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
     };
     dies(1);
     dies(2);
@@ -491,7 +493,7 @@ fn a_collector_in_the_bucket_leaves_alone_what_a_job_has_just_begun() {
         third[0].attempt().expect("attempt").attempt.dir()
     );
     let tier = open(&direct);
-    tier.put(&name, &crate::uploads::dying()).map(drop).expect_err("it dies");
+    tier.put(&name, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
     assert_eq!((collect(), tier.unfinished().expect("unfinished")), (0, Some(1)));
     third.iter().for_each(close);
 }

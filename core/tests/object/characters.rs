@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tierkeep::{persist::save::Level, tier::Tier};
 
 use crate::{
-    cascade::{save, steps},
     common::{Places, close, resume, wait},
-    diskless::start,
-    open,
-    proxy::{Fate, Proxy, Request},
-    servers::{self, Place, port_of},
-    stores::{has_stores, ignoring_checksums},
+    object::{
+        cascade::{save, steps},
+        diskless::start,
+        open,
+        proxy::{Fate, Proxy, Request},
+        servers::{self, Place, port_of},
+        stores::{has_stores, ignoring_checksums},
+    },
 };
 
 /// A shard that is uploaded in two parts.

@@ -12,11 +12,13 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{reaches, save, start, steps},
     common::{Places, SMALL, close, resume},
-    open,
-    proxy::{Fate, Proxy, Request},
-    servers::{self, Place},
+    object::{
+        cascade::{reaches, save, start, steps},
+        open,
+        proxy::{Fate, Proxy, Request},
+        servers::{self, Place},
+    },
 };
 
 /// A server that takes a condition for a remark: what has it comes without, and unsigned, since the condition

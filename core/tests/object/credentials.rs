@@ -21,7 +21,7 @@ use tierkeep::{
     },
 };
 
-use crate::{
+use crate::object::{
     open,
     proxy::{Fate, Proxy, Request},
     servers::{self, KEY, NEXT_KEY, Place},

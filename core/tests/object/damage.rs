@@ -7,7 +7,7 @@ use tierkeep::{
     util::buffer::AlignedBuf,
 };
 
-use crate::{
+use crate::object::{
     open,
     proxy::{Fate, Proxy, Request},
     servers::{self, Place},

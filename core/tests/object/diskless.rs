@@ -11,9 +11,11 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{save, steps, until},
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
-    servers::{self, Place},
+    object::{
+        cascade::{save, steps, until},
+        servers::{self, Place},
+    },
 };
 
 fn config(places: &Places, place: &Place, rank: u32, world: u32) -> Config {

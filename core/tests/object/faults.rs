@@ -19,12 +19,14 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{reaches, save, start, steps, until},
     common::{Places, SMALL, close, events, resume, wait},
-    open,
-    proxy::{Fate, Proxy, Request},
-    servers::{self, Place},
-    uploads::{Held, NAME, first, whole},
+    object::{
+        cascade::{reaches, save, start, steps, until},
+        open,
+        proxy::{Fate, Proxy, Request},
+        servers::{self, Place},
+        uploads::{Held, NAME, first, whole},
+    },
 };
 
 /// The same deed on the same thing, however it is signed.

@@ -30,7 +30,7 @@ use crate::{
         Places, files,
         lives::{Random, forget, number, said, seed},
     },
-    servers::{self, Place},
+    object::servers::{self, Place},
 };
 
 const RUN_TRIALS_MAX: u64 = 12;
@@ -243,7 +243,7 @@ impl Run {
         let log = std::fs::File::create(self.place.join(output)).expect("output");
         let mut command = Command::new(std::env::current_exe().expect("self"));
         command
-            .args(["kills::a_rank_of_the_job", "--exact", "--nocapture"])
+            .args(["object::kills::a_rank_of_the_job", "--exact", "--nocapture"])
             .env("TIERKEEP_TEST_URL", &self.bucket.url)
             .env("TIERKEEP_TEST_PORT", self.watch.proxy.port.to_string())
             .stdout(Stdio::from(log.try_clone().expect("output")))

@@ -14,11 +14,13 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{config, reaches, save, start, steps},
     common::{Places, SMALL, close, events, resume},
-    open,
-    proxy::{Fate, Proxy, Request},
-    servers::{self, Place},
+    object::{
+        cascade::{config, reaches, save, start, steps},
+        open,
+        proxy::{Fate, Proxy, Request},
+        servers::{self, Place},
+    },
 };
 
 /// What a listing does not show.

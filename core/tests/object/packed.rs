@@ -24,8 +24,10 @@ use tierkeep::{
 
 use crate::{
     common::{Places, close, wait},
-    open,
-    servers::{self, Place},
+    object::{
+        open,
+        servers::{self, Place},
+    },
 };
 
 /// Floats as a training has them: exponents that are much alike, and mantissas that are not.

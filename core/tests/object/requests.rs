@@ -19,11 +19,13 @@ use tierkeep::{
 };
 
 use crate::{
-    cascade::{config, save, steps, until},
     common::{Places, SMALL, close, resume, wait},
-    open,
-    proxy::{Fate, Proxy},
-    servers::{self, Place},
+    object::{
+        cascade::{config, save, steps, until},
+        open,
+        proxy::{Fate, Proxy},
+        servers::{self, Place},
+    },
 };
 
 /// A rank that runs `hook` before each call to the bucket.
@@ -149,7 +151,7 @@ fn a_collection_does_not_abort_an_upload_that_began_after_it() {
     let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
     let aborted = Arc::new(AtomicBool::new(false));
     let shared = (sweep.clone(), upload.clone(), aborted.clone());
-    let plan = move |request: &mut crate::proxy::Request| {
+    let plan = move |request: &mut crate::object::proxy::Request| {
         let (sweep, upload, aborted) = &shared;
         let has = |word| request.target.contains(word);
         match &*request.method {

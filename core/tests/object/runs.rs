@@ -13,8 +13,10 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SIZES, close, files, resume, train},
-    open,
-    servers::{self, Place},
+    object::{
+        open,
+        servers::{self, Place},
+    },
 };
 
 /// A run with steps 1 to 3 on disk, all copied to a bucket.

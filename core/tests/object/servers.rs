@@ -21,7 +21,7 @@ use std::{
 use tempfile::TempDir;
 use tierkeep::tier::object::address::Options;
 
-use crate::proxy::{Fate, Proxy};
+use crate::object::proxy::{Fate, Proxy};
 
 /// A place in a server's bucket that no other test uses.
 pub(crate) struct Place {
@@ -40,7 +40,7 @@ struct Server {
 
 /// A program that `make test` installed.
 fn installed(file: &str) -> PathBuf {
-    let venv = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.venv");
+    let venv = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.venv");
     let path = std::env::var_os("TIERKEEP_TEST_VENV").map_or(venv, PathBuf::from).join(file);
     assert!(path.exists(), "{} is not there: `make test` installs it", path.display());
     path

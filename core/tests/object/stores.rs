@@ -9,7 +9,7 @@ use tierkeep::{
     util::buffer::AlignedBuf,
 };
 
-use crate::{
+use crate::object::{
     open,
     proxy::{Fate, Proxy, Request},
     servers::{self, Place},

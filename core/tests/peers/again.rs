@@ -9,7 +9,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, SIZES, files, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 /// Ranks that nobody gave an id of their start.

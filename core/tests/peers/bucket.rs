@@ -12,7 +12,7 @@ use tierkeep::{
 
 use crate::{
     common::{self, Model, SIZES, events, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 /// Some seconds long at 4 MiB a second.

@@ -7,11 +7,13 @@ use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
-    PATIENCE,
     common::{self, SIZES},
-    full::manifest_of,
-    parity::start_with,
-    world::{Job, World},
+    peers::{
+        PATIENCE,
+        full::manifest_of,
+        parity::start_with,
+        world::{Job, World},
+    },
 };
 
 #[test]

@@ -10,10 +10,11 @@ use tierkeep::{
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    PATIENCE,
     common::{self, Model, SIZES, wait},
-    train,
-    world::{Machine, World},
+    peers::{
+        PATIENCE, train,
+        world::{Machine, World},
+    },
 };
 
 /// Two slots for a shard of [`SIZES`], and what lies beside them; not three.

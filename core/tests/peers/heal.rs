@@ -10,8 +10,10 @@ use tierkeep::{StartOptions, persist::save::Level};
 
 use crate::{
     common::{self, Model, SIZES, read_whole, wait},
-    train,
-    world::{Job, Machine, World},
+    peers::{
+        train,
+        world::{Job, Machine, World},
+    },
 };
 
 /// A node is given some seconds to come back.

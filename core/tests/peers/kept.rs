@@ -11,7 +11,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, SMALL, close, read_whole, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 #[test]

@@ -8,10 +8,8 @@ use std::{
 use tierkeep::{ErrorKind, StartOptions, persist::save::Level};
 
 use crate::{
-    PATIENCE,
     common::{self, Model, SMALL, wait},
-    train,
-    world::World,
+    peers::{PATIENCE, train, world::World},
 };
 
 /// A shard of three chunks, the last of them short.

@@ -9,8 +9,10 @@ use tierkeep::{
 
 use crate::{
     common::{Model, SIZES, wait},
-    train,
-    world::{Job, World},
+    peers::{
+        train,
+        world::{Job, World},
+    },
 };
 
 /// A holder that is lost is given ten seconds to come back; one that is to go away is not waited for longer.

@@ -4,9 +4,11 @@ use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    PATIENCE,
     common::{Model, SIZES, wait},
-    world::{Job, World},
+    peers::{
+        PATIENCE,
+        world::{Job, World},
+    },
 };
 
 /// The agents of ten thousand nodes listen to the leader's at the same time. A thread for each would leave

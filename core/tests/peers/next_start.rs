@@ -8,10 +8,12 @@ use std::{
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::{
-    PATIENCE,
     common::{self, SIZES, read_whole},
-    silent::halves,
-    world::{Job, World, has_manifest},
+    peers::{
+        PATIENCE,
+        silent::halves,
+        world::{Job, World, has_manifest},
+    },
 };
 
 const NODES: [&str; 4] = ["a", "b", "c", "d"];

@@ -2,7 +2,7 @@
 
 use tierkeep::persist::save::Level;
 
-use crate::world::{Job, World};
+use crate::peers::world::{Job, World};
 
 const NODES: [&str; 4] = ["a", "b", "c", "d"];
 

@@ -10,7 +10,7 @@ use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level
 
 use crate::{
     common::{self, Model, SIZES, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 const NODES: [&str; 4] = ["a", "b", "c", "d"];
@@ -33,7 +33,7 @@ pub(crate) fn start_with(
             attempt_id,
             redundancy,
             disk_every: 1000,
-            peer_wait: crate::PATIENCE,
+            peer_wait: crate::peers::PATIENCE,
             ..config
         };
         change(&mut config);
@@ -69,7 +69,7 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
         job = start(&world, &nodes, 7);
         assert_eq!(job.resume(), step);
         let rebuilt = &job.ckpts[at].1;
-        let event = std::iter::from_fn(|| rebuilt.observer().next(crate::PATIENCE).unwrap())
+        let event = std::iter::from_fn(|| rebuilt.observer().next(crate::peers::PATIENCE).unwrap())
             .find(|event| event.kind == "fetched");
         assert!(event.unwrap().text.contains("from the parity of its group"));
     }

@@ -6,7 +6,7 @@ use tierkeep::{StartOptions, ids::Rank, persist::save::Level, restore::reader::R
 
 use crate::{
     common::{Model, SIZES, files, flip, read_whole, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 const WITHIN: Duration = Duration::from_secs(20);

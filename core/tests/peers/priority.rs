@@ -9,10 +9,12 @@ use tierkeep::{
 };
 
 use crate::{
-    PATIENCE,
     common::{SIZES, close, files, read_whole},
-    parity::start_with,
-    world::{Job, World},
+    peers::{
+        PATIENCE,
+        parity::start_with,
+        world::{Job, World},
+    },
 };
 
 fn is_sent_only_after_the_read(job: &Job, is_sent: impl Fn() -> bool) {

@@ -9,7 +9,7 @@ use tierkeep::{
 
 use crate::{
     common::{self, Model, SIZES, wait},
-    world::{Job, World},
+    peers::world::{Job, World},
 };
 
 const NODES: [&str; 4] = ["a", "b", "c", "d"];

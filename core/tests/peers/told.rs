@@ -5,10 +5,8 @@ use std::time::Duration;
 use tierkeep::{StartOptions, agent::server::RankView, persist::save::Level};
 
 use crate::{
-    PATIENCE,
     common::{self, Model, SIZES, wait},
-    train,
-    world::World,
+    peers::{PATIENCE, train, world::World},
 };
 
 fn rank_at(world: &World, node: &str) -> RankView {

@@ -31,7 +31,10 @@ use tierkeep::{
 };
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use crate::{common, nodes_max, world::carry};
+use crate::{
+    common,
+    thousand::{nodes_max, world::carry},
+};
 
 const CHUNK: u64 = 4 << 20;
 
@@ -330,7 +333,7 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
 #[test]
 fn the_leader_decides_from_what_all_nodes_hold() {
     let count = nodes_max();
-    let ranks = u32::try_from(count * crate::ranks_a_node()).unwrap();
+    let ranks = u32::try_from(count * crate::thousand::ranks_a_node()).unwrap();
     let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
     // Nothing is anywhere: the record that this makes is the one of the nodes' shards.
     let nothing = Far { count, ranks, record: None };

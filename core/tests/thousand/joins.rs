@@ -5,7 +5,7 @@ use std::time::Duration;
 use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Id};
 use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
-use crate::{inventory::cpu, names, world::World};
+use crate::thousand::{inventory::cpu, names, world::World};
 
 /// Ranks of the job, of which only the first two are real.
 const RANKS: u32 = 80_000;

@@ -13,7 +13,7 @@ use tierkeep::{
     persist::save::Level,
 };
 
-use crate::{
+use crate::mesh::{
     offering::{Offering, put},
     wire::{Manner, Wire},
     world::{Agent, bytes, comes_back, save},

@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use crate::{
+use crate::mesh::{
     offering::{Offering, file_in, head, put},
     world::PATIENCE,
 };

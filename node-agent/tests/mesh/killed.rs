@@ -12,7 +12,7 @@ use tierkeep::{
     persist::save::{Level, Save},
 };
 
-use crate::{
+use crate::mesh::{
     bad::run_whose_copy_is_on_b,
     offering::file_in,
     process::{Process, wait_for},

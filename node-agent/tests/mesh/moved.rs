@@ -6,7 +6,7 @@ use tierkeep::cluster::Network;
 use tierkeep_agent::cluster::{Cluster, Key, Settings};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use crate::world::{Agent, PATIENCE};
+use crate::mesh::world::{Agent, PATIENCE};
 
 #[test]
 fn a_question_on_its_way_to_an_agent_that_begins_anew_elsewhere_is_asked_there() {

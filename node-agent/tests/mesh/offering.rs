@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tierkeep::{StartOptions, checkpointer::Checkpointer, cluster::Network, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use crate::world::{Agent, PATIENCE, bytes, run_in, save};
+use crate::mesh::world::{Agent, PATIENCE, bytes, run_in, save};
 
 /// Agents `a`, which has a shard of three chunks, and `b`, which is offered it.
 pub(crate) struct Offering {

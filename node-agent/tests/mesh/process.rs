@@ -10,7 +10,7 @@ use std::{
 use tempfile::TempDir;
 use tierkeep::{checkpointer::Checkpointer, config::Config};
 
-use crate::world::PATIENCE;
+use crate::mesh::world::PATIENCE;
 
 /// One node: its memory stays when its agent is killed.
 pub(crate) struct Process {

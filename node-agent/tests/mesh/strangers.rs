@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::{
+use crate::mesh::{
     process::wait_for,
     world::{Agent, PATIENCE},
 };

@@ -9,7 +9,7 @@ use std::{
 use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_agent::service::{control, http};
 
-use crate::world::{Agent, PATIENCE, bytes, run_in, save};
+use crate::mesh::world::{Agent, PATIENCE, bytes, run_in, save};
 
 /// The numbers of an agent's page.
 fn page(agent: &Agent, runtime: &tokio::runtime::Runtime) -> String {

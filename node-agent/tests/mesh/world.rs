@@ -30,7 +30,7 @@ use tierkeep_agent::{
 };
 use tierkeep_proto::peer as wire;
 
-use crate::wire::Wire;
+use crate::mesh::wire::Wire;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 

@@ -16,8 +16,7 @@ use crate::{
         Places, read_whole,
         whole::{everything_is_whole, newest},
     },
-    open,
-    servers::Place,
+    object::{open, servers::Place},
 };
 
 /// What the ranks said in one life.

@@ -17,7 +17,7 @@ use tierkeep::{
 
 use crate::{
     common::{Model, config, events, lives::say, read_whole},
-    servers::{Place, s3_place},
+    object::servers::{Place, s3_place},
 };
 
 /// Longer than any wait of a rank that is well, also where the server stands still for a minute because the

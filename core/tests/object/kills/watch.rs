@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use crate::object::{
     proxy::{Fate, Proxy, Request},
     servers,
 };

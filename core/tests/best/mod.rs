@@ -1,9 +1,6 @@
 //! A good step is never lost to a bad one: what stays for what it is, and what a second save of a step
 //! brings.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod slow_tiers;
 
 use std::{
@@ -15,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-use common::{
-    Places, close, events,
+use crate::common::{
+    self, Places, close, events,
     gate::{Gate, broken},
     wait,
 };

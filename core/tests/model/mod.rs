@@ -2,14 +2,12 @@
 //! threads in the state machines of slots and seals (`schedules`).
 //!
 //! `TIERKEEP_MODEL_CASES` is the number of histories (default 16); ten times as many schedules run.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod real;
 mod reference;
 mod schedules;
 
+use crate::common;
 use proptest::{collection::vec, prelude::*, sample::Index};
 use real::Job;
 use reference::{Run, Settings};

@@ -7,13 +7,9 @@
 //! `TIERKEEP_KILL_TRIALS` says how often (default 20). `TIERKEEP_KILL_SEED` is the seed of the first
 //! run, those after it have the next numbers: a run that failed is repeated alone by its own seed,
 //! which the failure prints.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real processes, real time.
-#![allow(clippy::print_stdout, clippy::print_stderr, unreachable_pub)]
 
 mod agent;
 mod checks;
-#[path = "../common/mod.rs"]
-mod common;
 mod draw;
 mod trainer;
 
@@ -23,13 +19,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use agent::{Agent, Agents};
-use checks::{Promised, Said};
-use common::{
+use crate::common::{
     Places, SMALL, events, files,
     lives::{Random, forget, number, said, seed},
     resume,
 };
+use agent::{Agent, Agents};
+use checks::{Promised, Said};
 use draw::{Settings, Trial};
 use tierkeep::checkpointer::Checkpointer;
 
@@ -277,7 +273,7 @@ fn start(place: &Path, ram: &Path, rank: u32, trial: &Trial, hosted: bool) -> Ch
         command.env("TIERKEEP_TEST_HOSTED", "1");
     }
     command
-        .args(["a_rank_of_the_job", "--exact", "--nocapture"])
+        .args(["kill::a_rank_of_the_job", "--exact", "--nocapture"])
         .env("TIERKEEP_TEST_TRAINER", place)
         .env("TIERKEEP_TEST_RAM", ram)
         .env("TIERKEEP_TEST_RANK", rank.to_string())

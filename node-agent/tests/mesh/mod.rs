@@ -1,6 +1,5 @@
 //! Agents that carry shards to each other over real sockets of this machine: with certificates and
 //! without, and what strangers, bad peers and sudden ends do to them.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests: real sockets, real time.
 
 mod bad;
 mod cut;

@@ -1,7 +1,7 @@
 //! Which file of the core imports which.
 //!
 //! A folder imports only folders that stand below it, so that whoever reads one need not know what is above.
-//! `cargo test -p tierkeep --test tidy imports -- --nocapture` prints the folders, their sizes and circles.
+//! `cargo test -p tierkeep-tidy imports -- --nocapture` prints the folders, their sizes and circles.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,5 @@
 //! Shards on other nodes.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod again;
 mod bucket;
 mod found_by_seeds;
@@ -23,7 +20,7 @@ mod world;
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use common::{Model, SIZES, SMALL, read_whole, wait};
+use crate::common::{self, Model, SIZES, SMALL, read_whole, wait};
 use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use world::{Job, World};

@@ -1,0 +1,30 @@
+//! The integration tests of the core.
+//!
+//! They are modules of one executable, because each executable compiles `common` and links the whole
+//! library again.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests use real processes and real time.
+#![allow(clippy::print_stdout, clippy::print_stderr, unreachable_pub)]
+
+mod agent;
+mod bad_input;
+mod best;
+mod common;
+mod crash;
+mod device;
+mod flips;
+mod guarantees;
+mod kill;
+mod model;
+mod object;
+mod odds;
+mod peers;
+mod places;
+mod races;
+mod ranks;
+mod released;
+mod replicas;
+mod reshard;
+mod savers;
+mod tenants;
+mod thousand;
+mod tiers;
