@@ -291,9 +291,10 @@ fn names_that_no_run_can_have_are_refused() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_disk_that_fills_up_in_the_middle_of_a_save() {
     let places = Places::new();
-    let Some(mount) = Mount::new(&places.destination().join("disk"), "size=3m") else { return };
+    let mount = Mount::new(&places.destination().join("disk"), "size=3m");
     let destination = mount.0.join("run");
     let sizes = [1 << 20];
     let mut config = common::config(&destination, places.ram(), 0, 1);
@@ -318,9 +319,10 @@ fn a_disk_that_fills_up_in_the_middle_of_a_save() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_ram_of_64_mib_is_refused_with_the_sum() {
     let places = Places::new();
-    let Some(mount) = Mount::new(&places.destination().join("shm"), "size=64m") else { return };
+    let mount = Mount::new(&places.destination().join("shm"), "size=64m");
     let config = common::config(&places.destination().join("run"), &mount.0.join("ram"), 0, 1);
     let ckpt = Checkpointer::open(config).unwrap();
     resume(&ckpt, &SMALL).unwrap();
@@ -335,9 +337,10 @@ fn a_ram_of_64_mib_is_refused_with_the_sum() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_directory_without_rights_is_said_at_once() {
     let places = Places::new();
-    let Some(mount) = Mount::new(&places.destination().join("ro"), "ro,size=1m") else { return };
+    let mount = Mount::new(&places.destination().join("ro"), "ro,size=1m");
     let config = common::config(&mount.0.join("run"), places.ram(), 0, 1);
     let error = Checkpointer::open(config).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
@@ -459,23 +462,22 @@ fn a_payload_whose_header_says_2_to_the_63_costs_that_step_alone() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_ram_directory_of_another_user_is_refused() {
     let places = Places::new();
     let theirs = places.ram().join("theirs");
     std::fs::create_dir(&theirs).unwrap();
-    if std::os::unix::fs::chown(&theirs, Some(54_321), None).is_err() {
-        println!("NOT TESTED: another user's directory needs root");
-        return;
-    }
+    std::os::unix::fs::chown(&theirs, Some(54_321), None).expect("this test needs root");
     let config = common::config(&places.destination(), &theirs, 0, 1);
     let error = Checkpointer::open(config).unwrap_err();
     assert!(error.to_string().contains("belongs to user 54321"), "{error}");
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_tmpfs_that_others_fill_up_costs_the_save_that_needs_more() {
     let places = Places::new();
-    let Some(mount) = Mount::new(&places.destination().join("shm"), "size=8m") else { return };
+    let mount = Mount::new(&places.destination().join("shm"), "size=8m");
     let mut config = common::config(&places.destination().join("run"), &mount.0.join("ram"), 0, 1);
     config.ram_bytes_max = Some(1 << 30); // The budget would allow it; the medium does not.
     let ckpt = Checkpointer::open(config).unwrap();

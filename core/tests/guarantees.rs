@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use crate::common::time::simulated_time;
 use crate::common::{
     self, Model, Places, SIZES, SMALL, close, files, flip, read_whole, resume, train, wait,
 };
@@ -218,6 +219,7 @@ fn memory_stays_inside_the_budget() {
 
 #[test]
 fn a_late_writer_of_an_older_attempt_changes_nothing() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let old = Checkpointer::open(places.config_of(1, 2)).unwrap();
     let lead = Checkpointer::open(places.config_of(0, 2)).unwrap();
@@ -275,6 +277,7 @@ fn a_resumed_run_never_falls_back_onto_an_abandoned_branch() {
 
 #[test]
 fn a_step_that_is_saved_again_is_the_old_one_until_the_new_one_is_complete() {
+    let Some(_time) = simulated_time() else { return };
     // How far the second save gets, whether the machine loses its memory, and whose step 2 counts then.
     let cases = [
         (None, false, 1),

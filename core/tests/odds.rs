@@ -1,5 +1,6 @@
 //! Ranks, handles and disks at odds: followers and leaders, take-overs, forks, disks that hang.
 
+use crate::common::time::simulated_time;
 use crate::common::{
     gate::{Gate, broken},
     *,
@@ -125,6 +126,7 @@ fn a_forks_child_unmaps_nothing() {
 
 #[test]
 fn closing_now_waits_for_no_stuck_disk() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
     gate.slow.store(true, Ordering::SeqCst);
@@ -147,6 +149,7 @@ fn closing_now_waits_for_no_stuck_disk() {
 }
 
 fn run7(ms0: u64, ms1: u64, pub1: u64) {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mk = |r: u32, ms: u64, pb: u64| {
         let mut c = p.config_of(r, 2);
@@ -210,6 +213,7 @@ fn a_step_is_carried_by_its_rank_though_it_is_chosen_at_once() {
 
 #[test]
 fn a_handle_that_is_taken_over_stops_before_its_slots_are_used() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
     gate.slow.store(true, Ordering::SeqCst);
@@ -239,6 +243,7 @@ fn a_handle_that_is_taken_over_stops_before_its_slots_are_used() {
 /// The new attempt carries it on: nothing failed.
 #[test]
 fn a_write_that_ends_with_its_attempt_is_no_failed_save() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
     gate.slow.store(true, Ordering::SeqCst);
@@ -297,6 +302,7 @@ fn what_was_given_up_leaves_the_disk() {
 
 #[test]
 fn a_step_that_some_ranks_saved_is_told() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let two: Vec<Checkpointer> = (0..2)
         .map(|r| {

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Places, SIZES, SMALL, close, config, files, mount::Mount, resume, train};
+use crate::common::{
+    Places, SIZES, SMALL, close, config, files, installed, mount::Mount, resume, train,
+};
 use tierkeep::{
     ErrorKind,
     catalog::{
@@ -84,10 +86,11 @@ fn fill(dir: &Path, with_files: bool) {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn gc_frees_room_where_nothing_can_be_created_any_more() {
     for (options, with_files) in [("size=8m", false), ("size=64m,nr_inodes=120", true)] {
         let places = Places::new();
-        let Some(mount) = Mount::new(&places.destination().join("disk"), options) else { return };
+        let mount = Mount::new(&places.destination().join("disk"), options);
         let destination = mount.0.join("run");
         let mut config = config(&destination, places.ram(), 0, 1);
         config.keep_last = 10;
@@ -184,12 +187,11 @@ fn a_step_that_was_copied_alone_is_read_and_resumed_from() {
 struct Rclone(std::process::Child, tempfile::TempDir);
 
 impl Rclone {
-    /// `None`, and said: there is none here, or it may not mount.
-    fn new(cache: &str) -> Option<Self> {
+    fn new(cache: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().join("my drive");
         std::fs::create_dir(&at).unwrap();
-        let mut rclone = Command::new("rclone");
+        let mut rclone = Command::new(installed("stores/bin/rclone"));
         rclone.args([
             "mount",
             ":memory:bucket",
@@ -199,20 +201,14 @@ impl Rclone {
             cache,
         ]);
         rclone.arg("--cache-dir").arg(dir.path().join("cache")).arg(&at);
-        let child = rclone.stderr(std::process::Stdio::null()).spawn();
-        let mut mount = child.ok().map(|child| Self(child, dir));
+        let mut mount = Self(rclone.spawn().unwrap(), dir);
         let begun = Instant::now();
         let table = || std::fs::read_to_string("/proc/self/mounts").unwrap();
         let name = at.display().to_string().replace(' ', "\\040");
-        while mount.is_some() && !table().contains(&name) {
-            let ended = mount.as_mut().is_some_and(|m| m.0.try_wait().unwrap().is_some());
-            if ended || begun.elapsed() > Duration::from_secs(20) {
-                mount = None;
-            }
+        while !table().contains(&name) {
+            assert!(mount.0.try_wait().unwrap().is_none(), "rclone could not mount");
+            assert!(begun.elapsed() < Duration::from_secs(60), "rclone does not mount");
             std::thread::sleep(Duration::from_millis(20));
-        }
-        if mount.is_none() {
-            println!("NOT TESTED: rclone with the right to mount is not here");
         }
         mount
     }
@@ -231,8 +227,9 @@ impl Drop for Rclone {
 }
 
 #[test]
+#[ignore = "make test-system: needs root and rclone"]
 fn on_a_mount_without_links_a_name_is_given_once() {
-    let Some(mount) = Rclone::new("writes") else { return };
+    let mount = Rclone::new("writes");
     let open = || DiskTier::open(&mount.at().join("run")).unwrap();
     for name in ["a/first", "a/second", "a/third"] {
         let create = |n: u8| open().create(name, &[n; 64]).unwrap() == Created::New;
@@ -246,9 +243,10 @@ fn on_a_mount_without_links_a_name_is_given_once() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root and rclone"]
 fn a_run_lies_on_a_mount_without_links_with_or_without_a_cache() {
     for cache in ["writes", "off"] {
-        let Some(mount) = Rclone::new(cache) else { return };
+        let mount = Rclone::new(cache);
         let places = Places::new();
         let mut config = config(&mount.at().join("gpt"), places.ram(), 0, 1);
         config.keep_last = 1;

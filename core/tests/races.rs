@@ -1,5 +1,6 @@
 //! Interleavings that once lost or sealed wrong bytes: each was proven against an earlier version.
 
+use crate::common::time::simulated_time;
 use crate::common::{
     gate::{Gate, broken},
     *,
@@ -32,8 +33,6 @@ use tierkeep::{
 #[test]
 fn a_slot_is_never_taken_between_its_publication_and_its_announcement() {
     let mut bad_total = vec![];
-    let mut lost = 0;
-    let mut evs = vec![];
     for _trial in 0..20 {
         let p = Places::new();
         let c = p.open();
@@ -44,20 +43,14 @@ fn a_slot_is_never_taken_between_its_publication_and_its_announcement() {
             saves.push(overlap_save(m, &c, i as u64 + 1));
         }
         for s in &saves {
-            let _ = s.poll(Level::Ram, false, Duration::from_secs(5));
+            // A save may be skipped, which is an error, but it must not stay pending.
+            let outcome = s.poll(Level::Ram, false, Duration::from_secs(30));
+            assert!(!matches!(outcome, Ok(false)), "step {} is lost: {:#?}", s.step(), events(&c));
         }
-        std::thread::sleep(Duration::from_millis(100));
-        for s in &saves {
-            if let Ok(false) = s.poll(Level::Ram, false, Duration::ZERO) {
-                lost += 1;
-            }
-        }
-        evs.extend(events(&c));
         c.close(Duration::from_secs(5), true).unwrap();
         bad_total.extend(verify_all(&p));
     }
-    println!("BAD {bad_total:#?} pending {lost} events {evs:#?}");
-    assert!(bad_total.is_empty());
+    assert!(bad_total.is_empty(), "{bad_total:#?}");
 }
 
 #[test]
@@ -88,6 +81,7 @@ fn a_clean_close_keeps_a_save_that_is_still_being_published() {
 
 #[test]
 fn a_slot_released_in_trouble_is_carried_for_no_step() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
     let mut cfg = p.config();
@@ -111,6 +105,7 @@ fn a_slot_released_in_trouble_is_carried_for_no_step() {
 
 #[test]
 fn a_slot_released_to_a_newer_save_is_carried_for_no_step() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
     gate.slow.store(true, Ordering::SeqCst);
@@ -237,6 +232,7 @@ fn a_begin_that_failed_costs_nothing() {
 
 #[test]
 fn preparing_before_restoring_keeps_what_ram_holds() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
     cfg.disk_every = 1000;
@@ -251,28 +247,24 @@ fn preparing_before_restoring_keeps_what_ram_holds() {
     let c = Checkpointer::open(cfg.clone()).unwrap();
     c.prepare(&Model::new(0, &SMALL).state(0).tensors).unwrap();
     std::thread::sleep(Duration::from_millis(200));
-    println!("resume: {:?}", resume(&c, &SMALL));
-    println!("after {:#?}", files(p.ram()));
+    assert_eq!(resume(&c, &SMALL).unwrap(), 2);
     for step in 3..=5 {
-        let s = Model::at(0, &SMALL, step).save(&c, step).unwrap();
-        println!("save {step}: {:?}", s.poll(Level::Ram, false, Duration::from_secs(1)));
+        wait(&Model::at(0, &SMALL, step).save(&c, step).unwrap(), Level::Ram);
     }
-    println!("{:?}", events(&c));
     std::mem::forget(c);
-    let c = Reader::open(&p.destination(), Some(p.ram())).unwrap();
-    println!("{:?}", c.choose(&ResumeRequest::default()).map(|x| x.0));
-    assert!(c.choose(&ResumeRequest::default()).unwrap().0.step.0 >= 2);
+    let reader = Reader::open(&p.destination(), Some(p.ram())).unwrap();
+    assert_eq!(reader.choose(&ResumeRequest::default()).unwrap().0.step, Step(5));
 }
 
 #[test]
 fn preparing_before_the_first_save_is_allowed() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let c = p.open();
     c.prepare(&Model::new(0, &SMALL).state(0).tensors).unwrap();
     std::thread::sleep(Duration::from_millis(200));
     for step in 1..=3 {
-        let s = Model::at(0, &SMALL, step).save(&c, step).unwrap();
-        println!("save {step}: {:?}", s.poll(Level::Ram, false, Duration::from_secs(1)));
+        wait(&Model::at(0, &SMALL, step).save(&c, step).unwrap(), Level::Ram);
     }
     let e = events(&c);
     println!("{e:?}");
@@ -357,6 +349,7 @@ fn a_slot_that_shrank_grows_inside_the_budget() {
 
 #[test]
 fn a_resumed_shard_is_checked_before_it_is_sealed() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
     cfg.keep_last = 1;
@@ -407,6 +400,7 @@ fn a_resumed_shard_is_checked_before_it_is_sealed() {
 
 #[test]
 fn what_is_resumed_from_ram_goes_to_disk_when_it_has_been_read() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
     cfg.disk_every = 2;
@@ -471,6 +465,7 @@ fn a_call_that_was_left_behind_ends_with_its_handle() {
 
 #[test]
 fn nothing_is_made_in_ram_after_the_end() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     for _ in 0..5 {
         let c = Checkpointer::open(p.alone()).unwrap();

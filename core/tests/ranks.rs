@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use crate::common::time::simulated_time;
 use crate::common::{Model, Places, SMALL, close, events, files, gate::Gate, resume, train, wait};
 use tierkeep::{
     ErrorKind, StartOptions,
@@ -209,6 +210,7 @@ fn a_rollback_in_a_running_process_begins_a_new_attempt_on_every_rank() {
 /// A `close` is not to raise for it: the new attempt has the step, and brings it to disk.
 #[test]
 fn what_the_disk_has_not_yet_when_a_newer_attempt_begins_is_not_called_closed() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let held = Arc::new(AtomicBool::new(false));
     let hold = |tier| {
@@ -292,6 +294,7 @@ fn a_job_that_was_asked_to_stop_saves_its_last_step_to_disk_on_every_rank() {
 
 #[test]
 fn the_last_step_of_a_job_is_not_skipped_though_every_slot_is_in_use() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let gate = Gate::default();
     gate.slow.store(true, Ordering::SeqCst);
@@ -401,6 +404,7 @@ fn late_tensors_are_copied_behind_and_early_ones_before_save_returns() {
 
 #[test]
 fn a_rank_that_starts_after_a_finished_job_has_ended_on_the_leader_resumes_too() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let open = |rank| Checkpointer::open(places.config_of(rank, 2)).unwrap();
     let ranks = [open(0), open(1)];

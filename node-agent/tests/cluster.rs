@@ -8,17 +8,13 @@ use std::{
 };
 
 use tempfile::TempDir;
+use tierkeep::testing::ports;
 use tierkeep_agent::cluster::{Cluster, Key, Settings};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// An address on this machine that nobody uses.
-fn free() -> SocketAddr {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
-
 fn settings(name: &str, key: &[u8], seeds: &[SocketAddr]) -> Settings {
-    let at = free();
+    let at = ports::reserve();
     Settings {
         name: name.into(),
         cluster: "test".into(),
@@ -158,7 +154,7 @@ impl Agent {
 
     fn start_by(command: &mut Command, name: &str, seed: Option<SocketAddr>) -> Self {
         let dir = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
-        let (at, key) = (free(), dir.path().join("key"));
+        let (at, key) = (ports::reserve(), dir.path().join("key"));
         std::io::Write::write_all(
             &mut std::fs::File::create(&key).unwrap(),
             b"a key for tests, and no secret\n",

@@ -268,11 +268,6 @@ torch.save(t, path + ".again")
 #[test]
 fn torch_loads_it_without_running_code_from_it() {
     let python = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.venv/bin/python");
-    let has_torch = Command::new(&python).args(["-c", "import torch"]).output();
-    if !has_torch.is_ok_and(|o| o.status.success()) {
-        eprintln!("skipped: there is no torch in {}", python.display());
-        return;
-    }
     let place = Place::new();
     place.train(1, &[5], &StartOptions::default(), of_all_types);
     let (_, to) = file(&place, "out.pt");

@@ -6,3 +6,5 @@ pub mod faulty;
 pub mod hooked;
 #[doc(hidden)]
 pub mod parsers;
+#[doc(hidden)]
+pub mod ports;

@@ -13,19 +13,16 @@ const MIB: u64 = 1 << 20;
 struct Group(PathBuf);
 
 impl Group {
-    fn new(name: &str, bytes: u64) -> Option<Self> {
+    fn new(name: &str, bytes: u64) -> Self {
         let name = format!("tierkeep-test-{}-{name}", std::process::id());
         let v1 = Path::new("/sys/fs/cgroup/memory");
         let (dir, limit) = match v1.is_dir() {
             true => (v1.join(name), "memory.limit_in_bytes"),
             false => (Path::new("/sys/fs/cgroup").join(name), "memory.max"),
         };
-        let made = std::fs::create_dir(&dir);
-        let group = made.is_ok().then(|| Self(dir.clone()));
-        if group.is_none() || std::fs::write(dir.join(limit), bytes.to_string()).is_err() {
-            println!("NOT TESTED: no memory control group can be made here");
-            return None;
-        }
+        std::fs::create_dir(&dir).expect("making a memory control group needs root");
+        let group = Self(dir);
+        std::fs::write(group.0.join(limit), bytes.to_string()).unwrap();
         group
     }
 
@@ -59,9 +56,10 @@ fn bytes(ram: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn an_agent_does_not_start_on_less_memory_than_its_budget() {
     let places = Places::new();
-    let Some(group) = Group::new("small", 256 * MIB) else { return };
+    let group = Group::new("small", 256 * MIB);
     let refused = agent_in(&group, places.ram(), 200).hear("refused");
     assert_eq!(
         refused,
@@ -78,10 +76,10 @@ fn an_agent_does_not_start_on_less_memory_than_its_budget() {
 
 /// The pages of a killed agent's slots stay charged to its group: what counts are the files.
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_restarted_agent_keeps_to_its_budget_whoever_is_charged_for_the_old_pages() {
     let places = Places::new();
-    let groups = ["first", "second"].map(|name| Group::new(name, 400 * MIB));
-    let [Some(first), Some(second)] = groups else { return };
+    let [first, second] = ["first", "second"].map(|name| Group::new(name, 400 * MIB));
     let agent = agent_in(&first, places.ram(), 300);
     agent.hear("serves");
     let mut one = trainer(&places.destination(), places.ram(), 0, 1);

@@ -58,13 +58,14 @@ fn an_idle_run_gives_its_memory_back_after_its_checkpoint_is_durable_and_not_bef
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn what_a_full_disk_refused_is_carried_again_by_a_drain_and_after_its_trainer() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
     let hosted = Hosted::new(settings);
     let at = places.destination().with_file_name("disk");
-    let Some(mount) = Mount::new(&at, "size=1m") else { return };
+    let mount = Mount::new(&at, "size=1m");
     let run = mount.0.join("run");
     let filler = mount.0.join("filler");
     let fill = || {
@@ -178,10 +179,11 @@ fn a_small_run_does_not_wait_behind_a_large_one() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn a_full_tmpfs_refuses_no_trainer_and_its_saves_say_why() {
     let places = Places::new();
     let at = places.destination().with_file_name("shm");
-    let Some(mount) = Mount::new(&at, "size=64m") else { return };
+    let mount = Mount::new(&at, "size=64m");
     let ram = mount.0.join("ram");
     fs::create_dir(&ram).unwrap();
     let _hosted = Hosted::new(settings(&ram));

@@ -15,14 +15,6 @@ use crate::{
 const ONE: u32 = 54_321;
 const TWO: u32 = 54_322;
 
-fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        println!("NOT TESTED: several users need root");
-    }
-    root
-}
-
 fn open_to_all(dir: &Path) {
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o777)).unwrap();
 }
@@ -43,10 +35,9 @@ fn saves(actor: &mut Actor, step: u64) {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn two_users_of_one_agent_cannot_read_or_write_each_others_runs() {
-    if !is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     let (hosted, [first, second]) = agent_for_all(&places, Duration::from_secs(3600));
     let mut one = trainer_as(ONE, &first, places.ram());
@@ -105,10 +96,9 @@ fn agent_for_all(places: &Places, idle: Duration) -> (Hosted, [PathBuf; 2]) {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn what_a_user_puts_in_the_place_of_slots_leads_the_agent_to_no_other_users_files() {
-    if !is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     let (_hosted, [first, second]) = agent_for_all(&places, Duration::from_millis(1500));
     let mut victim = trainer_as(TWO, &second, places.ram());
@@ -141,10 +131,9 @@ fn what_a_user_puts_in_the_place_of_slots_leads_the_agent_to_no_other_users_file
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn what_one_user_leaves_lying_keeps_no_other_waiting() {
-    if !is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     let make = |path: &Path| {
         assert!(std::process::Command::new("mkfifo").arg(path).status().unwrap().success());
@@ -178,10 +167,9 @@ fn what_one_user_leaves_lying_keeps_no_other_waiting() {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn an_agent_of_one_user_serves_that_user_alone() {
-    if !is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     open_to_all(places.ram());
     let _hosted = Hosted::new(settings(places.ram()));

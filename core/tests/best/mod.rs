@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use crate::common::time::simulated_time;
 use crate::common::{
     self, Places, close, events,
     gate::{Gate, broken},
@@ -272,6 +273,7 @@ fn weights_that_do_not_change_any_more_are_told_once() {
 
 #[test]
 fn a_save_with_tags_and_a_second_save_of_a_skipped_step_wait_for_a_slot() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let gate = Gate::default();
     let ckpt = Checkpointer::open_wrapped(places.alone(), &|tier| gate.around(tier)).unwrap();

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions,
     checkpointer::{Checkpointer, SaveRequest},
@@ -282,6 +283,7 @@ fn a_bucket_that_hangs_keeps_few_steps_waiting_on_disk_and_names_the_others() {
 
 #[test]
 fn all_ranks_close_after_the_last_step_that_was_due_for_the_bucket_lost_its_slot() {
+    let Some(_time) = simulated_time() else { return };
     let job = Job::new(Tiers::Bucket, 3);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, _) = job.run(

@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use tierkeep::ids::Id;
-
 /// SplitMix64: neighbouring seeds give unlike numbers.
 pub struct Random(pub u64);
 
@@ -26,10 +24,11 @@ pub fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|v| v.parse().ok())
 }
 
-/// `TIERKEEP_KILL_SEED`, or one that is drawn.
+/// `TIERKEEP_TEST_SEED`. The default is fixed, so that a change fails only for faults of its own;
+/// `make test-long` draws a new seed.
 pub fn seed() -> u64 {
-    let drawn = || u32::from_ne_bytes(Id::random().unwrap().0[..4].try_into().unwrap()).into();
-    number("TIERKEEP_KILL_SEED").unwrap_or_else(drawn)
+    let seed = std::env::var("TIERKEEP_TEST_SEED");
+    seed.map_or(1, |seed| seed.parse().expect("TIERKEEP_TEST_SEED is a number"))
 }
 
 /// One line a fact, each written whole.

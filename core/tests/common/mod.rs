@@ -5,6 +5,7 @@
 pub mod gate;
 pub mod lives;
 pub mod mount;
+pub mod time;
 pub mod whole;
 
 use std::{
@@ -32,8 +33,8 @@ use tierkeep::{
         strided::Address,
         value::{Lib, TensorRef, Value},
     },
-    testing::contract::pattern,
 };
+use tierkeep_test_os::dice::Dice;
 
 /// Sizes in bytes: one of more than a chunk, odd ones, an empty one.
 pub const SIZES: [usize; 5] = [(4 << 20) + 24, 4096, 13, 0, 64 << 10];
@@ -57,6 +58,14 @@ impl Drop for Hosted {
     fn drop(&mut self) {
         self.0.end();
     }
+}
+
+/// A file that the Makefile has installed into `.venv`.
+pub fn installed(file: &str) -> PathBuf {
+    let venv = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.venv");
+    let path = std::env::var_os("TIERKEEP_TEST_VENV").map_or(venv, PathBuf::from).join(file);
+    assert!(path.exists(), "{} is not there: `make test-system` installs it", path.display());
+    path
 }
 
 /// A directory in memory.
@@ -183,8 +192,7 @@ impl Model {
     pub fn train_tensor(&mut self, i: usize, step: u64) {
         let rank = if i == ALIKE { 0 } else { self.rank };
         let seed = step * 1_000_003 + u64::from(rank) * 1009 + i as u64;
-        let trained = pattern(self.tensors[i].len(), seed);
-        self.tensors[i].copy_from_slice(&trained);
+        Dice::new(seed).fill(&mut self.tensors[i]);
     }
 
     pub fn is_at(&self, step: u64) -> bool {

@@ -4,7 +4,7 @@
 //! A trial is one start of a job and its kill; some trials in a row, each with settings of its own,
 //! are a run in one directory. The trainers are this test binary run again, one process a rank.
 //!
-//! `TIERKEEP_KILL_TRIALS` says how often (default 20). `TIERKEEP_KILL_SEED` is the seed of the first
+//! `TIERKEEP_KILL_TRIALS` says how often (default 20). `TIERKEEP_TEST_SEED` is the seed of the first
 //! run, those after it have the next numbers: a run that failed is repeated alone by its own seed,
 //! which the failure prints.
 
@@ -49,7 +49,7 @@ fn a_rank_of_the_job() {
 fn sigkill_at_any_moment_costs_no_complete_checkpoint() {
     let trials = number("TIERKEEP_KILL_TRIALS").unwrap_or(20);
     let seed = seed();
-    println!("{trials} trials, TIERKEEP_KILL_SEED={seed}");
+    println!("{trials} trials, TIERKEEP_TEST_SEED={seed}");
     let (mut left, mut runs, mut sum) = (trials, 0, Sum::default());
     while left > 0 {
         let seed = seed.wrapping_add(runs);
@@ -69,7 +69,7 @@ fn sigkill_at_any_moment_costs_no_complete_checkpoint() {
 fn sigkill_of_the_agent_at_any_moment_costs_no_checkpoint_and_stops_no_training() {
     let kills = number("TIERKEEP_AGENT_KILLS").unwrap_or(15);
     let seed = seed();
-    println!("{kills} kills of agents, TIERKEEP_KILL_SEED={seed}");
+    println!("{kills} kills of agents, TIERKEEP_TEST_SEED={seed}");
     let (mut runs, mut sum) = (0, Sum::default());
     while sum.agents_killed < kills {
         let seed = seed.wrapping_add(runs);
@@ -211,7 +211,7 @@ impl Drop for Run {
             return;
         }
         let (seed, trials) = (self.seed, self.trials);
-        eprintln!("--- again: TIERKEEP_KILL_SEED={seed} TIERKEEP_KILL_TRIALS={trials}");
+        eprintln!("--- again: TIERKEEP_TEST_SEED={seed} TIERKEEP_KILL_TRIALS={trials}");
         eprintln!("--- trial {trials} of the run: {:#?}", self.trial);
         eprintln!("--- {:?}, resumed from {}", self.promised, self.newest);
         for rank in 0..WORLD {

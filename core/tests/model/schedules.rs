@@ -37,9 +37,11 @@ use crate::{common, model::cases};
 fn explore(test: impl Fn() + Clone + Send + Sync + 'static) {
     let (count, mut config) = (5 * cases() as usize, shuttle::Config::new());
     config.stack_size = 1 << 20;
-    let random = shuttle::scheduler::RandomScheduler::new(count);
+    let seed = common::lives::seed();
+    let random = shuttle::scheduler::RandomScheduler::new_from_seed(seed, count);
     shuttle::Runner::new(random, config.clone()).run(test.clone());
-    shuttle::Runner::new(shuttle::scheduler::PctScheduler::new(3, count), config).run(test);
+    shuttle::Runner::new(shuttle::scheduler::PctScheduler::new_from_seed(seed, 3, count), config)
+        .run(test);
 }
 
 /// Lets another thread go on. Unlike `yield_now`, it leaves the priorities of PCT alone.

@@ -13,7 +13,7 @@ use crate::{
         open,
         proxy::{Fate, Proxy, Request},
         servers::{self, Place, port_of},
-        stores::{has_stores, ignoring_checksums},
+        stores::ignoring_checksums,
     },
 };
 
@@ -139,10 +139,8 @@ fn a_training_has_its_checkpoints_on_a_store_with_a_host_for_each_bucket() {
 
 /// What is deleted there stays as an old version.
 #[test]
+#[ignore = "make test-system: needs MinIO and Garage"]
 fn a_training_has_its_checkpoints_in_a_bucket_with_an_object_lock() {
-    if !has_stores() {
-        return;
-    }
     let mut place = servers::minio();
     let port = port_of(&place);
     servers::make_locked_bucket(port, "locked");

@@ -119,12 +119,10 @@ fn sorted(passed: &Mutex<Vec<u32>>) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "make test-system: needs root"]
 fn an_agents_own_keys_are_read_as_the_agent_whomever_its_thread_serves() {
     const NOBODY: u32 = 65534;
-    if !rustix::process::geteuid().is_root() {
-        println!("not root: there is no other user to act for");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let home = Home::new();
     home.keys(KEY);
     let mine = std::fs::Permissions::from_mode(0o600);

@@ -44,6 +44,7 @@ fn uploads(request: &Request, name: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-system: needs Azurite"]
 fn a_part_that_is_damaged_on_its_way_to_azure_is_sent_again() {
     let (proxy, tier) = behind(servers::azure(), ".safetensors", Fate::Flipped, 2);
     let payload = Held::new(13);
@@ -54,6 +55,7 @@ fn a_part_that_is_damaged_on_its_way_to_azure_is_sent_again() {
 }
 
 #[test]
+#[ignore = "make test-system: needs Azurite"]
 fn a_small_file_that_is_damaged_on_its_way_is_sent_again() {
     for place in [servers::azure(), servers::s3()] {
         let (proxy, tier) = behind(place, RECORD, Fate::Flipped, 1);
@@ -64,6 +66,7 @@ fn a_small_file_that_is_damaged_on_its_way_is_sent_again() {
 }
 
 #[test]
+#[ignore = "make test-system: needs Azurite"]
 fn a_link_that_damages_every_upload_gives_an_error_and_no_object() {
     let (_proxy, tier) = behind(servers::azure(), RECORD, Fate::Flipped, usize::MAX);
     let e = tier.create(RECORD, BYTES).map(drop).expect_err("damaged");

@@ -6,7 +6,7 @@
 //! this test binary run again. They reach the server through a proxy, which only tells where they are and
 //! lets the request at which they die pass, come late, or be lost.
 //!
-//! `TIERKEEP_OBJECT_KILLS` says how often (default 12); `TIERKEEP_KILL_SEED` is the seed of the first run,
+//! `TIERKEEP_OBJECT_KILLS` says how often (default 12); `TIERKEEP_TEST_SEED` is the seed of the first run,
 //! those after it have the next numbers.
 
 mod checks;
@@ -49,7 +49,7 @@ fn a_rank_of_the_job() {
 fn sigkill_at_any_moment_costs_no_checkpoint_in_the_bucket_and_leaves_no_parts() {
     let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(12);
     let seed = seed();
-    println!("{kills} kills with a bucket, TIERKEEP_KILL_SEED={seed}");
+    println!("{kills} kills with a bucket, TIERKEEP_TEST_SEED={seed}");
     let (mut left, mut runs, mut sum) = (kills, 0, Sum::default());
     while left > 0 {
         let seed = seed.wrapping_add(runs);
@@ -259,7 +259,7 @@ impl Drop for Run {
             return;
         }
         let (seed, trials) = (self.seed, self.trials);
-        eprintln!("--- again: TIERKEEP_KILL_SEED={seed} TIERKEEP_OBJECT_KILLS={trials}");
+        eprintln!("--- again: TIERKEEP_TEST_SEED={seed} TIERKEEP_OBJECT_KILLS={trials}");
         eprintln!("--- trial {trials} of the run: {:#?}\n--- {:?}", self.trial, self.model);
         eprintln!("--- {:?}, resumes from {}", self.promised, self.newest);
         let ranks = (0..self.model.world()).map(|rank| rank.to_string());

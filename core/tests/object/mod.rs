@@ -61,6 +61,7 @@ fn a_bucket_that_speaks_googles_protocol_keeps_the_contract() {
 }
 
 #[test]
+#[ignore = "make test-system: needs Azurite"]
 fn a_container_that_speaks_azures_protocol_keeps_the_contract() {
     let place = servers::azure();
     open(&place).check().expect("the container is there");

@@ -149,14 +149,14 @@ fn no_upload_waits_for_a_deletion_and_a_clean_close_does() {
 #[test]
 fn a_collection_does_not_abort_an_upload_that_began_after_it() {
     let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
-    let aborted = Arc::new(AtomicBool::new(false));
+    let aborted = Arc::new(Mutex::new(Vec::new()));
     let shared = (sweep.clone(), upload.clone(), aborted.clone());
     let plan = move |request: &mut crate::object::proxy::Request| {
         let (sweep, upload, aborted) = &shared;
         let has = |word| request.target.contains(word);
         match &*request.method {
             "GET" if has("uploads") && !has("rank-") => sweep.pass(),
-            "DELETE" if has("uploadId") => aborted.store(true, SeqCst),
+            "DELETE" if has("uploadId") => aborted.lock().unwrap().push(request.target.clone()),
             _ if request.is_complete() => upload.pass(),
             _ => {}
         }
@@ -169,10 +169,15 @@ fn a_collection_does_not_abort_an_upload_that_began_after_it() {
     until("the collector looks for uploads", || sweep.reached.load(SeqCst));
     let large = save(&ckpt, &[17 << 20], 2);
     until("all parts are sent", || upload.reached.load(SeqCst));
+    // A dead process's upload, which is listed last: when it is aborted, the collector has seen ours.
+    let dead = format!("{:020}/00000001-deaddead/rank-000000-01020304.safetensors", 9);
+    let direct = servers::s3_place(place.url.clone(), servers::s3_port());
+    open(&direct).put(&dead, &crate::object::uploads::dying()).map(drop).expect_err("it dies");
     sweep.open.store(true, SeqCst);
-    std::thread::sleep(Duration::from_millis(500));
+    until("an upload is aborted", || !aborted.lock().unwrap().is_empty());
     upload.open.store(true, SeqCst);
     wait(&large, Level::Object);
     close(&ckpt);
-    assert!(!aborted.load(SeqCst));
+    let aborted = aborted.lock().unwrap();
+    assert!(aborted.iter().all(|target| target.contains("deaddead")), "{aborted:?}");
 }

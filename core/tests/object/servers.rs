@@ -1,13 +1,13 @@
 //! Real servers, one of each for all tests of a process; they end with it. Most tests want the one that
 //! speaks S3, and the test runner may give each a process: all processes share it.
 //!
-//! They come from the registries by `make setup`. One that is not there fails the test: a skip would hide
+//! They come from the registries by `make test` and `make test-system`. One that is not there fails the test: a skip would hide
 //! that nothing was tested.
 
 use std::{
     fs::File,
     io::{Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -21,7 +21,10 @@ use std::{
 use tempfile::TempDir;
 use tierkeep::tier::object::address::Options;
 
-use crate::object::proxy::{Fate, Proxy};
+use crate::{
+    common::installed,
+    object::proxy::{Fate, Proxy},
+};
 
 /// A place in a server's bucket that no other test uses.
 pub(crate) struct Place {
@@ -38,15 +41,7 @@ struct Server {
     _dir: TempDir,
 }
 
-/// A program that `make test` installed.
-fn installed(file: &str) -> PathBuf {
-    let venv = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.venv");
-    let path = std::env::var_os("TIERKEEP_TEST_VENV").map_or(venv, PathBuf::from).join(file);
-    assert!(path.exists(), "{} is not there: `make test` installs it", path.display());
-    path
-}
-
-/// The same for a file of a Python package, whatever Python has it.
+/// A file of a Python package in `.venv`.
 fn packaged(file: &str) -> PathBuf {
     let pythons = std::fs::read_dir(installed("lib")).expect("list");
     let mut found = pythons.flatten().map(|python| python.path().join("site-packages").join(file));
@@ -55,21 +50,8 @@ fn packaged(file: &str) -> PathBuf {
         .unwrap_or_else(|| panic!("{file} is not there: `make test` installs it"))
 }
 
-/// So many ports in a row that are free, and free 10,000 above, where SeaweedFS has gRPC; the first. Below
-/// those that the kernel gives to whoever connects, so that they stay free until the server is there.
-fn free_ports(count: u16) -> u16 {
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    loop {
-        let drawn = TcpListener::bind("127.0.0.1:0").expect("bind").local_addr().expect("address");
-        let first = 10_000 + drawn.port() % 9_000;
-        if (first..first + count).all(|port| free(port) && free(port + 10_000)) {
-            return first;
-        }
-    }
-}
-
 fn free_port() -> u16 {
-    free_ports(1)
+    tierkeep::testing::ports::reserve().port()
 }
 
 /// Starts it and waits until it takes connections. It ends with this process.
@@ -170,8 +152,7 @@ fn running(known: &Path) -> Option<u16> {
 
 fn start_seaweed(until: &str) -> Server {
     let dir = dir();
-    let first = free_ports(4);
-    let ports: Vec<u16> = (first..first + 4).collect();
+    let ports = [(); 4].map(|()| free_port());
     let config = dir.path().join("s3.json");
     let identity = format!(
         r#"{{"identities":[{{"name":"t","credentials":[{{"accessKey":"{}","secretKey":"{}"}},
@@ -238,7 +219,7 @@ pub(crate) fn minio_with_tls() -> Place {
 }
 
 fn start_minio(dir: TempDir) -> Server {
-    let (home, port) = (dir.path().display().to_string(), free_ports(2));
+    let (home, port) = (dir.path().display().to_string(), free_port());
     let args = [
         format!("MINIO_ROOT_USER={}", KEY.0),
         format!("MINIO_ROOT_PASSWORD={}", KEY.1),
@@ -248,7 +229,7 @@ fn start_minio(dir: TempDir) -> Server {
         "--quiet".into(),
         format!("--certs-dir={home}/certs"),
         format!("--address=127.0.0.1:{port}"),
-        format!("--console-address=127.0.0.1:{}", port + 1),
+        format!("--console-address=127.0.0.1:{}", free_port()),
         format!("{home}/data"),
     ];
     start(dir, port, Path::new("env"), &args)
@@ -274,15 +255,13 @@ pub(crate) fn garage() -> Place {
     let secret = "0123456789abcdef".repeat(4);
     static SERVER: OnceLock<Server> = OnceLock::new();
     let server = SERVER.get_or_init(|| {
-        let (dir, port) = (dir(), free_ports(2));
+        let (dir, port, rpc) = (dir(), free_port(), free_port());
         let (home, config) = (dir.path().display().to_string(), dir.path().join("garage.toml"));
         let text = format!(
             "metadata_dir = \"{home}/meta\"\ndata_dir = \"{home}/data\"\ndb_engine = \"sqlite\"\n\
-             replication_factor = 1\nrpc_bind_addr = \"127.0.0.1:{}\"\n\
-             rpc_public_addr = \"127.0.0.1:{}\"\nrpc_secret = \"{secret}\"\n\
-             [s3_api]\ns3_region = \"us-east-1\"\napi_bind_addr = \"127.0.0.1:{port}\"\n",
-            port + 1,
-            port + 1
+             replication_factor = 1\nrpc_bind_addr = \"127.0.0.1:{rpc}\"\n\
+             rpc_public_addr = \"127.0.0.1:{rpc}\"\nrpc_secret = \"{secret}\"\n\
+             [s3_api]\ns3_region = \"us-east-1\"\napi_bind_addr = \"127.0.0.1:{port}\"\n"
         );
         std::fs::write(&config, text).expect("write");
         let program = installed("stores/bin/garage");

@@ -223,16 +223,9 @@ fn a_store_with_a_host_for_each_bucket_is_found_by_it() {
     assert!(e.chain().contains("/none.pem"), "{}", e.chain());
 }
 
-/// `make test` says it when they are not installed.
-pub(crate) fn has_stores() -> bool {
-    std::env::var("TIERKEEP_TEST_STORES").ok().is_none_or(|said| said != "off")
-}
-
 #[test]
+#[ignore = "make test-system: needs MinIO and Garage"]
 fn minio_keeps_the_contract_and_takes_up_a_dead_process_upload() {
-    if !has_stores() {
-        return;
-    }
     let place = servers::minio();
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
     // It lists unfinished uploads only by their whole name.
@@ -241,10 +234,8 @@ fn minio_keeps_the_contract_and_takes_up_a_dead_process_upload() {
 }
 
 #[test]
+#[ignore = "make test-system: needs MinIO and Garage"]
 fn minio_takes_payloads_over_tls_and_encrypts_them() {
-    if !has_stores() {
-        return;
-    }
     let key = ("aws_sse_customer_key_base64", "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=");
     let ways = [
         vec![],
@@ -278,10 +269,8 @@ fn whole_or_error(source: &dyn Source) -> Result<()> {
 }
 
 #[test]
+#[ignore = "make test-system: needs MinIO and Garage"]
 fn a_bucket_that_keeps_old_versions_is_found() {
-    if !has_stores() {
-        return;
-    }
     let mut place = servers::minio();
     let port = servers::port_of(&place);
     place.url = place.url.replace("s3://bucket/", "s3://versioned/");
@@ -374,10 +363,8 @@ fn a_slowed_down_upload_has_few_connections() {
 }
 
 #[test]
+#[ignore = "make test-system: needs MinIO and Garage"]
 fn garage_takes_up_a_dead_process_upload_and_its_writers_look() {
-    if !has_stores() {
-        return;
-    }
     let place = servers::garage();
     goes_on(&place, 1);
     // The whole contract holds too, in a minute and a half, because each `create` waits for other writers.

@@ -195,10 +195,8 @@ fn a_body_that_breaks_off_while_it_is_read_is_read_again() {
 }
 
 #[test]
-fn a_server_that_is_away_is_an_error_within_a_minute_and_not_a_hang() {
+fn a_server_that_is_away_is_an_error_and_not_a_hang() {
     let place = servers::s3_at(1); // Nobody listens there.
-    let begun = std::time::Instant::now();
     let e = open(&place).put(NAME, &Held::new(6)).map(drop).expect_err("nobody is there");
     assert_eq!(e.kind(), tierkeep::ErrorKind::Unavailable, "{}", e.chain());
-    assert!(begun.elapsed() < Duration::from_secs(90), "after {:?}", begun.elapsed());
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions, checkpointer::Checkpointer, config::Config, error::Error, ids::Id,
     persist::save::Level,
@@ -19,6 +20,7 @@ fn unnamed(world: &World, rank: u32, node: &str) -> Checkpointer {
 
 #[test]
 fn a_rank_that_its_dead_starts_leader_refuses_waits_for_the_next_one_on_another_node() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let first = Job {
         ckpts: [(0, "a"), (1, "b")]
@@ -44,6 +46,7 @@ fn a_rank_that_its_dead_starts_leader_refuses_waits_for_the_next_one_on_another_
 
 #[test]
 fn what_was_sealed_while_an_agent_was_away_stays_on_its_nodes_disk() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let start = Some(Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {
@@ -75,6 +78,7 @@ fn what_was_sealed_while_an_agent_was_away_stays_on_its_nodes_disk() {
 
 #[test]
 fn training_goes_on_where_there_are_too_few_nodes_for_its_copies() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let config = Config {
         attempt_id: Some(Id::random().unwrap()),

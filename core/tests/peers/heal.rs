@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, persist::save::Level};
 
 use crate::{
@@ -34,6 +35,7 @@ fn wait_for_holders(world: &World, step: u64, count: usize) -> Vec<String> {
 
 #[test]
 fn survivors_make_the_copies_of_a_lost_node_again_with_nobody_training() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -59,6 +61,7 @@ fn survivors_make_the_copies_of_a_lost_node_again_with_nobody_training() {
 
 #[test]
 fn a_holder_that_is_lost_is_replaced_while_nobody_saves() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -72,6 +75,7 @@ fn a_holder_that_is_lost_is_replaced_while_nobody_saves() {
 
 #[test]
 fn an_older_copy_goes_only_when_the_newer_one_is_confirmed() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -115,6 +119,7 @@ fn held_at(machine: &Machine) -> Vec<u32> {
 
 #[test]
 fn a_holder_whose_agent_was_restarted_makes_copies_of_a_lost_node_again() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -144,6 +149,7 @@ fn a_holder_whose_agent_was_restarted_makes_copies_of_a_lost_node_again() {
 
 #[test]
 fn a_note_that_is_damaged_or_forged_heals_nobody_and_harms_nobody() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 6, 1);
     job.resume();

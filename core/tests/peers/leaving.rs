@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions, checkpointer::Checkpointer, ids::Id, persist::save::Level,
     restore::reader::Reader,
@@ -32,6 +33,7 @@ fn holder(world: &World, step: u64) -> String {
 
 #[test]
 fn what_a_node_that_is_to_go_away_holds_is_held_elsewhere_and_nothing_new_goes_there() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -54,6 +56,7 @@ fn what_a_node_that_is_to_go_away_holds_is_held_elsewhere_and_nothing_new_goes_t
 
 #[test]
 fn a_node_that_is_to_go_away_holds_copies_where_there_is_no_other() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     world.leave("b");
     let mut model = Model::new(0, &SIZES);
@@ -65,6 +68,7 @@ fn a_node_that_is_to_go_away_holds_copies_where_there_is_no_other() {
 
 #[test]
 fn what_is_newest_goes_to_disk_and_bucket_before_its_turn_while_a_ranks_node_is_to_go_away() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let bucket = tempfile::tempdir().unwrap();
     let url = format!("file://{}/run", bucket.path().display());
@@ -111,6 +115,7 @@ fn what_is_newest_goes_to_disk_and_bucket_before_its_turn_while_a_ranks_node_is_
 
 #[test]
 fn a_node_that_is_to_go_away_and_of_which_the_leader_never_hears_keeps_no_save_waiting() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let start = Id::random().unwrap();
     let open = |(rank, node): (u32, &str)| {

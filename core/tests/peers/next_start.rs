@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::{
@@ -39,6 +40,7 @@ fn lose_memory(world: &Arc<World>, node: &str) {
 
 #[test]
 fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
+    let Some(_time) = simulated_time() else { return };
     for replicas in [1, 2] {
         let (world, job) = trained(replicas, Level::Peer);
         job.train([4], Level::Disk);
@@ -52,6 +54,7 @@ fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
 
 #[test]
 fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
+    let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(1, Level::Peer);
     drop(job);
     let (_, lost) = halves(&world, 3, false).unwrap();
@@ -71,6 +74,7 @@ fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
 
 #[test]
 fn a_rank_is_free_for_the_next_start_while_its_agent_looks_for_a_lost_leader() {
+    let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(1, Level::Peer);
     world.lose("a");
     drop(job);
@@ -87,6 +91,7 @@ fn a_rank_is_free_for_the_next_start_while_its_agent_looks_for_a_lost_leader() {
 /// checkpoint from memory.
 #[test]
 fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
+    let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b"];
     let world = World::new(&nodes);
     let job = Job::start(&world, &nodes, 2, 1);
@@ -111,6 +116,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
 
 #[test]
 fn a_step_that_is_saved_again_follows_the_step_before_which_no_node_has_alone() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

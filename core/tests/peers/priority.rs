@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions,
     config::{bucket::Bucket, redundancy::Redundancy},
@@ -31,6 +32,7 @@ fn is_sent_only_after_the_read(job: &Job, is_sent: impl Fn() -> bool) {
 
 #[test]
 fn an_agent_replicates_the_resumed_step_after_the_trainer_has_read_it() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = start_with(&world, &["a"], 1, |config| config.redundancy = Redundancy::Copies);
     assert_eq!(job.resume(), 0);
@@ -41,6 +43,7 @@ fn an_agent_replicates_the_resumed_step_after_the_trainer_has_read_it() {
 
 #[test]
 fn an_agent_uploads_the_resumed_step_after_the_trainer_has_read_it() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);

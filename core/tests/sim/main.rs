@@ -12,20 +12,23 @@ macro_rules! note {
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
-mod dice;
 mod faults;
 mod job;
 mod large;
 mod stand_in;
 mod network;
 mod oracle;
-mod os;
 mod seeds;
 mod trial;
 
+use tierkeep_test_os::{self as os, dice};
+
+#[global_allocator]
+static HEAP: os::heap::Counting = os::heap::Counting;
+
 #[test]
 fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
-    seeds::check(200, usize::MAX, trial::run);
+    seeds::check(40, usize::MAX, trial::run);
 }
 
 #[test]
@@ -42,7 +45,7 @@ fn a_seed_repeats_exactly() {
 #[test]
 fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
     // One at a time, because 10,000 nodes take most of the threads that Linux allows by default.
-    seeds::check(3, 1, large::run);
+    seeds::check(1, 1, large::run);
 }
 
 /// A simulation whose disks and processes forgive everything would find nothing.

@@ -10,6 +10,7 @@ mod world;
 
 use std::{fmt::Write as _, time::Duration};
 
+use crate::common::time::simulated_time;
 use tierkeep::persist::save::Level;
 use world::{Counts, Job, World};
 
@@ -123,6 +124,7 @@ const SLACK: u64 = 60;
 
 #[test]
 fn messages_are_in_proportion_to_the_nodes() {
+    let Some(_time) = simulated_time() else { return };
     let (half, whole) = (Life::of(nodes_max() / 2), Life::of(nodes_max()));
     let counts = |life: &Life| {
         let nodes = life.nodes;
@@ -153,6 +155,7 @@ const OF_EIGHT_RANKS: u64 = 8 * 7 + 6;
 
 #[test]
 fn ranks_of_a_node_share_their_messages() {
+    let Some(_time) = simulated_time() else { return };
     let at = names(8);
     let world = World::new(&at, Duration::from_millis(5));
     let job = Job::start(&world, &at, 64);

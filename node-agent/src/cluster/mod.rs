@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     fn settings(name: &str, seeds: &[&Settings]) -> Settings {
-        let at = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let at = tierkeep::testing::ports::reserve();
         let (name, cluster) = (name.to_owned(), "test".into());
         let (key, labels) = (Key::new(b"key"), BTreeMap::new());
         let seeds = seeds.iter().map(|seed| seed.advertise.to_string()).collect();

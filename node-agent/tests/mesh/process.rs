@@ -1,14 +1,13 @@
 //! An agent as a process of its own, which can be killed.
 
 use std::{
-    net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
 use tempfile::TempDir;
-use tierkeep::{checkpointer::Checkpointer, config::Config};
+use tierkeep::{checkpointer::Checkpointer, config::Config, testing::ports};
 
 use crate::mesh::world::PATIENCE;
 
@@ -22,23 +21,12 @@ pub(crate) struct Process {
     agent: Option<Child>,
 }
 
-/// A port that is free for gossip and for chunks.
-fn free_port() -> u16 {
-    loop {
-        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let port = udp.local_addr().unwrap().port();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-}
-
 impl Process {
     /// Agents of these names, which find each other. `dir` is for what they all have.
     pub(crate) fn start_all<const N: usize>(dir: &Path, names: [&str; N]) -> [Self; N] {
         let key = dir.join("cluster.key");
         std::fs::write(&key, "a key of all these agents").unwrap();
-        let at = names.map(|_| format!("127.0.0.1:{}", free_port()));
+        let at = names.map(|_| ports::reserve().to_string());
         let seeds = at.join(",");
         let mut at = at.into_iter();
         let all = names.map(|name| {

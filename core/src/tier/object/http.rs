@@ -175,7 +175,8 @@ mod tests {
     };
     use crate::util::clock::{Clock, SystemClock};
 
-    const STALLED: Duration = Duration::from_millis(500);
+    /// Long enough that a busy machine does not look like a stalled store.
+    const STALLED: Duration = Duration::from_secs(5);
     /// More than the buffers of two sockets take.
     const LEN: usize = 32 << 20;
 
@@ -183,6 +184,7 @@ mod tests {
     fn send(pause: Duration, most: usize) -> (Result<u16, HttpErrorKind>, Duration) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let url = format!("http://{}/x", listener.local_addr().expect("address"));
+        let (has_ended, ended) = std::sync::mpsc::channel::<()>();
         let server = std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().expect("accept");
             let (mut taken, mut block) = (0, vec![0; 1 << 20]);
@@ -194,7 +196,7 @@ mod tests {
                 }
             }
             match taken < LEN {
-                true => SystemClock.pause(4 * STALLED),
+                true => _ = ended.recv(),
                 false => socket
                     .write_all(b"HTTP/1.1 201 Created\r\ncontent-length: 2\r\n\r\nok")
                     .expect("answer"),
@@ -210,13 +212,14 @@ mod tests {
         let begun = SystemClock.monotonic();
         let answer = wait(client.execute(request));
         let took = SystemClock.monotonic() - begun;
+        drop(has_ended);
         server.join().expect("server");
         (answer.map(|answer| answer.status().as_u16()).map_err(|e| e.kind()), took)
     }
 
     #[test]
     fn a_request_may_take_long_if_it_makes_progress_and_ends_if_it_does_not() {
-        let (answer, took) = send(Duration::from_millis(30), LEN);
+        let (answer, took) = send(Duration::from_millis(200), LEN);
         assert_eq!(answer, Ok(201));
         assert!(took > STALLED, "the server was not slow: {took:?}");
         let (answer, _) = send(Duration::ZERO, 1 << 20);

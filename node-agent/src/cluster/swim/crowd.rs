@@ -46,7 +46,7 @@ struct Process {
 impl Process {
     fn start(seed: SocketAddr) -> Self {
         let dir = tempfile::Builder::new().prefix("tierkeep-test-").tempdir_in("/dev/shm").unwrap();
-        let at = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let at = tierkeep::testing::ports::reserve();
         let [key, config, ram, socket, log] =
             ["key", "agent.toml", "ram", "agent.sock", "log"].map(|name| dir.path().join(name));
         let text = format!(

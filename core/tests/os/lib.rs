@@ -1,6 +1,6 @@
 //! A small operating system for the simulation: processes, threads and time.
 //!
-//! The code under test is tierkeep as it ships, with its threads, locks, sockets and files. This binary
+//! The code under test is tierkeep as it ships, with its threads, locks, sockets and files. This crate
 //! replaces the functions of libc by which that code waits or learns the time (`hooks`). madsim and turmoil
 //! do not fit, because they schedule futures, and the core blocks threads.
 //!
@@ -12,6 +12,10 @@
 //! - A killed process runs no more code, not even destructors.
 //! - No thread waits for time to pass while it holds a lock that processes share, such as a `static` one.
 
+#![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods)] // Only tests use this crate.
+#![allow(clippy::missing_safety_doc)]
+
+pub mod dice;
 pub mod disk;
 pub mod heap;
 mod hooks;

@@ -22,6 +22,13 @@ impl Dice {
         usize::try_from(self.next() % end as u64).unwrap()
     }
 
+    /// Fills `bytes` with random ones.
+    pub fn fill(&mut self, bytes: &mut [u8]) {
+        let (words, rest) = bytes.as_chunks_mut();
+        words.iter_mut().for_each(|word| *word = self.next().to_le_bytes());
+        rest.copy_from_slice(&self.next().to_le_bytes()[..rest.len()]);
+    }
+
     /// True once in `times`.
     pub fn once_in(&mut self, times: usize) -> bool {
         self.below(times) == 0

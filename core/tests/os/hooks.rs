@@ -1,4 +1,4 @@
-//! The functions of libc that this binary replaces. The linker prefers them to libc's own, also for the
+//! The functions of libc that this crate replaces. The linker prefers them to libc's own, also for the
 //! standard library. On a thread outside the simulation each one calls libc.
 //!
 //! Safety, for all of them: the caller keeps the contract of the libc function of the same name, and a hook
@@ -33,7 +33,7 @@ macro_rules! hooks {
     ($(fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty $body:block)*) => {
         mod real {
             use super::*;
-            $(pub unsafe fn $name($($arg: $type),*) -> $result {
+            $(pub(super) unsafe fn $name($($arg: $type),*) -> $result {
                 use std::sync::atomic::AtomicPtr;
                 type Function = unsafe extern "C" fn($($type),*) -> $result;
                 static FOUND: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
@@ -44,7 +44,8 @@ macro_rules! hooks {
                 std::mem::transmute::<*mut c_void, Function>(FOUND.load(Ordering::Relaxed))($($arg),*)
             })*
         }
-        $(#[unsafe(no_mangle)]
+        // AddressSanitizer replaces the same functions, so tests run on real time under it.
+        $(#[cfg_attr(not(sanitizer), unsafe(no_mangle))]
         unsafe extern "C" fn $name($($arg: $type),*) -> $result {
             if CURRENT.get().is_none() {
                 return real::$name($($arg),*);

@@ -12,10 +12,8 @@ const PROCESSES_MAX: usize = 1 << 16;
 static USED: [AtomicUsize; PROCESSES_MAX] = [const { AtomicUsize::new(0) }; PROCESSES_MAX];
 static PEAK: [AtomicUsize; PROCESSES_MAX] = [const { AtomicUsize::new(0) }; PROCESSES_MAX];
 
-struct Counting;
-
-#[global_allocator]
-static HEAP: Counting = Counting;
+/// The global allocator of an executable that calls [`peak`].
+pub struct Counting;
 
 /// The most bytes that a process has had at one time.
 pub fn peak(pid: Pid) -> usize {

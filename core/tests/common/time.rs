@@ -1,0 +1,53 @@
+//! Runs a test on the simulated clock of `tierkeep_test_os`.
+//!
+//! One thread runs at a time, and time passes only while all threads wait. A long wait therefore costs
+//! nothing, and "sleep, then check" means the same on every machine: after any sleep, every thread has
+//! done all that it could do. The test's seed chooses the order of the threads.
+//!
+//! Tests that use child processes, TCP or tokio need real time, and so do tests of parallel threads.
+
+use std::{os::unix::process::CommandExt as _, process::Command};
+
+/// Set in the child process that runs the test.
+const CHILD: &str = "TIERKEEP_TEST_SIMULATED";
+
+/// Ends the simulation when it is dropped.
+pub struct SimulatedTime(());
+
+impl Drop for SimulatedTime {
+    fn drop(&mut self) {
+        tierkeep_test_os::halt();
+    }
+}
+
+/// Use it in the first line of a test: `let Some(_time) = simulated_time() else { return };`.
+///
+/// A simulation needs a process of its own. So this runs the calling test again in a child process, where
+/// it returns `Some`. In the parent it panics if the child failed, and otherwise returns `None`.
+pub fn simulated_time() -> Option<SimulatedTime> {
+    let test = std::thread::current().name().unwrap().to_owned();
+    let seed = super::lives::seed();
+    if std::env::var_os(CHILD).is_some() {
+        // The name is in the seed so that tests that run at the same time draw different ids.
+        tierkeep_test_os::boot(seed ^ u64::from(crc32fast::hash(test.as_bytes())));
+        return Some(SimulatedTime(()));
+    }
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", &test, "--nocapture", "--test-threads=2"]).env(CHILD, "1");
+    // SAFETY: the closure makes one system call.
+    unsafe {
+        child.pre_exec(|| {
+            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+            Ok(())
+        });
+    }
+    let output = child.output().unwrap();
+    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    print!("{out}{err}");
+    assert!(
+        output.status.success() && out.contains("1 passed"),
+        "failed on simulated time with TIERKEEP_TEST_SEED={seed}: {}",
+        output.status
+    );
+    None
+}
