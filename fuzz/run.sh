@@ -11,6 +11,7 @@ shift
 mkdir -p build/fuzz
 echo "building the fuzzers: some minutes the first time" >&2
 RUSTC_WORKSPACE_WRAPPER=$PWD/fuzz/instrument.sh cargo test --workspace --exclude tierkeep-python \
+    --profile optimized \
     --test libfuzzer --features tierkeep-fuzz/libfuzzer --no-run --message-format json-render-diagnostics \
     >build/fuzz/built.json
 fuzzer=$(sed -n 's/.*"executable":"\([^"]*libfuzzer-[^"]*\)".*/\1/p' build/fuzz/built.json)
