@@ -25,6 +25,7 @@ mod released;
 mod replicas;
 mod reshard;
 mod savers;
+mod shared_folder;
 mod tenants;
 mod thousand;
 mod tiers;

@@ -55,7 +55,7 @@ enum At {
     Home(RemoteDecisions),
 }
 
-/// How far a rank's own shard of a step is. A rank reports this to the leader, and no other rank reads it.
+/// How far a rank's own shard of a step is. With agents, only the leader receives these reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RankProgress {
     /// The shard is in RAM.

@@ -27,7 +27,7 @@ use super::{
     peers::PeerLane,
     save::Level,
     shards::{RamShards, Shard},
-    stale_slots::clear_if_embedded,
+    stale_slots::{clear_if_embedded, clear_moved},
 };
 use crate::{
     catalog::{
@@ -488,6 +488,9 @@ impl DiskLane {
             clear_if_embedded(&self.context);
         } else if decisions.is_spread() {
             self.retain()?; // On this node's own disk.
+        }
+        if !self.shards.sees_all_shards() {
+            clear_moved(&self.context);
         }
         Ok(())
     }

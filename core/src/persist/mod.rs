@@ -201,6 +201,12 @@ impl Persister {
             if let Err(e) = self.context.decisions.in_ram(step, StepOutcome::Whole) {
                 tracing::warn!("could not record that step {step} is in RAM: {}", e.chain());
             }
+        } else if !self.context.decisions.is_spread()
+            && let Err(e) = self.shards.report_shards()
+        {
+            // Reported here so that the next start finds the step even if this process is killed now. The
+            // main thread tries again.
+            tracing::warn!("could not record that step {step} is in RAM: {}", e.chain());
         }
         self.context.signal.notify();
     }
@@ -303,7 +309,7 @@ impl Persister {
         if std::mem::take(&mut self.shards.lock().unchecked) {
             self.disk.check_fence()?;
         }
-        self.shards.report_to_leader()?;
+        self.shards.report_shards()?;
         let open: Vec<Shard> =
             self.shards.lock().shards.values().filter(|s| !s.complete).cloned().collect();
         let (mut moved, mut oldest) = (false, None);
@@ -327,6 +333,10 @@ impl Persister {
                     self.disk.check_fence()?;
                     continue;
                 }
+            }
+            if shard.reported {
+                // A report that stays is deleted with the step's other decisions.
+                let _ = self.context.decisions.forget_in_ram(step.0, self.context.config.rank);
             }
             moved = true;
         }

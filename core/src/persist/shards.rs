@@ -15,7 +15,7 @@ mod completeness;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
 };
 
 pub(super) use self::completeness::Completeness;
@@ -49,8 +49,7 @@ pub(crate) struct Shard {
     pub(crate) published: bool,
     /// All ranks have their shards of the step in RAM.
     pub(crate) complete: bool,
-    /// This rank has reported to the leader that the shard is in RAM. Used only if the ranks run on several
-    /// nodes.
+    /// This rank has reported that the shard is in RAM. Used only if the ranks may run on several nodes.
     pub(crate) reported: bool,
     /// The digest of the rank's replicated tensors, for that report. Empty if it has none.
     pub(crate) digest: String,
@@ -99,6 +98,8 @@ pub(super) struct RamShards {
     context: Arc<PersistContext>,
     state: Mutex<ShardState>,
     absent: absent::Absent,
+    /// This node's RAM has had the shards of all saving ranks for some step.
+    has_seen_all: AtomicBool,
 }
 
 impl RamShards {
@@ -110,7 +111,8 @@ impl RamShards {
             unchecked: true,
             ..ShardState::default()
         };
-        Self { context, state: Mutex::new(state), absent: absent::Absent::default() }
+        let (absent, has_seen_all) = Default::default();
+        Self { context, state: Mutex::new(state), absent, has_seen_all }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, ShardState> {
@@ -150,24 +152,25 @@ impl RamShards {
         }
     }
 
-    /// Reports this rank's shards in RAM to the leader. If the ranks run on several nodes, nobody else can
-    /// see them.
-    pub(super) fn report_to_leader(&self) -> Result<()> {
+    /// Reports this rank's shards in RAM, because ranks on other nodes cannot see them.
+    pub(super) fn report_shards(&self) -> Result<()> {
         let decisions = &self.context.decisions;
-        if !decisions.is_spread() {
+        let is_spread = decisions.is_spread();
+        if !is_spread && self.sees_all_shards() {
             return Ok(());
         }
         decisions.resend_reports()?;
         let unreported: Vec<(u64, String)> = {
             let state = self.lock();
             let open = state.shards.values().filter(|s| s.published && !s.reported);
-            open.filter(|s| self.context.is_own(&s.key))
+            open.filter(|s| self.context.is_own(&s.key) && (is_spread || !s.complete))
                 .map(|s| (s.key.step.0, s.digest.clone()))
                 .collect()
         };
         let config = &self.context.config;
         for (step, digest) in unreported {
-            let has_digest = !digest.is_empty() || !config.replicated.is_empty();
+            // In a shared directory, the digest was recorded before the shard was published.
+            let has_digest = is_spread && (!digest.is_empty() || !config.replicated.is_empty());
             decisions.report_in_ram(step, config.rank, has_digest.then_some(&digest))?;
             if let Some(shard) = self.lock().shards.get_mut(&step) {
                 shard.reported = true;

@@ -1,5 +1,5 @@
 //! Frees the memory of ranks that the job no longer has, because the run continues with fewer ranks or with
-//! other ones that save.
+//! other ones that save, and of ranks that now run on another node.
 //!
 //! # Invariants
 //!
@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::survey::survey,
+    catalog::{commit::TierListing, survey::survey},
     config::Config,
     error::{Error, Result},
     format::paths::{CheckpointKey, parse_payload_name},
@@ -19,7 +19,7 @@ use crate::{
     tier::{Tier, memory::slots::SLOTS},
     util::{
         clock::Clock,
-        lock::{Ownership, rank_lock},
+        lock::{Ownership, live_lock, rank_lock},
     },
 };
 
@@ -28,6 +28,50 @@ impl Persister {
     pub(crate) fn clear_strangers(&self) {
         clear_if_embedded(&self.context);
     }
+
+    /// As [`clear_moved`], before this start has a checkpoint on disk. Frees nothing while the checkpoint
+    /// that it resumed from is not on disk either.
+    pub(crate) fn clear_moved(&self) -> bool {
+        let is_on_disk = |key| TierListing::of(&*self.context.disk, &key).is_ok_and(|l| l.sealed);
+        self.context.record.parent.is_none_or(|parent| is_on_disk(parent.key()))
+            && clear_moved(&self.context)
+    }
+}
+
+/// Without an agent, frees what earlier starts left in this node's RAM for ranks that do not run here now.
+/// No other rank would reuse those slots. True if something was freed.
+pub(super) fn clear_moved(context: &PersistContext) -> bool {
+    context.is_embedded
+        && try_to_clear_moved(context).unwrap_or_else(|e| {
+            tracing::warn!("could not free the memory of ranks on other nodes: {}", e.chain());
+            false
+        })
+}
+
+fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
+    let (ram, config, mut freed) = (&*context.ram, &context.config, false);
+    // A rank that has ended may have left the only copy of a step of this start, or of a newer one.
+    let is_needed = |rank: Rank| -> Result<bool> {
+        let mut found = survey(&[ram])?;
+        found.retain(|found| found.key.attempt.number >= context.record.attempt.number);
+        Ok(found.iter().flat_map(|found| &found.listings).any(|listing| listing.has(rank)))
+    };
+    for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {
+        let lock = live_lock(&config.ram_dir(), rank);
+        // A rank without this file belongs to an agent.
+        if !lock.exists() {
+            continue;
+        }
+        match Ownership::take(&lock, "its memory", Duration::ZERO, &*context.clock) {
+            Ok(_lock) if !is_needed(rank)? => {
+                clear(ram, rank, None)?;
+                freed = true;
+            }
+            Ok(_) | Err(Error::Fenced { .. }) => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(freed)
 }
 
 /// If the leader runs in its trainer's process, frees the memory of such ranks on this node. An agent does
@@ -73,6 +117,13 @@ fn try_to_clear(
 
 /// Ranks that have files in this node's RAM, but are not among those that save.
 fn strangers(ram: &dyn Tier, config: &Config) -> Result<BTreeSet<Rank>> {
+    let mut ranks = ranks_in(ram)?;
+    ranks.retain(|rank| !config.savers.contains(&rank.0));
+    Ok(ranks)
+}
+
+/// Ranks that have files in this node's RAM.
+fn ranks_in(ram: &dyn Tier) -> Result<BTreeSet<Rank>> {
     let mut ranks = BTreeSet::new();
     for found in survey(&[ram])? {
         for listing in &found.listings {
@@ -83,7 +134,6 @@ fn strangers(ram: &dyn Tier, config: &Config) -> Result<BTreeSet<Rank>> {
         let number = entry.name.strip_prefix("rank-").and_then(|rest| rest.get(..6));
         ranks.extend(number.and_then(|digits| digits.parse().ok()).map(Rank));
     }
-    ranks.retain(|rank| !config.savers.contains(&rank.0));
     Ok(ranks)
 }
 

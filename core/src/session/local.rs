@@ -360,14 +360,16 @@ impl LocalSession {
         Ok(())
     }
 
-    /// Runs `work`. If memory is short, frees the memory of dead runs and runs `work` once more.
+    /// Runs `work`. If memory is short, frees the memory of dead runs and of ranks that have moved to
+    /// another node, and runs `work` once more.
     fn with_room<T>(&self, work: impl Fn() -> Result<T>) -> Result<T> {
         let done = work();
         if self.live.is_none() || !matches!(done, Err(Error::Budget { .. })) {
             return done;
         }
         let freed = reclaim::reclaim(&self.storage.config, &*self.storage.clock);
-        if freed.is_empty() {
+        let has_moved = self.running().is_some_and(|(_, persister)| persister.clear_moved());
+        if freed.is_empty() && !has_moved {
             return done;
         }
         freed.into_iter().for_each(|text| self.storage.observer.info("memory_freed", None, text));

@@ -18,6 +18,7 @@ mod follower;
 mod leader;
 pub(crate) mod locate;
 pub(crate) mod other_ranks;
+mod rescue;
 mod silent;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -27,6 +28,7 @@ use self::{
     follower::{Asking, join_elsewhere},
     leader::{AGAIN, own_record, record_decision, withdraw, withdraw_dead},
     locate::{locate_shard, savers_of},
+    rescue::{Responder, record_other_node},
 };
 use crate::{
     catalog::{
@@ -110,17 +112,22 @@ const POLL: Duration = Duration::from_millis(10);
 const POLL_TOLD: Duration = Duration::from_millis(50);
 
 pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) -> Result<Started> {
-    let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
+    let mut deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
         return lead(storage, how, decision, &deadline);
     }
     let (mut refused, mut asking) = (None, Asking::default());
+    let mut responder = Responder::default();
     let mut silence = Some(Deadline::after(&*storage.clock, REPORT_AFTER));
     loop {
         let seen = storage.signal.seen();
         let joined = match storage.peers.as_ref().filter(|_| storage.is_spread()) {
             Some(peers) => join_elsewhere(storage, peers, decision, &mut asking).transpose(),
             None => {
+                if responder.respond(storage, decision)? {
+                    deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
+                    silence = None;
+                }
                 let record = leaders_record(storage, decision)?;
                 record.map(|record| join_attempt(storage, &record, &KnownLocations::Nowhere))
             }
@@ -308,6 +315,7 @@ fn join_attempt(
         found?
     } else {
         claim()?;
+        record_other_node(storage, record)?;
         find()?
     };
     let stands = ParentDurability::of(storage, record)?;

@@ -235,6 +235,14 @@ pub(crate) fn rank_lock(destination: &Path, rank: Rank) -> PathBuf {
     destination.join(format!("_locks/rank-{:06}", rank.0))
 }
 
+/// Directory in a run's ram tier with a lock for each live rank that has no agent.
+pub(crate) const LIVE: &str = "_live";
+
+/// The lock beside a rank's slots.
+pub(crate) fn live_lock(ram_dir: &Path, rank: Rank) -> PathBuf {
+    ram_dir.join(format!("{LIVE}/{:06}", rank.0))
+}
+
 fn id_of(meta: &std::fs::Metadata) -> FileId {
     (meta.dev(), meta.ino())
 }

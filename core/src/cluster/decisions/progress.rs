@@ -3,12 +3,14 @@
 //! In a shared directory each report is a decision of its own, `<topic>-<rank>`. On several nodes, reports
 //! travel in the background, and the leader's agent keeps them (`reports`).
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
-use super::{At, Decisions, RankProgress, WHOLE, local::LocalDecisions, reason_in};
+use super::{At, Decisions, RankProgress, StepOutcome, WHOLE, local::LocalDecisions, reason_in};
 use crate::error::Result;
 
 const CLOSED: &str = "bye";
+/// The decision that not all ranks in a shared directory are on the leader's node.
+const SEVERAL_NODES: &str = "nodes";
 
 fn topic(what: RankProgress, step: u64) -> String {
     format!("{}{step:020}", what.prefix())
@@ -50,6 +52,47 @@ impl Decisions {
         self.report(rank, digest.into_iter().chain([in_ram]).collect())
     }
 
+    /// In a shared directory: deletes that report, after the step's outcome in RAM was recorded. All ranks
+    /// list the directory often, so it must not grow by one entry for each rank and step.
+    pub(crate) fn forget_in_ram(&self, step: u64, rank: u32) -> Result<()> {
+        match &self.at {
+            At::Here(local) if !self.spread => {
+                local.forget(&format!("{}-{rank}", topic(RankProgress::InRam, step)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// In a shared directory: the steps that all `savers` had in RAM. The value is false if the job ended
+    /// before any rank had noticed that.
+    pub(crate) fn complete_in_ram(&self, savers: &[u32]) -> Result<BTreeMap<u64, bool>> {
+        let prefix = RankProgress::InRam.prefix();
+        let mut reports = BTreeMap::<u64, usize>::new();
+        for name in self.names(prefix)? {
+            let step = name[prefix.len()..].split('-').next().and_then(|step| step.parse().ok());
+            step.into_iter().for_each(|step| *reports.entry(step).or_default() += 1);
+        }
+        reports.retain(|_, count| *count >= savers.len());
+        let mut complete: BTreeMap<u64, bool> = reports.keys().map(|step| (*step, false)).collect();
+        for step in self.steps("ram-")? {
+            match self.was_in_ram(step)? {
+                Some(StepOutcome::Whole) => complete.insert(step, true),
+                _ => complete.remove(&step),
+            };
+        }
+        Ok(complete)
+    }
+
+    /// In a shared directory: records that some rank does not share the leader's RAM.
+    pub(crate) fn record_several_nodes(&self) -> Result<()> {
+        self.record(SEVERAL_NODES, WHOLE).map(drop)
+    }
+
+    /// Whether [`record_several_nodes`](Self::record_several_nodes) was called.
+    pub(crate) fn has_several_nodes(&self) -> Result<bool> {
+        Ok(self.get(SEVERAL_NODES)?.is_some())
+    }
+
     /// Reports that the rank's node has its parity of `step`, with the digest of the layout.
     pub(crate) fn report_parity(&self, step: u64, rank: u32, digest: String) -> Result<()> {
         self.report(rank, vec![(topic(RankProgress::Held, step), digest)])
@@ -78,7 +121,7 @@ impl Decisions {
         }
     }
 
-    /// For the leader: those of `ranks` that have not reported `what` for `step`.
+    /// Those of `ranks` that have not reported `what` for `step`. With agents, only the leader knows this.
     pub(crate) fn ranks_missing(
         &self,
         step: u64,

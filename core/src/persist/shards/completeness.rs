@@ -1,10 +1,14 @@
 //! Whether a step is complete in RAM: what a rank can see of it, and what the ranks have recorded.
 //!
+//! Ranks that share a directory may or may not share their RAM. So each of them reports its shards in the
+//! directory, until it has seen the shards of all ranks in its own node's RAM. On one node that happens at
+//! the first step.
+//!
 //! # Invariants
 //!
 //! - If a step was complete in RAM, every rank reports it as complete, even a rank that checks late.
 
-use std::sync::Once;
+use std::sync::{Once, atomic::Ordering};
 
 use super::RamShards;
 use crate::{
@@ -30,10 +34,24 @@ pub(in crate::persist) enum Completeness {
 }
 
 impl RamShards {
+    /// True once it is known that this node's RAM has the shards of all saving ranks, or that no other
+    /// rank saves.
+    pub(in crate::persist) fn sees_all_shards(&self) -> bool {
+        self.context.config.savers.len() == 1 || self.has_seen_all.load(Ordering::Relaxed)
+    }
+
     pub(in crate::persist) fn missing_in_ram(&self, key: &CheckpointKey) -> Result<Vec<u32>> {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
         if !decisions.is_spread() {
-            return Ok(TierListing::of(&*self.context.ram, key)?.missing(savers));
+            let list = || TierListing::of(&*self.context.ram, key);
+            if self.sees_all_shards() {
+                return Ok(list()?.missing(savers));
+            }
+            // Read the reports first: then a reported shard that is not listed is on another node.
+            let unreported = decisions.ranks_missing(key.step.0, RankProgress::InRam, savers)?;
+            let listing = list()?;
+            self.has_seen_all.fetch_or(listing.missing(savers).is_empty(), Ordering::Relaxed);
+            return Ok(listing.missing(&unreported));
         }
         // The leader's record decides. Until it exists, any of the other ranks may be missing.
         match self.context.config.leads() {
@@ -72,7 +90,7 @@ impl RamShards {
         }
         let mut seen = StepOutcome::Whole;
         if !self.has_equal_digests(key.step.0)? {
-            if decisions.is_spread() {
+            if self.has_remote_shards() {
                 seen = StepOutcome::GivenUp("replicated tensors differ between the ranks".into());
                 return decisions.in_ram(key.step.0, seen).map(Some);
             }
@@ -97,6 +115,11 @@ impl RamShards {
         decisions.in_ram(key.step.0, seen).map(Some)
     }
 
+    /// For a step that no rank is missing of: whether some of its manifests are on other nodes.
+    fn has_remote_shards(&self) -> bool {
+        self.context.decisions.is_spread() || !self.sees_all_shards()
+    }
+
     /// Whether the replicated tensors are equal, by the digests that the ranks recorded, so that no
     /// manifest has to be read. A rank without replicated tensors may record nothing. If the user declared
     /// which tensors are replicated, every rank has to.
@@ -104,7 +127,7 @@ impl RamShards {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
         let said = decisions.all_digests(step, savers)?;
         let all = said.len() == savers.len() || self.context.config.replicated.is_empty();
-        if all && decisions.is_spread() && said.iter().any(|words| words == TOO_MUCH) {
+        if all && self.has_remote_shards() && said.iter().any(|words| words == TOO_MUCH) {
             // No node can read the manifests of all others, so nothing proves a difference either.
             static REPORTED: Once = Once::new();
             REPORTED.call_once(|| {

@@ -24,6 +24,7 @@ use crate::{
     config::Config,
     error::{Context, Error, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
+    ids::Rank,
     restore::origin::{Origin, id_of},
     tier::{
         Tier,
@@ -32,12 +33,10 @@ use crate::{
     },
     util::{
         clock::Clock,
-        lock::{Ownership, is_held},
+        lock::{LIVE, Ownership, is_held, live_lock},
     },
 };
 
-/// Directory in a run's ram tier with a lock for each live rank.
-const LIVE: &str = "_live";
 /// Directories that only agents create in a run's ram tier.
 const OF_AGENTS: [&str; 2] = ["_held", "_agent"];
 
@@ -47,7 +46,7 @@ const OF_AGENTS: [&str; 2] = ["_held", "_agent"];
 /// Another live process uses these slots. This happens if the run's directory was deleted while that
 /// process was running, and was created again.
 pub(super) fn announce(config: &Config, clock: &dyn Clock) -> Result<Ownership> {
-    let path = config.ram_dir().join(format!("{LIVE}/{:06}", config.rank));
+    let path = live_lock(&config.ram_dir(), Rank(config.rank));
     let what = format!("the memory of rank {} of {}", config.rank, config.destination.display());
     Ownership::beside_slots(&path, &what, config.lock_wait, clock)
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::{
-    KnownReplicas, StartOptions,
+    KnownReplicas, StartOptions, rescue,
     silent::{Answering, LATE_PART},
 };
 use crate::{
@@ -135,12 +135,15 @@ pub(super) fn record_decision(
 ) -> Result<(AttemptRecord, KnownReplicas)> {
     let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
     let mut around = Around::find(storage, &how.wish, !chosen && !how.fresh)?;
-    let silent = std::mem::take(&mut around.silent);
+    let mut silent = std::mem::take(&mut around.silent);
     let mut wholes = std::mem::take(&mut around.wholes);
-    let tiers = around.nearest_first();
+    let mut tiers = around.nearest_first();
     let attempts = around.attempts(&how.wish)?;
     attempts.keep_copied(&around.deciding())?;
     keep_records(&attempts, &around.durable_first(), &around.own())?;
+    if rescue::lead(storage, how, decision, &attempts, &mut silent)? {
+        tiers.retain(|tier| tier.kind() != TierKind::Ram); // Ranks on other nodes cannot read it.
+    }
     let mut decided = match how.replaces() {
         Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut wholes)?,
         None => decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?,

@@ -1,0 +1,345 @@
+//! Jobs on several nodes that share only the run's folder. Each node has its own RAM directory.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tierkeep::{
+    StartOptions,
+    agent::server::AgentServer,
+    catalog::resume_point::ResumeRequest,
+    checkpointer::Checkpointer,
+    config::Config,
+    ids::Step,
+    persist::save::{Level, Save},
+    restore::reader::Reader,
+    state::replicated::Rule,
+};
+
+use crate::common::{
+    self, Model, SMALL, close, events, files, flip, gate::Gate, read_whole, resume, wait,
+};
+
+/// Two nodes and the folder that they share. Every third step goes to disk.
+struct Cluster {
+    folder: tempfile::TempDir,
+    rams: [tempfile::TempDir; 2],
+}
+
+impl Cluster {
+    fn new() -> Self {
+        Self { folder: tempfile::tempdir().unwrap(), rams: [common::ram(), common::ram()] }
+    }
+
+    fn run(&self) -> PathBuf {
+        self.folder.path().join("run")
+    }
+
+    /// The settings of each rank. `nodes` has the node of each rank.
+    fn configs(&self, nodes: &[usize]) -> impl Iterator<Item = Config> {
+        let world = u32::try_from(nodes.len()).unwrap();
+        (0..).zip(nodes).map(move |(rank, node)| {
+            let config = common::config(&self.run(), self.rams[*node].path(), rank, world);
+            Config { agent: None, disk_every: 3, ..config }
+        })
+    }
+
+    fn open(&self, nodes: &[usize]) -> Vec<Checkpointer> {
+        self.open_with(nodes, |_| {})
+    }
+
+    fn open_with(&self, nodes: &[usize], change: impl Fn(&mut Config)) -> Vec<Checkpointer> {
+        let open = |mut config| {
+            change(&mut config);
+            Checkpointer::open(config).unwrap()
+        };
+        self.configs(nodes).map(open).collect()
+    }
+
+    /// Runs a new job up to step `last`, and ends it as a kill does: RAM stays as it is.
+    fn kill_after(&self, nodes: &[usize], last: u64) {
+        let ranks = self.open(nodes);
+        assert_eq!(resume_all(&ranks), 0);
+        train(&ranks, 1..=last);
+    }
+
+    fn wipe(&self, node: usize) {
+        std::fs::remove_dir_all(self.rams[node].path()).unwrap();
+        std::fs::create_dir(self.rams[node].path()).unwrap();
+    }
+
+    /// The steps that have files on disk, and whether each is sealed.
+    fn on_disk(&self) -> Vec<(u64, bool)> {
+        let steps = Reader::open(&self.run(), None).unwrap().steps().unwrap();
+        steps.iter().map(|info| (info.key.step.0, info.sealed)).collect()
+    }
+
+    /// The files in a node's RAM whose names contain all these words.
+    fn in_ram(&self, node: usize, words: &[&str]) -> Vec<PathBuf> {
+        let root = self.rams[node].path();
+        let has_all = |path: &&PathBuf| words.iter().all(|w| path.to_string_lossy().contains(w));
+        files(root).iter().filter(has_all).map(|path| root.join(path)).collect()
+    }
+}
+
+/// Runs `work` on all ranks at once.
+fn on_all<T: Send>(ranks: &[Checkpointer], work: impl Fn(&Checkpointer) -> T + Sync) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = ranks.iter().map(|ckpt| scope.spawn(|| work(ckpt))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// The step that all ranks resume from, with every bit checked.
+fn resume_all(ranks: &[Checkpointer]) -> u64 {
+    let steps = on_all(ranks, |ckpt| resume(ckpt, &SMALL).unwrap());
+    assert!(steps.iter().all(|step| *step == steps[0]), "the ranks resume from {steps:?}");
+    steps[0]
+}
+
+fn save_all(ranks: &[Checkpointer], step: u64) -> Vec<Save> {
+    let save = |ckpt: &Checkpointer| Model::at(ckpt.config().rank, &SMALL, step).save(ckpt, step);
+    ranks.iter().map(|ckpt| save(ckpt).unwrap()).collect()
+}
+
+/// Saves each step on all ranks, and waits for the last tier that it is due for.
+fn train(ranks: &[Checkpointer], steps: impl IntoIterator<Item = u64>) {
+    for step in steps {
+        let level = if step.is_multiple_of(3) { Level::Disk } else { Level::Ram };
+        save_all(ranks, step).iter().for_each(|save| wait(save, level));
+    }
+}
+
+fn assert_warned(ckpt: &Checkpointer, words: &str) {
+    let events = events(ckpt);
+    let is_it = |event: &String| event.starts_with("passed_over: ") && event.contains(words);
+    assert!(events.iter().any(is_it), "{events:?}");
+}
+
+fn replicate_t1(config: &mut Config) {
+    config.replicated = vec![Rule { pattern: "t1".into(), ranks: vec![0, 1] }];
+}
+
+#[test]
+fn nodes_that_share_a_folder_write_checkpoints_and_free_their_memory() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open_with(&[0, 0, 1, 1], |config| config.keep_last = 2);
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, 1..=12);
+    on_all(&ranks, close);
+    assert_eq!(ranks.iter().flat_map(events).collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(cluster.on_disk(), [(9, true), (12, true)]);
+    for node in 0..2 {
+        assert_eq!(cluster.in_ram(node, &["rank-"]), [] as [PathBuf; 0]);
+    }
+    // The disk has the newest step, so rank 0 does not wait for the others.
+    for ckpt in &cluster.open(&[0, 0, 1, 1]) {
+        assert_eq!(resume(ckpt, &SMALL).unwrap(), 12);
+    }
+}
+
+#[test]
+fn ranks_on_two_nodes_reuse_slots_without_waiting_for_each_other() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 1, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    on_all(&ranks, |ckpt| {
+        let save = |step| Model::at(ckpt.config().rank, &SMALL, step).save(ckpt, step).unwrap();
+        let saves: Vec<Save> = (1..=30).map(save).collect();
+        close(ckpt);
+        saves.iter().for_each(|save| wait(save, Level::Ram));
+        wait(&saves[29], Level::Disk);
+    });
+}
+
+#[test]
+fn a_step_is_not_complete_before_the_other_node_has_saved_it() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, 1..=4);
+    let save = save_all(&ranks[..1], 5).remove(0);
+    assert!(!save.poll(Level::Ram, false, Duration::from_millis(100)).unwrap());
+    drop(ranks);
+    assert_eq!(resume_all(&cluster.open(&[0, 1])), 4);
+}
+
+#[test]
+fn a_killed_job_resumes_from_the_ram_of_its_nodes_wherever_its_ranks_run() {
+    // After step 2 the disk has no checkpoint, after step 5 an older one.
+    for (nodes, last) in [([0, 0, 1, 1], 2), ([1, 1, 0, 0], 5), ([1, 0, 1, 0], 5)] {
+        let cluster = Cluster::new();
+        cluster.kill_after(&[0, 0, 1, 1], last);
+        let ranks = cluster.open(&nodes);
+        assert_eq!(resume_all(&ranks), last, "{nodes:?}");
+        assert_eq!(cluster.on_disk().last(), Some(&(last, true)));
+        train(&ranks, last + 1..=6);
+        on_all(&ranks, close);
+        for node in 0..2 {
+            assert_eq!(cluster.in_ram(node, &["rank-"]), [] as [PathBuf; 0], "{nodes:?}");
+        }
+    }
+}
+
+#[test]
+fn a_step_survives_a_kill_as_soon_as_all_saves_have_returned() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    for (rank, ckpt) in (0..).zip(ranks) {
+        Model::at(rank, &SMALL, 1).save(&ckpt, 1).unwrap();
+    }
+    assert_eq!(resume_all(&cluster.open(&[0, 1])), 1);
+}
+
+#[test]
+fn after_a_node_lost_its_ram_all_ranks_resume_from_disk_with_a_warning() {
+    for (wiped, last, resumed) in [(&[0][..], 5, 3), (&[1], 5, 3), (&[0, 1], 5, 3), (&[1], 2, 0)] {
+        let cluster = Cluster::new();
+        cluster.kill_after(&[0, 1], last);
+        let before = cluster.on_disk();
+        wiped.iter().for_each(|node| cluster.wipe(*node));
+        let ranks = cluster.open(&[0, 1]);
+        assert_eq!(resume_all(&ranks), resumed, "{wiped:?}");
+        assert_warned(&ranks[0], "no node of this job has the shard of rank");
+        assert_eq!(cluster.on_disk(), before, "a part of the lost step was copied");
+        train(&ranks, resumed + 1..=6);
+    }
+}
+
+#[test]
+fn a_step_that_was_killed_on_its_way_to_disk_is_finished_after_the_ranks_swap_nodes() {
+    let (cluster, gate) = (Cluster::new(), Gate::default());
+    let open = |config: Config| {
+        let is_slow = config.rank == 1;
+        Checkpointer::open_wrapped(config, &|tier| if is_slow { gate.around(tier) } else { tier })
+    };
+    let ranks: Vec<_> = cluster.configs(&[0, 1]).map(|config| open(config).unwrap()).collect();
+    assert_eq!(resume_all(&ranks), 0);
+    gate.slow.store(true, Ordering::SeqCst);
+    let saves = save_all(&ranks, 3);
+    assert!(saves[0].poll(Level::Disk, true, Duration::from_secs(30)).unwrap());
+    drop(ranks);
+    cluster.wipe(0);
+    let ranks = cluster.open(&[1, 0]);
+    assert_eq!(resume_all(&ranks), 3);
+    gate.slow.store(false, Ordering::SeqCst);
+}
+
+#[test]
+fn a_damaged_shard_in_ram_is_not_copied_to_disk() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 5);
+    flip(&cluster.in_ram(1, &[&format!("{:020}", 5), ".safetensors"])[0], 200_000);
+    let ranks = cluster.open(&[0, 1]);
+    assert_eq!(resume_all(&ranks), 3);
+    assert_warned(&ranks[0], "step 5");
+}
+
+#[test]
+fn a_rank_that_does_not_start_is_an_error_unless_an_older_step_is_accepted() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 5);
+    let ranks = cluster.open_with(&[0, 1], |c| c.attempt_wait = Duration::from_millis(50));
+    let error = resume(&ranks[0], &SMALL).unwrap_err().to_string();
+    assert!(error.contains("rank 1, whose node may have step 5"), "{error}");
+    let wish = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
+    let found = ranks[0].begin(&StartOptions { wish, ..StartOptions::default() }).unwrap();
+    assert_eq!(found.unwrap().step().0, 3);
+    assert_warned(&ranks[0], "step 5");
+}
+
+#[test]
+fn a_running_job_rolls_back_to_a_step_in_the_ram_of_its_nodes() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, 1..=5);
+    let wish = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
+    let how = StartOptions { wish, rollback: true, ..StartOptions::default() };
+    on_all(&ranks, |ckpt| {
+        let found = ckpt.begin(&how).unwrap().unwrap();
+        assert_eq!(found.step().0, 4);
+        read_whole(&found, &SMALL).unwrap();
+    });
+    train(&ranks, 5..=6);
+}
+
+#[test]
+fn a_rank_that_does_not_save_resumes_from_the_ram_of_another_node() {
+    for nodes in [[0, 1], [1, 0]] {
+        let cluster = Cluster::new();
+        let ranks = cluster.open_with(&[0, 1], |config| config.savers = vec![0]);
+        assert_eq!(resume_all(&ranks), 0);
+        train(&ranks, 1..=5);
+        drop(ranks);
+        assert_eq!(resume_all(&cluster.open_with(&nodes, |config| config.savers = vec![0])), 5);
+    }
+}
+
+#[test]
+fn replicated_tensors_are_compared_between_nodes_and_restored_on_both() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open_with(&[0, 1], replicate_t1);
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, [1]);
+    let mut models = [0, 1].map(|rank| Model::at(rank, &SMALL, 2));
+    models[1].train_tensor(common::ALIKE, 7);
+    for save in [0, 1].map(|rank| models[rank].save(&ranks[rank], 2).unwrap()) {
+        let error = save.poll(Level::Ram, false, Duration::from_secs(30)).unwrap_err();
+        assert!(error.to_string().contains("replicated tensors differ"), "{error}");
+    }
+    drop(ranks);
+    assert_eq!(resume_all(&cluster.open_with(&[0, 1], replicate_t1)), 1);
+}
+
+#[test]
+fn the_step_that_a_job_stops_after_reaches_the_shared_folder() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    for step in 2..=4 {
+        // Only rank 1 has got the signal.
+        let stops = [1, 0].map(|rank| ranks[rank].stop_requested(step, 1, rank == 1));
+        assert_eq!(stops, [step == 4; 2]);
+        save_all(&ranks, step);
+    }
+    on_all(&ranks, close);
+    assert_eq!(cluster.on_disk().last(), Some(&(4, true)));
+}
+
+#[test]
+fn agents_that_do_not_know_each_other_resume_from_ram_and_drain_to_the_shared_folder() {
+    let cluster = Cluster::new();
+    let agents = cluster.rams.each_ref().map(|ram| {
+        let (agent, listener) = AgentServer::open(common::settings(ram.path())).unwrap();
+        let serving = Arc::clone(&agent);
+        std::thread::spawn(move || serving.serve(&listener).unwrap());
+        agent
+    });
+    let with_agent = |config: &mut Config| config.agent = Some(config.ram_root.join("agent.sock"));
+    for (first, last) in [(1, 5), (6, 8)] {
+        let ranks = cluster.open_with(&[0, 1], with_agent);
+        assert_eq!(resume_all(&ranks), first - 1);
+        train(&ranks, first..=last);
+    }
+    for agent in &agents {
+        assert!(agent.drain(Duration::from_secs(30)).iter().all(|rank| rank.durable));
+    }
+    assert_eq!(cluster.on_disk().last(), Some(&(8, true)));
+    agents.iter().for_each(|agent| agent.end());
+}
+
+#[test]
+fn ranks_on_one_node_stop_reporting_their_shards_in_the_folder() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 0]);
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, [1]);
+    save_all(&ranks[1..], 2);
+    let decisions = files(&cluster.run().join("_decisions"));
+    let report = format!("inram-{:020}-1", 2);
+    assert!(!decisions.iter().any(|p| p.ends_with(&report) || p.ends_with("nodes")));
+}
