@@ -107,7 +107,8 @@ pub struct Settings {
     /// How many trainers may be connected at once.
     pub trainers_max: usize,
     /// When a trainer has been gone for this long, its rank's newest checkpoint goes to disk, whatever
-    /// the schedule says. After that the memory is freed.
+    /// the schedule says. After that the memory is freed, and so are replicas and parity of
+    /// checkpoints that are on disk.
     pub idle: Duration,
 }
 
@@ -133,6 +134,8 @@ pub struct AgentServer {
     transfers: Mutex<Transfers>,
     /// Replicas for ranks of other nodes, by the run's directory and the rank.
     replica_stores: Mutex<HashMap<(PathBuf, u32), Stand>>,
+    /// The runs whose replicas and parity are freed after their jobs.
+    tracked_runs: self::peers::expiry::TrackedRuns,
     /// Ranks of lost nodes whose replicas this node has to repair.
     healing: Mutex<HashMap<(PathBuf, u32), self::peers::repair::Repair>>,
     /// Ranks that are expected on this node, and whose shards are being fetched.
@@ -204,6 +207,7 @@ impl AgentServer {
             changed: Notifier::default(),
             transfers: Mutex::default(),
             replica_stores: Mutex::default(),
+            tracked_runs: Mutex::default(),
             healing: Mutex::default(),
             prefetching: Mutex::default(),
             healer: Arc::default(),

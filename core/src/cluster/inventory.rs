@@ -44,6 +44,10 @@ use crate::{
 /// thousands of nodes for each of thousands of ranks would take gigabytes.
 const HOLDERS_MAX: usize = 16;
 
+/// An agent lists this name among the files of its RAM if the run's directory was deleted on its node. There
+/// is no such file, and older agents ignore the name.
+pub(crate) const DELETED: &str = "_roster/deleted";
+
 /// What other nodes have of a run.
 #[derive(Debug)]
 pub(crate) struct Inventory {
@@ -191,6 +195,12 @@ impl Inventory {
     /// The nodes that answered.
     pub(crate) fn nodes(&self) -> &[String] {
         &self.nodes
+    }
+
+    /// Whether no node has the run's directory, and one has seen that it was deleted. The absence proves
+    /// nothing by itself: a disk may have failed, or a node may have been replaced.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.disk.records.is_empty() && self.ram.files.contains_key(DELETED)
     }
 
     /// For each rank, the nodes that have a shard of it in RAM.

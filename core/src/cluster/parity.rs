@@ -138,6 +138,13 @@ fn key_of(file: &str) -> Option<CheckpointKey> {
     Some(CheckpointKey { step, attempt: AttemptDir::parse(parts.next()?)? })
 }
 
+/// The checkpoints of which this node has parity.
+pub(crate) fn held(ram: &dyn Tier) -> Result<Vec<CheckpointKey>> {
+    let mut keys: Vec<_> = ram.list(PARITY)?.iter().filter_map(|file| key_of(&file.name)).collect();
+    keys.dedup();
+    Ok(keys)
+}
+
 /// Deletes this node's parity of the checkpoints that `may_go` names.
 pub(crate) fn free(ram: &dyn Tier, may_go: impl Fn(&CheckpointKey) -> bool) -> Result<()> {
     let files = ram.list(PARITY)?.into_iter();

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - An acknowledged replica is deleted only after its owner has said that it is not needed any more.
+//! - An acknowledged replica is deleted only after its owner has said that it is not needed any more, or
+//!   after its job has ended and left a checkpoint that makes it unnecessary (`agent::server::peers::expiry`).
 //! - This node holds no replicas for a rank that it runs itself. Either the rank's session or a
 //!   [`ReplicaStore`] has the slots, never both.
 
@@ -243,11 +244,25 @@ impl ReplicaStore {
             return Err(Error::Fenced { why });
         }
         if self.pool.holds().iter().all(|key| !keep.contains(key)) {
-            self.pool.give_back()?;
-            replica_owner::forget(&*self.ram, self.rank)?;
-            *locked(&self.noted) = None;
+            self.give_back()?;
         }
         Ok(self.pool.holds().is_empty())
+    }
+
+    /// Frees all memory, unless there is a replica that `unneeded` does not name, or the rank runs here now.
+    pub(crate) fn free(&self, unneeded: &[CheckpointKey]) -> Result<()> {
+        let Ok(_changing) = self.changing() else { return Ok(()) };
+        if self.pool.holds().iter().all(|key| unneeded.contains(key)) {
+            self.give_back()?;
+        }
+        Ok(())
+    }
+
+    fn give_back(&self) -> Result<()> {
+        self.pool.give_back()?;
+        replica_owner::forget(&*self.ram, self.rank)?;
+        *locked(&self.noted) = None;
+        Ok(())
     }
 }
 

@@ -47,6 +47,17 @@ impl Origin {
         Some(Self { parent, destination })
     }
 
+    /// True if the run's directory is gone, and the file system that it was on is still mounted. For agents,
+    /// which see all runs in one mount namespace.
+    pub(crate) fn is_deleted(&self) -> bool {
+        let is_gone = |dir: &&Path| {
+            fs::symlink_metadata(dir).is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
+        };
+        let nearest = self.destination.ancestors().find(|dir| !is_gone(dir));
+        let above = nearest.filter(|dir| *dir != self.destination);
+        above.is_some_and(|dir| fs::metadata(dir).is_ok_and(|meta| meta.dev() == self.parent.0))
+    }
+
     /// Writes the record. Called when a rank starts.
     pub(crate) fn write(config: &Config) -> Result<()> {
         let (dir, destination) = (config.ram_dir(), config.destination.clone());

@@ -57,6 +57,8 @@ pub(crate) struct World {
     pub(crate) flips: AtomicUsize,
     /// Nobody confirms what it gave a receipt of.
     pub(crate) forgetful: AtomicBool,
+    /// How often each node has taken an inventory of all nodes, its own included.
+    pub(crate) inventories: Mutex<BTreeMap<String, usize>>,
     /// Chunks that went over the network.
     pub(crate) chunks: AtomicUsize,
     /// Those of them that somebody asked for.
@@ -334,6 +336,9 @@ impl Network for Sim {
             drop(world);
             std::thread::sleep(within / HANGS_FASTER);
             return Err(out_of_reach(node));
+        }
+        if node == self.me && matches!(request.ask, Some(Ask::TakeInventory(_))) {
+            *world.inventories.lock().unwrap().entry(node.into()).or_default() += 1;
         }
         let fate = world.fate();
         if fate == Fate::RequestLost {

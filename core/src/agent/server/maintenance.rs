@@ -23,6 +23,7 @@ impl AgentServer {
     /// Maintains all ranks until the agent stops.
     pub(super) fn maintain(self: &Arc<Self>) {
         self.recover_replicas();
+        self.recover_parity();
         let mut worked = true;
         let mut grace = Some(Deadline::after(&self.clock, LEFT_AFTER));
         while !self.is_ending() {
@@ -33,6 +34,9 @@ impl AgentServer {
             self.end_transfers();
             self.repair_ranks();
             self.take_leave();
+            if grace.is_none() {
+                self.expire_runs();
+            }
             // Sealing reads the manifests of all ranks. Return the memory for that to the system.
             let works = self.hosted_ranks().iter().any(|hosted| hosted.is_busy());
             let due = works || worked;

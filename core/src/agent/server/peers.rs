@@ -7,6 +7,7 @@
 //!   slot is freed.
 //! - A request that is repeated, because its answer was lost, has its effect only once.
 
+pub(crate) mod expiry;
 mod inventory;
 mod joins;
 pub(crate) mod leader;

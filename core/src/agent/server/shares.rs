@@ -85,7 +85,7 @@ impl AgentServer {
         quotas.into_iter().filter_map(view).collect()
     }
 
-    /// The memory budget of a run.
+    /// The memory budget of a run. Asking for it counts as activity of the run.
     pub(super) fn budget(&self, site: &RunLocation) -> Result<Budget> {
         if self.settings.tenancy.is_some() {
             let ram_dir = self.ram_dir(site); // This may wait for a disk. So do not lock before.
@@ -97,7 +97,7 @@ impl AgentServer {
         }
         let quotas = self.quotas(site).into_iter().filter(|quota| quota.tier == TierKind::Ram);
         let budget = self.users.budget(site.uid, &self.settings)?;
-        Ok(budget.with_quotas(quotas.collect()))
+        Ok(budget.with_quotas(quotas.collect()).reporting_to(self.track(site)))
     }
 
     /// The limits for a run's files on disk.

@@ -15,7 +15,10 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -52,6 +55,8 @@ pub struct Budget {
     among: Option<Counted>,
     /// Further limits, for files of one run or one user.
     quotas: Arc<[Quota]>,
+    /// Set after a request was refused.
+    was_refused: Arc<AtomicBool>,
 }
 
 /// The directories that share one limit.
@@ -66,7 +71,8 @@ impl Budget {
     /// The directory cannot be created.
     pub fn open(root: &Path, bytes_max: Option<u64>) -> Result<Self> {
         make_root(root)?;
-        Ok(Self { root: root.into(), bytes_max, among: None, quotas: Arc::default() })
+        let (quotas, was_refused) = (Arc::default(), Arc::default());
+        Ok(Self { root: root.into(), bytes_max, among: None, quotas, was_refused })
     }
 
     /// Shares the limit with other roots, including those of other users.
@@ -77,6 +83,11 @@ impl Budget {
     /// Sets further limits.
     pub(crate) fn with_quotas(self, quotas: Arc<[Quota]>) -> Self {
         Self { quotas, ..self }
+    }
+
+    /// Sets `was_refused` whenever a request does not fit.
+    pub(crate) fn reporting_to(self, was_refused: Arc<AtomicBool>) -> Self {
+        Self { was_refused, ..self }
     }
 
     /// The directory whose files count.
@@ -146,6 +157,14 @@ impl Budget {
     /// # Errors
     /// [`Error::Budget`] with the sum.
     pub fn check(&self, more: u64, what: &str) -> Result<()> {
+        let checked = self.check_limits(more, what);
+        if matches!(checked, Err(Error::Budget { .. })) {
+            self.was_refused.store(true, Ordering::Release);
+        }
+        checked
+    }
+
+    fn check_limits(&self, more: u64, what: &str) -> Result<()> {
         let Usage { used, reserved } = self.usage()?;
         let (limit, from) = self.limit(used)?;
         let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;

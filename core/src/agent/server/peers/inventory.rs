@@ -9,12 +9,13 @@ use crate::{
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
-        inventory::{check_reply, ranks_of, tier_report},
+        inventory::{DELETED, check_reply, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
         reply_of,
     },
     error::{Error, Result},
+    restore::origin::Origin,
     tier::TierKind,
 };
 
@@ -23,8 +24,12 @@ impl AgentServer {
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(site, kind) else { continue };
-            let tier =
+            let mut tier =
                 wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&*tier)? };
+            let is_deleted = || Origin::read(&self.ram_dir(site)).is_some_and(|at| at.is_deleted());
+            if kind == TierKind::Ram && is_deleted() {
+                tier.files.push(DELETED.into());
+            }
             tiers.push(tier);
         }
         Ok(Answer::Inventory(wire::Inventory { tiers }))
