@@ -3,7 +3,7 @@
 Invariants:
 - The training never waits: each export is a process of its own, with low priority. Only `close`
   waits, and not longer than it was told to.
-- A model that was not sent is logged, with the command that sends it. Nothing else fails.
+- A model that was not sent is logged, with what to do about it. Nothing else fails.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ logger = logging.getLogger("tierkeep")
 
 # The exit code of an export whose step is not there: other ranks may still be saving it.
 _NOT_FOUND = 3
+# The exit code of an export that cannot work, such as that of a model with adapters.
+_REFUSED = 2
 _FOUND_WITHIN_S = 600.0
 _AGAIN_S = 5.0
 
@@ -103,14 +105,18 @@ class Publisher:
                     return
                 step = self._steps[0]
             try:
-                why = self._export(step)
+                code, why = self._export(step)
             except Exception as error:
-                why = f"{type(error).__name__}: {error}"
+                code, why = 1, f"{type(error).__name__}: {error}"
             with self._changed:
                 if not self._steps:
                     return  # `close` has logged it.
                 self._steps.popleft()
-            if why:
+            if code == _REFUSED:  # The same command would fail again. Its hint says what to do.
+                logger.error(
+                    "the model of step %d was not sent to %s: %s", step, self._repository, why
+                )
+            elif code:
                 self._failed(step, why)
             else:
                 logger.info("sent the model of step %d to %s", step, self._repository)
@@ -127,8 +133,8 @@ class Publisher:
             self._repository,
         )
 
-    def _export(self, step: int) -> str:
-        """Sends a model. Returns why that failed, or nothing."""
+    def _export(self, step: int) -> tuple[int, str]:
+        """Sends a model. Returns the command's exit code, and why it failed."""
         with tempfile.TemporaryDirectory(prefix="tierkeep-config-") as folder:
             arguments = [f"--step={step}", f"--to={self._repository}", *self._options]
             if self._config is not None:
@@ -139,10 +145,10 @@ class Publisher:
                 for run in self._runs:
                     code, said = self._run(["export", run, *arguments])
                     if code != _NOT_FOUND or "no matching tensor" in said:
-                        return "" if code == 0 else said or f"exit code {code}"
+                        return code, said or f"exit code {code}"
                 with self._changed:
                     if time.monotonic() > until or not self._steps:
-                        return said
+                        return code, said
                 time.sleep(_AGAIN_S)
 
     def _run(self, arguments: list[str]) -> tuple[int, str]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sized
 from typing import Any
 
 from tierkeep import _markers, _torch, _wrappers
@@ -33,9 +33,9 @@ class Trained:
         # A quantized weight has more entries, as in `weight.absmax`.
         base = {name: value for name, value in state.items() if _is_below(name, frozen)}
         base = {name: value for name, value in base.items() if _is_tensor(value)}
-        self.base = Base(_sha256(base))
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _version(value) for name, value in base.items()}
+        self.base = Base(_sha256(base), self.frozen)
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
@@ -62,14 +62,15 @@ class Trained:
 class Base:
     """The hash of the frozen tensors. A restore onto others is refused."""
 
-    def __init__(self, sha256: str) -> None:
+    def __init__(self, sha256: str, left_out: Sized = ()) -> None:
         self.sha256 = sha256
+        self._left_out = left_out
 
-    def state_dict(self) -> dict[str, str]:
-        """The hash."""
-        return {"sha256": self.sha256}
+    def state_dict(self) -> dict[str, Any]:
+        """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
+        return {"sha256": self.sha256, "left_out": len(self._left_out)}
 
-    def load_state_dict(self, state: dict[str, str]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Does nothing, because the plan of the restore has compared the hashes."""
 
     def differs(self, saved: Any) -> str | None:

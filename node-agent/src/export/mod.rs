@@ -10,6 +10,7 @@
 //! - If ranks have different values for a tensor, the export has the lowest rank's, and the command reports
 //!   it.
 
+mod adapters;
 mod assemble;
 mod cast;
 mod folder;
@@ -101,6 +102,7 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     }
     let mut outputs: Vec<&Output> = plan.outputs.iter().collect();
     if format == Format::Folder {
+        adapters::check(&outputs, &plan.partial_models)?;
         outputs = folder::once(&outputs);
     }
     if outputs.is_empty() {

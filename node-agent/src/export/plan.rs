@@ -16,6 +16,7 @@ use tierkeep::{
 };
 
 use super::{
+    adapters::partial_models,
     conflict,
     names::{name_in_file, without_wrappers},
 };
@@ -42,12 +43,16 @@ pub(super) struct Plan {
     pub(super) differences: BTreeSet<String>,
     /// Whether some names have lost what module wrappers had added.
     pub(super) is_renamed: bool,
+    /// Paths of the models that were saved without their frozen parameters.
+    pub(super) partial_models: Vec<String>,
 }
 
 /// One tensor of the file.
 #[derive(Debug)]
 pub(super) struct Output {
     pub(super) name: String,
+    /// Its path in the state, without what module wrappers have added unless names are kept.
+    pub(super) path: String,
     pub(super) dtype: Dtype,
     pub(super) shape: Vec<u64>,
     pub(super) bytes: u64,
@@ -109,6 +114,7 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
         let mut output = output(sources, name.clone(), path, form, &parts)?;
         output.stored.0 = gathered.home(tensor);
         output.is_tied = place != path;
+        output.path.clone_from(plain);
         if let Some(other) = outputs.insert(name.clone(), output) {
             let paths = format!("{} and {path}", other.stored.1);
             return Err(conflict(format!("{paths} would both be named {name:?}")));
@@ -127,7 +133,8 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
         let paths: BTreeSet<&str> = outputs.values().map(|o| o.stored.1.as_str()).collect();
         differences.extend(differing(sources, |path| paths.contains(path)));
     }
-    Ok(Plan { outputs: outputs.into_values().collect(), differences, is_renamed })
+    let partial_models = partial_models(&gathered);
+    Ok(Plan { outputs: outputs.into_values().collect(), differences, is_renamed, partial_models })
 }
 
 /// The tensors that the shards store, by name. A part is the index of its source, and its entry there.
@@ -188,7 +195,8 @@ fn output(
     let shape = shape.to_vec();
     let stored = (None, path.to_owned());
     let (pieces, is_tied, cast_from) = (vec![], false, None);
-    let mut output = Output { name, dtype, shape, bytes, pieces, stored, is_tied, cast_from };
+    let mut output =
+        Output { name, path: path.into(), dtype, shape, bytes, pieces, stored, is_tied, cast_from };
     let mut seen: BTreeSet<Region> = BTreeSet::new();
     for (source, entry) in parts.iter().filter(|(_, e)| e.at[0] < e.at[1]) {
         let region = entry.region();
