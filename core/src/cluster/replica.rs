@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - An acknowledged replica is deleted only after its owner has said that it is not needed any more, or
-//!   after its job has ended and left a checkpoint that makes it unnecessary (`agent::server::peers::expiry`).
+//!   after its job has ended and left a checkpoint that makes it unnecessary
+//!   (`agent::server::peers::expiry`).
 //! - This node holds no replicas for a rank that it runs itself. Either the rank's session or a
 //!   [`ReplicaStore`] has the slots, never both.
 

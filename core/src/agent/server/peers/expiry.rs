@@ -3,14 +3,16 @@
 //! A live rank tells its holders what they may delete (`persist::peers::retain`). After the job, each holder
 //! has to find that out itself. It asks the other agents what they have of the run, once the run has been
 //! idle for [`Settings::idle`](crate::agent::server::Settings::idle), or earlier if another run is short of
-//! memory. A clean close frees nothing at once, because a preempted job closes just before its node goes away.
+//! memory. A clean close frees nothing at once, because a preempted job closes just before its node
+//! goes away.
 //!
 //! # Invariants
 //!
 //! - Time decides only when a holder asks. It frees a checkpoint only on evidence ([`Evidence`]). A node that
-//!   does not answer provides none, and the disk of a node that is being drained does not count.
-//! - All shards of a checkpoint must be on disk, not only that of one rank. If a node is lost, the job resumes
-//!   from the newest step of that node's replicas, and needs the replicas of the other ranks for it.
+//!   does not answer provides none, and the disk of a node that is being drained does not
+//!   count.
+//! - All shards of a checkpoint must be on disk, not only that of one rank. If a node is lost, the job
+//!   resumes from the newest step of that node's replicas, and needs the replicas of the other ranks for it.
 //! - Replicas stay while the rank's own node has one of its shards in RAM. Until then the rank may be alive.
 //! - The attempt records stay, so a new job with the same path continues their numbers.
 

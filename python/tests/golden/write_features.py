@@ -1,0 +1,194 @@
+"""Writes runs with the features that came after format 1, with the release that is installed.
+
+    python write_features.py FOLDER [RUN...]
+
+`68616a9/` has what that commit wrote. Never write it again: later releases must open it as it is.
+Each run is an archive, because git stores no empty folders or hard links, and one run has
+thousands of files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import tierkeep
+
+COMMAND = str(Path(sys.executable).with_name("tierkeep"))
+
+#: The smallest job whose ranks are written as ranges.
+MANY_RANKS = 4097
+#: Enough starts for a summary.
+ATTEMPTS = 70
+NODES = ("n0", "n1", "n2")
+#: Two on each node. With one small shard on each, a row of parity would be a plain copy.
+PARITY_RANKS = 6
+
+
+def state(rank: int, step: int) -> dict[str, Any]:
+    """The state of a rank at a step. It is exact on every processor."""
+    return {"w": np.arange(8, dtype=np.int64) * (step + 1) + 1000 * rank, "rank": rank}
+
+
+def write_late_metrics(out: Path, ram: Path) -> None:
+    """Step 1 is the best one only by metrics that came after its save."""
+    options: dict[str, Any] = {"keep_last": 1, "keep_best": 1, "metric": "val", "mode": "min"}
+    with tierkeep.Checkpointer(out / "run", ram_dir=ram, agent=False, **options) as ckpt:
+        ckpt.restore(state(0, 0))
+        for step, val in ((1, 0.25), (2, 0.75), (3, 0.5)):
+            ckpt.save(step, state(0, step), metrics={"loss": 1 / step}).wait("disk")
+            ckpt.save(step, state(0, step), metrics={"val": 9.0})
+            ckpt.save(step, state(0, step), metrics={"val": val}, tags=["evaluated"])
+
+
+def write_summary(out: Path, ram: Path) -> None:
+    """Each start saves one step. Step 2 is pinned, so a checkpoint of an old attempt stays."""
+    for step in range(1, ATTEMPTS + 1):
+        with tierkeep.Checkpointer(out / "run", ram_dir=ram, agent=False, keep_last=1) as ckpt:
+            ckpt.restore(state(0, 0))
+            ckpt.save(step, state(0, step)).wait("disk")
+            if step == 2:
+                ckpt.pin(step)
+
+
+def write_ranges(out: Path, ram: Path) -> None:
+    """A complete checkpoint of `MANY_RANKS` ranks.
+
+    One machine cannot run them all at once. So each saves to RAM in turn and exits, and
+    `tierkeep restore` copies their shards to a run on disk.
+    """
+    job = out / "job"
+
+    def start(rank: int) -> tierkeep.Checkpointer:
+        place: dict[str, Any] = {"rank": rank, "world_size": MANY_RANKS, "attempt_id": "5" * 32}
+        ckpt = tierkeep.Checkpointer(job, ram_dir=ram / str(rank), agent=False, **place)
+        ckpt.restore(state(rank, 0))
+        ckpt.save(1, state(rank, 1))
+        return ckpt
+
+    # Rank 0 must live while the others join. It is a child too, so that this process has no threads
+    # when it forks.
+    ready, done = os.pipe(), os.pipe()
+    if (leader := os.fork()) == 0:
+        os.close(done[1])
+        _ckpt = start(0)
+        os.write(ready[1], b".")
+        os.read(done[0], 1)
+        os._exit(0)
+    os.close(ready[1])
+    assert os.read(ready[0], 1)
+    for rank in range(1, MANY_RANKS):
+        if (child := os.fork()) == 0:
+            _ckpt = start(rank)
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    os.close(done[1])
+    os.waitpid(leader, 0)
+    for file in list(ram.glob("*/job-*/0*/*/rank-*")):
+        file.rename(ram / "0" / Path(*file.relative_to(ram).parts[1:]))
+    copy = [COMMAND, "restore", str(job), "--to", str(out / "run")]
+    subprocess.run(copy, env={**os.environ, "TIERKEEP_RAM_DIR": str(ram / "0")}, check=True)
+    shutil.rmtree(job)
+
+
+@contextlib.contextmanager
+def cluster(rams: Mapping[str, Path], key: Path) -> Iterator[list[str]]:
+    """Runs an agent on loopback for each node and its RAM directory. Yields their sockets."""
+    key.write_text("0123456789abcdef0123456789abcdef")
+    with contextlib.ExitStack() as stack:
+        addresses, sockets = [], [str(ram / "agent.sock") for ram in rams.values()]
+        for _ in rams:
+            # Reserves the port. The agent can still listen there, because this socket does not.
+            holder = stack.enter_context(socket.socket())
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            holder.bind(("127.0.0.1", 0))
+            addresses.append(f"127.0.0.1:{holder.getsockname()[1]}")
+        for (node, ram), address, path in zip(rams.items(), addresses, sockets, strict=True):
+            ram.mkdir(exist_ok=True)
+            command = [COMMAND, "agent", f"--ram-dir={ram}", f"--socket={path}", f"--node={node}"]
+            command += [f"--gossip={address}", f"--seeds={','.join(addresses)}", "--insecure"]
+            agent = subprocess.Popen([*command, f"--cluster-key={key}", f"--labels=host={node}"])
+            stack.callback(agent.wait)
+            stack.callback(agent.kill)
+        deadline = time.monotonic() + 60
+        while not all(_members(ram) == len(rams) for ram in rams.values()):
+            assert time.monotonic() < deadline, "the agents did not find each other"
+            time.sleep(0.1)
+        yield sockets
+
+
+def _members(ram: Path) -> int:
+    command = [COMMAND, "status", "--cluster", "--json", f"--agent={ram / 'agent.sock'}"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    return len(json.loads(done.stdout)["members"]) if done.returncode == 0 else 0
+
+
+def parity_job(run: Path, sockets: list[str], attempt_id: str) -> list[tierkeep.Checkpointer]:
+    """The ranks of a job with parity. No step is due for disk."""
+    options: dict[str, Any] = {"redundancy": "xor:3", "replicas": 1, "disk_every": 1000}
+    options |= {"world_size": PARITY_RANKS, "attempt_id": attempt_id}
+    return [
+        tierkeep.Checkpointer(run, rank=rank, agent=sockets[rank // 2], **options)
+        for rank in range(PARITY_RANKS)
+    ]
+
+
+def write_parity(out: Path, ram: Path) -> None:
+    """The run's folder, and the RAM of each node, whose agents were killed after step 2."""
+
+    def train(rank: int) -> None:
+        job[rank].restore(state(rank, 0))
+        for step in (1, 2):
+            job[rank].save(step, state(rank, step)).wait("peer", 60)
+
+    with cluster({node: ram / node for node in NODES}, ram / "key") as sockets:
+        job = parity_job(out / "run", sockets, "5" * 32)
+        with ThreadPoolExecutor(PARITY_RANKS) as pool:
+            list(pool.map(train, range(PARITY_RANKS)))
+    # These two name the path of the run, and so does the name of the directory itself.
+    of_path = shutil.ignore_patterns("_agent", "_origin")
+    for node in NODES:
+        (directory,) = (ram / node).glob("run-*")
+        shutil.copytree(directory, out / node, symlinks=True, ignore=of_path)
+
+
+def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid = member.gid = member.mtime = 0
+    member.uname = member.gname = ""
+    return member
+
+
+WRITERS = {
+    "ranges": write_ranges,  # First, because it forks.
+    "summary": write_summary,
+    "late_metrics": write_late_metrics,
+    "parity": write_parity,
+}
+
+if __name__ == "__main__":
+    folder = Path(sys.argv[1])
+    folder.mkdir(exist_ok=True)
+    for name in sys.argv[2:] or WRITERS:
+        with (
+            tempfile.TemporaryDirectory() as out,
+            tempfile.TemporaryDirectory(dir="/dev/shm") as ram,
+        ):
+            WRITERS[name](Path(out), Path(ram))
+            with tarfile.open(folder / f"{name}.tar.xz", "x:xz") as archive:
+                for path in sorted(Path(out).iterdir()):
+                    archive.add(path, path.name, filter=_without_owner)
+    os._exit(0)  # The ranks of the job with parity would wait for their agents.
