@@ -152,6 +152,7 @@ class Held:
                 # Models first, because the rest has the random numbers.
                 plans.insert(0, plan(ckpt, self.first(found), self.big, strict="state"))
             for one, _ in plans:
+                one.loads.group = [other.loads for other, _ in plans]
                 one.check()
             for one, _ in plans:
                 one.load_objects(ckpt._threads)

@@ -7,6 +7,7 @@ which saved value belongs to which live one.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -108,7 +109,7 @@ class Filling(Builder):
         #: Called after everything else is restored. These load the random number generators,
         #: because other objects may draw random numbers while they load.
         self.last: list[Callable[[], Any]] = []
-        #: Objects that load with code of their own, before any other live memory changes.
+        #: Objects that load with code of their own.
         self.loads = Loads()
         #: Each `Key` to read first, into new memory: for these objects, and for `expanded`.
         self.first: set[Key] = set()
@@ -468,7 +469,7 @@ class Filling(Builder):
     # -- reading -----------------------------------------------------------------------------
 
     def load_objects(self, threads: int | None) -> None:
-        """Reads the tensors for objects that load by themselves, then lets these objects load.
+        """Reads the tensors for objects that load by themselves, then loads the early ones.
         `fill` calls this first; a second call does nothing.
 
         Raises:
@@ -483,7 +484,7 @@ class Filling(Builder):
             if self.first:
                 self._first_report = self.found.read(self._turns(first=True), threads)
             self._check_expanded()
-            self.loads.run()
+            self.loads.run_early()
         except BaseException:
             self.loads.undo()
             raise
@@ -510,6 +511,7 @@ class Filling(Builder):
         assert self._first_report is not None
         first_tier, damaged = self._first_report
         try:
+            self.loads.before_overwriting(self._overwritten)
             tier, more = self.found.read(self._turns(first=False), threads)
             for live, name in self.copies:
                 _torch.copy(live, self.targets[name])
@@ -517,6 +519,7 @@ class Filling(Builder):
                 one = _torch.one_of_each(self.targets[name], live)
                 _torch.copy(_torch.one_of_each(live, live), one)
             for live, make in self.from_empty:
+                self.loads.backup.add_undo(functools.partial(setattr, live, "data", live.data))
                 live.data = make().to(live.device)
         except BaseException:
             self.loads.undo()
@@ -525,6 +528,21 @@ class Filling(Builder):
         if self.first and len(self.first) == len(self.targets) + len(self.on_device):
             tier = first_tier
         return tier, list(dict.fromkeys([*damaged, *more]))
+
+    def _overwritten(self) -> list[Any]:
+        """The live tensors that `fill` writes to."""
+        return [
+            *(self.targets[key] for key in self._spans if key not in self.first),
+            *(
+                live
+                for key, lives in self.on_device.items()
+                if key not in self.first
+                for live in lives
+            ),
+            *(live for _, lives in self.casts.values() for live in lives),
+            *(live for live, _ in self.copies),
+            *(_torch.one_of_each(live, live) for live, _, _ in self.expanded),
+        ]
 
     def _turns(self, *, first: bool) -> Iterator[Sequence[tuple[Key, Any]]]:
         yield [row for row in self.targets.items() if (row[0] in self.first) is first]

@@ -73,12 +73,13 @@ class Origin:
             if isinstance(source, _Shards | Weights):
                 source.check(wanted)
             plan.fill(threads)
+            make()
+            plan.loads.run_late()
         except TierkeepError as error:
             error.add_note(f"(init_from={self.path!r})")
             if isinstance(error, MismatchError) and plan is not None and plan.misfits:
                 error.add_note("restore(strict=False) keeps the script's values of another shape")
             raise
-        make()
         if plan.leaves_misfits and plan.misfits:
             left = ", ".join(plan.misfits)
             logger.warning("%s has other shapes of %s: the script's stay", self.path, left)

@@ -3,11 +3,13 @@ modules with hooks. This code may refuse a state.
 
 # Invariants
 
-- These objects load before any other live memory changes. An object that may read other parts of
-  the state while it loads (it may keep a copy of weights, for instance) loads a second time after
-  them. If there is no room to copy its old state (`_OLD_BYTES_MAX`), it skips the first time.
-- If one object refuses, those that have loaded get their old state back, and so do the random
-  number generators of the process. One error names the object, and the live state is as it was.
+- Each object loads once, even if the state has it at several paths. `load_state_dict` need not be
+  idempotent: Megatron's scheduler advances by the saved number of steps.
+- An object that may read other parts of the state while it loads (it may keep a copy of weights,
+  for instance) loads after them. All others load before any other live memory changes. See `Stage`.
+- If one object refuses, the restore is undone: objects, tensors, containers, and the random number
+  generators of the process. One error names the object. If something could not be undone, because
+  there was no room to copy it (`_OLD_BYTES_MAX`), the error says so.
 """
 
 from __future__ import annotations
@@ -15,22 +17,37 @@ from __future__ import annotations
 import collections
 import contextlib
 import copy
+import enum
 import logging
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
-from tierkeep import _types
+from tierkeep import _data_position, _types
+from tierkeep._backup import Backup
+from tierkeep._named_optimizer import NamedOptimizer
 from tierkeep._rng import Rng
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
-# The old tensors of an object are copied, because it may load in place. All copies together take at
-# most this many bytes. An object that would exceed this loads last, without a copy; if it loads
-# twice, it skips the first time.
+# Old tensors are copied so that a restore can be undone. All copies together take at most this many
+# bytes. What would exceed this is overwritten without a copy.
 _OLD_BYTES_MAX = 1 << 30
+
+
+class Stage(enum.IntEnum):
+    """When an object loads. Objects of one stage load in the order of the saved tree."""
+
+    #: Before any other live memory changes. All other stages follow the tensors and plain values.
+    EARLY = enum.auto()
+    MODULE = enum.auto()
+    OPTIMIZER = enum.auto()
+    #: An object that holds a tensor, a module or an optimizer.
+    HOLDER = enum.auto()
+    #: An object of tierkeep's adapters. It calls hooks of its trainer, which need all other state.
+    ADAPTER = enum.auto()
 
 
 @dataclass(slots=True)
@@ -39,79 +56,114 @@ class Load:
 
     where: str
     live: Any
+    stage: Stage
     #: Loads the saved state. Call it after the tensors of that state are read.
     load: Callable[[], Any]
     #: The object's `state_dict()` from before the restore.
-    old: Any
-    #: Loads `old` again.
-    reload: Callable[[Any], Any]
-    #: Loading may write into the tensors of `old`, because they are not copied yet.
-    in_place: bool
-    #: The object loads a second time after everything else is restored.
-    again: bool
+    old: Any = None
+    #: Loads `old` again. None if the plan has checked the state, so that the object cannot refuse.
+    reload: Callable[[Any], Any] | None = None
+    #: `old` has its own tensors, so that loading cannot change it.
+    is_copied: bool = False
+    #: The names to load, for a module: different paths may restore different parts of it.
+    names: frozenset[str] = frozenset()
 
 
 class Loads:
     """Lets all such objects of a state load, or none."""
 
     def __init__(self) -> None:
-        self._rows: list[Load] = []
+        self._rows: dict[tuple[int, frozenset[str]], Load] = {}
         self._loaded: list[Load] = []
+        self._bytes_left = _OLD_BYTES_MAX
+        self.backup = Backup()
+        self._has_backup = self._is_overwritten = False
+        #: If one restore has several plans: the loads of all of them, which are undone together.
+        self.group = [self]
         #: The random numbers of the process from before the restore, because a data loader draws
         #: some when it is asked for its state.
         self.numbers: dict[str, Any] | None = None
 
     def add(self, load: Load) -> None:
-        """Adds one object to the plan."""
-        self._rows.append(load)
+        """Adds one object to the plan, unless the plan has it already."""
+        live = load.live.optimizer if isinstance(load.live, NamedOptimizer) else load.live
+        self._rows.setdefault((id(live), load.names), load)
 
-    def run(self) -> None:
-        """Lets all objects load.
+    def run_early(self) -> None:
+        """Loads the objects of `Stage.EARLY`.
 
         Raises:
-            MismatchError: one refuses its state. All objects have their old state again.
-            InvalidError: one refuses its state, and some could not get their old state back.
+            MismatchError: one refuses its state. The live state is as it was.
+            InvalidError: one refuses its state, and some changes could not be undone.
         """
-        rows, self._rows = self._rows, []
-        left = _OLD_BYTES_MAX
-        last: list[Load] = []
+        rows = [row for row in self._rows.values() if row.stage is Stage.EARLY]
         for row in rows:
-            size = _bytes_of(row.old) if row.in_place else 0
-            if size > left:
-                if not row.again:
-                    last.append(row)
-                continue
-            left -= size
-            if row.in_place:
-                row.old, row.in_place = _copied(row.old), False
-            self._load(row)
-        for row in last:
+            self._copy_old(row)
+        # Those that cannot be undone come last.
+        for row in sorted(rows, key=lambda row: not row.is_copied):
             self._load(row)
 
+    def before_overwriting(self, tensors: Callable[[], list[Any]]) -> None:
+        """Takes the backup if an object may still refuse. `tensors` lists the live tensors that
+        the restore is about to overwrite.
+        """
+        self._is_overwritten = True
+        if not any(row.reload for loads in self.group for row in loads._late()):
+            return
+        lives = tensors()
+        if self._reserve(_bytes_of(lives)):
+            self.backup.take(lives)
+            self._has_backup = True
+            for row in self._late():
+                self._copy_old(row)
+
+    def run_late(self) -> None:
+        """Loads all other objects. Call it after tensors and plain values are restored. Raises as
+        `run_early` does.
+        """
+        for row in self._late():
+            self._load(row)
+        if self is self.group[-1]:
+            # A plan has reference cycles, so the copies would stay until the next collection.
+            for loads in self.group:
+                loads.backup.clear()
+                loads._rows, loads._loaded = {}, []
+
+    def _late(self) -> list[Load]:
+        rows = (row for row in self._rows.values() if row.stage is not Stage.EARLY)
+        return sorted(rows, key=lambda row: row.stage)
+
+    def _reserve(self, size: int) -> bool:
+        fits = size <= self._bytes_left
+        if fits:
+            self._bytes_left -= size
+        return fits
+
+    def _copy_old(self, row: Load) -> None:
+        if self._reserve(_bytes_of(row.old)):
+            row.old, row.is_copied = _copied(row.old), True
+
     def _load(self, row: Load) -> None:
+        if row.reload is None:
+            row.load()
+            return
         self._loaded.append(row)
         try:
             row.load()
         except Exception as error:
-            failed = self.undo()
-            raise _refused(row, error, failed) from error
+            failed = [what for loads in reversed(self.group) for what in loads.undo()]
+            raise _refused(row, error, list(dict.fromkeys(failed))) from error
 
     def undo(self) -> list[str]:
-        """Gives all objects that have loaded their old state back. Returns the paths of
-        those where this failed.
-        """
+        """Undoes the restore as far as possible. Returns what is still changed."""
         failed = []
-        while self._loaded:
-            row = self._loaded.pop()
-            if row.in_place:
-                failed.append(row.where)
-                continue
-            try:
-                row.reload(row.old)
-            except Exception as error:
-                if not _is_unchanged(row):
-                    logger.error("%s: its old state could not be put back: %s", row.where, error)
-                    failed.append(row.where)
+        if self._has_backup:
+            self.backup.put_back()
+        elif self._is_overwritten:
+            failed.append("the state's tensors and plain values")
+        # In the order of loading, because an object may read those that loaded before it.
+        loaded, self._loaded = self._loaded, []
+        failed += [row.where for row in loaded if not _put_back(row)]
         self.restore_numbers()
         return failed
 
@@ -121,6 +173,23 @@ class Loads:
             Rng().load_state_dict(self.numbers)
 
 
+def _put_back(row: Load) -> bool:
+    """Gives an object its old state again. Returns whether that worked."""
+    if not row.is_copied or row.reload is None:
+        return False
+    try:
+        row.reload(row.old)
+    except Exception as error:
+        if _is_unchanged(row):
+            return True
+        logger.error("%s: its old state could not be put back: %s", row.where, error)
+        return False
+    if row.stage in (Stage.MODULE, Stage.OPTIMIZER) or _data_position.is_loader(row.live):
+        return True
+    # An object that advances by the state it loads accepts its old one, but does not go back.
+    return _numbers(row.live.state_dict()) == _numbers(row.old)
+
+
 def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
     kind = type(row.live).__name__
     what = f"{row.where}: {kind}.load_state_dict refuses the saved state ({_in_words(error)})"
@@ -128,7 +197,7 @@ def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
         cls = _mixed(InvalidError, type(error))
         raised = cls(
             f"{what}. tierkeep could not undo the changes to {', '.join(failed)}: create the state "
-            "again before you train with it"
+            f"again before you train with it; restore(exclude=[{row.where!r}]) skips the object"
         )
     else:
         cls = _mixed(MismatchError, type(error))
@@ -208,6 +277,13 @@ def _copied(tree: Any) -> Any:
     if type(tree) is tuple:
         return tuple(map(_copied, tree))
     return tree
+
+
+def _numbers(tree: Any) -> Any:
+    """Only the ints of a state, such as counters. Other values may not be comparable."""
+    if isinstance(tree, dict):
+        return {key: _numbers(value) for key, value in tree.items()}
+    return tree if isinstance(tree, int) else None
 
 
 def _is_unchanged(row: Load) -> bool:

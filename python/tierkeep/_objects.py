@@ -7,13 +7,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from tierkeep import _data_position, _fsdp1, _markers, _rates, _torch, _types, _wrappers
 from tierkeep._copy_plan import Filling, facts_of, is_tensor
-from tierkeep._loads import Load
+from tierkeep._loads import Load, Stage
 from tierkeep._named_optimizer import NamedOptimizer, with_live_names
 from tierkeep._rebuild import Keys, Make, Source, key_of, own, place
 from tierkeep._rng import Rng
@@ -113,10 +113,8 @@ class Objects(Filling):
         if _torch.is_scaler(live) and getattr(tree, "entries", None) == [] and now:
             return lambda: _torch.keep_scaler(live, place(keys))
         if type(live).__module__.startswith("tierkeep."):
-            # Objects of tierkeep's adapters call hooks of their trainer, and these hooks need
-            # all other state in place.
             make_tree = self._make_beside(tree, now, keys)
-            return lambda: _torch.load(live, make_tree(), place(keys))
+            return self._load_checked(live, make_tree, keys, Stage.ADAPTER)
         return self._load_first(tree, live, now, keys)
 
     def _load_numbers(self, live: Rng, state: Any, keys: Keys) -> None:
@@ -128,14 +126,21 @@ class Objects(Filling):
         else:
             live.load_for_rank(state, rank)
 
+    def _load_checked(self, live: Any, make_tree: Make, keys: Keys, stage: Stage) -> Make:
+        """Plans an object of torch or tierkeep, whose saved state the plan has checked."""
+        where, how = place(keys), _loader(live)
+        if stage is Stage.OPTIMIZER:
+            # torch's loader replaces attributes of the optimizer, and leaves the old values intact.
+            self.loads.backup.add_container(vars(getattr(live, "optimizer", live)))
+        self.loads.add(Load(where, live, stage, lambda: how(live, make_tree(), where)))
+        return lambda: live
+
     def _load_first(self, tree: Any, live: Any, now: Any, keys: Keys, like: Any = MISSING) -> Make:
-        """Plans an object whose `load_state_dict` may refuse, so that it loads before other live
-        memory changes. `now` is its current state. Its tensors get new memory, because the object
-        may keep them. They go to the devices of the tensors in `like` (default: those in `now`).
+        """Plans an object whose `load_state_dict` may refuse. `now` is its current state. Its
+        tensors are read first, into new memory, because the object may keep them. They go to the
+        devices of the tensors in `like` (default: those in `now`).
         """
-        torch, where = _types.torch_if_imported(), place(keys)
-        is_optimizer = torch is not None and isinstance(live, torch.optim.Optimizer)
-        how = _torch.load_optimizer if is_optimizer else _torch.load
+        where, how = place(keys), _loader(live)
         with self.reading_first():
             make_tree = self._make_beside(tree, now if like is MISSING else like, keys)
 
@@ -148,9 +153,8 @@ class Objects(Filling):
         def reload(old: Any) -> Any:
             return how(live, old, where)
 
-        again = not _loads_alone(live)
-        self.loads.add(Load(where, live, load, now, reload, in_place=True, again=again))
-        return load if again else lambda: live
+        self.loads.add(Load(where, live, _stage(live), load, now, reload))
+        return lambda: live
 
     # -- modules -----------------------------------------------------------------------------
 
@@ -190,9 +194,8 @@ class Objects(Filling):
             return _torch.load_module(live, old, current, False, where)
 
         if makes:
-            # Loads a second time at the end, because its hooks may read other parts of the state.
-            self.loads.add(Load(where, live, load, current, reload, in_place=True, again=True))
-            return load
+            names = frozenset(makes)
+            self.loads.add(Load(where, live, Stage.MODULE, load, current, reload, names=names))
         return lambda: live
 
     def _match_rows(
@@ -302,7 +305,7 @@ class Objects(Filling):
         # Moments that the optimizer already has are overwritten in place.
         self._add_moments(tree, now, _torch.params_by_index(live), keys)
         make_tree = self._make_with(tree, now, keys)
-        return lambda: _torch.load_optimizer(live, make_tree(), place(keys))
+        return self._load_checked(live, make_tree, keys, Stage.OPTIMIZER)
 
     def _keep_rates(self, tree: Any, live: Any, groups: list[dict[str, Any]], keys: Keys) -> None:
         """Plans to keep the learning rates that are excluded and that a scheduler
@@ -408,7 +411,7 @@ class Objects(Filling):
         if _torch.may_refuse(optimizer):
             return self._load_first(tree, live, now, keys, like)
         make_tree = self._make_with(tree, like, keys)
-        return lambda: _torch.load(live, make_tree(), place(keys))
+        return self._load_checked(live, make_tree, keys, Stage.OPTIMIZER)
 
     def _match_names(self, params: Collection[Any], saved: Collection[Any], keys: Keys) -> None:
         """Compares the names of the optimizer's parameters with the saved names, and
@@ -478,24 +481,28 @@ class Objects(Filling):
         return self.make(saved, keys)
 
 
-def _loads_alone(live: Any) -> bool:
-    """Whether `live` reads no weights while it loads. The hooks of an optimizer may read them, and
-    so may an object that holds a module or tensors. Those load a second time after the weights. All
-    others load only once, because some objects cannot load the same state twice: a stream, for
-    instance, would skip its rows twice.
+def _loader(live: Any) -> Callable[[Any, Any, str], Any]:
+    torch = _types.torch_if_imported()
+    is_optimizer = torch is not None and isinstance(live, torch.optim.Optimizer)
+    return _torch.load_optimizer if is_optimizer else _torch.load
+
+
+def _stage(live: Any) -> Stage:
+    """When `live` loads. An optimizer may read the weights while it loads, and so may an object
+    that holds tensors, a module or an optimizer.
     """
     torch = _types.torch_if_imported()
     if torch is None:
-        return True
-    if isinstance(live, torch.optim.Optimizer):
-        return False
+        return Stage.EARLY
+    if isinstance(live, torch.optim.Optimizer) or hasattr(live, "tierkeep_params"):
+        return Stage.OPTIMIZER
     if type(live).__module__.startswith(("torch.", "torchdata.")):
-        return True
+        return Stage.EARLY
     kinds = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer)
     held = list(getattr(live, "__dict__", {}).values())
     held += [one for value in held if isinstance(value, list | tuple) for one in value]
     held += [one for value in held if isinstance(value, dict) for one in value.values()]
-    return not any(isinstance(value, kinds) for value in held)
+    return Stage.HOLDER if any(isinstance(value, kinds) for value in held) else Stage.EARLY
 
 
 def _made(rows: Iterable[tuple[Any, Make]]) -> dict[Any, Any]:

@@ -1,15 +1,17 @@
 """Restores a checkpoint into a live state: first plans the restore, then fills the state.
 
 `Plan.match` walks the saved tree and the live state together. It changes nothing: it collects every
-difference, and plans which bytes go into which memory. If all fits, objects with a
-`load_state_dict` of their own load first (`_loads`). Then tierkeep reads the bytes, straight into
-live tensors where it can. Last, the functions that `match` returned put the values back.
+difference, and plans which bytes go into which memory. If all fits, objects that need no
+other part of the state load first (`_loads`). Then tierkeep reads the bytes, straight into live
+tensors where it can, and the functions that `match` returned put the values back. Last, the
+remaining objects load.
 """
 
 from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -144,6 +146,7 @@ class Plan(Objects):
     def _match_leaf(self, saved: Any, live: Any, keys: Keys) -> Make:
         value = self.leaf(saved, keys, live)
         if type(value) is set and type(live) is set:
+            self.loads.backup.add_container(live)
 
             def update() -> Any:
                 live.clear()
@@ -205,6 +208,7 @@ class Plan(Objects):
                 return lambda: live
             self._missing(live, keys)
         current: dict[Any, Any] = live if is_live else {}
+        self.loads.backup.add_container(current)
         if included and current and is_copy(current):
             self._copied.append(keys)
         rows = _wrappers.aligned(self.entries(saved, keys, current), current)
@@ -255,6 +259,8 @@ class Plan(Objects):
                 return lambda: live
             self._missing(live, keys)
         current: Sequence[Any] = live if is_live else ()
+        if type(current) is not tuple:
+            self.loads.backup.add_container(current)
         items = own(items, len(current))
         makes: list[Make] = []
         for index, value in enumerate(items):
@@ -331,6 +337,9 @@ class Plan(Objects):
                     return live
                 return _types.make_dataclass(saved, new, live)
             for name, value in zip(names, new, strict=True):
+                if hasattr(live, name):
+                    undo = functools.partial(object.__setattr__, live, name, getattr(live, name))
+                    self.loads.backup.add_undo(undo)
                 object.__setattr__(live, name, value)
             return live
 
@@ -417,6 +426,7 @@ def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
 
     def made() -> Any:
         new = make()
+        plan.loads.run_late()
         _rates.put(plan.rates, plan.schedulers)
         for rest in plan.last:
             rest()
