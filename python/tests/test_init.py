@@ -113,7 +113,7 @@ def test_a_state_of_another_form_keeps_what_the_source_has_not(run: Path, source
     state["other"] = torch.ones(1)
     before = fingerprint([state["head"], state["ema"][2], state["other"]])
     order = list(state)
-    assert begin(run, state, source).startswith("11 of the state's 15 tensors")
+    assert begin(run, state, source, {"strict": False}).startswith("11 of the state's 15 tensors")
     assert list(state) == order
     assert len(state["ema"]) == 3
     assert fingerprint([state["head"], state["ema"][2], state["other"]]) == before
@@ -223,7 +223,7 @@ class Hooked(nn.Module):
 def test_a_module_with_a_loader_of_its_own_is_loaded_by_it(run: Path, source: Path) -> None:
     module = Hooked()
     rename = {"model/0.weight": "model/inner.weight", "model/1.bias": "model/odd"}
-    begin(run, {"model": module}, source, {"rename": rename})
+    begin(run, {"model": module}, source, {"rename": rename, "strict": False})
     assert set(module.loaded) == {"inner.weight"}
     assert raw(module.inner.weight) == raw(trained(1)["model"][0].weight)
 
@@ -261,7 +261,7 @@ def test_a_plain_file_fills_what_it_names(run: Path, tmp_path: Path) -> None:
     net = {name: torch.zeros_like(t) for name, t in made.items()}
     net["w"] = torch.zeros(4, 3).t()
     state = {"net": net, "rest": torch.ones(1), "array": numpy.ones(2)}
-    text = begin(run, state, file)
+    text = begin(run, state, file, {"strict": False})
     assert text == f"6 of the state's 8 tensors were taken from {file}"
     assert {name: raw(t) for name, t in net.items()} == {name: raw(t) for name, t in made.items()}
     assert state["rest"].item() == 1
@@ -273,13 +273,13 @@ def test_a_modules_own_file_needs_no_prefix(run: Path, tmp_path: Path) -> None:
     file = tmp_path / "model.safetensors"
     base, state = trained(1)["model"], trained(2)
     safetensors.torch.save_file(base.state_dict(), file)
-    assert begin(run, state, file).startswith("9 of the state's 11 tensors")
+    assert begin(run, state, file, {"strict": False}).startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
     # With two modules it cannot be told which one is meant; a name says it.
     both = {"one": trained(3)["model"], "two": trained(2)["model"]}
     with pytest.raises(tierkeep.MismatchError, match="maps the names"):
         begin(run, both, file)
-    begin(run, both, file, {"rename": lambda name: f"two/{name}"})
+    begin(run, both, file, {"rename": lambda name: f"two/{name}", "strict": False})
     assert fingerprint(both["two"]) == fingerprint(base)
     # The module is the state.
     alone = trained(2)["model"]
@@ -296,7 +296,7 @@ def test_a_folder_of_a_model_is_taken_whole(run: Path, tmp_path: Path) -> None:
     index = {name: file for file, half in halves.items() for name in half}
     text = json.dumps({"metadata": {}, "weight_map": index})
     (tmp_path / "model.safetensors.index.json").write_text(text)
-    assert begin(run, state, tmp_path).startswith("9 of the state's 11 tensors")
+    assert begin(run, state, tmp_path, {"strict": False}).startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
 
 
@@ -311,7 +311,8 @@ def test_what_torch_saved_is_taken(run: Path, tmp_path: Path, form: str) -> None
         "distributed": lambda: {f"module.{name}": tensor for name, tensor in tensors.items()},
     }[form]()
     torch.save(saved, tmp_path / "model.pt")
-    assert begin(run, state, tmp_path / "model.pt").startswith("9 of the state's 11 tensors")
+    text = begin(run, state, tmp_path / "model.pt", {"strict": False})
+    assert text.startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
 
 
@@ -491,7 +492,7 @@ KILLED = """
 
     run, source, stop = sys.argv[1], sys.argv[2], int(sys.argv[3])
     dist.init_process_group("gloo")
-    state = {"x": torch.zeros(1000), "rank": torch.zeros(1)}
+    state = {"x": torch.zeros(1000)}
     ckpt = tierkeep.Checkpointer(run, init_from=source, ranks=[0])
     found = ckpt.restore(state)
     begin = found.step if found else 0

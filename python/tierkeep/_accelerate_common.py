@@ -143,7 +143,8 @@ class Held:
                 options = ckpt._session.storage_options
                 origin = Origin(ckpt._init_from, ckpt._ram_dir, savers, shard, agree, options)
                 how = (None, None, ckpt._allow_pickle, ckpt._threads)
-                handle.report_init(origin.fill(self.saved, *how))
+                # The adapters have no `strict` with which a script could allow a new head.
+                handle.report_init(origin.fill(self.saved, *how, strict=False))
             ckpt._prepare_behind(self.saved)
             return None
         with ckpt._bringing_back(found):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tierkeep import _markers, _rename, _torch, _types, _wrappers
@@ -19,6 +19,7 @@ from tierkeep._copy_plan import facts_of, is_tensor
 from tierkeep._rebuild import Exclude, Include, Key, Keys, Make, Part, Source, empty, key_of
 from tierkeep._restore import Plan, is_object
 from tierkeep._tierkeep import Found, Reader, join_path
+from tierkeep._trained import Trained
 from tierkeep._weights import Weights, memory, opened
 from tierkeep.errors import MismatchError, TierkeepError
 
@@ -49,11 +50,14 @@ class Origin:
         cast: bool = False,
         grow: tuple[str, ...] = (),
         leaves_misfits: bool = False,
+        *,
+        strict: bool,
     ) -> str:
         """Fills `state`. Returns a sentence that says what was taken. `leaves_misfits`: tensors of
-        another shape keep the script's values.
+        another shape keep the script's values. `strict`: a tensor that the source lacks is an
+        error instead of a warning.
         """
-        weights = dict(_weights(state))
+        weights = {join_path(keys): live for keys, live in _weights(state)}
         plan: _Plan | None = None
         try:
             source, where = self._source()
@@ -68,8 +72,11 @@ class Origin:
                 make = plan.match_by_name(_names(source, weights, state, rename), state)
             plan.check()
             wanted = {**{key: lives[0] for key, lives in plan.on_device.items()}, **plan.targets}
-            if not wanted:
+            if not wanted and not plan.casts:
                 raise _nothing(source, weights)
+            missing = plan.missing(state)
+            if missing and strict:
+                raise _incomplete(missing, plan.unused())
             if isinstance(source, _Shards | Weights):
                 source.check(wanted)
             plan.fill(threads)
@@ -83,6 +90,13 @@ class Origin:
         if plan.leaves_misfits and plan.misfits:
             left = ", ".join(plan.misfits)
             logger.warning("%s has other shapes of %s: the script's stay", self.path, left)
+        if missing:
+            logger.warning(
+                "init_from: %s lacks %d tensors of the state. They keep their initial values: %s",
+                self.path,
+                len(missing),
+                ", ".join(missing),
+            )
         filled = len(plan.filled & weights.keys())
         return f"{filled} of the state's {len(weights)} tensors were taken from {where}"
 
@@ -120,6 +134,40 @@ class _Plan(Plan):
         self.misfits: list[str] = []
         self.leaves_misfits = False
         self._plain_types = ()  # No shortcut, because `_fits` must see each tensor.
+        #: Maps each path for which the source has a tensor to the name of that tensor.
+        self._matched: dict[Keys, str] = {}
+
+    def entry(self, saved: _markers.Tensor, keys: Keys) -> tuple[str, tuple[int, ...]]:
+        # Every way to plan a tensor calls this, also for lazy and empty ones, which skip `_fits`.
+        self._matched[keys] = saved.name
+        return super().entry(saved, keys)
+
+    def missing(self, state: Any) -> list[str]:
+        """The paths of the included weights that get nothing from the source. A tied weight needs
+        only one of its names there: safetensors files omit the others.
+        """
+        include, weights = Include(self.include.patterns), dict(_weights(state))
+        missing = {
+            keys: live
+            for keys, live in weights.items()
+            if keys not in self._matched
+            and any(include(keys[:end]) for end in range(len(keys) + 1))
+            and (_torch.is_lazy(live) or 0 not in live.shape)
+        }
+        if not missing:
+            return []
+        loaded = {_identity(live) for keys, live in weights.items() if keys in self._matched}
+        return [join_path(keys) for keys, live in missing.items() if _identity(live) not in loaded]
+
+    def unused(self) -> list[str]:
+        """The names of the source's tensors that match nothing in the state."""
+        return sorted(self.table.keys() - self._matched.values())
+
+    def _beside(self, saved: Any, live: Any, keys: Keys) -> Make:
+        make = super()._beside(saved, live, keys)
+        # The module's own loader would refuse a tensor of another shape.
+        is_left = self.leaves_misfits and join_path(keys) in self.misfits
+        return (lambda: live) if is_left else make
 
     def _fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
         if self.entry(saved, keys)[1] != tuple(facts_of(live)["shape"]):
@@ -145,7 +193,8 @@ class _Plan(Plan):
                 ]
                 if rows:
                     tree = _markers.Mapping("dict", rows, None)
-                    makes.append(self._match_module(tree, live, keys, included))
+                    module = live.model if isinstance(live, Trained) else live
+                    makes.append(self._match_module(tree, module, keys, included))
             elif included and (name := names.get(join_path(keys))) is not None:
                 self.into(_markers.Tensor(name, _library(live), False), live, keys)
         return lambda: [make() for make in makes]
@@ -176,20 +225,31 @@ def _places(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
             yield from _places(getattr(live, field.name, None), (*keys, field.name))
 
 
-def _weights(state: Any) -> Iterator[tuple[str, Any]]:
+def _weights(state: Any) -> Iterator[tuple[Keys, Any]]:
     """Each tensor in the modules and each loose tensor of a state, with its path."""
     for keys, live in _places(state, ()):
         if is_tensor(live):
-            yield join_path(keys), live
+            yield keys, live
             continue
         for name, value in _torch.module_state(live).items():
             if is_tensor(value):
-                yield join_path((*keys, name)), value
+                yield (*keys, name), value
+
+
+def _identity(live: Any) -> Hashable:
+    """A value that is equal for tied tensors, also if `state_dict` has detached them."""
+    if not _torch.is_lazy(live):
+        facts = facts_of(live)
+        parts = [box.local for box in facts["sharded"].boxes] if "sharded" in facts else [live]
+        of_parts = [facts_of(part) for part in parts]
+        if parts and all(part.get("contiguous") for part in of_parts):
+            return tuple((part["device"], part["span"]) for part in of_parts)
+    return id(live)
 
 
 def _is_module(live: Any) -> bool:
     torch = _types.torch_if_imported()
-    return torch is not None and isinstance(live, torch.nn.Module)
+    return torch is not None and isinstance(live, torch.nn.Module | Trained)
 
 
 def _library(live: Any) -> str:
@@ -236,6 +296,23 @@ def _nothing(source: Source, weights: Mapping[str, Any]) -> MismatchError:
         f"{_some(there)}; the state has {_some(here)} (restore(rename=...) maps the names)",
         [f"{path}: not in the source" for path in here],
     )
+
+
+def _incomplete(missing: Sequence[str], unused: Sequence[str]) -> MismatchError:
+    differences = [f"{path}: not in the source" for path in missing]
+    lines = [
+        f"init_from would leave {len(missing)} of the state's tensors at their initial values:",
+        *(f"  {line}" for line in differences),
+        "If they are new on purpose, such as a head or an adapter, use restore(state, "
+        "strict=False). Do not use include= or exclude=, which also apply when the run resumes.",
+    ]
+    if unused:
+        lines.append(
+            f"Unused tensors of the source: {_some(unused)}. If these are the same weights under "
+            "other names, map them with restore(state, rename=...), or load the model with its "
+            "own library (from_pretrained) instead of init_from."
+        )
+    return MismatchError("\n".join(lines), differences)
 
 
 def _some(names: Sequence[str]) -> str:

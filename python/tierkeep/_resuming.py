@@ -117,11 +117,12 @@ class Resuming(RunView):
         If the run has no checkpoint and `init_from` was given, `restore` loads weights from there:
         the tensors of torch modules, and those that are in `state` itself. Names match by path; the
         names in a plain file may also be those inside the only module of `state`. At least one
-        tensor must match; `restore` leaves alone what only one side has, and all optimizers, other
-        objects and plain values, except those of another run that `include` names. With
-        `strict=False`, tensors of another shape keep the script's values, as the head of a model
-        with other classes. `include` applies to every restore: leave it out when a later start goes
-        on from this run's own checkpoints.
+        tensor must match. A tensor that gets nothing from the source, and is not tied to one that
+        does, is an error. With `strict=False` it keeps the script's values, and so does a tensor of
+        another shape; a warning names them. Use this for a new head or adapter. `restore` leaves
+        alone all optimizers, other objects and plain values, except those of another run that
+        `include` names. `include` applies to every restore: leave it out when a later start goes on
+        from this run's own checkpoints.
 
         Args:
             state: the tree, as you give it to `save`.
@@ -170,7 +171,7 @@ class Resuming(RunView):
         found = self._find(step, attempt, rollback, read_only, accept_older)
         if found is None:
             if self._init_from is not None:
-                self._initialise(state, include, rename, read_only, cast, grow, strict is False)
+                self._initialise(state, include, rename, read_only, cast, grow, strict)
         else:
             if self._init_from is not None and include is not None and not read_only:
                 logger.warning(
@@ -245,7 +246,7 @@ class Resuming(RunView):
         read_only: bool,
         cast: bool,
         grow: tuple[str, ...],
-        leaves_misfits: bool,
+        strict: Strict,
     ) -> None:
         from tierkeep._init import Origin  # Only here: a restart does not need it.
 
@@ -254,8 +255,8 @@ class Resuming(RunView):
         savers, shard = self.settings["savers"], self._session.shard_rank
         options = self._session.storage_options
         origin = Origin(self._init_from, self._ram_dir, savers, shard, agree, options)
-        how = (self._allow_pickle, self._threads, cast, grow, leaves_misfits)
-        text = origin.fill(state, include, rename, *how)
+        how = (self._allow_pickle, self._threads, cast, grow, strict is False)
+        text = origin.fill(state, include, rename, *how, strict=bool(strict))
         if read_only:
             logger.info("%s", text)
         else:

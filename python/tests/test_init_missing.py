@@ -1,0 +1,106 @@
+"""`init_from` names every tensor that it leaves at its initial value."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import safetensors.torch
+import torch
+from same import fingerprint
+from test_init import begin, save
+from torch import nn
+
+import tierkeep
+from tierkeep.torch import training_state
+
+HEAD = ["model/head.weight", "model/head.bias"]
+
+
+def net(seed: int, classes: int = 0, hooked: bool = False) -> nn.ModuleDict:
+    torch.manual_seed(seed)
+    model = nn.ModuleDict({"body": nn.Linear(3, 3)})
+    if classes:
+        model["head"] = nn.Linear(3, classes)
+    if hooked:
+        model.register_load_state_dict_post_hook(lambda *_: None)
+    return model
+
+
+def written(run: Path, tensors: dict[str, torch.Tensor]) -> Path:
+    file = run.with_name("model.safetensors")
+    safetensors.torch.save_file(tensors, file)
+    return file
+
+
+@pytest.mark.parametrize("hooked", [False, True])
+@pytest.mark.parametrize("how", [{}, {"strict": "state"}, {"include": ["model"]}])
+@pytest.mark.parametrize("kind", ["file", "run"])
+def test_missing_tensors_are_an_error_and_nothing_changes(
+    run: Path, kind: str, how: dict[str, Any], hooked: bool
+) -> None:
+    source = written(run, net(1).state_dict())
+    if kind == "run":
+        save(source := run.with_name("base"), {"model": net(1)})
+    state = {"model": net(2, 4, hooked)}
+    before = fingerprint(state)
+    with pytest.raises(tierkeep.MismatchError, match="strict=False") as caught:
+        begin(run, state, source, how)
+    assert caught.value.differences == [f"{path}: not in the source" for path in HEAD]
+    assert all(path in str(caught.value) for path in HEAD)
+    assert fingerprint(state) == before
+
+
+@pytest.mark.parametrize(("saved_classes", "hooked"), [(0, False), (0, True), (2, True)])
+def test_new_head_is_named_in_a_warning_and_resumes_as_trained(
+    run: Path, saved_classes: int, hooked: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = written(run, net(1, saved_classes).bfloat16().state_dict())
+    model = net(2, 4, hooked)
+    with tierkeep.Checkpointer(run, init_from=source) as ckpt:
+        ckpt.restore({"model": model}, strict=False)
+        assert ", ".join(HEAD) in caplog.text
+        assert torch.equal(model["body"].weight, net(1).bfloat16().float()["body"].weight)
+        assert fingerprint(model["head"]) == fingerprint(net(2, 4)["head"])
+        ckpt.save(1, {"model": model})
+    resumed = net(3, 4, hooked)
+    with tierkeep.Checkpointer(run, init_from=source) as ckpt:
+        ckpt.restore({"model": resumed}, strict=False)
+    assert fingerprint(resumed) == fingerprint(model)
+
+
+def test_error_shows_unused_names_and_rename_fixes_it(run: Path) -> None:
+    base, model = net(1), net(2)
+    source = written(run, {k.replace("bias", "beta"): v for k, v in base.state_dict().items()})
+    with pytest.raises(tierkeep.MismatchError, match=r"Unused tensors of the source: body\.beta\."):
+        begin(run, {"model": model}, source)
+    begin(run, {"model": model}, source, {"rename": lambda name: name.replace("beta", "bias")})
+    assert fingerprint(model) == fingerprint(base)
+
+
+@pytest.mark.parametrize("detached", [False, True])
+def test_tied_weight_needs_one_name_in_the_source(run: Path, detached: bool) -> None:
+    tensors = net(1, 3).state_dict()
+    del tensors["head.weight"]
+    source, model = written(run, tensors), net(2, 3)
+    with pytest.raises(tierkeep.MismatchError, match=r"head\.weight: not in the source"):
+        begin(run, {"model": model}, source)
+    weight = model["body"].weight
+    model["head"].weight = nn.Parameter(weight.detach()) if detached else weight
+    begin(run, {"model": model}, source)
+    assert torch.equal(model["head"].weight, tensors["body.weight"])
+
+
+def test_lazy_tensors_that_the_source_has_are_not_missing(run: Path) -> None:
+    model = nn.ModuleDict({"body": nn.LazyLinear(3)})
+    begin(run, {"model": model}, written(run, net(1).state_dict()))
+    assert fingerprint(model) == fingerprint(net(1))
+
+
+def test_trainable_only_model_is_not_skipped(run: Path) -> None:
+    save(source := run.with_name("base"), {"model": net(1), "scale": torch.ones(1)})
+    state = training_state(net(2, 4), trainable_only=True, scale=torch.zeros(1))
+    with pytest.raises(tierkeep.MismatchError) as caught:
+        begin(run, state, source)
+    assert caught.value.differences == [f"{path}: not in the source" for path in HEAD]
