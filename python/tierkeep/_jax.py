@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _types
+from tierkeep import _nnx, _types
 from tierkeep._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -141,13 +141,45 @@ def dtype_name(live: Any) -> str:
 # -- trees -----------------------------------------------------------------------------------
 
 
-def children(node: Any) -> list[tuple[Any, Any]] | None:
+def live_children(node: Any) -> list[tuple[Any, Any]] | None:
     """The (key, child) pairs of a pytree node; None if `node` is a leaf."""
     jax = if_imported()
     if jax is None or jax.tree_util.all_leaves([node]):
         return None
     flat, _ = jax.tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
     return [(_key(path[0]), child) for path, child in flat]
+
+
+def children(node: Any) -> list[tuple[Any, Any]] | None:
+    """Like `live_children`, in the form that is saved. A typed random key in an NNX variable is
+    saved as its key data, because the script cannot convert a key inside a model.
+    """
+    rows = live_children(node)
+    if rows is None or not _nnx.is_variable(node):
+        return rows
+    return [(key, _key_data(child) if _is_typed_key(child) else child) for key, child in rows]
+
+
+def restored_child(live: Any, stored: Any) -> Any:
+    """Undoes the conversion of `children`. `live` is the child before the restore."""
+    if not _is_typed_key(live) or _is_typed_key(stored):
+        return stored
+    jax = if_imported()
+    kinds = []  # Traces a function, because `live` may be abstract.
+    jax.eval_shape(lambda traced: kinds.append(jax.random.key_impl(traced)), live)
+    return jax.random.wrap_key_data(stored, impl=kinds[0])
+
+
+def _is_typed_key(value: Any) -> bool:
+    return is_array(value) and is_key(value)
+
+
+def _key_data(key: Any) -> Any:
+    jax = if_imported()
+    if not isinstance(key, jax.ShapeDtypeStruct):
+        return jax.random.key_data(key)
+    data = jax.eval_shape(jax.random.key_data, key)
+    return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=key.sharding)
 
 
 def rebuilt(node: Any, values: list[Any]) -> Any:

@@ -21,6 +21,7 @@ from tierkeep import (
     _jax,
     _markers,
     _merge,
+    _nnx,
     _rates,
     _rename,
     _script,
@@ -106,6 +107,12 @@ class Plan(Objects):
             return self._match_object(saved, live, keys, included)
         if isinstance(saved, _markers.Object) and (rows := _node(live)) is not None:
             return self._match_node(saved.tree, live, rows, keys, included)
+        if _nnx.is_mutable(live):
+            if isinstance(saved, _markers.Mapping) and (rows := _node(live)) is not None:
+                return self._match_node(saved, live, rows, keys, included)
+            if included:
+                self._differ(keys, f"saved as {_markers.kind(saved)}, an NNX object in the state")
+            return lambda: live
         if isinstance(saved, _markers.Object):
             # The checkpoint has an object here, and the state has a plain value, such as the dict
             # from the object's `state_dict()`.
@@ -162,7 +169,7 @@ class Plan(Objects):
         """Records each tensor and object in `live` as missing from the checkpoint."""
         if self.exclude(keys):
             return
-        if is_tensor(live) or (live is not MISSING and is_object(live)):
+        if is_tensor(live) or (live is not MISSING and is_object(live)) or _nnx.is_mutable(live):
             self.lacks = True
             self._only_here(keys)
         elif isinstance(live, dict):
@@ -350,13 +357,20 @@ class Plan(Objects):
     def _match_node(
         self, tree: Any, live: Any, rows: list[tuple[Any, Any]], keys: Keys, included: bool
     ) -> Make:
-        """Plans a new node of a JAX pytree, with the saved children."""
+        """Plans a node of a JAX pytree. An NNX object is updated in place; any other is rebuilt."""
         current = dict(rows)
         match = self._match_mapping(tree, current, keys, included)
 
         def make() -> Any:
             new = match()
-            return _jax.rebuilt(live, [new.get(key, value) for key, value in rows])
+            changed = {key: new[key] for key, old in rows if new.get(key, old) is not old}
+            if not _nnx.is_mutable(live):
+                return _jax.rebuilt(live, [changed.get(key, old) for key, old in rows])
+            for key, old in _jax.live_children(live) or ():
+                if key in changed:
+                    self.loads.backup.add_undo(functools.partial(_nnx.set_child, live, key, old))
+                    _nnx.set_child(live, key, _jax.restored_child(old, changed[key]))
+            return live
 
         return make
 
@@ -469,7 +483,7 @@ def _may_hold(saved: Any) -> bool:
 
 def _holds(live: Any) -> bool:
     """Whether `live` is or contains a tensor or an object."""
-    if is_tensor(live) or is_object(live):
+    if is_tensor(live) or is_object(live) or _nnx.is_mutable(live):
         return True
     if isinstance(live, dict):
         return any(_holds(value) for value in live.values())

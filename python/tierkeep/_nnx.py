@@ -1,0 +1,33 @@
+"""Modules, optimizers and variables of Flax NNX.
+
+Unlike other nodes of a pytree, these are mutable and the script keeps references to them. So a
+restore updates them in place. This module never imports flax.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def is_mutable(node: Any) -> bool:
+    """Whether `node` is an NNX variable, or an NNX object such as a module."""
+    nnx = sys.modules.get("flax.nnx")
+    # Before flax 0.11, the base class of modules was called `Object`.
+    base = getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())
+    return is_variable(node) or isinstance(node, base)
+
+
+def is_variable(node: Any) -> bool:
+    """Whether `node` is an `nnx.Variable`. Its only child is its value."""
+    return isinstance(node, getattr(sys.modules.get("flax.nnx"), "Variable", ()))
+
+
+def set_child(node: Any, key: Any, value: Any) -> None:
+    """Replaces a child of a mutable node. As when JAX unflattens a node, no hook runs."""
+    if not is_variable(node):
+        object.__setattr__(node, str(key), value)
+    elif hasattr(type(node), "set_raw_value"):
+        node.set_raw_value(value)
+    else:
+        node.raw_value = value
