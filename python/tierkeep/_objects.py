@@ -16,7 +16,7 @@ from tierkeep._copy_plan import Filling, facts_of, is_tensor
 from tierkeep._loads import Load, Stage
 from tierkeep._named_optimizer import NamedOptimizer, with_live_names
 from tierkeep._rebuild import Keys, Make, Source, key_of, own, place
-from tierkeep._rng import Rng
+from tierkeep._rng import Rng, for_other_rank
 from tierkeep._trained import Base, Trained
 from tierkeep._types import MISSING
 
@@ -122,7 +122,8 @@ class Objects(Filling):
         if rank is None and live.has_other_seed(state):
             rank = self.job.guest
         if rank is None:
-            _torch.load(live, state, place(keys))
+            is_own = self.job.guest is None
+            _torch.load(live, state if is_own else for_other_rank(state), place(keys))
         else:
             live.load_for_rank(state, rank)
 

@@ -13,6 +13,9 @@ from typing import Any
 
 logger = logging.getLogger("tierkeep")
 
+# The state of a CUDA generator is its seed, followed by its offset, which is 0 until it is used.
+_OFFSET_BYTES = 8
+
 
 class Rng:
     """Saves and restores the process-wide random number generators: of Python and, if the script
@@ -23,6 +26,7 @@ class Rng:
     tierkeep restores it last, after all that may draw random numbers. If more ranks save now than
     saved the checkpoint, a new rank gets its own numbers, derived from the saved ones and its rank.
     So does a rank that never saves, if the script has given it a seed of its own (`manual_seed`).
+    Otherwise it continues the saving rank's numbers, on whichever CUDA device it uses.
     """
 
     def state_dict(self) -> dict[str, Any]:
@@ -38,10 +42,13 @@ class Rng:
             state["torch"] = torch.get_rng_state()
             if torch.cuda.is_initialized():
                 state["cuda"] = torch.cuda.get_rng_state_all()
+                state["cuda_device"] = _current_device(torch)
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Puts them back, those of CUDA devices as far as this process has as many."""
+        """Puts them back, those of CUDA devices as far as this process has as many. The current
+        device gets the state of the device that was current in the save.
+        """
         python = state["python"]
         words = array.array("I")
         words.frombytes(python["words"])
@@ -53,7 +60,7 @@ class Rng:
         if "torch" in state:
             torch = importlib.import_module("torch")
             torch.set_rng_state(state["torch"].cpu())
-            self._load_cuda(torch, state.get("cuda", []))
+            self._load_cuda(torch, state.get("cuda", []), state.get("cuda_device"))
 
     def load_for_rank(self, state: dict[str, Any], rank: int) -> None:
         """Seeds the generators of a rank that has no state in the checkpoint. The seed comes from
@@ -85,7 +92,7 @@ class Rng:
         return bool(saved.initial_seed() != torch.initial_seed())
 
     @staticmethod
-    def _load_cuda(torch: Any, states: list[Any]) -> None:
+    def _load_cuda(torch: Any, states: list[Any], saved_device: int | None) -> None:
         if not states:
             return
         devices = torch.cuda.device_count()
@@ -98,8 +105,56 @@ class Rng:
                 len(states),
                 devices,
             )
-        for device, state in enumerate(states[:devices]):
+        by_device = dict(enumerate(states[:devices]))
+        if saved_device is not None and (current := _current_device(torch)) is not None:
+            by_device[current] = states[saved_device]
+        for device, state in by_device.items():
             torch.cuda.set_rng_state(state.cpu(), device)
 
     def __repr__(self) -> str:
         return "Rng()"
+
+
+def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:
+    """Adapts the state of an `Rng` for a rank that did not save it.
+
+    A process has a generator for each visible CUDA device, but only those of its own devices
+    advance. This rank uses other devices than the rank that saved, and need not have made one of
+    them current. So the unused generators get the position of the used ones.
+    """
+    saved = state.get("cuda", [])
+    used = [one for one in saved if _as_bytes(one)[-_OFFSET_BYTES:].any()]
+    if not used:
+        return state
+    torch = sys.modules["torch"]
+    states = [
+        one if any(one is other for other in used) else used[device % len(used)]
+        for device, one in enumerate(saved)
+    ]
+    states += [used[device % len(used)] for device in range(len(saved), torch.cuda.device_count())]
+    saved_device, current = state.get("cuda_device"), _current_device(torch)
+    if saved_device is not None and current is not None:
+        states[current] = states[saved_device]
+    if torch.cuda.is_initialized():
+        # The script may have given each rank its own seed with `torch.cuda.manual_seed`.
+        for device, live in enumerate(torch.cuda.get_rng_state_all()):
+            seed, offset = (
+                _as_bytes(live)[:-_OFFSET_BYTES],
+                _as_bytes(states[device])[-_OFFSET_BYTES:],
+            )
+            states[device] = torch.cat([seed, offset]).view(live.dtype)
+    return {**state, "cuda": states, "cuda_device": None}
+
+
+def _as_bytes(state: Any) -> Any:
+    return state.view(sys.modules["torch"].uint8)
+
+
+def _current_device(torch: Any) -> int | None:
+    """The current CUDA device; None if there is none. Does not initialise CUDA."""
+    if not torch.cuda.is_initialized():
+        return None
+    try:
+        return int(torch.cuda.current_device())
+    except (RuntimeError, AttributeError):  # No driver, or a build of torch without CUDA.
+        return None

@@ -1,0 +1,82 @@
+"""The generator of a rank's CUDA device resumes at its position. The generators are fakes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import tierkeep
+
+
+class Generators:
+    """One process's generators. As in torch, a state is the bytes of a seed and an offset."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, current: int, count: int = 4) -> None:
+        torch.manual_seed(0)
+        self.states = [[7, 0] for _ in range(count)]
+        patch.setattr(torch.cuda, "is_initialized", lambda: True)
+        patch.setattr(torch.cuda, "device_count", lambda: count)
+        patch.setattr(torch.cuda, "current_device", lambda: current)
+        patch.setattr(torch.cuda, "get_rng_state_all", self.get)
+        patch.setattr(torch.cuda, "set_rng_state", self.set)
+
+    def get(self) -> list[torch.Tensor]:
+        return [torch.tensor(state).view(torch.uint8) for state in self.states]
+
+    def set(self, state: torch.Tensor, device: int) -> None:
+        self.states[device] = state.view(torch.int64).tolist()
+
+
+class WithoutDevice(tierkeep.Rng):
+    """Saves what earlier releases saved."""
+
+    def state_dict(self) -> dict[str, object]:
+        return {key: value for key, value in super().state_dict().items() if key != "cuda_device"}
+
+
+def save(run: Path, rng: tierkeep.Rng) -> None:
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"rng": rng})
+
+
+@pytest.mark.parametrize("rng", [tierkeep.Rng, WithoutDevice])
+@pytest.mark.parametrize("current", [3, 0], ids=["set_device", "no set_device"])
+@pytest.mark.parametrize("seed", [7, 8], ids=["same seed", "own CUDA seed"])
+def test_rank_that_does_not_save_resumes_on_its_own_device(
+    run: Path, monkeypatch: pytest.MonkeyPatch, rng: type[tierkeep.Rng], current: int, seed: int
+) -> None:
+    Generators(monkeypatch, 0).states[0][1] = 1000
+    save(run, rng())
+    with tierkeep.Checkpointer(run, rank=0, world_size=2, ranks=[0]) as first:
+        first.restore({"rng": tierkeep.Rng()})
+        generators = Generators(monkeypatch, current)
+        generators.states[3][0] = seed
+        with tierkeep.Checkpointer(run, rank=1, world_size=2, ranks=[0]) as second:
+            second.restore({"rng": tierkeep.Rng()})
+    assert generators.states[3] == [seed, 1000]
+
+
+@pytest.mark.parametrize(("current", "count"), [(1, 4), (0, 1), (5, 8)])
+def test_rank_resumes_on_another_device(
+    run: Path, monkeypatch: pytest.MonkeyPatch, current: int, count: int
+) -> None:
+    Generators(monkeypatch, 2).states[2][1] = 1000
+    save(run, tierkeep.Rng())
+    generators = Generators(monkeypatch, current, count)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"rng": tierkeep.Rng()})
+    assert generators.states[current] == [7, 1000]
+
+
+def test_process_with_several_devices_gets_each_generator_back(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = Generators(monkeypatch, 0)
+    saved.states[0][1], saved.states[1][1] = 1000, 40
+    save(run, tierkeep.Rng())
+    generators = Generators(monkeypatch, 0)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"rng": tierkeep.Rng()})
+    assert generators.states == saved.states
