@@ -29,7 +29,7 @@ from tierkeep._rebuild import (
     place,
 )
 from tierkeep._tierkeep import describe
-from tierkeep.errors import MismatchError
+from tierkeep.errors import InvalidError, MismatchError
 
 
 def is_tensor(live: Any) -> bool:
@@ -41,16 +41,19 @@ def is_tensor(live: Any) -> bool:
     )
 
 
-def facts_of(live: Any) -> dict[str, Any]:
-    """Like `describe`. For a sharded tensor, `dtype` and `shape` are those of the whole tensor, and
-    `sharded` has the boxes of this rank.
+def facts_of(live: Any, keys: Keys) -> dict[str, Any]:
+    """Like `describe`; an error names the path `keys`. For a sharded tensor, `dtype` and `shape`
+    are those of the whole tensor, and `sharded` has the boxes of this rank.
     """
     if _jax.is_array(live):
         return {"dtype": _jax.dtype_name(live), "shape": tuple(live.shape), "device": "cpu"}
-    sharded = _sharded.look(live)
-    if sharded is None:
-        facts: dict[str, Any] = describe(live)
-        return facts
+    try:
+        if (sharded := _sharded.look(live)) is None:
+            return describe(live)
+        for box in sharded.boxes:
+            describe(box.local)  # Raises if it has no memory. torch's `copy_` would crash.
+    except InvalidError as error:
+        raise InvalidError(f"cannot restore {place(keys)}: {error}") from None
     dtype = _torch.dtype_name(live)
     return {"dtype": dtype, "shape": sharded.shape, "device": "cpu", "sharded": sharded}
 
@@ -238,7 +241,7 @@ class Filling(Builder):
             else:
                 self._read_into(key, local, describe(local) if sharded else facts, keys)
 
-    def into_plain(self, saved: Any, live: Any) -> bool:
+    def into_plain(self, saved: Any, live: Any, keys: Keys) -> bool:
         """A shortcut of `into` for most tensors: whole, of this rank, and with a contiguous tensor
         of torch on the CPU that fits. For any other value, it plans nothing and returns False.
         """
@@ -249,7 +252,7 @@ class Filling(Builder):
             return False
         if self.grow:
             return False
-        facts = describe(live)
+        facts = facts_of(live, keys)
         is_plain = facts["contiguous"] and facts["writable"] and facts["device"] == "cpu"
         if not is_plain or (facts["dtype"], facts["shape"]) != self.table.get(name):
             return False
@@ -263,7 +266,7 @@ class Filling(Builder):
         dtype, shape = self.entry(saved, keys)
         if 0 in shape or _torch.is_lazy(live) or 0 not in live.shape or _jax.is_array(live):
             return False
-        facts = facts_of(live)
+        facts = facts_of(live, keys)
         return facts["dtype"] == dtype and "sharded" not in facts
 
     def _first_rows(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Any:
@@ -384,7 +387,7 @@ class Filling(Builder):
         difference and returns None.
         """
         dtype, shape = self.entry(saved, keys)
-        facts = facts_of(live)
+        facts = facts_of(live, keys)
         if (facts["dtype"], facts["shape"]) == (dtype, shape):
             return facts
         if self.may_cast and facts["shape"] == shape and {dtype, facts["dtype"]} <= _FLOATS:

@@ -156,8 +156,10 @@ class _Plan(Plan):
         }
         if not missing:
             return []
-        loaded = {_identity(live) for keys, live in weights.items() if keys in self._matched}
-        return [join_path(keys) for keys, live in missing.items() if _identity(live) not in loaded]
+        loaded = {_identity(live, keys) for keys, live in weights.items() if keys in self._matched}
+        return [
+            join_path(keys) for keys, live in missing.items() if _identity(live, keys) not in loaded
+        ]
 
     def unused(self) -> list[str]:
         """The names of the source's tensors that match nothing in the state."""
@@ -170,7 +172,7 @@ class _Plan(Plan):
         return (lambda: live) if is_left else make
 
     def _fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
-        if self.entry(saved, keys)[1] != tuple(facts_of(live)["shape"]):
+        if self.entry(saved, keys)[1] != tuple(facts_of(live, keys)["shape"]):
             self.misfits.append(join_path(keys))
             if self.leaves_misfits:
                 return None
@@ -236,12 +238,12 @@ def _weights(state: Any) -> Iterator[tuple[Keys, Any]]:
                 yield (*keys, name), value
 
 
-def _identity(live: Any) -> Hashable:
+def _identity(live: Any, keys: Keys) -> Hashable:
     """A value that is equal for tied tensors, also if `state_dict` has detached them."""
     if not _torch.is_lazy(live):
-        facts = facts_of(live)
+        facts = facts_of(live, keys)
         parts = [box.local for box in facts["sharded"].boxes] if "sharded" in facts else [live]
-        of_parts = [facts_of(part) for part in parts]
+        of_parts = [facts_of(part, keys) for part in parts]
         if parts and all(part.get("contiguous") for part in of_parts):
             return tuple((part["device"], part["span"]) for part in of_parts)
     return id(live)

@@ -18,7 +18,7 @@ import logging
 import weakref
 from typing import Any
 
-from tierkeep import _types
+from tierkeep import _torch, _types
 from tierkeep._rebuild import Keys, place
 from tierkeep._script import at
 
@@ -129,7 +129,7 @@ class _Gradients:
 
     def _gradient(self) -> Any:
         param = None if self._param is None else self._param()
-        return None if param is None else param.grad
+        return None if param is None or _torch.lacks_storage(param.grad) else param.grad
 
     def are_waiting(self) -> bool:
         """Whether the optimizer has not used the gradients yet. May wait for the device."""

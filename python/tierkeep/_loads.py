@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
-from tierkeep import _data_position, _types
+from tierkeep import _data_position, _torch, _types
 from tierkeep._backup import Backup
 from tierkeep._named_optimizer import NamedOptimizer
 from tierkeep._rng import Rng
@@ -263,7 +263,7 @@ def _bytes_of(tree: Any) -> int:
 
 def _copied(tree: Any) -> Any:
     """A copy with new containers and new tensors. Other values are shared."""
-    if _is_tensor(tree):
+    if _is_tensor(tree) and not _torch.lacks_storage(tree):
         with contextlib.suppress(Exception):
             return tree.copy() if not hasattr(tree, "detach") else tree.detach().clone()
         return tree

@@ -269,7 +269,7 @@ class Objects(Filling):
             items = [self._make_beside(v, there[i], (*keys, i)) for i, v in enumerate(kept)]
             return lambda: type(saved)(make() for make in items)
         if isinstance(saved, _markers.Tensor) and is_tensor(live):
-            facts = facts_of(live)
+            facts = facts_of(live, keys)
             if "sharded" in facts and facts["shape"] == self.entry(saved, keys)[1]:
                 return self._cut_like(saved, live, keys)
         make = self.make(saved, keys)
@@ -473,7 +473,7 @@ class Objects(Filling):
             items = [self._make_with(v, there[i], (*keys, i)) for i, v in enumerate(kept)]
             return lambda: [make() for make in items]
         if isinstance(saved, _markers.Tensor) and is_tensor(live):
-            facts = facts_of(live)
+            facts = facts_of(live, keys)
             fits = (facts["dtype"], facts["shape"]) == self.entry(saved, keys)
             free = "sharded" in facts or key_of(saved, facts["shape"]) not in self.targets
             if fits and free and facts.get("writable", True) and not saved.param:

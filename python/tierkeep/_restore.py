@@ -95,7 +95,7 @@ class Plan(Objects):
         if self.exclude(keys):
             self.keep_optimizer(saved, live, keys)
             return lambda: live
-        if included and self.into_plain(saved, live):
+        if included and self.into_plain(saved, live, keys):
             return lambda: live
         if isinstance(saved, _markers.Foreign):
             saved = self.foreign(saved, keys)

@@ -63,6 +63,19 @@ def is_expanded(live: Any) -> bool:
     )
 
 
+def lacks_storage(live: Any) -> bool:
+    """Whether the storage of a torch tensor is too small for it, as after
+    `untyped_storage().resize_(0)`. torch may crash if it reads such a tensor.
+    """
+    if type(live) not in _types.plain_tensor_types():
+        return False
+    if live.layout != sys.modules["torch"].strided or live.is_nested or not live.numel():
+        return False
+    last = sum((size - 1) * stride for size, stride in zip(live.shape, live.stride(), strict=True))
+    needed = (live.storage_offset() + last + 1) * live.element_size()
+    return bool(live.untyped_storage().nbytes() < needed)
+
+
 def one_of_each(tensor: Any, expanded: Any) -> Any:
     """`tensor` without the elements that `expanded` repeats. Both have the same shape."""
     for dim, stride in enumerate(expanded.stride()):

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sized
 from typing import Any
 
 from tierkeep import _markers, _torch, _wrappers
+from tierkeep.errors import InvalidError
 
 
 class Trained:
@@ -110,6 +111,11 @@ def _sha256(tensors: dict[str, Any]) -> str:
     digest, torch = hashlib.sha256(), sys.modules["torch"]
     for plain, name in sorted(_wrappers.plain(tensors).items()):
         tensor = tensors[name].detach()
+        if _torch.lacks_storage(getattr(tensor, "_local_tensor", tensor)):
+            raise InvalidError(
+                f"cannot hash the frozen tensor {name}: its storage was freed or is too small. "
+                "Load the tensor back before you create the state"
+            )
         whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
         digest.update(f"{plain} {whole.dtype} {list(whole.shape)}\n".encode())
         digest.update(whole.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())

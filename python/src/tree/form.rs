@@ -148,7 +148,41 @@ fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Looked> 
     }
     let contiguous = tensor.call_method0(intern!(py, "is_contiguous"))?.is_truthy()?;
     let form = checked_form(dtype, logical, (start, item), (&shape, &strides), contiguous);
-    Ok(form.map(|form| Form { device, ..form }))
+    let form = match form {
+        Ok(form) => Form { device, ..form },
+        Err(why) => return Ok(Err(why)),
+    };
+    if form.bytes > 0 {
+        let needed = storage_bytes_needed(tensor, &form)?;
+        let available = if start == 0 { 0 } else { storage_bytes(tensor)? };
+        if available < needed {
+            return Ok(Err(format!(
+                "a tensor that needs {needed} bytes of storage, but its storage has {available} (freed or \
+                 offloaded with `resize_`?): load the tensor back before you save or restore"
+            )));
+        }
+    }
+    Ok(Ok(form))
+}
+
+/// The size of the tensor's storage. `untyped_storage().resize_()` changes it without changing the shape
+/// of the tensors that use the storage.
+fn storage_bytes(tensor: &Bound<'_, PyAny>) -> PyResult<usize> {
+    let py = tensor.py();
+    tensor
+        .call_method0(intern!(py, "untyped_storage"))?
+        .call_method0(intern!(py, "nbytes"))?
+        .extract()
+}
+
+/// The smallest storage that contains all elements of the tensor, in bytes.
+fn storage_bytes_needed(tensor: &Bound<'_, PyAny>, form: &Form) -> PyResult<usize> {
+    if form.bytes == 0 {
+        return Ok(0);
+    }
+    let offset: usize = tensor.call_method0(intern!(tensor.py(), "storage_offset"))?.extract()?;
+    let item = form.dtype.bits().div_ceil(8) as usize;
+    Ok(offset.saturating_mul(item).saturating_add(form.span.1 - form.span.0))
 }
 
 /// True if the bytes in memory are not the tensor's values, because torch has not yet computed a
@@ -249,6 +283,8 @@ pub(crate) struct Known {
     then: Then,
     /// True if torch may not have computed its values yet, as for a conjugate.
     may_be_lazy: bool,
+    /// A storage that was freed and allocated again may have its old address and a smaller size.
+    storage_bytes_min: usize,
     pub(crate) form: Arc<Form>,
     /// The name, type and shape under which the last walk found it.
     pub(crate) spec: Option<Arc<TensorSpec>>,
@@ -287,7 +323,8 @@ impl Known {
             },
             _ => false,
         };
-        Ok(Self { then, may_be_lazy, form, spec: None })
+        let storage_bytes_min = storage_bytes_needed(tensor, &form)?;
+        Ok(Self { then, may_be_lazy, storage_bytes_min, form, spec: None })
     }
 
     /// True if the description still holds for `tensor`, which must be exactly a `Tensor` or a
@@ -301,7 +338,9 @@ impl Known {
                 self.answers_the_same(tensor, dtype, shape, stride)?
             }
         };
-        Ok(same && !(self.may_be_lazy && is_lazy(tensor, self.form.dtype)?))
+        Ok(same
+            && storage_bytes(tensor)? >= self.storage_bytes_min
+            && !(self.may_be_lazy && is_lazy(tensor, self.form.dtype)?))
     }
 
     /// Does not compare the device, because memory at the same address is on the same device.
