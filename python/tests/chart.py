@@ -12,9 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate
 import yaml
-from kubernetes_validate import utils
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts" / "tierkeep"
@@ -197,13 +195,22 @@ def known_metrics() -> set[str]:
 
 # -- Kubernetes' schemas ------------------------------------------------------------------------
 
-#: Read from the package a thousand times otherwise.
-utils.schema_contents = functools.cache(utils.schema_contents)
+
+@functools.cache
+def _validator() -> Any:
+    """Imported late: only the system tier installs it."""
+    import kubernetes_validate
+    from kubernetes_validate import utils
+
+    # Read from the package a thousand times otherwise.
+    utils.schema_contents = functools.cache(utils.schema_contents)
+    return kubernetes_validate
 
 
 @functools.cache
 def releases() -> list[str]:
     """The three newest releases of Kubernetes that there are schemas of."""
+    utils = _validator().utils
     all_of_them = {utils.major_minor(version) for version in utils.all_versions()}
     return sorted(all_of_them, key=lambda v: tuple(int(n) for n in v.split(".")))[-3:]
 
@@ -214,8 +221,8 @@ def _faults(text: str) -> tuple[str, ...]:
     faults = []
     for release in releases():
         try:
-            kubernetes_validate.validate(found, release, strict=True)
-        except kubernetes_validate.ValidationError as e:
+            _validator().validate(found, release, strict=True)
+        except _validator().ValidationError as e:
             where = ".".join(str(part) for part in e.path)
             faults.append(f"{found['kind']} in {release}: {where}: {e.message}")
     return tuple(faults)

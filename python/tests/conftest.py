@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import gc
+import os
 import shutil
 import signal
 import tempfile
@@ -10,11 +12,22 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+# Before anything imports torch or numpy, here or in a child: workers and ranks share few cores.
+os.environ["OMP_NUM_THREADS"] = "1"
+os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed reads it on import.
+
 import pytest
+import tiers
+import workers
 from agents import Agent
 from hub import Hub
 
 from tierkeep import _stop
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(tiers)
+    pluginmanager.register(workers)
 
 
 def pytest_configure() -> None:
@@ -22,16 +35,15 @@ def pytest_configure() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-#: Those that take longest begin first, so that no worker has one left when the others are done.
-LONG = (
-    "test_examples", "test_first_page", "test_lab", "test_training_state", "test_ranks",
-    "test_transformers", "test_processes", "test_sharded", "test_dcp", "test_deepspeed_ranks",
-)  # fmt: skip
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    last = len(LONG)
-    items.sort(key=lambda item: LONG.index(item.path.stem) if item.path.stem in LONG else last)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keeps the garbage collector from scanning the frameworks, during their import and later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

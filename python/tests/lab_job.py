@@ -1,6 +1,6 @@
 """Ranks of a real torch.distributed (gloo) job, on one node of a lab.
 
-One process a node imports torch once and forks a rank whenever a line of JSON on its input asks
+One process a node has torch imported and forks a rank whenever a line of JSON on its input asks
 for one: a job that is started hundreds of times would else spend its time on imports. What a rank
 has to say is a line of JSON on the output. An empty wish is answered with "ready".
 

@@ -7,8 +7,6 @@ import json
 import os
 import queue
 import signal
-import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -17,6 +15,7 @@ from typing import Any
 import pytest
 from lab import Lab, LabUnavailableError, Node, check
 from lab_job import checksums
+from processes import python_on_node
 from servers import BUCKET
 
 ENDLESS = 10**9  # Steps of a job that runs until it is killed.
@@ -52,15 +51,9 @@ class Launcher:
     def __init__(self, node: Node, heard: queue.Queue[dict[str, Any]], script: str) -> None:
         self.node = node
         self._heard = heard
-        self._process = subprocess.Popen(
-            node.command(sys.executable, script),
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            process_group=0,  # After Ctrl-C, `Job.kill` still needs its answer.
-            # Each rank would warn that the nodes' addresses have no names.
-            env={**os.environ, "TORCH_CPP_LOG_LEVEL": "ERROR"},
-        )
+        # It has a process group of its own: after Ctrl-C, `Job.kill` still needs its answer.
+        # Without the variable, each rank would warn that the nodes' addresses have no names.
+        self._process = python_on_node(node.pid, Path(script), TORCH_CPP_LOG_LEVEL="ERROR")
         threading.Thread(target=self._listen, daemon=True).start()
 
     def _listen(self) -> None:

@@ -16,9 +16,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState, GradientState, PartialState
 from accelerate.utils import DataLoaderConfiguration, DistributedType, ProjectConfiguration
+from processes import ended, start
 from same import fingerprint, same
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 
 import tierkeep

@@ -14,6 +14,7 @@ import pytest
 import torch
 from agents import COMMAND, Agent
 from jobs import interrupted, mlp, regression
+from processes import completed, python
 
 import tierkeep
 
@@ -97,9 +98,7 @@ def disk_reads() -> int:
 
 
 def train(run: Path, step: int) -> list[str]:
-    code = textwrap.dedent(TRAINER)
-    command = [sys.executable, "-c", code, str(run), str(step)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = completed(python(TRAINER, run, step))
     assert done.returncode == -signal.SIGKILL, done.stderr
     return done.stdout.split("\n")
 

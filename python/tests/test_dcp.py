@@ -14,9 +14,8 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from processes import ended, start
 from same import same
-from test_processes import ended
-from test_ranks import start
 from test_sharded import JOB, JOBS
 from torch import nn
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from test_processes import ended
-from test_ranks import start
+from processes import ended, start
 from torch import nn
 from torch.distributed.checkpoint._extension import ExtensionRegistry
 from torch.distributed.checkpoint.default_planner import (

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import itertools
 import json
-import os
 from pathlib import Path
 from typing import Any
 
-os.environ.setdefault("DS_ACCELERATOR", "cpu")
-
 import pytest
 import torch
-from test_processes import ended
-from test_ranks import start
+from processes import ended, start
 
 from tierkeep.deepspeed._layout import Group, copies, flat
 

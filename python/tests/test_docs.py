@@ -103,6 +103,7 @@ def lines(words: str) -> list[tuple[Path, str]]:
     return found
 
 
+@pytest.mark.system
 def test_helm_commands_are_ones_that_the_chart_takes() -> None:
     said = lines("helm install") + lines("helm upgrade")
     assert len(said) >= 5
@@ -134,6 +135,7 @@ def test_make_targets_are_there_and_files_that_commands_name_too() -> None:
                 assert (ROOT / word).is_file(), (page, line)
 
 
+@pytest.mark.system
 def test_the_certificates_and_settings_of_the_install_page_are_good(
     tmp_path: Path, ram: Path
 ) -> None:

@@ -1,9 +1,8 @@
-"""The scripts in `examples/adapters`: each is run whole, then killed by itself and run again."""
+"""The scripts in `examples/adapters`: each is run to its end, then killed and resumed."""
 
 from __future__ import annotations
 
 import ast
-import os
 import re
 import signal
 import subprocess
@@ -11,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from processes import completed, python
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "adapters"
 SCRIPTS = sorted(path.name for path in EXAMPLES.glob("*.py") if path.name != "small.py")
@@ -18,10 +18,9 @@ SCRIPTS = sorted(path.name for path in EXAMPLES.glob("*.py") if path.name != "sm
 KILL_AT = 17
 
 
-def run(script: str, *args: str) -> subprocess.CompletedProcess[str]:
-    env = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "TIERKEEP_AGENT": "off"}
-    command = [sys.executable, str(EXAMPLES / script), *args]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=240)
+def run(script: str, *args: str, fresh: bool = False) -> subprocess.CompletedProcess[str]:
+    variables = {"CUDA_VISIBLE_DEVICES": "", "TIERKEEP_AGENT": "off"}
+    return completed(python(EXAMPLES / script, *args, cwd=Path.cwd(), fresh=fresh, **variables))
 
 
 def said(done: subprocess.CompletedProcess[str], word: str) -> str:
@@ -42,6 +41,15 @@ def test_an_example_kills_itself_goes_on_and_ends_with_the_same_weights(
     assert 0 < int(said(again, "starts at step")) <= KILL_AT
     assert said(again, "weights") == said(whole, "weights")
     assert said(again, "loss") == said(whole, "loss")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_an_example_runs_in_a_new_interpreter(script: str, ram: Path, tmp_path: Path) -> None:
+    """Above, a fork server has imported torch and the trainer before the script starts."""
+    done = run(script, str(tmp_path / "run"), fresh=True)
+    assert said(done, "starts at step") == "0"
+    assert said(done, "weights")
 
 
 def test_the_lines_that_an_example_adds_are_as_many_as_its_page_says() -> None:

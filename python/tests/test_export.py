@@ -124,6 +124,7 @@ def test_a_trained_model_leaves_with_its_config_and_gives_the_same_logits(
     assert all(torch.equal(one, wanted[name]) for name, one in other.state_dict().items())
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small tmpfs")
 def test_a_disk_that_is_full_has_no_half_of_a_model(run: Path, tmp_path: Path) -> None:
     save(run, {"model": nn.Linear(4, 3)})

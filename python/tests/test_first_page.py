@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
+import processes
 import pytest
 from agents import COMMAND
 from chart import ROOT
@@ -47,14 +46,7 @@ ANSWERS = {
 def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     script = place / "script.py"
     script.write_text(text)
-    return subprocess.run(
-        [sys.executable, script.name],
-        cwd=place,
-        env={**os.environ, **variables},
-        capture_output=True,
-        text=True,
-        timeout=300,
-    )
+    return processes.completed(processes.python(script, cwd=place, **variables))
 
 
 def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_path: Path) -> None:
@@ -66,14 +58,15 @@ def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_
         place.mkdir()
     whole = python(script, unkilled)
     assert whole.returncode == 0, whole.stderr
-    (killed / "train.py").write_text(script)
-    begin = [sys.executable, "-u", "train.py"]
-    with subprocess.Popen(begin, cwd=killed, stdout=subprocess.PIPE, text=True) as job:
+    train = killed / "train.py"
+    train.write_text(script)
+    with processes.python(train, cwd=killed, fresh=True, PYTHONUNBUFFERED="1") as job:
         assert job.stdout
         assert job.stdout.readline() == "starting after step 0\n"
         assert job.stdout.readline().startswith("step 1000: ")
         job.send_signal(signal.SIGKILL)
-    rest = subprocess.run(begin, cwd=killed, capture_output=True, text=True, check=True).stdout
+    code, rest, errors = processes.ended(processes.python(train, cwd=killed))
+    assert code == 0, errors
     step = re.match(r"starting after step (\d+)\n", rest)
     assert step and int(step[1]) >= 990
     assert rest.splitlines()[-1] == whole.stdout.splitlines()[-1]

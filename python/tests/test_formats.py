@@ -13,9 +13,9 @@ import safetensors.torch
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from processes import ended, python
 from safetensors import safe_open
 from same import fingerprint, raw
-from test_processes import ended, python
 from torch import nn
 
 import tierkeep

@@ -2,8 +2,7 @@
 
 import json
 
-from test_processes import ended
-from test_ranks import start
+from processes import ended, start
 
 JOB = """
     import json, sys

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from agents import Agent
-from test_processes import ended, python
+from processes import ended, python
 
 RANKS = 3
 

@@ -11,9 +11,8 @@ import numpy
 import pytest
 import safetensors.torch
 import torch
+from processes import ended, start
 from same import fingerprint, raw
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 
 import tierkeep

@@ -21,9 +21,8 @@ import torch
 from flax import linen, nnx
 from flax.training.train_state import TrainState
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from processes import ended, start
 from same import same
-from test_processes import ended
-from test_ranks import start
 
 import tierkeep
 

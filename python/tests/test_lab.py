@@ -301,7 +301,9 @@ def test_a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_fewer_nodes(
             truth.holds({3: {"rank": 3, "step": step, "crc": crc}})
 
 
-@pytest.mark.parametrize("nodes", [2, 3, 5, 7])
+@pytest.mark.parametrize(
+    "nodes", [2, 5, *(pytest.param(count, marks=pytest.mark.long) for count in (3, 7))]
+)
 def test_other_numbers_of_nodes_work_as_well(nodes: int) -> None:
     with lab(nodes) as made:
         kill_and_resume(made, world=nodes, replicas=1, victims=1, trials=max(1, KILLS // 4))

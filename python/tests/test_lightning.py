@@ -25,9 +25,8 @@ from lightning.pytorch.callbacks import (
     LearningRateFinder,
     ModelCheckpoint,
 )
+from processes import ended, start
 from same import fingerprint, same
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader

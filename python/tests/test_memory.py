@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from processes import Process, python
 
 import tierkeep
 
@@ -35,9 +36,8 @@ TRAINS = """
 """
 
 
-def trains(run: Path, how: str) -> subprocess.Popen[str]:
-    script = [sys.executable, "-c", textwrap.dedent(TRAINS), str(run), how, str(LIMIT)]
-    process = subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+def trains(run: Path, how: str) -> Process:
+    process = python(TRAINS, run, how, LIMIT)
     assert process.stdout is not None and process.stdout.readline() == "saved\n"
     return process
 
@@ -140,6 +140,7 @@ SMALL = """
 """
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small tmpfs")
 def test_where_dev_shm_is_too_small_saves_go_through_files_on_disk(
     run: Path, tmp_path: Path

@@ -20,9 +20,8 @@ import orbax.checkpoint as ocp
 import orbax.checkpoint.experimental.v1 as v1
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
+from processes import ended, start
 from test_jax import equal, mesh, put
-from test_processes import ended
-from test_ranks import start
 
 import tierkeep
 import tierkeep.orbax

@@ -20,7 +20,11 @@ from test_pods import NUMBERS, here
 
 __all__ = ["here"]  # A fixture.
 
-PLATFORMS = ("eks", "gke", "aks", "openshift", "rke2")
+#: CI trains on one. test_chart renders and validates the values of all five.
+PLATFORMS = (
+    "openshift",
+    *(pytest.param(name, marks=pytest.mark.long) for name in ("eks", "gke", "aks", "rke2")),
+)
 
 
 @pytest.mark.usefixtures("here")

@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 import random
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
-import ports
 import pytest
 import torch
-from test_processes import ended, python
+from processes import ended, python, start
 
 import tierkeep
 
@@ -48,19 +46,6 @@ JOB = """
     print(json.dumps({"begin": begin, "repr": repr(ckpt), "attempt": ckpt.settings["attempt_id"],
                       "model": [p.tolist() for p in model.parameters()]}))
 """
-
-
-def start(world: int, script: str, *arguments: object) -> list[subprocess.Popen[str]]:
-    """One process a rank, with torchrun's environment."""
-    port = ports.reserve()
-    return [
-        python(
-            script, *arguments,
-            RANK=str(rank), WORLD_SIZE=str(world), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port),
-            GLOO_SOCKET_IFNAME="lo",
-        )
-        for rank in range(world)
-    ]  # fmt: skip
 
 
 def job(run: Path, stop: int, group: bool) -> list[dict[str, object]]:

@@ -15,6 +15,7 @@ WORKFLOWS = ROOT / ".github" / "workflows"
 TARGETS = {"release.yml": {"dist", "images"}, "fuzz.yml": {"fuzz", "sanitize"}}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", TARGETS)
 def test_the_workflow_is_one_that_github_takes(name: str) -> None:
     tool = Path(sys.prefix) / "stores" / "bin" / "actionlint"

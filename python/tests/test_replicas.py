@@ -8,9 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from processes import ended, start
 from same import fingerprint
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 
 import tierkeep

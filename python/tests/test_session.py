@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 from agents import Agent
+from processes import Process, python
 
 import tierkeep
 
@@ -28,16 +29,12 @@ JOB = """
 """
 
 
-def job(run: Path) -> subprocess.Popen[str]:
+def job(run: Path) -> Process:
     """Another process that goes on with the run, saves one step and waits for a line."""
-    pipe = subprocess.PIPE
-    script = textwrap.dedent(JOB)
-    return subprocess.Popen(
-        [sys.executable, "-c", script, str(run)], stdin=pipe, stdout=pipe, stderr=pipe, text=True
-    )
+    return python(JOB, run)
 
 
-def first_line(process: subprocess.Popen[str]) -> str:
+def first_line(process: Process) -> str:
     assert process.stdout is not None and process.stderr is not None
     return process.stdout.readline() or process.stderr.read()
 

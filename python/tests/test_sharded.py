@@ -14,11 +14,10 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from processes import ended, start
 from safetensors import safe_open
 from safetensors.torch import save_file
 from same import same
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard

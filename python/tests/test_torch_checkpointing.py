@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from test_processes import ended
-from test_ranks import start
+from processes import ended, start
 from torch_checkpointing import CheckpointManager
 from torch_checkpointing.checkpoint_writer import CheckpointWriterConfig
 from torch_checkpointing.config import SyncCheckpointSaverConfig

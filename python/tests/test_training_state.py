@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 import torch
+from processes import ended, start
 from same import fingerprint
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR
 

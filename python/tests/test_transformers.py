@@ -12,9 +12,8 @@ import numpy
 import pytest
 import torch
 from accelerate.utils import DistributedType
+from processes import ended, start
 from same import fingerprint
-from test_processes import ended
-from test_ranks import start
 from torch import nn
 from transformers import (
     EarlyStoppingCallback,

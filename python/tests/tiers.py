@@ -1,0 +1,62 @@
+"""A pytest plugin for the three tiers of tests: `--tier default|system|long`.
+
+A test is in the tier of its file, unless it is marked `system` or `long`. Files without a test of
+the chosen tier are not imported. What is named on the command line runs whatever its tier.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+#: Seconds that one test may take, with its fixtures. The limits are for tests that hang.
+TIME_LIMITS = {"default": 240, "system": 600, "long": 3600}
+
+#: These need root, or a program or server that the default tier does not install.
+SYSTEM_FILES = {
+    "test_amazon", "test_chart", "test_chart_node", "test_chart_pods", "test_chart_upgrade",
+    "test_lab", "test_node", "test_node_goes", "test_node_notices", "test_object", "test_page",
+    "test_page_states", "test_panels", "test_platforms", "test_pod_examples", "test_pods",
+    "test_shared_folder", "test_slurm", "test_tenants",
+}  # fmt: skip
+LONG_FILES = {"test_gameday", "test_lab_upgrade"}
+
+
+def tier_of_file(path: Path) -> str:
+    if path.stem in LONG_FILES:
+        return "long"
+    return "system" if path.stem in SYSTEM_FILES else "default"
+
+
+def _tier_of_test(item: pytest.Item) -> str:
+    marked = (tier for tier in ("long", "system") if item.get_closest_marker(tier))
+    return next(marked, tier_of_file(item.path))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier", choices=TIME_LIMITS, default="default", help="which tier of tests to run"
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """pytest does not ask this for a file that is named on the command line."""
+    tier = config.getoption("tier")
+    if not collection_path.match("test_*.py") or tier_of_file(collection_path) == tier:
+        return None
+    return None if f"pytest.mark.{tier}" in collection_path.read_text() else True
+
+
+def pytest_collection_modifyitems(
+    session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
+) -> None:
+    chosen, others = [], []
+    for item in items:
+        tier = _tier_of_test(item)
+        if config.getoption("timeout") is None:
+            item.add_marker(pytest.mark.timeout(TIME_LIMITS[tier]))  # A test's own mark is first.
+        runs = tier == config.getoption("tier") or session.isinitpath(item.path)
+        (chosen if runs else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = chosen

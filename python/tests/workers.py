@@ -1,0 +1,145 @@
+"""A pytest plugin that decides which xdist worker runs which file, with `--dist loadfile`.
+
+Each group of files below is collected and run by one worker only, so the others do not import its
+frameworks, and its tests never run at the same time. Other files go to whichever worker is free.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+GROUPS = (
+    # Agents take a peer for dead after 1.5 s of silence, which two of these at once can cause.
+    {
+        "test_gameday", "test_lab", "test_lab_upgrade", "test_page", "test_panels",
+        "test_platforms", "test_pod_examples", "test_pods", "test_shared_folder",
+    },
+    # These import transformers, directly or through another package.
+    {
+        "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_export",
+        "test_hub", "test_lightning", "test_lightning_io", "test_trainable_only",
+        "test_transformers",
+    },
+    {"test_jax", "test_orbax"},
+)  # fmt: skip
+
+#: The slowest of the other files start first, so that all workers end at about the same time.
+SLOWEST = ("test_sharded", "test_dcp", "test_first_page", "test_ranks", "test_training_state")
+
+_SEATS = pytest.StashKey[dict[Any, int]]()
+
+
+def _is_on(config: pytest.Config) -> bool:
+    return bool(config.getoption("dist") == "loadfile" and config.getoption("numprocesses"))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Gives a worker its groups. One that replaces a crashed worker gets that worker's."""
+    if _is_on(node.config):
+        seats = node.config.stash.setdefault(_SEATS, {})
+        seats[node] = seat = next(n for n in itertools.count() if n not in seats.values())
+        count = node.config.getoption("numprocesses")
+        foreign = (group for number, group in enumerate(GROUPS) if number % count != seat)
+        node.workerinput["files_of_others"] = sorted(itertools.chain(*foreign))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    node.config.stash.get(_SEATS, {}).pop(node, None)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    foreign = getattr(config, "workerinput", {}).get("files_of_others", ())
+    return collection_path.stem in foreign or None
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config) -> Scheduler | None:
+    return Scheduler(config) if _is_on(config) else None
+
+
+def _file(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def _urgency(file: str) -> int:
+    stem = Path(file).stem
+    if any(stem in group for group in GROUPS):
+        return -1
+    return SLOWEST.index(stem) if stem in SLOWEST else len(SLOWEST)
+
+
+class Scheduler:
+    """xdist's `Scheduling` protocol. Its own schedulers need all workers to collect all tests."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self.collection_is_completed = False
+        #: Of each worker: the tests that it has collected, and those that it was sent.
+        self._collected: dict[Any, list[str]] = {}
+        self._sent: dict[Any, list[str]] = {}
+        #: The tests that no worker was sent yet, by file.
+        self._waiting: dict[str, list[str]] = {}
+
+    @property
+    def nodes(self) -> list[Any]:
+        return list(self._sent)
+
+    @property
+    def has_pending(self) -> bool:
+        return bool(self._waiting) or any(self._sent.values())
+
+    @property
+    def tests_finished(self) -> bool:
+        return self.collection_is_completed and not self.has_pending
+
+    def add_node(self, node: Any) -> None:
+        self._sent[node] = []
+
+    def add_node_collection(self, node: Any, collection: Sequence[str], *_: object) -> None:
+        self._collected[node] = list(collection)
+        tests = dict.fromkeys(itertools.chain(*self._collected.values()))
+        # For the progress in percent, and the exit code if this worker has no test.
+        self._config.pluginmanager.getplugin("session").testscollected = len(tests)
+        all_there = len(self._collected) == self._config.getoption("numprocesses")
+        if all_there and not self.collection_is_completed:
+            self.collection_is_completed = True
+            for test in tests:
+                self.mark_test_pending(test)
+
+    def mark_test_pending(self, item: str) -> None:
+        self._waiting.setdefault(_file(item), []).append(item)
+
+    def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
+        self._sent[node].remove(self._collected[node][item_index])
+        self._feed(node)
+
+    def remove_node(self, node: Any) -> str | None:
+        """Returns the test that the worker crashed in, if any. Its other tests wait again."""
+        self._collected.pop(node, None)
+        crashed, *others = self._sent.pop(node) or [None]
+        for test in others:
+            self.mark_test_pending(test)
+        return crashed
+
+    def schedule(self) -> None:
+        for node in self._collected:
+            self._feed(node)
+
+    def _feed(self, node: Any) -> None:
+        """A worker starts a test only when it knows the next one, or that there is none."""
+        collected = self._collected[node]
+        while len(self._sent[node]) < 2 and not node.shutting_down:
+            files = {_file(test) for test in collected} & self._waiting.keys()
+            if not files:
+                node.shutdown()
+                return
+            tests = self._waiting.pop(min(sorted(files), key=_urgency))
+            self._sent[node] += tests
+            node.send_runtest_some([collected.index(test) for test in tests])
