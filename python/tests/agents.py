@@ -30,10 +30,17 @@ class Agent:
         with self.log.open("ab") as log:
             # A group of its own: what `before` has started ends with it.
             self.process = subprocess.Popen(command, stdout=log, stderr=log, process_group=0)
-        end = time.monotonic() + 20
-        while not self.socket.exists() and time.monotonic() < end:
+        end = time.monotonic() + 60
+        # The file alone is no sign: a killed agent leaves it, and the control socket opens later.
+        while not (self.socket.exists() and self._answers()):
+            if self.process.poll() is not None or time.monotonic() > end:
+                self.stop(signal.SIGKILL)
+                raise AssertionError(f"the agent did not start:\n{self.log.read_text()}")
             time.sleep(0.01)
-        assert self.process.poll() is None, self.log.read_text()
+
+    def _answers(self) -> bool:
+        status = [COMMAND, "status", "--json", "--agent", str(self.socket)]
+        return subprocess.run(status, capture_output=True, timeout=60).returncode == 0
 
     def stop(self, how: signal.Signals) -> int:
         assert self.process is not None

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+import ports
 from tokens import Cluster
 
 TOKEN = "of-the-agents-pod"
@@ -50,7 +51,7 @@ class ApiServer:
         #: Requests by what they are, and tokens that were wrong.
         self.asked: dict[str, int] = {}
         self.strangers = 0
-        self._port = 0
+        self._port = ports.reserve()  # It stays reserved while the server is stopped.
         self._server: ThreadingHTTPServer | None = None
         self.start()
 
@@ -117,10 +118,9 @@ class ApiServer:
     # How it is reached.
 
     def start(self) -> None:
-        """At the port that it had before, if it had one."""
+        """Always at the same port."""
         server = _Server(("127.0.0.1", self._port), _handler(self))
         server.daemon_threads = True
-        self._port = server.server_address[1]
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.dir / "cert.pem", self.dir / "key.pem")
         # Hands are shaken on the connection's own thread: one that is silent holds up nobody.

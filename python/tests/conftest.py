@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import random
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -21,6 +23,7 @@ import tiers
 import workers
 from agents import Agent
 from hub import Hub
+from seeds import SEED
 
 from tierkeep import _stop
 
@@ -30,9 +33,16 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(workers)
 
 
-def pytest_configure() -> None:
+@pytest.hookimpl(tryfirst=True)  # Before Hypothesis reads its option.
+def pytest_configure(config: pytest.Config) -> None:
     # A shell that starts the tests behind itself makes them ignore Ctrl-C: some wait for it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if config.getoption("hypothesis_seed", None) is None:
+        config.option.hypothesis_seed = SEED
+
+
+def pytest_report_header() -> str:
+    return f"TIERKEEP_TEST_SEED={SEED}"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -44,6 +54,20 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Or triton reports its frozen objects as leaks at exit.
+
+
+@pytest.fixture(autouse=True)
+def seeded() -> None:
+    """A test's random numbers do not depend on the run, or on the tests before it."""
+    random.seed(SEED)
+    if "numpy" in sys.modules:
+        sys.modules["numpy"].random.seed(SEED % 2**32)
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.manual_seed(SEED)
 
 
 @pytest.fixture(autouse=True)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import random
-import socket
+import itertools
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+
+from ports import reserve_exactly
 
 KEY, SECRET = "tierkeep", "tierkeep-secret"
 BUCKET = "bucket"
@@ -28,25 +29,16 @@ class Reached(dict[str, str]):
         self.pid = pid
 
 
-def _free(port: int) -> bool:
-    with socket.socket() as listener:
-        try:
-            listener.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
+#: Below the ports that the kernel hands out, so that nobody gets the same number for UDP either.
+_CANDIDATES = itertools.cycle(range(10_000, 19_000))
 
 
 def ports(count: int) -> list[int]:
-    """Free ones, and free 10,000 above, where the server has gRPC.
-
-    Below those that the kernel gives to whoever connects: they stay free until the server is there.
-    """
-    found: list[int] = []
-    while len(found) < count:
-        port = random.randrange(10_000, 19_000)
-        if port not in found and _free(port) and _free(port + 10_000):
-            found.append(port)
+    """Reserves ports, and those 10,000 above them, where the server has gRPC."""
+    candidates = itertools.islice(_CANDIDATES, 9_000)
+    free = (port for port in candidates if reserve_exactly(port) and reserve_exactly(port + 10_000))
+    found = list(itertools.islice(free, count))
+    assert len(found) == count, "too few ports between 10,000 and 19,000 are free"
     return found
 
 

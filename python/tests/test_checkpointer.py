@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from threads import until_blocked
 
 import tierkeep
 from tierkeep import errors
@@ -494,29 +495,22 @@ def test_every_error_has_a_parent_among_the_built_in_ones() -> None:
         assert issubclass(getattr(tierkeep, name), tierkeep.TierkeepError)
 
 
-def test_the_gil_is_free_while_a_save_is_waited_for(
-    run: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tierkeep._checkpointer._HURRY_SECONDS", 0.2)
-    done = threading.Event()
-    with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
-        ckpt.restore(STATE)
-        save = ckpt.save(1, STATE)
-        waiter = threading.Thread(target=lambda: (_waits(save), done.set()))
+def test_the_gil_is_free_while_a_save_is_waited_for(run: Path) -> None:
+    """Only this thread can end the wait, and it runs only if the waiter has released the GIL."""
+    lead, late = (tierkeep.Checkpointer(run, rank=rank, world_size=2) for rank in range(2))
+    with lead, late:
+        lead.restore(STATE)
+        late.restore(STATE)
+        save = lead.save(1, STATE)
+        with pytest.raises(tierkeep.DeadlineError, match=r"step 1 in the ram tier.*rank 1"):
+            save.wait("ram", 0.2)
+        done = threading.Event()
+        waiter = threading.Thread(target=lambda: (save.wait("ram", 60), done.set()))
         waiter.start()
-        ticks = 0
-        while not done.is_set():
-            ticks += 1
-            time.sleep(0.001)
+        blocked = until_blocked(waiter)
+        late.save(1, STATE)
         waiter.join()
-        assert ticks > 100
-        ckpt._saves.newest = None
-        ckpt._hurry()
-
-
-def _waits(save: tierkeep.Save) -> None:
-    with pytest.raises(tierkeep.DeadlineError, match=r"step 1 in the ram tier.*rank 1"):
-        save.wait("ram", 0.5)
+        assert blocked and done.is_set()
 
 
 def test_steps_that_pass_a_multiple_of_every_are_saved(run: Path) -> None:

@@ -59,12 +59,15 @@ def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_
     whole = python(script, unkilled)
     assert whole.returncode == 0, whole.stderr
     train = killed / "train.py"
-    train.write_text(script)
+    # It waits after step 1000, so that it cannot finish before the signal arrives.
+    train.write_text(re.sub(r'(?m)^( +)print\(f"step .*', r"\g<0>\n\1input()", script))
     with processes.python(train, cwd=killed, fresh=True, PYTHONUNBUFFERED="1") as job:
         assert job.stdout
         assert job.stdout.readline() == "starting after step 0\n"
         assert job.stdout.readline().startswith("step 1000: ")
         job.send_signal(signal.SIGKILL)
+    assert job.returncode == -signal.SIGKILL
+    train.write_text(script)
     code, rest, errors = processes.ended(processes.python(train, cwd=killed))
     assert code == 0, errors
     step = re.match(r"starting after step (\d+)\n", rest)

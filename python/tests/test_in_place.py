@@ -31,6 +31,7 @@ SCRIPT = """
     run, wait = sys.argv[1], float(sys.argv[2])
     ckpt = tierkeep.Checkpointer(run, disk_every=10**6, timeouts_s={"attempt_wait_s": wait})
     state = {"x": np.zeros(100_000)}
+    print("restoring", file=sys.stderr, flush=True)
     try:
         found = ckpt.restore(state)
         step, tier = (found.step, found.tier) if found else (0, None)
@@ -56,6 +57,8 @@ class Container:
     def start(self, wait: float = 120) -> None:
         index = {"JOB_COMPLETION_INDEX": str(self.rank), "WORLD_SIZE": str(RANKS)}
         self.process = python(SCRIPT, self.run, wait, **index)
+        # Or a test that expects it to wait would pass while it is still importing.
+        assert "restoring\n" in iter(self.process.stderr.readline, ""), ended(self.process)
 
     def kill(self) -> None:
         self.process.kill()

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import seeds
 import servers
 from lab import COMMAND, HUB, Lab, Node, lab, run
 from lab_jobs import ENDLESS, BucketJob, Job, Truth, copies, needs_lab
@@ -26,7 +27,7 @@ KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
 # Fewer by default where a node hangs, because the leader may wait 10 s for it.
 HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
-SEED = int(os.environ.get("TIERKEEP_KILL_SEED") or time.time_ns() % 1_000_000)
+SEED = int(os.environ.get("TIERKEEP_KILL_SEED") or seeds.SEED)
 SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
 
 

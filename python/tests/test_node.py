@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy
-import ports
 import pytest
+import servers
 from agents import COMMAND, Agent
 from api_server import ApiServer
 
@@ -46,12 +46,7 @@ class Node:
 
     def start(self, *settings: str) -> Agent:
         self.agent = Agent(self.ram, *self.api.settings(*settings))
-        self.wait()
         return self.agent
-
-    def wait(self) -> None:
-        """Until the agent answers: first it looks where it is."""
-        until("it answers", (self.ram / "control.sock").exists)
 
     def status(self, *more: str) -> dict[str, Any]:
         assert self.agent is not None
@@ -174,7 +169,6 @@ def test_another_server_is_not_believed(node: Node, tmp_path: Path) -> None:
     settings = node.api.settings()
     settings[settings.index(node.api.url)] = other.url
     node.agent = agent = Agent(node.ram, *settings)
-    node.wait()
     until("it was refused", lambda: "certificate" in agent.log.read_text())
     assert node.leaving() is None
     assert (other.asked, other.strangers) == ({}, 0)
@@ -186,7 +180,13 @@ def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
     key = tmp_path / "key"
     key.write_text("0123456789abcdef0123456789abcdef")
     node.api.label(topology__zone="a", rack="r1")
-    gossip = ["--gossip", f"127.0.0.1:{ports.reserve()}", "--cluster-key", str(key), "--insecure"]
+    gossip = [
+        "--gossip",
+        f"127.0.0.1:{servers.ports(1)[0]}",
+        "--cluster-key",
+        str(key),
+        "--insecure",
+    ]
     names = ["--node-labels", "zone=topology/zone,rack=rack", "--labels", "rack=mine"]
     agent = node.start(*gossip, *names)
 
@@ -202,7 +202,6 @@ def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
     node.api.stop()
     agent.stop(signal.SIGTERM)
     agent.start()
-    node.wait()
     assert member()["labels"]["zone"] == "b"
     assert "as the last agent recorded them" in agent.log.read_text()
 
@@ -230,7 +229,6 @@ def test_a_node_is_held_while_it_has_what_no_bucket_has(node: Node) -> None:
     agent.stop(signal.SIGTERM)
     assert node.api.annotations() == mine, "nobody would take it back after an uninstall"
     agent.start()
-    node.wait()
     until("the next agent holds it", lambda: node.api.annotations() == HELD)
 
 
@@ -250,5 +248,9 @@ def test_it_is_held_for_so_long_at_most_and_never_against_another_word(node: Nod
 def test_an_agent_is_left_in_peace_where_it_is_told_so(node: Node) -> None:
     node.start("--node-hold", "0s")
     save(node.open(object_every=1000), 1)
-    time.sleep(5)
-    assert not any(what.startswith("PATCH") for what in node.api.asked), node.api.asked
+    # With a hold time, an agent would now keep an earlier agent's annotation and add the others.
+    node.api.annotate("tierkeep.dev/held", HELD["tierkeep.dev/held"], manager="tierkeep-agent")
+    until("it withdraws the annotation", lambda: node.api.annotations() == {})
+    assert node.rank()["object_step"] is None
+    patches = [count for what, count in node.api.asked.items() if what.startswith("PATCH")]
+    assert patches == [1], node.api.asked

@@ -81,7 +81,6 @@ def metadata():
 
 def start(node: Node, sources: str) -> Agent:
     node.agent = Agent(node.ram, "--node-notices", sources)
-    node.wait()
     return node.agent
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import torch
 from processes import ended, python
+from threads import until_blocked
 
 import tierkeep
 
@@ -281,23 +282,29 @@ def test_a_forked_child_dies_of_sigterm_as_ever(run: Path) -> None:
 
 
 @contextmanager
-def interrupt(after: float = 0.3) -> Iterator[None]:
-    """Ctrl-C after a while; it must come out of the block within 0.2 s."""
+def interrupt() -> Iterator[None]:
+    """Sends Ctrl-C once the block waits. That must end the wait, not the wait's own timeout, which
+    is a minute or more in these tests.
+    """
     sent: list[float] = []
+    entered, left = threading.Event(), threading.Event()
 
     def send() -> None:
-        sent.append(time.monotonic())
-        os.kill(os.getpid(), signal.SIGINT)
+        entered.wait()
+        if until_blocked(threading.main_thread(), unless=left):
+            sent.append(time.monotonic())
+            os.kill(os.getpid(), signal.SIGINT)
 
-    timer = threading.Timer(after, send)
-    timer.start()
+    sender = threading.Thread(target=send)
+    sender.start()
     try:
         with pytest.raises(KeyboardInterrupt):
+            entered.set()
             yield
-        assert time.monotonic() - sent[0] < 0.2
+        assert time.monotonic() - sent[0] < 30
     finally:
-        timer.cancel()
-        timer.join()
+        left.set()
+        sender.join()
 
 
 def test_ctrl_c_ends_a_wait_for_a_level(run: Path, hurry: None) -> None:
@@ -332,7 +339,7 @@ def test_ctrl_c_ends_a_wait_for_a_lock(run: Path) -> None:
     owner.stdout.readline()
     try:
         with interrupt():
-            tierkeep.Checkpointer(run).restore({})
+            tierkeep.Checkpointer(run, timeouts_s={"lock_wait_s": 120}).restore({})
     finally:
         owner.kill()
         ended(owner)
@@ -352,10 +359,6 @@ def test_ctrl_c_ends_a_close_and_what_is_in_ram_stays(run: Path, hurry: None) ->
     ckpt = tierkeep.Checkpointer(run, rank=0, world_size=2)
     ckpt.restore({})
     ckpt.save(1, {})
-    began = time.monotonic()
-    timer = threading.Timer(0.3, lambda: os.kill(os.getpid(), signal.SIGINT))
-    timer.start()
-    with pytest.raises(KeyboardInterrupt):
+    with interrupt():
         ckpt.close()
-    assert time.monotonic() - began < 2
     assert repr(ckpt).endswith("closed)")

@@ -1,0 +1,23 @@
+"""For tests that act while another thread waits."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+
+
+def until_blocked(thread: threading.Thread, unless: threading.Event | None = None) -> bool:
+    """Returns True once `thread` stays at one instruction while this thread runs.
+    Returns False if it ends first, or if `unless` is set.
+    """
+    last, samples = None, 0
+    while samples < 5:
+        time.sleep(0.02)
+        frame = sys._current_frames().get(thread.ident or 0)
+        if frame is None or (unless is not None and unless.is_set()):
+            return False
+        place = (frame.f_code, frame.f_lasti)
+        samples = samples + 1 if place == last else 0
+        last = place
+    return True
