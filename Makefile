@@ -98,6 +98,9 @@ CONSTRAINTS := python/constraints.txt
 # The release whose Rust API must keep working.
 RELEASED := 68616a9
 
+# Without stored bytecode, every process would compile torch again.
+unexport PYTHONDONTWRITEBYTECODE
+
 export TIERKEEP_TEST_SEED ?= 1
 export PROPTEST_RNG_SEED = $(TIERKEEP_TEST_SEED)
 
@@ -142,7 +145,7 @@ ifneq ($(QUIET),)
 export CARGO_TERM_QUIET := true
 endif
 
-PYTHON_PATHS := python examples charts tools $(wildcard benches)
+PYTHON_PATHS := python examples charts scripts $(wildcard benches)
 
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types \
 	test test-rust test-python test-system system-tools system-rust system-python \
@@ -213,7 +216,7 @@ $(WHEEL): $(BASE) $(WHEEL_SOURCES)
 develop: $(TOOLS)
 	$(CARGO) build $(CARGO_FLAGS) --lib --test corpus
 	@rm -f $(WHEEL)
-	$(BIN)/python tools/pack_wheel.py $(TARGET)/debug/lib_tierkeep.so build/test-wheel
+	$(BIN)/python scripts/pack_wheel.py $(TARGET)/debug/lib_tierkeep.so build/test-wheel
 	@$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --reinstall --no-deps build/test-wheel/*.whl
 
 # The wheel's tag says which glibc it needs at least: that of this machine, or an older one.
@@ -244,7 +247,7 @@ demo: wheel
 # -- make test -------------------------------------------------------------------------------------------
 
 test: $(TOOLS)
-	@$(BIN)/python tools/stages.py lint build types test-rust test-python
+	@$(BIN)/python scripts/stages.py lint build types test-rust test-python
 
 check: lint build types
 
@@ -265,7 +268,7 @@ compile:
 
 # Each keeps one core busy.
 types: $(SETUP) develop
-	$(BIN)/mypy --strict --config-file python/pyproject.toml python/tierkeep python/_tierkeep_launcher tools & \
+	$(BIN)/mypy --strict --config-file python/pyproject.toml python/tierkeep python/_tierkeep_launcher scripts & \
 	mypy=$$!; $(BIN)/python -m mypy.stubtest tierkeep._tierkeep --mypy-config-file python/pyproject.toml \
 		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt)); stubs=$$?; wait $$mypy && exit $$stubs
 
@@ -284,7 +287,7 @@ test-python: $(SETUP) develop
 test-system test-long system-python long-python: export TIERKEEP_LAB := require
 
 test-system: $(TOOLS)
-	@$(BIN)/python tools/stages.py system-tools system-rust system-python
+	@$(BIN)/python scripts/stages.py system-tools system-rust system-python
 
 system-tools:
 	@[ "$$(id -u)" = 0 ] || { echo "error: the system tests need root, for namespaces and mounts" >&2; exit 1; }
@@ -297,23 +300,23 @@ system-rust: system-tools
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,--test core,--ignored bad_input::)
 
 system-python: system-tools develop
-	$(call python-tests,system,--numprocesses 2 --dist loadgroup)
+	$(call python-tests,system,--numprocesses 2 --dist loadfile)
 
 lab-tools:
-	@tools/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl
+	@scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl
 
 faketime:
-	@tools/apt-install.sh "moving the clocks of agents" libfaketime
+	@scripts/apt-install.sh "moving the clocks of agents" libfaketime
 
 # On a machine with systemd, these packages also start Slurm's daemons.
 slurm:
-	@tools/apt-install.sh "the test of the Slurm script" munge slurmctld slurmd slurm-client
+	@scripts/apt-install.sh "the test of the Slurm script" munge slurmctld slurmd slurm-client
 
 browser:
-	@command -v chromium >/dev/null || tools/apt-install.sh "the tests of the agent's page" chromium
+	@command -v chromium >/dev/null || scripts/apt-install.sh "the tests of the agent's page" chromium
 
 fio:
-	@command -v fio >/dev/null || tools/apt-install.sh "measuring the disk" fio
+	@command -v fio >/dev/null || scripts/apt-install.sh "measuring the disk" fio
 
 chart-tools: $(HELM)
 
@@ -334,7 +337,7 @@ $(PROMETHEUS): | $(TOOLS)
 	@rm -rf build/prometheus
 
 $(SERVERS): | $(TOOLS)
-	@command -v npm >/dev/null || tools/apt-install.sh "installing Azurite" npm
+	@command -v npm >/dev/null || scripts/apt-install.sh "installing Azurite" npm
 	@echo "installing Azurite with npm into $(VENV)" >&2
 	@npm install --silent --no-audit --no-fund --prefix $(VENV)/azurite azurite@3.37.0
 	@touch $@
@@ -349,7 +352,7 @@ conda-create = for conda in micromamba mamba conda; do \
 	echo "error: micromamba, mamba or conda is needed to install $(2)" >&2; exit 1
 
 $(STORES): | $(TOOLS)
-	@tools/apt-install.sh "mounting a bucket with rclone" fuse3
+	@scripts/apt-install.sh "mounting a bucket with rclone" fuse3
 	@$(call conda-create,stores,minio-server garage rclone actionlint)
 	@touch $@
 
@@ -358,17 +361,18 @@ $(STORES): | $(TOOLS)
 test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
-	TIERKEEP_TEST_SEED=$$seed $(BIN)/python tools/stages.py \
+	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver long-rust wheel long-python test-upgrade gameday test-newest test-hosts
 
-semver: | $(TOOLS)
-	@[ -d $(VENV)/semver ] || { $(call conda-create,semver,cargo-semver-checks); }
-	$(VENV)/semver/bin/cargo-semver-checks semver-checks --baseline-rev $(RELEASED) --release-type minor \
+semver:
+	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \
+		cargo install --locked --debug --root build/semver cargo-semver-checks; }
+	build/semver/bin/cargo-semver-checks semver-checks --baseline-rev $(RELEASED) --release-type minor \
 		--package tierkeep --package tierkeep-agent --package tierkeep-proto
 
 long-rust: system-tools
 	@export NEXTEST_PROFILE=long TIERKEEP_KILL_TRIALS=1000 TIERKEEP_AGENT_KILLS=300 TIERKEEP_OBJECT_KILLS=300 \
-		TIERKEEP_MODEL_CASES=200; \
+		TIERKEEP_MODEL_CASES=200 TIERKEEP_SWIM_AGENTS=300; \
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3

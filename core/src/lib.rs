@@ -14,7 +14,7 @@
 //! util           files, locks, clocks, events, threads
 //! ```
 //!
-//! Each imports only what stands below it (`tools/tidy/imports.rs`). `ARCHITECTURE.md` follows one
+//! Each imports only what stands below it (`scripts/tidy/imports.rs`). `ARCHITECTURE.md` follows one
 //! save and one restore through them; `core/GUARANTEES.md` has the promises.
 
 pub mod agent;

@@ -28,8 +28,10 @@ pub fn simulated_time() -> Option<SimulatedTime> {
     let test = std::thread::current().name().unwrap().to_owned();
     let seed = super::lives::seed();
     if std::env::var_os(CHILD).is_some() {
-        // The name is in the seed so that tests that run at the same time draw different ids.
-        tierkeep_test_os::boot(seed ^ u64::from(crc32fast::hash(test.as_bytes())));
+        // This seeds the names of temporary directories from the real clock. From the simulated one,
+        // all tests would get the same names.
+        drop(tempfile::tempdir());
+        tierkeep_test_os::boot(seed);
         return Some(SimulatedTime(()));
     }
     let mut child = Command::new(std::env::current_exe().unwrap());

@@ -1,8 +1,8 @@
 //! Real servers, one of each for all tests of a process; they end with it. Most tests want the one that
 //! speaks S3, and the test runner may give each a process: all processes share it.
 //!
-//! They come from the registries by `make test` and `make test-system`. One that is not there fails the test: a skip would hide
-//! that nothing was tested.
+//! They come from the registries by `make test` and `make test-system`. One that is not there fails the
+//! test: a skip would hide that nothing was tested.
 
 use std::{
     fs::File,

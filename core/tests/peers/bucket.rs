@@ -114,7 +114,6 @@ fn what_ranks_share_is_read_from_the_bucket_by_one_of_them() {
 /// The leader needs tensors that other ranks have stored, and those ranks wait for the leader.
 #[test]
 fn a_job_with_replicated_tensors_goes_on_from_the_bucket_after_all_nodes_are_lost() {
-    let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a", "b", "c"]);
     // Every rank has the tensors of rank 0, and stores one of them.
     let sizes = [40_000; 3];
@@ -152,7 +151,6 @@ fn a_job_with_replicated_tensors_goes_on_from_the_bucket_after_all_nodes_are_los
 
 #[test]
 fn an_agent_that_is_upgraded_in_the_middle_of_an_upload_finishes_it() {
-    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a", "b"]);
     // Slow enough to be met in the middle.
     *world.bucket_rate.lock().unwrap() = Some(4 << 20);
@@ -181,7 +179,6 @@ fn an_agent_that_is_upgraded_in_the_middle_of_an_upload_finishes_it() {
 
 #[test]
 fn a_trainer_that_leaves_before_its_checkpoint_is_in_the_bucket_loses_nothing() {
-    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a"]);
     *world.bucket_rate.lock().unwrap() = Some(4 << 20);
     let ckpt = world.open("a", 0);
@@ -194,7 +191,6 @@ fn a_trainer_that_leaves_before_its_checkpoint_is_in_the_bucket_loses_nothing() 
 
 #[test]
 fn a_rank_that_nobody_trains_gives_its_memory_back_while_the_bucket_has_not_all() {
-    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&[]);
     *world.idle.lock().unwrap() = Some(Duration::ZERO);
     world.begin("a");
@@ -212,7 +208,6 @@ fn a_rank_that_nobody_trains_gives_its_memory_back_while_the_bucket_has_not_all(
 
 #[test]
 fn a_shard_that_is_damaged_where_only_the_bucket_has_it_is_an_error_once_and_then_passed_over() {
-    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -241,7 +236,6 @@ fn a_shard_that_is_damaged_where_only_the_bucket_has_it_is_an_error_once_and_the
 
 #[test]
 fn damage_on_a_nodes_disk_is_mended_from_the_bucket() {
-    let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a"]);
     let ckpt = world.open("a", 0);
     assert_eq!(common::resume(&ckpt, &SIZES).unwrap(), 0);
@@ -264,7 +258,6 @@ fn damage_on_a_nodes_disk_is_mended_from_the_bucket() {
 
 #[test]
 fn every_node_prunes_old_attempt_records() {
-    let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b", "c"], 3, 1);
     assert_eq!(job.resume(), 0);

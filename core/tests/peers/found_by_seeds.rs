@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
@@ -19,7 +18,6 @@ use crate::{
 
 #[test]
 fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -39,7 +37,6 @@ fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
 
 #[test]
 fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d", "e"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
@@ -55,7 +52,6 @@ fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
 
 #[test]
 fn a_fetch_of_an_ended_start_leaves_the_slots_to_the_next_one() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -85,7 +81,6 @@ fn a_fetch_of_an_ended_start_leaves_the_slots_to_the_next_one() {
 
 #[test]
 fn a_rank_that_restores_from_disk_sends_its_replica_from_there() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -109,7 +104,6 @@ fn wait_for_replicas(world: &World, job: &Job, step: u64) {
 
 #[test]
 fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -128,7 +122,6 @@ fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() 
 
 #[test]
 fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     for step in [1, 2] {
         let job = Job::start(&world, &["a"], 1, 1);
@@ -145,7 +138,6 @@ fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
 
 #[test]
 fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -174,7 +166,6 @@ fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
 
 #[test]
 fn a_job_saves_on_after_its_leader_has_rebooted_and_restored_from_disk() {
-    let Some(_time) = simulated_time() else { return };
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&["a", "b", "c"]);
         let start = || {

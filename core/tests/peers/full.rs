@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions,
     cluster::placement::{Node, Shard, place},
@@ -26,7 +25,6 @@ const LARGE: [usize; 2] = [11 << 20, 13];
 
 #[test]
 fn a_holder_without_room_says_the_sum_and_drops_nothing_it_is_to_keep() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     world.begin_with("b", Some(TWO_SHARDS));
     let mut config = world.config("a", 0, 1, 1);
@@ -56,7 +54,6 @@ fn a_holder_without_room_says_the_sum_and_drops_nothing_it_is_to_keep() {
 
 #[test]
 fn a_copy_that_one_node_has_no_room_for_goes_to_another() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     let run = world.machine("a").destination();
     let nodes = ["a", "b", "c"].map(|name| Node { name: name.into(), domains: vec![name.into()] });
@@ -88,7 +85,6 @@ pub(crate) fn manifest_of(machine: &Machine, step: u64) -> (wire::Key, Vec<u8>) 
 
 #[test]
 fn a_copy_for_a_lost_node_takes_no_place_of_what_is_held() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();

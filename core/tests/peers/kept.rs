@@ -1,6 +1,5 @@
 //! Steps that should stay reach the disk of every node, although only the leader knows their metrics.
 
-use crate::common::time::simulated_time;
 use tierkeep::{
     StartOptions,
     checkpointer::Checkpointer,
@@ -17,7 +16,6 @@ use crate::{
 
 #[test]
 fn every_nodes_disk_gets_the_best_step_and_those_that_stay_for_ever() {
-    let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c"];
     let (world, start) = (World::new(&nodes), Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::time::simulated_time;
 use tierkeep::{ErrorKind, StartOptions, persist::save::Level};
 
 use crate::{
@@ -27,7 +26,6 @@ fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[test]
 fn a_sender_that_is_lost_after_any_chunk_leaves_nothing_that_counts() {
-    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -52,7 +50,6 @@ fn a_sender_that_is_lost_after_any_chunk_leaves_nothing_that_counts() {
 
 #[test]
 fn a_holder_that_is_lost_after_any_chunk_is_replaced_by_another_node() {
-    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -74,7 +71,6 @@ fn a_holder_that_is_lost_after_any_chunk_is_replaced_by_another_node() {
 
 #[test]
 fn a_fetch_goes_on_from_the_other_holder_whenever_one_is_lost() {
-    let Some(_time) = simulated_time() else { return };
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -95,7 +91,6 @@ fn a_fetch_goes_on_from_the_other_holder_whenever_one_is_lost() {
 
 #[test]
 fn a_leader_decides_again_whatever_the_last_answer_of_a_node_that_goes_away_was() {
-    let Some(_time) = simulated_time() else { return };
     // Until it answers all that it is asked, and stays.
     let mut answers = 0;
     loop {
@@ -120,7 +115,6 @@ fn a_leader_decides_again_whatever_the_last_answer_of_a_node_that_goes_away_was(
 
 #[test]
 fn a_node_that_answers_nothing_but_names_ends_a_decision_by_name() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);

@@ -1,6 +1,5 @@
 //! How agents learn what the ranks of a job have decided.
 
-use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -16,7 +15,6 @@ use crate::{
 /// none for other requests.
 #[test]
 fn who_listens_for_decisions_hears_of_the_next_one_and_holds_no_thread() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     let save = |step| {

@@ -37,7 +37,6 @@ fn train(ckpt: &Checkpointer, model: &mut Model, step: u64) -> tierkeep::persist
 
 #[test]
 fn a_rank_whose_node_is_lost_goes_on_elsewhere_from_the_newest_step_that_was_on_a_peer() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -70,7 +69,6 @@ fn a_rank_whose_node_is_lost_goes_on_elsewhere_from_the_newest_step_that_was_on_
 
 #[test]
 fn a_job_over_four_nodes_loses_one_and_loses_nothing() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 8, 1);
     assert_eq!(job.resume(), 0);
@@ -110,7 +108,6 @@ fn a_job_over_four_nodes_loses_one_and_loses_nothing() {
 
 #[test]
 fn a_bit_that_flips_on_the_wire_is_found_and_sent_or_fetched_again() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -129,7 +126,6 @@ fn a_bit_that_flips_on_the_wire_is_found_and_sent_or_fetched_again() {
 
 #[test]
 fn a_bit_that_flips_in_one_holders_ram_is_fetched_from_another() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
@@ -162,7 +158,6 @@ fn a_bit_that_flips_in_one_holders_ram_is_fetched_from_another() {
 
 #[test]
 fn too_few_nodes_are_named_after_the_deadline_and_none_at_once() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
@@ -187,7 +182,6 @@ fn too_few_nodes_are_named_after_the_deadline_and_none_at_once() {
 
 #[test]
 fn what_a_newer_agent_asks_is_refused_in_words_and_what_it_adds_is_not_in_the_way() {
-    let Some(_time) = simulated_time() else { return };
     use prost::Message as _;
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
@@ -218,7 +212,6 @@ fn what_a_newer_agent_asks_is_refused_in_words_and_what_it_adds_is_not_in_the_wa
 
 #[test]
 fn what_a_liar_offers_is_refused() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -328,7 +321,6 @@ fn a_rank_that_does_not_save_has_the_shard_of_one_that_does_from_another_node() 
 
 #[test]
 fn ranks_that_change_places_have_their_copies_where_they_were_before() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

@@ -40,7 +40,6 @@ fn lose_memory(world: &Arc<World>, node: &str) {
 
 #[test]
 fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
-    let Some(_time) = simulated_time() else { return };
     for replicas in [1, 2] {
         let (world, job) = trained(replicas, Level::Peer);
         job.train([4], Level::Disk);
@@ -54,7 +53,6 @@ fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
 
 #[test]
 fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
-    let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(1, Level::Peer);
     drop(job);
     let (_, lost) = halves(&world, 3, false).unwrap();
@@ -116,7 +114,6 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
 
 #[test]
 fn a_step_that_is_saved_again_follows_the_step_before_which_no_node_has_alone() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

@@ -1,6 +1,5 @@
 //! Agents of two releases in one cluster, as while it is upgraded.
 
-use crate::common::time::simulated_time;
 use tierkeep::persist::save::Level;
 
 use crate::peers::world::{Job, World};
@@ -22,7 +21,6 @@ fn loses_a_node(world: &std::sync::Arc<World>) {
 
 #[test]
 fn agents_of_two_releases_resume_one_job() {
-    let Some(_time) = simulated_time() else { return };
     for older in [&["a"][..], &["c", "d"], &["a", "b", "c", "d", "e"]] {
         let world = World::new(&NODES);
         world.older.lock().unwrap().extend(older.iter().map(ToString::to_string));
@@ -32,7 +30,6 @@ fn agents_of_two_releases_resume_one_job() {
 
 #[test]
 fn the_leader_reads_the_manifests_that_an_agent_cannot_check() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     world.cannot_check.lock().unwrap().extend(["c", "d"].map(String::from));
     loses_a_node(&world);

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use crate::common::time::simulated_time;
 use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level};
 
 use crate::{
@@ -55,7 +54,6 @@ fn events(job: &Job) -> String {
 
 #[test]
 fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
-    let Some(_time) = simulated_time() else { return };
     let (world, mut nodes) = (World::new(&NODES), NODES);
     // Three nodes have two ranks, and one has one.
     let mut job = start(&world, &nodes, 7);
@@ -79,7 +77,6 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
 
 #[test]
 fn a_node_of_a_group_of_eight_holds_a_seventh_of_its_state_for_each_step() {
-    let Some(_time) = simulated_time() else { return };
     const STATE: usize = 7 * (4 << 20) - 4096;
     let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let world = World::new(&nodes);
@@ -101,7 +98,6 @@ fn a_node_of_a_group_of_eight_holds_a_seventh_of_its_state_for_each_step() {
 
 #[test]
 fn a_chunk_that_rots_in_its_only_copy_comes_from_parity() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
@@ -113,7 +109,6 @@ fn a_chunk_that_rots_in_its_only_copy_comes_from_parity() {
 
 #[test]
 fn damaged_parity_gives_an_error_and_no_wrong_bit() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
@@ -130,7 +125,6 @@ fn damaged_parity_gives_an_error_and_no_wrong_bit() {
 
 #[test]
 fn a_job_that_cannot_have_parity_has_whole_copies_and_says_why() {
-    let Some(_time) = simulated_time() else { return };
     for (nodes, why) in
         [(&NODES[..2], "ranks on 3 nodes or more"), (&NODES[..], "agents are too old")]
     {
@@ -146,7 +140,6 @@ fn a_job_that_cannot_have_parity_has_whole_copies_and_says_why() {
 
 #[test]
 fn a_wrong_setting_is_refused_by_name() {
-    let Some(_time) = simulated_time() else { return };
     let check = |text: &str, replicas| {
         Config { redundancy: text.parse()?, replicas, ..Config::new("/runs/gpt".as_ref())? }.check()
     };
@@ -193,13 +186,11 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), error_says: &str, nex
 
 #[test]
 fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
-    let Some(_time) = simulated_time() else { return };
     saves_wait_and_step_1_stays(|_| {}, "node d of this job is gone", "e");
 }
 
 #[test]
 fn a_save_that_waits_when_a_node_reboots_takes_no_last_copy() {
-    let Some(_time) = simulated_time() else { return };
     saves_wait_and_step_1_stays(
         |world| world.begin("d"),
         "node d of this job has lost its RAM",
@@ -209,7 +200,6 @@ fn a_save_that_waits_when_a_node_reboots_takes_no_last_copy() {
 
 #[test]
 fn parity_outlives_a_clean_end_of_the_job() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);

@@ -2,7 +2,6 @@
 
 use std::{path::Path, sync::atomic::Ordering, time::Duration};
 
-use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, ids::Rank, persist::save::Level, restore::reader::Reader};
 
 use crate::{
@@ -26,7 +25,6 @@ fn lost() -> std::sync::Arc<World> {
 
 #[test]
 fn a_hint_brings_a_shard_before_its_rank_comes() {
-    let Some(_time) = simulated_time() else { return };
     let world = lost();
     let a = world.machine("a");
     let came = a.host.prefetch(&a.destination(), None, &[0, 1], WITHIN).unwrap();
@@ -46,7 +44,6 @@ fn a_hint_brings_a_shard_before_its_rank_comes() {
 
 #[test]
 fn what_a_hint_brought_is_checked_like_anything_else() {
-    let Some(_time) = simulated_time() else { return };
     let world = lost();
     let a = world.machine("a");
     a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
@@ -71,7 +68,6 @@ fn what_a_hint_brought_is_checked_like_anything_else() {
 
 #[test]
 fn a_hint_for_what_is_nowhere_or_here_says_so() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let a = world.machine("a");
     let nothing = a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
@@ -89,7 +85,6 @@ fn a_hint_for_what_is_nowhere_or_here_says_so() {
 
 #[test]
 fn a_damaged_replica_of_another_ranks_shard_is_repaired_for_the_rank_that_reads_it() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use crate::common::time::simulated_time;
 use tierkeep::{
     Hint, StartOptions, checkpointer::Checkpointer, format::paths::parse_manifest_name, ids::Id,
     persist::save::Level,
@@ -73,7 +72,6 @@ fn lead(world: &World, node: &str, accept_older: bool) -> (tierkeep::Result<Opti
 
 #[test]
 fn whoever_is_gone_a_job_goes_on_from_the_newest_step_if_all_its_shards_are_found() {
-    let Some(_time) = simulated_time() else { return };
     let (world, job, half, other) = trained();
     other.iter().for_each(|node| world.lose(node));
     drop(job);
@@ -87,7 +85,6 @@ fn whoever_is_gone_a_job_goes_on_from_the_newest_step_if_all_its_shards_are_foun
 
 #[test]
 fn what_was_in_ram_alone_on_nodes_that_are_gone_is_given_up_and_told() {
-    let Some(_time) = simulated_time() else { return };
     let (world, job, half, other) = trained();
     // They are gone before their ranks have saved step 3.
     other.iter().for_each(|node| world.lose(node));
@@ -106,7 +103,6 @@ fn what_was_in_ram_alone_on_nodes_that_are_gone_is_given_up_and_told() {
 
 #[test]
 fn nothing_older_is_taken_than_what_a_node_has_marked_as_being_on_others() {
-    let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());
     *world.bucket.lock().unwrap() = Some(url.clone());
@@ -131,7 +127,6 @@ fn nothing_older_is_taken_than_what_a_node_has_marked_as_being_on_others() {
 
 #[test]
 fn a_side_that_misses_more_nodes_than_may_be_lost_decides_nothing() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = Job::start(&world, &NODES, 4, 1);
     job.resume();

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, agent::server::RankView, persist::save::Level};
 
 use crate::{
@@ -16,7 +15,6 @@ fn rank_at(world: &World, node: &str) -> RankView {
 
 #[test]
 fn what_goes_between_nodes_is_counted_on_both_sides() {
-    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);

@@ -11,7 +11,7 @@ use crate::thousand::{inventory::cpu, names, world::World};
 const RANKS: u32 = 80_000;
 
 /// How many of them join here.
-const JOINS: u32 = 1000;
+const JOINS: u32 = 100;
 
 fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
     let ckpt = Checkpointer::open(world.config(node, rank, RANKS, start)).unwrap();

@@ -1,7 +1,7 @@
 //! What a job over many nodes asks of them: with N agents each checkpoint and each restart has messages in
 //! proportion to N, and they are counted.
 //!
-//! `TIERKEEP_SIM_NODES=1000 cargo test --release --test core thousand -- --nocapture` is the large one, by hand.
+//! `TIERKEEP_SIM_NODES=1000 cargo test --release --test core thousand -- --nocapture` is the large one.
 //! `the_leader_decides` alone takes 10,000 nodes, of 8 ranks each.
 
 mod inventory;

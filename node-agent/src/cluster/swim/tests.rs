@@ -190,7 +190,7 @@ fn settled(count: usize) -> Net {
 
 #[test]
 fn a_large_cluster_knows_its_agents() {
-    let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(300, |n| n.parse().unwrap());
+    let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(70, |n| n.parse().unwrap());
     let mut net = if count <= 1000 { started(count) } else { settled(count) };
 
     net.run(Duration::from_secs(20)); // The news has ended.

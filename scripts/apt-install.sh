@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs those of the named Debian packages that are missing, and prints which and why.
 #
-#     tools/apt-install.sh "a lab of several nodes" iproute2 iperf3
+#     scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3
 set -eu
 purpose=$1
 shift

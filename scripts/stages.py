@@ -3,7 +3,7 @@
 It stops at the first target that fails. The tests' times come from the JUnit reports that the
 targets leave in build/reports.
 
-    python tools/stages.py lint build test-rust
+    python scripts/stages.py lint build test-rust
 """
 
 import os

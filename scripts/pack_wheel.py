@@ -3,7 +3,7 @@
 maturin would compile all libraries again, because it selects other packages and features than the
 build of the tests does. This wheel is for tests only; `make wheel` and `make dist` use maturin.
 
-    python tools/pack_wheel.py target/debug/lib_tierkeep.so build/test-wheel
+    python scripts/pack_wheel.py target/debug/lib_tierkeep.so build/test-wheel
 """
 
 import base64
