@@ -122,7 +122,8 @@ impl Persister {
     fn watch_on_disk(&self, save: &Save, carried: Option<u64>) -> Result<bool> {
         let step = save.step();
         let key = self.context.key_of(step);
-        if save.is_pending(Level::Ram) {
+        // A save stays open while it waits for other nodes or the bucket. That is no progress on disk.
+        if save.is_pending(Level::Ram) || !save.is_pending(Level::Disk) {
             return Ok(false);
         }
         if self.disk.is_sealed(&key)? {
