@@ -78,7 +78,7 @@ def test_what_refuses_leaves_everything_as_it_was(run: Path) -> None:
     assert (type(again), str(again)) == (tierkeep.MismatchError, str(caught.value))
 
 
-def test_an_optimizer_of_others_refuses_before_weights_are_written(run: Path) -> None:
+def test_an_optimizer_of_others_that_refuses_leaves_the_weights(run: Path) -> None:
     class Careful(torch.optim.SGD):
         def __setstate__(self, state: Any) -> None:
             super().__setstate__(state)
