@@ -2,7 +2,8 @@
 //! of those nodes may miss the newest checkpoint.
 //!
 //! Every node of an attempt stores the list (the roster) in RAM and on disk. Beside the roster in RAM, each
-//! node also marks the newest step whose shards all have their replicas.
+//! node also marks the newest step whose shards all have their replicas. A node whose ranks do not save has
+//! no shards and so no seal: it marks the newest sealed step beside the roster on its disk.
 //!
 //! # Invariants
 //!
@@ -27,8 +28,9 @@ use crate::{
 
 pub(crate) const ROSTER: &str = "_roster";
 
-/// Prefix of a mark's file name. The rest is the checkpoint's step and attempt.
+/// Prefixes of the marks' file names. The rest is the checkpoint's step and attempt.
 const ON_PEERS: &str = "on-peers-";
+const ON_DISKS: &str = "on-disks-";
 
 /// The nodes of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +129,11 @@ impl Roster {
     pub(crate) fn may_lose(&self, count: usize) -> bool {
         count <= self.replicas
     }
+
+    /// Whether `count` missing nodes may have all copies of a shard whose step is only in RAM.
+    pub(crate) fn may_hide_replicas(&self, count: usize) -> bool {
+        self.replicas > 0 && !self.may_lose(count)
+    }
 }
 
 /// Marks in this node's RAM that all shards of `key` have their replicas on other nodes,
@@ -135,13 +142,25 @@ impl Roster {
 /// # Errors
 /// The tier did not answer.
 pub(crate) fn mark_on_peers(ram: &dyn Tier, key: &CheckpointKey) -> Result<()> {
+    mark(ram, ON_PEERS, key)
+}
+
+/// Marks on this node's disk that `key` is sealed on the disks of the saving ranks, and deletes older marks.
+///
+/// # Errors
+/// The tier did not answer.
+pub(crate) fn mark_on_disks(disk: &dyn Tier, key: &CheckpointKey) -> Result<()> {
+    mark(disk, ON_DISKS, key)
+}
+
+fn mark(tier: &dyn Tier, prefix: &str, key: &CheckpointKey) -> Result<()> {
     let body = format!("{{\"format\":{}}}", record::FORMAT);
-    let name = format!("{ROSTER}/{ON_PEERS}{:020}-{}", key.step.0, key.attempt);
-    ram.create(&name, &record::seal(body.as_bytes()))?;
+    let name = format!("{ROSTER}/{prefix}{:020}-{}", key.step.0, key.attempt);
+    tier.create(&name, &record::seal(body.as_bytes()))?;
     let age = |key: &CheckpointKey| (key.attempt.number, key.step);
-    for entry in ram.list(ROSTER)? {
-        if mark_of(&entry.name).is_some_and(|other| age(&other) < age(key)) {
-            ram.delete(&format!("{ROSTER}/{}", entry.name))?;
+    for entry in tier.list(ROSTER)? {
+        if mark_of(prefix, &entry.name).is_some_and(|other| age(&other) < age(key)) {
+            tier.delete(&format!("{ROSTER}/{}", entry.name))?;
         }
     }
     Ok(())
@@ -152,15 +171,27 @@ pub(crate) fn mark_on_peers(ram: &dyn Tier, key: &CheckpointKey) -> Result<()> {
 /// # Errors
 /// A tier did not answer.
 pub(crate) fn marked_on_peers(rams: &[&dyn Tier]) -> Result<BTreeSet<CheckpointKey>> {
+    marked(rams, ON_PEERS)
+}
+
+/// The checkpoints that any of these nodes has marked with [`mark_on_disks`].
+///
+/// # Errors
+/// A tier did not answer.
+pub(crate) fn marked_on_disks(disks: &[&dyn Tier]) -> Result<BTreeSet<CheckpointKey>> {
+    marked(disks, ON_DISKS)
+}
+
+fn marked(tiers: &[&dyn Tier], prefix: &str) -> Result<BTreeSet<CheckpointKey>> {
     let mut marked = BTreeSet::new();
-    for ram in rams {
-        marked.extend(ram.list(ROSTER)?.iter().filter_map(|entry| mark_of(&entry.name)));
+    for tier in tiers {
+        marked.extend(tier.list(ROSTER)?.iter().filter_map(|entry| mark_of(prefix, &entry.name)));
     }
     Ok(marked)
 }
 
-fn mark_of(name: &str) -> Option<CheckpointKey> {
-    let (step, attempt) = name.strip_prefix(ON_PEERS)?.split_once('-')?;
+fn mark_of(prefix: &str, name: &str) -> Option<CheckpointKey> {
+    let (step, attempt) = name.strip_prefix(prefix)?.split_once('-')?;
     Some(CheckpointKey { step: Step(step.parse().ok()?), attempt: AttemptDir::parse(attempt)? })
 }
 

@@ -33,6 +33,7 @@ use crate::{
     catalog::{
         attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
+        nodes::mark_on_disks,
         retention::{drop_shard, merit::Metas},
     },
     cluster::decisions::{Lane, RankProgress},
@@ -165,8 +166,20 @@ impl DiskLane {
         locked(&self.state).sealed
     }
 
-    /// Notes that another rank's step is sealed on disk.
+    /// Stores the roster before a step counts as sealed, so that a later start can name the nodes that have
+    /// its shards. A job without replicas stores it nowhere else.
+    fn keep_roster(&self) {
+        self.peers.iter().for_each(|peers| peers.keep_roster());
+    }
+
+    /// Notes that another rank's step is sealed on disk. With agents, also marks that on this node's disk.
     pub(super) fn saw_sealed(&self, step: u64) {
+        if self.context.decisions.is_spread() {
+            self.keep_roster();
+            if let Err(e) = mark_on_disks(&*self.context.disk, &self.context.key_of(step)) {
+                tracing::warn!("could not record that step {step} is on disk: {}", e.chain());
+            }
+        }
         let mut state = locked(&self.state);
         state.sealed = state.sealed.max(Some(step));
     }
@@ -385,6 +398,7 @@ impl DiskLane {
         if !reported {
             // Report only once, because this function runs many times a second.
             self.report_non_finite(step)?;
+            self.keep_roster();
             decisions.report_progress(step, config.rank, RankProgress::OnDisk)?;
             if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
                 now.reported = true;

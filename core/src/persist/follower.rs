@@ -128,8 +128,8 @@ impl Persister {
         }
         if self.disk.is_sealed(&key)? {
             save.set_waiting_for(String::new());
-            save.reach(Level::Disk, false);
             self.disk.saw_sealed(step);
+            save.reach(Level::Disk, false);
             return Ok(true);
         }
         if let Some(why) = self.context.decisions.gave_up(step)? {

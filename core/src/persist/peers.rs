@@ -152,7 +152,7 @@ impl PeerLane {
         }
         let chosen = self.choose()?;
         if self.chosen().is_none() && Roster::is_due_at_once(&self.context.record) {
-            let _ = self.protection(); // Stores the roster.
+            self.keep_roster();
         }
         let sent = self.send_own()?;
         let watched = self.watch()?;
@@ -465,7 +465,7 @@ impl PeerLane {
     /// All ranks have their replicas of `step`.
     fn was_completed(&self, step: u64) {
         let key = self.context.key_of(step);
-        let _ = self.protection(); // Stores the roster, if some ranks had not joined before.
+        self.keep_roster(); // Some ranks may not have joined before.
         self.mark_complete(&key);
         if let Some(shard) = self.shards.get(step) {
             shard.save.set_waiting_for(String::new());

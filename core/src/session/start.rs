@@ -13,6 +13,7 @@
 //! - `fresh` and `rollback` are part of the record. The checkpoints that they leave behind count as
 //!   abandoned at once.
 
+mod at_risk;
 pub(crate) mod fetch;
 mod follower;
 mod leader;
@@ -20,15 +21,17 @@ pub(crate) mod locate;
 pub(crate) mod other_ranks;
 mod rescue;
 mod silent;
+mod waiting;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use self::{
     fetch::KnownLocations,
     follower::{Asking, join_elsewhere},
-    leader::{AGAIN, own_record, record_decision, withdraw, withdraw_dead},
+    leader::{own_record, record_decision, withdraw, withdraw_dead},
     locate::{locate_shard, savers_of},
     rescue::{Responder, record_other_node},
+    waiting::AGAIN,
 };
 use crate::{
     catalog::{
@@ -244,7 +247,9 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
             "either rank {} has not started, or {}",
             config.leader(),
             match storage.is_spread() {
-                true => "its agent and this node's agent cannot reach each other",
+                true =>
+                    "it waits for missing nodes (see its log), or its agent and this node's agent \
+                     cannot reach each other",
                 false =>
                     "its node does not share this directory (several nodes need a shared \
                      directory, or agents that gossip, and the same attempt_id on all ranks)",

@@ -44,8 +44,7 @@ fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
     drop(job);
     ["b", "c", "d", "e"].into_iter().for_each(|node| world.lose(node));
     world.begin("f");
-    let mut how = StartOptions::default();
-    how.wish.accept_older = true;
+    let how = StartOptions { fresh: true, ..StartOptions::default() };
     Job::start(&world, &["a", "f"], 4, 1).each(|ckpt| assert!(ckpt.begin(&how).unwrap().is_none()));
     assert_eq!(Job::start(&world, &["a", "f"], 4, 1).resume(), 0);
 }

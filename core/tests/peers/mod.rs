@@ -14,6 +14,7 @@ mod prefetch;
 mod silent;
 mod kept;
 mod killed;
+mod late;
 mod leaving;
 mod listening;
 mod told;

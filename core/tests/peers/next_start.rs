@@ -53,8 +53,15 @@ fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
 
 #[test]
 fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
-    let (world, job) = trained(1, Level::Peer);
-    drop(job);
+    let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+    let url = Some(format!("file://{}/run", bucket.path().display()));
+    for (step, bucket, level) in [(2, url.clone(), Level::Object), (3, None, Level::Peer)] {
+        *world.bucket.lock().unwrap() = bucket;
+        let job = Job::start(&world, &NODES, 4, 1);
+        job.resume();
+        job.train([step], level);
+    }
+    *world.bucket.lock().unwrap() = url;
     let (_, lost) = halves(&world, 3, false).unwrap();
     let mut nodes = NODES.to_vec();
     for (node, new) in lost.into_iter().zip(["e", "f"]) {
@@ -67,7 +74,7 @@ fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
     how.wish.accept_older = true;
     let steps = job.each(|ckpt| ckpt.begin(&how).map(|found| found.map(|found| found.step().0)));
     let steps: Vec<_> = steps.into_iter().map(Result::unwrap).collect();
-    assert!(steps.iter().all(|step| *step == steps[0] && *step != Some(3)), "{steps:?}");
+    assert_eq!(steps, [Some(2); 4]);
 }
 
 #[test]

@@ -137,13 +137,11 @@ fn a_side_that_misses_more_nodes_than_may_be_lost_decides_nothing() {
     cut(&world, half, other);
     let (begun, _) = lead(&world, half[0], false);
     let error = begun.unwrap_err();
-    assert_eq!(error.hint(), Some(Hint::AcceptOlder));
     let missing = format!("{} (part of the last start)", other.join(", "));
     assert!(error.chain().contains(&missing), "{}", error.chain());
-    let (begun, told) = lead(&world, half[0], true);
-    // Half of the shards may be here: whatever it is, it was asked for.
-    assert!(begun.is_ok(), "{begun:?}");
-    assert!(told.contains(&format!("nodes that do not answer: {}", other.join(", "))), "{told}");
+    // This side has no older step either.
+    let error = lead(&world, half[0], true).0.unwrap_err().chain();
+    assert!(error.contains("fresh=True"), "{error}");
     world.cut.lock().unwrap().clear();
     let job = Job::start(&world, &NODES, 4, 1);
     assert_eq!(job.resume(), 2);

@@ -78,8 +78,13 @@ impl Job {
 
     /// Restores, and checks every bit. Each rank returns its step.
     pub fn resume(&self, accept_older: bool) -> Calls<u64> {
+        self.begin(accept_older, false)
+    }
+
+    /// The same, or with `fresh` a start at step 0.
+    pub fn begin(&self, accept_older: bool, fresh: bool) -> Calls<u64> {
         self.each(move |ckpt| {
-            let mut how = StartOptions::default();
+            let mut how = StartOptions { fresh, ..StartOptions::default() };
             how.wish.accept_older = accept_older;
             let Some(found) = ckpt.begin(&how)? else { return Ok(0) };
             common::read_whole(&found, &SIZES).map(|_| found.step().0)

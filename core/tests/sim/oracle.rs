@@ -143,6 +143,14 @@ impl Oracle {
         gone > self.replicas || self.promises.iter().any(is_void)
     }
 
+    /// Whether a step that was complete but not acknowledged may need a node that is gone. `sealed` is the
+    /// newest step that a disk has marked as sealed.
+    pub fn may_lack_complete(&self, sealed: Option<u64>) -> bool {
+        let floor = self.floor();
+        let is_any_gone = !self.gone.is_empty() || !self.gone_before.is_empty();
+        is_any_gone && (floor == 0 || sealed.is_some_and(|sealed| sealed > floor))
+    }
+
     /// Whether a step is on the way from the first start to `head`.
     fn leads_to(&self, step: u64, mut head: usize) -> bool {
         loop {

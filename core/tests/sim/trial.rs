@@ -193,10 +193,13 @@ impl Trial {
     /// Starts the job, as often as a launcher has to. It must resume from what was acknowledged.
     fn restart(&mut self) -> Outcome<Job> {
         let (mut accept_older, mut may_find_damage) = (false, self.oracle.damaged());
+        let mut fresh = false;
         loop {
             note!("a start on nodes {:?}", self.nodes);
+            let of_last_start = |step: &u64| step % STARTS_MAX + 1 == self.start;
+            let sealed = self.sealed_steps().into_iter().rfind(of_last_start);
             let job = self.launch();
-            let steps = job.resume(accept_older).within(START_WITHIN);
+            let steps = job.begin(accept_older, fresh).within(START_WITHIN);
             self.note_events(&job)?;
             let steps: BTreeSet<Outcome<u64>> = steps.into_iter().collect();
             note!("it resumes from {steps:?}");
@@ -204,6 +207,10 @@ impl Trial {
                 return Err(format!("the ranks resume from different steps: {steps:?}"));
             }
             if let Some(Ok(step)) = steps.last() {
+                let starts_over = *step == 0 && !fresh && self.oracle.damaged() == 0;
+                if let Some(sealed) = sealed.filter(|_| starts_over) {
+                    return Err(format!("it starts over by itself, and step {sealed} was sealed"));
+                }
                 self.step = *step;
                 return self.oracle.resumes(*step).map(|()| job);
             }
@@ -211,16 +218,29 @@ impl Trial {
             let is_lost = |step: &Outcome<u64>| {
                 step.as_ref().is_err_and(|e| e.contains("no tier has a good"))
             };
+            let may_refuse = self.oracle.lacks_promised()
+                || self.oracle.may_lack_complete(self.sealed_steps().pop_last());
             if may_find_damage > 0 && steps.iter().any(is_lost) {
                 // The rank has marked its damaged shard, so the next start takes an older step.
                 may_find_damage -= 1;
-            } else if !accept_older && self.oracle.lacks_promised() {
+            } else if !accept_older && may_refuse {
                 // More nodes are gone than the job can lose. It goes on only if somebody allows that.
                 accept_older = true;
+            } else if !fresh && may_refuse && self.oracle.floor() == 0 {
+                // No older step is left either.
+                fresh = true;
             } else {
                 return Err(format!("the job does not start: {steps:?}"));
             }
         }
+    }
+
+    /// The steps that the disks of the running nodes have marked as sealed.
+    fn sealed_steps(&self) -> BTreeSet<u64> {
+        let files =
+            self.nodes.iter().flat_map(|node| common::files(&self.cluster.destination(*node)));
+        let marks = files.filter(|file| file.ends_with(tierkeep::format::paths::WHOLE));
+        marks.filter_map(|mark| mark.iter().next()?.to_str()?.parse().ok()).collect()
     }
 
     fn begin_save(&mut self, job: &Job, level: Level, time: Duration) -> Calls<bool> {

@@ -55,6 +55,13 @@ impl PeerLane {
         partners.filter(|node| !held.contains(node)).take(wanted).collect()
     }
 
+    /// Stores the roster on this node, unless it is there. After a failure the next call tries again.
+    pub(in crate::persist) fn keep_roster(&self) {
+        if let Err(e) = self.protection() {
+            tracing::debug!("could not get the nodes of this start: {}", e.chain());
+        }
+    }
+
     /// Whether the job has replicas or parity. The leader's agent is asked until all ranks have joined.
     /// Then the roster is stored on this node.
     ///

@@ -146,10 +146,8 @@ impl LocalSession {
             roster.has_parity = false;
         }
         let (storage, replicas) = (&self.storage, self.storage.replicas());
-        if replicas > 0 {
-            Roster::new(attempt, nodes.keys().cloned().collect(), replicas)
-                .keep_in([&*storage.ram, &*storage.disk]);
-        }
+        Roster::new(attempt, nodes.keys().cloned().collect(), replicas)
+            .keep_in([&*storage.ram, &*storage.disk]);
         let groups = match size.zip(self.storage.peers.as_ref()) {
             Some((size, peers)) => parity::groups(&peers.network.nodes(), nodes.keys(), size),
             None => vec![0; nodes.len()],

@@ -4,6 +4,7 @@
 //!
 //! - Every tier and every live agent was asked. The leader waits for nodes that do not answer, unless
 //!   the others prove that nothing newer was reported as durable (`silent`).
+//! - It also waits for nodes that may have shards of a newer complete checkpoint (`at_risk`).
 //! - Only a rollback resumes from a checkpoint that is not the newest. Without a rollback the newer
 //!   ones would not be abandoned, and still the first save would reuse their slots.
 //! - If retention deletes the target of a rollback at the same moment, the rollback is withdrawn and
@@ -16,8 +17,11 @@ use std::{
 };
 
 use super::{
-    KnownReplicas, StartOptions, rescue,
-    silent::{Answering, LATE_PART},
+    KnownReplicas, StartOptions,
+    at_risk::{AtRisk, Attendance},
+    rescue,
+    silent::Answering,
+    waiting::Waiting,
 };
 use crate::{
     catalog::{
@@ -40,14 +44,10 @@ use crate::{
         record,
     },
     ids::{AttemptRef, Id, Rank},
-    persist::shards::absent::REPORT_AFTER,
     session::context::RankStorage,
     tier::{Tier, TierKind},
-    util::{clock::Deadline, sys::host},
+    util::sys::host,
 };
-
-/// Pause before agents are asked again that are alive but did not answer.
-pub(super) const AGAIN: Duration = Duration::from_millis(250);
 
 /// How long a node may take at first to say what it has. Most often the others prove that a slower one is
 /// not needed. If they do not, it is asked again and gets more time.
@@ -64,19 +64,50 @@ struct Around<'a> {
     silent: Vec<String>,
     /// Checkpoints that are known to be complete, because [`suffice`] has checked them.
     wholes: Wholes,
+    nodes: Attendance,
 }
 
 impl<'a> Around<'a> {
-    /// `wants_newest`: the start resumes from the newest checkpoint.
-    fn find(storage: &'a RankStorage, wish: &ResumeRequest, wants_newest: bool) -> Result<Self> {
+    fn find(
+        storage: &'a RankStorage,
+        wish: &ResumeRequest,
+        waiting: &mut Waiting<'_>,
+    ) -> Result<Self> {
         let mut silent = Vec::new();
-        let (mut remotes, mut inventory, mut wholes) = (Vec::new(), None, Wholes::default());
+        let (mut remotes, mut inventory, mut wholes, mut nodes) = Default::default();
         if let Some(peers) = &storage.peers {
-            let (found, whole) = elsewhere(storage, peers, (wish, wants_newest), &mut silent)?;
-            (remotes, inventory, wholes) = (PeersTier::both(&found).into(), Some(found), whole);
+            let found;
+            (found, wholes, nodes) = elsewhere(storage, peers, wish, waiting, &mut silent)?;
+            (remotes, inventory) = (PeersTier::both(&found).into(), Some(found));
         }
         let bucket = answering_bucket(storage, wish, &mut silent)?;
-        Ok(Self { storage, remotes, inventory, bucket, silent, wholes })
+        Ok(Self { storage, remotes, inventory, bucket, silent, wholes, nodes })
+    }
+
+    /// The newest complete checkpoint that `decided` skips because its shards are on nodes that are away.
+    fn at_risk(
+        &self,
+        wish: &ResumeRequest,
+        attempts: &Attempts,
+        decided: &ResumePoint,
+    ) -> Result<Option<AtRisk>> {
+        // Without other nodes, the only evidence is a sealed checkpoint, which the decision names.
+        if self.remotes.is_empty() && decided.passed_over.is_empty() {
+            return Ok(None);
+        }
+        let others = match &self.remotes[..] {
+            [rams, disks] => Some([rams as &dyn Tier, disks]),
+            _ => None,
+        };
+        let chosen = decided.parent.map(|parent| parent.key());
+        let own = self.own();
+        AtRisk::find(
+            &answering(&own, wish, &mut Vec::new())?,
+            others,
+            attempts,
+            &self.nodes,
+            chosen.as_ref(),
+        )
     }
 
     fn own(&self) -> [&dyn Tier; 2] {
@@ -126,15 +157,22 @@ pub(super) fn own_record(storage: &RankStorage, decision: u32) -> Option<Attempt
     (ours && claimed.is_ok_and(|ours| ours)).then(|| newest.clone())
 }
 
-/// The leader chooses the resume point and records the attempt. Returns also what it saw on other
-/// nodes.
-pub(super) fn record_decision(
-    storage: &RankStorage,
+/// A resume point, and what it was chosen from.
+struct Choice<'a> {
+    around: Around<'a>,
+    attempts: Attempts,
+    decided: ResumePoint,
+    wholes: Wholes,
+}
+
+/// Chooses the resume point from the tiers and nodes that answer.
+fn choose<'a>(
+    storage: &'a RankStorage,
     how: &StartOptions,
     decision: u32,
-) -> Result<(AttemptRecord, KnownReplicas)> {
-    let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
-    let mut around = Around::find(storage, &how.wish, !chosen && !how.fresh)?;
+    waiting: &mut Waiting<'_>,
+) -> Result<Choice<'a>> {
+    let mut around = Around::find(storage, &how.wish, waiting)?;
     let mut silent = std::mem::take(&mut around.silent);
     let mut wholes = std::mem::take(&mut around.wholes);
     let mut tiers = around.nearest_first();
@@ -158,10 +196,45 @@ pub(super) fn record_decision(
         ))
         .with_hint(Hint::RestoreFirst));
     }
-
+    let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
     if chosen && !how.rollback && !replaces {
         check_newest(storage, &tiers, &attempts, &decided)?;
     }
+    Ok(Choice { around, attempts, decided, wholes })
+}
+
+/// The leader chooses the resume point and records the attempt. Returns also what it saw on other
+/// nodes.
+pub(super) fn record_decision(
+    storage: &RankStorage,
+    how: &StartOptions,
+    decision: u32,
+) -> Result<(AttemptRecord, KnownReplicas)> {
+    let mut waiting = Waiting::new(storage, how.wish.accept_older || how.fresh);
+    let Choice { around, attempts, decided, mut wholes } = loop {
+        let mut choice = choose(storage, how, decision, &mut waiting)?;
+        // These starts say themselves which checkpoints they leave behind.
+        if how.fresh || how.rollback || how.only_new {
+            break choice;
+        }
+        let Some(risk) = choice.around.at_risk(&how.wish, &choice.attempts, &choice.decided)?
+        else {
+            break choice;
+        };
+        let who = risk.who();
+        if waiting.may_skip && risk.has_older() && (waiting.is_late() || !risk.may_appear()) {
+            choice.decided.passed_over.insert(0, format!("nodes that do not answer: {who}"));
+            break choice;
+        }
+        if !risk.may_appear() {
+            return Err(risk.refusal());
+        }
+        if waiting.is_over() {
+            return Err(risk.advise(&who, |who| waiting.timed_out(who)));
+        }
+        waiting.pause(&who)?;
+    };
+    let (tiers, replaces) = (around.nearest_first(), how.replaces().is_some());
     let parent = decided.parent.map(|parent| parent.key());
     let seen = match &around.inventory {
         Some(inventory) => {
@@ -233,7 +306,7 @@ pub(super) fn withdraw(
     wish: &ResumeRequest,
     record: &AttemptRecord,
 ) -> Result<()> {
-    let around = Around::find(storage, wish, false)?;
+    let around = Around::find(storage, wish, &mut Waiting::new(storage, wish.accept_older))?;
     let attempts = around.attempts(wish)?;
     let before = attempts.records().iter().rev().find(|r| r.attempt.number < record.attempt.number);
     let number = record.attempt.number + 1;
@@ -324,16 +397,11 @@ fn places(
 fn elsewhere(
     storage: &RankStorage,
     peers: &Peers,
-    (wish, wants_newest): (&ResumeRequest, bool),
+    wish: &ResumeRequest,
+    waiting: &mut Waiting<'_>,
     passed_over: &mut Vec<String>,
-) -> Result<(Arc<Inventory>, Wholes)> {
-    let (wait, begun) = (storage.config.attempt_wait, storage.clock.monotonic());
-    let deadline = Deadline::after(&*storage.clock, wait);
-    let late = Deadline::after(&*storage.clock, wait / LATE_PART);
-    // The other ranks wait for the leader's record only as long as it waits here. So a start that accepts an
-    // older step decides before that.
-    let deadline = if wish.accept_older { late } else { deadline };
-    let (patience, mut told) = (Deadline::after(&*storage.clock, REPORT_AFTER), false);
+) -> Result<(Arc<Inventory>, Wholes, Attendance)> {
+    let begun = storage.clock.monotonic();
     let mut within = FIRST_ANSWER_WITHIN;
     loop {
         let settled = peers.network.is_settled();
@@ -347,57 +415,56 @@ fn elsewhere(
         let seen = found.nodes().iter().cloned().chain([peers.network.me()]);
         let missing =
             roster.as_ref().map(|roster| roster.missing(&seen.collect())).unwrap_or_default();
-        let answering =
-            || answering_nodes(storage, (&remotes, found.nodes().len() + 1), roster.as_ref());
+        let nodes = Attendance { roster, missing };
+        let roster = nodes.roster.as_ref();
+        let answering = || answering_nodes(storage, (&remotes, found.nodes().len() + 1), roster);
         let mut wholes = Wholes::default();
         let who = match silent.first() {
             Some((node, e)) => format!("{node}: {}", e.chain()),
-            None if roster.as_ref().is_some_and(|roster| !roster.may_lose(missing.len())) => {
-                format!("{} (part of the last start)", missing.join(", "))
+            None if roster.is_some_and(|roster| roster.may_hide_replicas(nodes.missing.len())) => {
+                format!("{} (part of the last start)", nodes.missing.join(", "))
             }
             None if !settled => "agents that gossip has not found yet".into(),
-            None if missing.is_empty() || !wants_newest => {
-                return Ok((found, wholes));
-            }
-            None => match answering().and_then(|nodes| nodes.lacks_reported(&mut wholes)) {
-                Ok(Some(key)) => format!("{} (needed for {key})", missing.join(", ")),
-                // After an error, the decision meets it again and reports it.
-                _ => return Ok((found, wholes)),
-            },
+            None => return Ok((found, wholes, nodes)),
         };
         storage.check_closed()?;
         if settled {
-            let is_late = late.left(&*storage.clock).is_none();
-            match answering().and_then(|nodes| nodes.suffice(wish, is_late, &mut wholes)) {
+            match answering().and_then(|all| all.suffice(wish, waiting.is_late(), &mut wholes)) {
                 Ok(None) => {}
                 Ok(Some(why)) => {
                     passed_over.push(format!("nodes that do not answer ({who}): {why}"));
-                    return Ok((found, wholes));
+                    return Ok((found, wholes, nodes));
                 }
                 // An agent that answered is gone, or the requested checkpoint is not complete. The
                 // others may have it.
                 Err(e) => tracing::debug!("the restore needs {who}: {}", e.chain()),
             }
         }
-        if !told && patience.left(&*storage.clock).is_none() {
-            told = true;
-            storage.observer.warn(
-                "waiting",
-                None,
-                format!("the restore waits for an answer from {who}"),
-            );
+        if waiting.may_skip && waiting.is_late() {
+            passed_over.push(format!("nodes that do not answer: {who}"));
+            return Ok((found, Wholes::default(), nodes));
         }
-        if deadline.left(&*storage.clock).is_none() {
-            if wish.accept_older {
-                passed_over.push(format!("nodes that do not answer: {who}"));
-                return Ok((found, Wholes::default()));
-            }
-            let what = "an answer of every node that may hold a newer checkpoint";
-            return Err(deadline.passed(what, who).with_hint(Hint::AcceptOlder));
+        if waiting.is_over() {
+            // Only for the message, so a failure here does not replace the error.
+            let risk = answering().and_then(|all| {
+                let (attempts, newest) = (Attempts::load(&all.tiers)?, ResumeRequest::default());
+                let decided = decide_once(&all.tiers, all.marks, &attempts, &newest, &mut wholes)?;
+                let chosen = decided.parent.map(|parent| parent.key());
+                let others = Some([&remotes[0] as &dyn Tier, &remotes[1]]);
+                AtRisk::find(
+                    &[&*storage.disk, &*storage.ram],
+                    others,
+                    &attempts,
+                    &nodes,
+                    chosen.as_ref(),
+                )
+            });
+            return Err(match risk {
+                Ok(Some(risk)) => risk.advise(&who, |who| waiting.timed_out(who)),
+                _ => waiting.timed_out(who).with_hint(Hint::AcceptOlder),
+            });
         }
-        // Ask all agents again, with longer and longer pauses.
-        let waited = storage.clock.monotonic().saturating_sub(begun);
-        storage.clock.pause(AGAIN.max(waited / 8));
+        waiting.pause(&who)?;
     }
 }
 

@@ -46,19 +46,6 @@ pub(super) struct Answering<'a> {
 }
 
 impl Answering<'_> {
-    /// The newest checkpoint that was reported as being on other nodes, if the tiers that answer have only
-    /// older ones. That takes few lost nodes after the replicas of later steps have failed.
-    pub(super) fn lacks_reported(&self, wholes: &mut Wholes) -> Result<Option<CheckpointKey>> {
-        let attempts = Attempts::load(&self.tiers)?;
-        let decided =
-            decide_once(&self.tiers, self.marks, &attempts, &ResumeRequest::default(), wholes)?;
-        let is_lacking = |key: &CheckpointKey| match decided.parent {
-            Some(chosen) => is_newer(&attempts, key, &chosen.key()),
-            None => attempts.lineage([key]).contains(key),
-        };
-        Ok(marked_on_peers(&self.rams)?.into_iter().rfind(is_lacking))
-    }
-
     /// Returns the reason why no other node needs to answer. `None`: a silent node may have a
     /// checkpoint that was reported as durable, or it is too early to skip one that was not.
     pub(super) fn suffice(
@@ -102,7 +89,7 @@ impl Answering<'_> {
 }
 
 /// Whether a run that has both checkpoints complete resumes from `key` and not from `than`.
-fn is_newer(attempts: &Attempts, key: &CheckpointKey, than: &CheckpointKey) -> bool {
+pub(super) fn is_newer(attempts: &Attempts, key: &CheckpointKey, than: &CheckpointKey) -> bool {
     if key <= than && key.attempt.number <= than.attempt.number {
         return false;
     }

@@ -1,0 +1,222 @@
+//! A start while nodes are away that have shards of the newest complete step.
+
+use std::{sync::Arc, time::Duration};
+
+use tierkeep::{
+    Error, Hint, StartOptions,
+    checkpointer::Checkpointer,
+    config::{Config, redundancy::Redundancy},
+    ids::Step,
+    persist::save::Level,
+};
+
+use crate::{
+    common::{self, Model, SIZES, wait},
+    peers::{
+        parity::start_with,
+        world::{Job, World},
+    },
+};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const ALL: [&str; 4] = ["a", "b", "c", "spare"];
+
+/// A cluster whose job on [`NODES`] has saved steps 1 and 2 to disk and has ended.
+fn trained(replicas: u32) -> Arc<World> {
+    let world = World::new(&ALL);
+    let job = Job::start(&world, &NODES, 3, replicas);
+    assert_eq!(job.resume(), 0);
+    job.train(1..=2, Level::Disk);
+    world
+}
+
+/// All nodes reboot and keep only their disks.
+fn cut_power(world: &Arc<World>) {
+    disconnect(world, &ALL); // No replica is repaired in between.
+    for node in ALL {
+        world.restart(node, |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    }
+    world.cut.lock().unwrap().clear();
+}
+
+fn disconnect(world: &World, nodes: &[&str]) {
+    let pairs = nodes.iter().flat_map(|node| ALL.map(|other| ((*node).to_owned(), other.into())));
+    world.cut.lock().unwrap().extend(pairs.filter(|(node, other)| node != other));
+}
+
+/// The configuration of rank 0, which waits only briefly for other nodes.
+fn leader(world: &World, node: &str, ranks: u32, replicas: u32) -> Config {
+    Config { attempt_wait: Duration::from_millis(300), ..world.config(node, 0, ranks, replicas) }
+}
+
+fn begin(config: Config, how: &StartOptions) -> Result<Option<u64>, Error> {
+    Ok(Checkpointer::open(config).unwrap().begin(how)?.map(|found| found.step().0))
+}
+
+fn accept_older() -> StartOptions {
+    let mut how = StartOptions::default();
+    how.wish.accept_older = true;
+    how
+}
+
+/// Checks that the start fails with or without `accept_older`, for this reason.
+#[track_caller]
+fn assert_needs_fresh(config: &Config, why: &str) {
+    for how in [StartOptions::default(), accept_older()] {
+        let error = begin(config.clone(), &how).unwrap_err().chain();
+        assert!(error.contains(why) && error.contains("step 2"), "{error}");
+        assert!(error.contains("fresh=True"), "{error}");
+    }
+}
+
+#[test]
+fn a_start_after_a_power_cut_names_the_late_node_and_abandons_nothing() {
+    for replicas in [0, 1] {
+        let world = trained(replicas);
+        cut_power(&world);
+        disconnect(&world, &["c"]);
+        for (node, ranks) in [("a", 3), ("spare", 3), ("b", 2), ("spare", 1)] {
+            assert_needs_fresh(&leader(&world, node, ranks, replicas), "c (needed for step 2 ");
+        }
+        world.cut.lock().unwrap().clear();
+        assert_eq!(Job::start(&world, &NODES, 3, replicas).resume(), 2);
+    }
+}
+
+#[test]
+fn a_start_resumes_when_the_late_node_arrives() {
+    let world = trained(1);
+    cut_power(&world);
+    disconnect(&world, &["c"]);
+    let ckpt = Checkpointer::open(world.config("a", 0, 3, 1)).unwrap();
+    // The spare is lost at the fourth request. By then the leader has found c missing, and asks again.
+    *world.answers.lock().unwrap() = Some(("spare".into(), 3));
+    std::thread::scope(|scope| {
+        let resumed = scope.spawn(|| common::resume(&ckpt, &SIZES).unwrap());
+        while !resumed.is_finished() && world.answers.lock().unwrap().is_some() {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        world.cut.lock().unwrap().clear();
+        assert_eq!(resumed.join().unwrap(), 2);
+    });
+}
+
+#[test]
+fn without_replicas_one_missing_node_stops_the_start_unless_it_is_fresh() {
+    let world = trained(0);
+    world.lose("a");
+    let config = leader(&world, "spare", 3, 0);
+    assert_needs_fresh(&config, "a (needed for step 2 ");
+    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    assert_eq!(begin(config.clone(), &fresh).unwrap(), None);
+    assert_eq!(begin(config, &StartOptions::default()).unwrap(), None);
+}
+
+#[test]
+fn more_missing_nodes_than_replicas_give_the_same_advice() {
+    let world = trained(1);
+    cut_power(&world);
+    disconnect(&world, &["b", "c"]);
+    let config = leader(&world, "a", 3, 1);
+    assert_needs_fresh(&config, "b, c (");
+    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    assert_eq!(begin(config, &fresh).unwrap(), None);
+}
+
+#[test]
+fn an_older_step_in_the_bucket_takes_accept_older_once() {
+    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let url = Some(format!("file://{}/run", bucket.path().display()));
+    for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
+        *world.bucket.lock().unwrap() = bucket;
+        let job = Job::start(&world, &NODES, 3, 1);
+        assert_eq!(job.resume(), step - 1);
+        job.train([step], level);
+    }
+    *world.bucket.lock().unwrap() = url;
+    cut_power(&world);
+    world.lose("c");
+    let config = leader(&world, "a", 3, 1);
+    let mut by_number = StartOptions::default();
+    by_number.wish.step = Some(Step(1));
+    for how in [StartOptions::default(), by_number] {
+        let error = begin(config.clone(), &how).unwrap_err();
+        assert_eq!(error.hint(), Some(Hint::AcceptOlder));
+        assert!(error.chain().contains("c (needed for step 2 "), "{}", error.chain());
+    }
+    assert_eq!(begin(config.clone(), &accept_older()).unwrap(), Some(1));
+    assert_eq!(begin(config, &StartOptions::default()).unwrap(), Some(1));
+}
+
+#[test]
+fn a_run_without_a_roster_names_the_ranks() {
+    let world = trained(0);
+    cut_power(&world);
+    for node in NODES {
+        // Earlier releases stored none with replicas = 0.
+        let _ = std::fs::remove_dir_all(world.machine(node).destination().join("_roster"));
+    }
+    world.lose("c");
+    assert_needs_fresh(&leader(&world, "a", 3, 0), "the nodes that saved rank 2 (");
+}
+
+#[test]
+fn a_node_that_returns_with_an_empty_disk_does_not_restart_the_run() {
+    let world = trained(0);
+    world.lose("c");
+    world.begin("c");
+    assert_needs_fresh(&leader(&world, "a", 3, 0), "no node has the shards of rank 2");
+}
+
+#[test]
+fn a_job_that_starts_before_its_agent_does_not_restart_the_run() {
+    let world = trained(1);
+    cut_power(&world);
+    let config = Config { agent: None, replicas: None, ..leader(&world, "a", 1, 0) };
+    assert_needs_fresh(&config, "this job has no agent");
+}
+
+#[test]
+fn ranks_that_do_not_save_know_of_the_step_on_the_missing_node() {
+    let world = World::new(&ALL);
+    let job = start_with(&world, &NODES, 3, |config| {
+        config.savers = vec![0];
+        (config.redundancy, config.disk_every) = (Redundancy::Copies, 1);
+    });
+    job.each(|ckpt| {
+        assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
+        wait(&Model::at(0, &SIZES, 2).save(ckpt, 2).unwrap(), Level::Disk);
+    });
+    drop(job);
+    cut_power(&world);
+    world.lose("a");
+    let config = Config { savers: vec![0], ..leader(&world, "b", 2, 1) };
+    assert_needs_fresh(&config, "a (needed for step 2 ");
+}
+
+#[test]
+fn a_lost_node_with_replicas_stops_the_start_only_if_they_lag_by_more_than_a_step() {
+    for lag in 0..=2 {
+        let world = World::new(&ALL);
+        let job = Job::start(&world, &NODES, 3, 1);
+        assert_eq!(job.resume(), 0);
+        job.train([1], Level::Peer);
+        world.lose("c");
+        drop(job);
+        // What is left of steps that were sealed before they had replicas. No retention runs on the spare.
+        let ram = world.machine("a").ram.clone();
+        let files = common::files(ram.path());
+        let manifest = files.iter().find(|file| file.ends_with("rank-000000.json")).unwrap();
+        let attempt = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap();
+        for step in 2..2 + lag {
+            let dir = world.machine("spare").destination().join(format!("{step:020}/{attempt}"));
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::copy(ram.path().join(manifest), dir.join("rank-000000.json")).unwrap();
+            std::fs::write(dir.join("_whole"), b"").unwrap();
+        }
+        match begin(leader(&world, "a", 3, 1), &StartOptions::default()) {
+            Ok(step) => assert!(step == Some(1) && lag < 2, "{step:?} with a lag of {lag}"),
+            Err(e) => assert!(lag == 2 && e.hint() == Some(Hint::AcceptOlder), "{}", e.chain()),
+        }
+    }
+}
