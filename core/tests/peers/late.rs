@@ -220,3 +220,27 @@ fn a_lost_node_with_replicas_stops_the_start_only_if_they_lag_by_more_than_a_ste
         }
     }
 }
+
+#[test]
+fn a_late_node_does_not_join_a_leader_that_took_the_run_for_a_new_one() {
+    let world = trained(1);
+    cut_power(&world);
+    disconnect(&world, &["spare"]);
+    let config = |node, rank| Config {
+        attempt_id: Some(tierkeep::ids::Id([7; 16])),
+        ..world.config(node, rank, 2, 1)
+    };
+    let leader = Checkpointer::open(config("spare", 0)).unwrap();
+    assert!(leader.begin(&StartOptions::default()).unwrap().is_none(), "it knows of no other node");
+    world.cut.lock().unwrap().clear();
+    let error = begin(config("a", 1), &StartOptions::default()).unwrap_err().chain();
+    assert!(error.contains("this node has step 2") && error.contains("aside on spare"), "{error}");
+
+    // As the error advises.
+    drop(leader);
+    world.restart("spare", |machine| {
+        std::fs::remove_dir_all(machine.destination()).unwrap();
+        std::fs::remove_dir_all(machine.ram.path()).unwrap();
+    });
+    assert_eq!(Job::start(&world, &NODES, 3, 1).resume(), 2);
+}

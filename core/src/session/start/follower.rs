@@ -11,7 +11,7 @@ use super::{
     locate_shard,
 };
 use crate::{
-    catalog::attempt,
+    catalog::{attempt, survey::survey},
     cluster::{
         Peers, convert,
         inventory::numbers_text,
@@ -19,7 +19,8 @@ use crate::{
         shared::{LeaderInfo, ask_who_leads},
         unexpected_answer,
     },
-    error::{ErrorKind, Result},
+    error::{Error, ErrorKind, Result},
+    format::paths::CheckpointKey,
     ids::{AttemptRef, Rank},
     session::context::RankStorage,
 };
@@ -83,6 +84,7 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
     let rank = Rank(storage.config.rank);
     let own = [&*storage.disk, &*storage.ram];
     let known = attempt::stored_in(&own)?;
+    check_history(storage, led, known.iter().copied())?;
     let (mut joined, knows_places) =
         match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
             Ok(answer) => answer,
@@ -123,6 +125,35 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
     let elsewhere = KnownReplicas { fallback, holders, ..KnownReplicas::default() };
     let stands = ParentDurability::of(storage, &led.record)?;
     Ok(Some(Started { record: led.record.clone(), restorable, elsewhere, stands }))
+}
+
+/// Refuses to join if this node's disk has checkpoints of another history under the run's path. A leader
+/// that reaches no node of the run takes it for a new one. Both histories would then use the same attempt
+/// numbers, and a later start could resume from either.
+fn check_history(
+    storage: &RankStorage,
+    led: &LeaderInfo,
+    numbers: impl Iterator<Item = u32>,
+) -> Result<()> {
+    let disk = [&*storage.disk];
+    // A record that is damaged, or only in RAM, shows nothing about this disk.
+    let records = numbers.filter_map(|number| Some(attempt::read(&disk, number).ok()?.0));
+    let others: Vec<_> = records.filter(|record| record.run_id != led.record.run_id).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    let is_other = |key: &CheckpointKey| others.iter().any(|other| key.attempt.is(&other.attempt));
+    let found = survey(&disk)?.into_iter().filter(|found| found.sealed() && !found.deleted());
+    let Some(newest) = found.map(|found| found.key).filter(is_other).max() else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "this node has {newest} in {path}, but the leader on {node} started from another history of \
+         this run, probably because it could not reach this node. To resume from {step}, end the job \
+         and move {path} aside on {node}. To give it up, move {path} aside on this node. Then reboot \
+         the node where you moved it, because its memory has the same history",
+        path = storage.config.home().display(),
+        node = led.node,
+        step = newest.step,
+    )))
 }
 
 /// Claims the rank at the leader's agent. Returns also whether the answer says where the rank's shard is.
