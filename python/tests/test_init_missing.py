@@ -104,3 +104,25 @@ def test_trainable_only_model_is_not_skipped(run: Path) -> None:
     with pytest.raises(tierkeep.MismatchError) as caught:
         begin(run, state, source)
     assert caught.value.differences == [f"{path}: not in the source" for path in HEAD]
+
+
+class Average:
+    def __init__(self, seed):
+        self.model = net(seed)
+
+    def state_dict(self):
+        return self.model.state_dict()
+
+    def load_state_dict(self, saved):
+        self.model.load_state_dict(saved)
+
+
+def test_an_object_that_holds_weights_of_the_source_is_named(run, caplog):
+    save(source := run.with_name("base"), {"model": net(1), "ema": Average(1)})
+    state = {"model": net(2), "ema": Average(2)}
+    with tierkeep.Checkpointer(run, init_from=source) as ckpt:
+        with pytest.raises(tierkeep.MismatchError, match="ema would keep the initial weights"):
+            ckpt.restore(state)
+        ckpt.restore(state, strict=False)
+    assert "ema would keep the initial weights" in caplog.text
+    assert torch.equal(state["model"]["body"].weight, net(1)["body"].weight)

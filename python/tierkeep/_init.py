@@ -13,9 +13,11 @@ import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _markers, _rename, _torch, _types, _wrappers
+from tierkeep import _markers, _nnx, _rename, _torch, _types, _wrappers
 from tierkeep._address import is_url
 from tierkeep._copy_plan import facts_of, is_tensor
+from tierkeep._loads import Stage
+from tierkeep._objects import stage_of
 from tierkeep._rebuild import Exclude, Include, Key, Keys, Make, Part, Source, empty, key_of
 from tierkeep._restore import Plan, is_object
 from tierkeep._tierkeep import Found, Reader, join_path
@@ -75,6 +77,10 @@ class Origin:
             if not wanted and not plan.casts:
                 raise _nothing(source, weights)
             missing = plan.missing(state)
+            if skipped := plan.skipped_objects(state):
+                if strict:
+                    raise _unsupported(skipped)
+                logger.warning("%s", _unsupported(skipped))
             if missing and strict:
                 raise _incomplete(missing, plan.unused())
             if isinstance(source, _Shards | Weights):
@@ -161,6 +167,24 @@ class _Plan(Plan):
             join_path(keys) for keys, live in missing.items() if _identity(live, keys) not in loaded
         ]
 
+    def skipped_objects(self, state: Any) -> list[str]:
+        """The paths of included objects with weights that get nothing: NNX objects, and objects
+        such as an EMA whose tensors the source has.
+        """
+        include, skipped = Include(self.include.patterns), []
+        for keys, live in _leaves(state, ()):
+            is_included = any(include(keys[:end]) for end in range(len(keys) + 1))
+            if not is_included or is_tensor(live) or _is_module(live):
+                continue
+            path = join_path(keys)
+            if _nnx.is_mutable(live) or (
+                is_object(live)
+                and stage_of(live) is Stage.HOLDER
+                and any(name.startswith(f"{path}/") for name in self.table)
+            ):
+                skipped += [] if any(at[: len(keys)] == keys for at in self._matched) else [path]
+        return skipped
+
     def unused(self) -> list[str]:
         """The names of the source's tensors that match nothing in the state."""
         return sorted(self.table.keys() - self._matched.values())
@@ -209,22 +233,25 @@ def _places(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
     """The values of a state that hold weights, with their paths: torch modules, and tensors
     outside of other objects.
     """
-    if is_tensor(live) or _is_module(live):
+    return ((at, leaf) for at, leaf in _leaves(live, keys) if is_tensor(leaf) or _is_module(leaf))
+
+
+def _leaves(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
+    """The tensors and the objects in the containers of a state, with their paths."""
+    if is_tensor(live) or _is_module(live) or is_object(live) or _nnx.is_mutable(live):
         yield keys, live
-    elif is_object(live):
-        return
     elif isinstance(live, dict):
         for key, value in live.items():
-            yield from _places(value, (*keys, key))
+            yield from _leaves(value, (*keys, key))
     elif isinstance(live, tuple) and hasattr(live, "_fields"):
         for name in live._fields:
-            yield from _places(getattr(live, name), (*keys, name))
+            yield from _leaves(getattr(live, name), (*keys, name))
     elif isinstance(live, list | tuple | collections.deque):
         for index, value in enumerate(live):
-            yield from _places(value, (*keys, index))
+            yield from _leaves(value, (*keys, index))
     elif dataclasses.is_dataclass(live) and not isinstance(live, type):
         for field in dataclasses.fields(live):
-            yield from _places(getattr(live, field.name, None), (*keys, field.name))
+            yield from _leaves(getattr(live, field.name, None), (*keys, field.name))
 
 
 def _weights(state: Any) -> Iterator[tuple[Keys, Any]]:
@@ -315,6 +342,15 @@ def _incomplete(missing: Sequence[str], unused: Sequence[str]) -> MismatchError:
             "own library (from_pretrained) instead of init_from."
         )
     return MismatchError("\n".join(lines), differences)
+
+
+def _unsupported(paths: Sequence[str]) -> MismatchError:
+    return MismatchError(
+        f"init_from fills only tensors and torch modules, so {', '.join(paths)} would keep the "
+        "initial weights. Load such an object yourself if restore() returns None, as from "
+        "tierkeep.load(source), and pass restore(state, strict=False)",
+        [f"{path}: not filled by init_from" for path in paths],
+    )
 
 
 def _some(names: Sequence[str]) -> str:

@@ -154,7 +154,7 @@ class Objects(Filling):
         def reload(old: Any) -> Any:
             return how(live, old, where)
 
-        self.loads.add(Load(where, live, _stage(live), load, now, reload))
+        self.loads.add(Load(where, live, stage_of(live), load, now, reload))
         return lambda: live
 
     # -- modules -----------------------------------------------------------------------------
@@ -488,7 +488,7 @@ def _loader(live: Any) -> Callable[[Any, Any, str], Any]:
     return _torch.load_optimizer if is_optimizer else _torch.load
 
 
-def _stage(live: Any) -> Stage:
+def stage_of(live: Any) -> Stage:
     """When `live` loads. An optimizer may read the weights while it loads, and so may an object
     that holds tensors, a module or an optimizer.
     """
