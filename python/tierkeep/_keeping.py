@@ -100,9 +100,10 @@ class Keeping:
             run = shlex.quote(os.fsdecode(self._settings["destination"]))
             logger.warning(
                 "step %d, the last one, is only in memory, because the schedule leaves it out. To "
-                "keep it when this machine goes, run `tierkeep restore %s --to %s`",
+                "keep it when this machine goes, run `tierkeep restore %s --step %d --to %s`",
                 newest.step,
                 run,
+                newest.step,
                 shlex.quote(self._settings["object"]) if "object" in self._settings else run,
             )
 
