@@ -22,16 +22,16 @@ GROUPS = (
     # These import transformers, directly or through another package.
     {
         "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_export",
-        "test_hub", "test_lightning", "test_lightning_io", "test_trainable_only",
-        "test_transformers",
+        "test_export_adapters", "test_hub", "test_lightning", "test_lightning_io",
+        "test_trainable_only", "test_transformers",
     },
-    {"test_jax", "test_orbax"},
+    {"test_jax", "test_nnx", "test_orbax"},
 )  # fmt: skip
 
 #: The slowest of the other files start first, so that all workers end at about the same time.
 SLOWEST = ("test_sharded", "test_dcp", "test_first_page", "test_ranks", "test_training_state")
 
-_SEATS = pytest.StashKey[dict[Any, int]]()
+_POSITIONS = pytest.StashKey[dict[Any, int]]()
 
 
 def _is_on(config: pytest.Config) -> bool:
@@ -42,16 +42,18 @@ def _is_on(config: pytest.Config) -> bool:
 def pytest_configure_node(node: Any) -> None:
     """Gives a worker its groups. One that replaces a crashed worker gets that worker's."""
     if _is_on(node.config):
-        seats = node.config.stash.setdefault(_SEATS, {})
-        seats[node] = seat = next(n for n in itertools.count() if n not in seats.values())
+        positions = node.config.stash.setdefault(_POSITIONS, {})
+        positions[node] = position = next(
+            n for n in itertools.count() if n not in positions.values()
+        )
         count = node.config.getoption("numprocesses")
-        foreign = (group for number, group in enumerate(GROUPS) if number % count != seat)
+        foreign = (group for number, group in enumerate(GROUPS) if number % count != position)
         node.workerinput["files_of_others"] = sorted(itertools.chain(*foreign))
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    node.config.stash.get(_SEATS, {}).pop(node, None)
+    node.config.stash.get(_POSITIONS, {}).pop(node, None)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -5,16 +5,18 @@ use std::time::Duration;
 use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Id};
 use tierkeep_proto::peer::{reply::Answer, request::Ask};
 
-use crate::thousand::{inventory::cpu, names, world::World};
+use crate::thousand::{inventory::cpu, names, nodes_max, world::World};
 
-/// Ranks of the job, of which only the first two are real.
-const RANKS: u32 = 80_000;
+/// Ranks of the job, of which only the first two are real. `TIERKEEP_SIM_NODES=10000` makes them 80,000.
+fn ranks() -> u32 {
+    u32::try_from(8 * nodes_max()).unwrap().max(2 * JOINS)
+}
 
 /// How many of them join here.
-const JOINS: u32 = 100;
+const JOINS: u32 = 1000;
 
 fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
-    let ckpt = Checkpointer::open(world.config(node, rank, RANKS, start)).unwrap();
+    let ckpt = Checkpointer::open(world.config(node, rank, ranks(), start)).unwrap();
     assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
     ckpt
 }
@@ -47,11 +49,12 @@ fn a_rank_that_joins_costs_the_leaders_agent_little() {
         }
         let each = (cpu() - begun) / f64::from(JOINS);
         println!(
-            "attempt {}: a join costs {:.3} ms of CPU and {} bytes, {RANKS} joins {:.1} s",
+            "attempt {}: a join costs {:.3} ms of CPU and {} bytes, {} joins {:.1} s",
             if attempts == 1 { 1 } else { attempts + 1 },
             each * 1e3,
             bytes / JOINS as usize,
-            each * f64::from(RANKS)
+            ranks(),
+            each * f64::from(ranks())
         );
         assert!(bytes / (JOINS as usize) < 1024, "records go to nodes that have them");
         drop((leader, second));
