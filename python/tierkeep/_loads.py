@@ -187,7 +187,7 @@ def _put_back(row: Load) -> bool:
     if row.stage in (Stage.MODULE, Stage.OPTIMIZER) or _data_position.is_loader(row.live):
         return True
     # An object that advances by the state it loads accepts its old one, but does not go back.
-    return _numbers(row.live.state_dict()) == _numbers(row.old)
+    return bool(_numbers(row.live.state_dict()) == _numbers(row.old))
 
 
 def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:

@@ -9,7 +9,7 @@ use crate::thousand::{inventory::cpu, names, nodes_max, world::World};
 
 /// Ranks of the job, of which only the first two are real. `TIERKEEP_SIM_NODES=10000` makes them 80,000.
 fn ranks() -> u32 {
-    u32::try_from(8 * nodes_max()).unwrap().max(2 * JOINS)
+    u32::try_from(8 * nodes_max()).unwrap().max(5000) // Above 4,096 a record has ranges of ranks.
 }
 
 /// How many of them join here.

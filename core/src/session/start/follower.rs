@@ -84,7 +84,7 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
     let rank = Rank(storage.config.rank);
     let own = [&*storage.disk, &*storage.ram];
     let known = attempt::stored_in(&own)?;
-    check_history(storage, led, known.iter().copied())?;
+    check_history(storage, led)?;
     let (mut joined, knows_places) =
         match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
             Ok(answer) => answer,
@@ -130,13 +130,10 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
 /// Refuses to join if this node's disk has checkpoints of another history under the run's path. A leader
 /// that reaches no node of the run takes it for a new one. Both histories would then use the same attempt
 /// numbers, and a later start could resume from either.
-fn check_history(
-    storage: &RankStorage,
-    led: &LeaderInfo,
-    numbers: impl Iterator<Item = u32>,
-) -> Result<()> {
+fn check_history(storage: &RankStorage, led: &LeaderInfo) -> Result<()> {
     let disk = [&*storage.disk];
-    // A record that is damaged, or only in RAM, shows nothing about this disk.
+    let numbers = attempt::stored_in(&disk)?.into_iter();
+    // A damaged record proves nothing.
     let records = numbers.filter_map(|number| Some(attempt::read(&disk, number).ok()?.0));
     let others: Vec<_> = records.filter(|record| record.run_id != led.record.run_id).collect();
     if others.is_empty() {
