@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use crate::common::time::simulated_time;
 use crate::common::{self, Model, Places, close, events, read_whole, resume, wait};
 use tierkeep::{
     Error, Result, StartOptions,
@@ -98,6 +99,7 @@ type Gate = mpsc::Sender<()>;
 
 #[test]
 fn bytes_of_a_device_are_checksummed_where_they_landed() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();

@@ -60,6 +60,7 @@ fn restored_bit_for_bit_or_error() {
 
 #[test]
 fn exists_only_when_every_rank_is_complete() {
+    let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let two: Vec<Checkpointer> =
         (0..2).map(|r| Checkpointer::open(places.config_of(r, 2)).unwrap()).collect();

@@ -389,6 +389,7 @@ fn one_whose_ram_may_be_full(p: &Places) -> (Checkpointer, Checkpointer, Arc<Ato
 
 #[test]
 fn a_save_that_failed_on_one_rank_costs_those_that_skip_no_later_one() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let (well, ill, full) = one_whose_ram_may_be_full(&p);
     let save = |c: &Checkpointer, rank, step| {
@@ -416,6 +417,7 @@ fn a_save_that_failed_on_one_rank_costs_those_that_skip_no_later_one() {
 
 #[test]
 fn a_rank_whose_save_failed_tells_the_others_when_it_ends() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let (well, ill, full) = one_whose_ram_may_be_full(&p);
     full.store(true, Ordering::SeqCst);

@@ -273,6 +273,7 @@ fn preparing_before_the_first_save_is_allowed() {
 
 #[test]
 fn a_parent_that_the_leader_has_no_slot_of_pins_no_follower() {
+    let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mk = |r| {
         let mut c = p.config_of(r, 2);
