@@ -119,6 +119,9 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
 HOSTED_TESTS := bad_input device guarantees odds races ranks replicas reshard savers
 
+# These modules start object stores or a thousand agents: they run in `make test-system`.
+SYSTEM_TESTS := object thousand
+
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy.
 ifneq ($(shell cargo nextest --version 2>/dev/null),)
@@ -273,7 +276,7 @@ types: $(SETUP) develop
 		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt)); stubs=$$?; wait $$mypy && exit $$stubs
 
 test-rust: $(SETUP)
-	@$(call rust-tests,rust,--tests)
+	@$(call rust-tests,rust,--tests,$(foreach module,$(SYSTEM_TESTS),--skip $(module)::))
 	@echo "again, with an agent" >&2
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
 	$(CARGO) test --quiet $(CARGO_FLAGS) --doc
@@ -296,6 +299,7 @@ system-tools:
 # The one test that is left out is a measurement.
 system-rust: system-tools
 	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd)
+	@$(call rust-tests,rust-system-modules,--tests,$(addsuffix ::,$(SYSTEM_TESTS)))
 	@echo "again, with an agent" >&2
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,--test core,--ignored bad_input::)
 

@@ -20,6 +20,11 @@ SYSTEM_FILES = {
     "test_page_states", "test_panels", "test_platforms", "test_pod_examples", "test_pods",
     "test_shared_folder", "test_slurm", "test_tenants",
 }  # fmt: skip
+#: These run jobs under other trainers, whose imports alone take most of the time.
+SYSTEM_FILES |= {
+    "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
+    "test_orbax", "test_torch_checkpointing",
+}  # fmt: skip
 LONG_FILES = {"test_gameday", "test_lab_upgrade"}
 
 
