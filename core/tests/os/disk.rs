@@ -7,9 +7,12 @@
 
 use std::{
     collections::BTreeMap,
-    ffi::{OsString, c_int},
+    ffi::{CStr, OsStr, OsString, c_int},
     fs,
-    os::unix::fs::{DirEntryExt, MetadataExt, symlink},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirEntryExt, MetadataExt, symlink},
+    },
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -29,8 +32,19 @@ pub(super) struct Disk {
     /// What was synced, by inode. tmpfs uses no inode number twice.
     files: BTreeMap<u64, Vec<u8>>,
     directories: BTreeMap<u64, Vec<(OsString, Entry)>>,
-    is_full: bool,
-    hangs: bool,
+    health: Health,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Health {
+    #[default]
+    Good,
+    /// No file can grow. Names can still be created and removed.
+    Full,
+    /// Nothing can be changed, as after an I/O error.
+    ReadOnly,
+    /// No sync returns.
+    Hanging,
 }
 
 /// Adds a machine whose disk is the directory `root`, and returns its number.
@@ -41,13 +55,17 @@ pub fn add_machine(root: &Path) -> usize {
     })
 }
 
-pub fn set_full(machine: usize, is_full: bool) {
-    with(|os| os.disks[machine].is_full = is_full);
+pub fn set_health(machine: usize, health: Health) {
+    with(|os| os.disks[machine].health = health);
 }
 
-/// While a disk hangs, no sync returns.
-pub fn set_hanging(machine: usize, hangs: bool) {
-    with(|os| os.disks[machine].hangs = hangs);
+/// Removes a directory of the disk, as `rm -rf` and `sync` do.
+pub fn remove(machine: usize, dir: &Path) {
+    with(|os| {
+        if fs::remove_dir_all(dir).is_ok() {
+            os.disks[machine].remember(dir.parent().unwrap());
+        }
+    });
 }
 
 /// Leaves on the disk only what was synced. No process of the machine may be alive.
@@ -65,17 +83,35 @@ fn path_of(fd: c_int) -> PathBuf {
     format!("/proc/thread-self/fd/{fd}").into()
 }
 
-pub(super) fn has_no_room_for(fd: c_int) -> bool {
-    let is_full = |disk: &Disk| {
-        disk.is_full && fs::read_link(path_of(fd)).is_ok_and(|path| path.starts_with(&disk.root))
-    };
-    machine().is_some_and(|machine| with(|os| is_full(&os.disks[machine])))
+/// The health of the disk that has `path`, which is relative to the open file `at`.
+fn health_at(at: c_int, path: &Path) -> Health {
+    let Some(machine) = machine() else { return Health::Good };
+    with(|os| {
+        let is_on = |disk: &&Disk| {
+            fs::read_link(path_of(at)).unwrap_or_default().join(path).starts_with(&disk.root)
+        };
+        let broken = os.disks.get(machine).filter(|disk| disk.health != Health::Good);
+        broken.filter(is_on).map_or(Health::Good, |disk| disk.health)
+    })
+}
+
+/// The error number for a write to the file, if it fails.
+pub(super) fn write_error(fd: c_int) -> Option<c_int> {
+    match health_at(fd, Path::new("")) {
+        Health::Full => Some(libc::ENOSPC),
+        Health::ReadOnly => Some(libc::EROFS),
+        Health::Good | Health::Hanging => None,
+    }
+}
+
+pub(super) fn is_read_only(at: c_int, path: &CStr) -> bool {
+    health_at(at, Path::new(OsStr::from_bytes(path.to_bytes()))) == Health::ReadOnly
 }
 
 pub(super) fn sync(fd: c_int) {
     let Some(machine) = machine() else { return };
     sleep(Duration::from_micros(50 + below(400) as u64));
-    while with(|os| os.disks[machine].hangs) {
+    while with(|os| os.disks[machine].health == Health::Hanging) {
         sleep(Duration::from_millis(500));
     }
     with(|os| os.disks[machine].remember(&path_of(fd)));

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use libc::{msghdr, pollfd, pthread_attr_t, pthread_t, sockaddr, socklen_t, timespec};
+use libc::{AT_FDCWD, msghdr, pollfd, pthread_attr_t, pthread_t, sockaddr, socklen_t, timespec};
 
 use super::{
     CURRENT, Event, Pid, Tid, disk, end_thread, give_way, now, resume, sleep, sockets, take_turn,
@@ -113,6 +113,14 @@ hooks! {
     fn getpid() -> c_int {
         (FIRST_PID + pid()) as c_int
     }
+    fn uname(names: *mut libc::utsname) -> c_int {
+        let result = real::uname(names);
+        if let Some(machine) = super::machine() {
+            let name = super::host_name(machine) + "\0";
+            (*names).nodename.as_mut_ptr().copy_from(name.as_ptr().cast(), name.len());
+        }
+        result
+    }
     // On x86-64 and AArch64 Linux, variadic integers lie where fixed ones do.
     fn syscall(number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long {
         match number {
@@ -200,22 +208,42 @@ hooks! {
         fsync(fd)
     }
     fn write(fd: c_int, bytes: *const c_void, len: usize) -> isize {
-        if disk::has_no_room_for(fd) { fail(libc::ENOSPC) } else { real::write(fd, bytes, len) }
+        disk::write_error(fd).map_or_else(|| real::write(fd, bytes, len), |errno| fail(errno))
     }
     fn pwrite64(fd: c_int, bytes: *const c_void, len: usize, at: i64) -> isize {
-        if disk::has_no_room_for(fd) { fail(libc::ENOSPC) } else { real::pwrite64(fd, bytes, len, at) }
+        disk::write_error(fd).map_or_else(|| real::pwrite64(fd, bytes, len, at), |errno| fail(errno))
+    }
+    fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
+        let open = || real::open64(path, flags, mode);
+        if flags & libc::O_ACCMODE == libc::O_RDONLY { open() } else { change(AT_FDCWD, path, open) }
+    }
+    fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
+        let make = || real::mkdir(path, mode);
+        if libc::access(path, libc::F_OK) == 0 { make() } else { change(AT_FDCWD, path, make) }
+    }
+    fn rmdir(path: *const c_char) -> c_int {
+        change(AT_FDCWD, path, || real::rmdir(path))
+    }
+    fn linkat(dir: c_int, from: *const c_char, to_dir: c_int, to: *const c_char, flags: c_int) -> c_int {
+        change(to_dir, to, || real::linkat(dir, from, to_dir, to, flags))
+    }
+    fn rename(from: *const c_char, to: *const c_char) -> c_int {
+        change(AT_FDCWD, to, || real::rename(from, to))
+    }
+    fn unlinkat(dir: c_int, path: *const c_char, flags: c_int) -> c_int {
+        change(dir, path, || real::unlinkat(dir, path, flags))
     }
     fn renameat2(dir: c_int, from: *const c_char, to_dir: c_int, to: *const c_char, flags: c_uint) -> c_int {
         disk::stall();
-        real::renameat2(dir, from, to_dir, to, flags)
+        change(to_dir, to, || real::renameat2(dir, from, to_dir, to, flags))
     }
     fn unlink(path: *const c_char) -> c_int {
         disk::stall();
-        real::unlink(path)
+        change(AT_FDCWD, path, || real::unlink(path))
     }
     fn symlink(text: *const c_char, path: *const c_char) -> c_int {
         disk::stall();
-        real::symlink(text, path)
+        change(AT_FDCWD, path, || real::symlink(text, path))
     }
     fn opendir(path: *const c_char) -> *mut c_void {
         if super::below(8) == 0 {
@@ -236,6 +264,11 @@ fn duration(time: &timespec) -> Duration {
 unsafe fn fail(errno: c_int) -> isize {
     *libc::__errno_location() = errno;
     -1
+}
+
+/// Makes a call that changes `path`, unless its disk is read-only.
+unsafe fn change(dir: c_int, path: *const c_char, call: impl FnOnce() -> c_int) -> c_int {
+    if disk::is_read_only(dir, CStr::from_ptr(path)) { fail(libc::EROFS) as c_int } else { call() }
 }
 
 unsafe fn path_of<'a>(address: *const sockaddr) -> &'a CStr {

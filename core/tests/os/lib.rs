@@ -149,6 +149,10 @@ pub fn machine() -> Option<usize> {
     CURRENT.get().and_then(|(_, pid)| with(|os| os.processes[pid].machine))
 }
 
+pub fn host_name(machine: usize) -> String {
+    format!("n{machine:05}")
+}
+
 /// Waits for one of `events`. False if the deadline came first.
 fn wait(events: &[Event], deadline: Option<Duration>) -> bool {
     switch(|os, tid| {

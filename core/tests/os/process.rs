@@ -88,8 +88,8 @@ pub struct Pending<T> {
 }
 
 impl<T> Pending<T> {
-    /// The result. `None` if the process dies or the deadline passes first.
-    pub fn until(self, deadline: Duration) -> Option<T> {
+    /// Takes the result. `None` if the process dies or the deadline passes first.
+    pub fn until(&self, deadline: Duration) -> Option<T> {
         let events = [Event::Address(Arc::as_ptr(&self.result).addr()), Event::Death(self.pid)];
         loop {
             let result = self.result.lock().unwrap().take();

@@ -111,8 +111,8 @@ impl Trial {
             Fault::ClockJumps => {
                 process::skew(&process::on(node), self.dice.below(2 * YEAR) as i64 - YEAR as i64);
             }
-            Fault::DiskFull => disk::set_full(node, true),
-            Fault::DiskHangs => disk::set_hanging(node, true),
+            Fault::DiskFull => disk::set_health(node, disk::Health::Full),
+            Fault::DiskHangs => disk::set_health(node, disk::Health::Hanging),
             Fault::BitRot | Fault::HolderForgets => self.damage(node, fault),
             Fault::Zombies => self.nodes.rotate_left(1),
         }
@@ -123,8 +123,7 @@ impl Trial {
     pub fn heal(&self) {
         self.cluster.state().weather = Weather::default();
         for node in 0..self.cluster.size() {
-            disk::set_full(node, false);
-            disk::set_hanging(node, false);
+            disk::set_health(node, disk::Health::Good);
         }
     }
 
