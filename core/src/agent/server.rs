@@ -1,8 +1,11 @@
 //! The agent: it owns ranks for trainers in other processes.
 //!
 //! ```text
-//! trainer -socket-> Connection -> HostedRank (one rank: its LocalSession, the slots that its trainer fills)
+//! trainer -socket-> AgentServer -> Connection -> HostedRank (its LocalSession, the slots being filled)
+//! other agent -network-> PeerService -> ReplicaStore (the replicas of one rank of another node)
 //! ```
+//!
+//! Both services share a `NodeState`: the settings, the users, the table of ranks and the cluster.
 //!
 //! This module decides which process may have which rank, and for how long. It makes no decisions about
 //! checkpoints: each rank has a `LocalSession`, as in a trainer without an agent.
@@ -35,7 +38,7 @@ mod users;
 mod workers;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     os::unix::{fs::PermissionsExt, net::UnixListener},
     path::{Path, PathBuf},
     sync::{
@@ -47,12 +50,11 @@ use std::{
 
 use self::{
     connection::Connection,
-    peers::Transfers,
+    peers::PeerService,
     process::{Peer, Who},
     rank::HostedRank,
     rank_slot::RankEntry,
     shares::RunsInRam,
-    status::TransferCounters,
     users::Users,
 };
 pub use self::{
@@ -70,7 +72,7 @@ pub use self::{
 };
 pub use crate::persist::bucket::ToBucket;
 use crate::{
-    cluster::{Network, Peers, RunLocation, replica::ReplicaStore, shared::ClusterState},
+    cluster::{Network, Peers, RunLocation, shared::ClusterState},
     config::Config,
     error::{Context, Error, Result},
     ids::Id,
@@ -112,41 +114,34 @@ pub struct Settings {
     pub idle: Duration,
 }
 
-/// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
-type Stand = (RunLocation, Arc<ReplicaStore>);
-
-/// An agent, with the ranks that it owns.
+/// An agent. It serves the trainers of its node, and passes the requests of other agents on.
 #[derive(Debug)]
 pub struct AgentServer {
+    node: Arc<NodeState>,
+    peer_service: Arc<PeerService>,
+    clock: SystemClock,
+    connected: AtomicUsize,
+    connections: AtomicU64,
+    /// Connections that may still be open.
+    open: Mutex<Vec<Weak<Connection>>>,
+    ending: AtomicBool,
+    /// Why this node is about to go away, if it is.
+    leaving: Mutex<Option<String>>,
+}
+
+/// What the service for trainers and the service for peers share.
+#[derive(Debug)]
+struct NodeState {
     settings: Settings,
     shares: OnceLock<Shares>,
     runs_in_ram: RunsInRam,
     users: Users,
     clock: SystemClock,
     rank_entries: Mutex<HashMap<(PathBuf, u32), Arc<RankEntry>>>,
-    connected: AtomicUsize,
-    connections: AtomicU64,
-    /// Connections that may still be open.
-    open: Mutex<Vec<Weak<Connection>>>,
-    ending: AtomicBool,
     changed: Notifier,
-    /// Transfers of shards to and from other agents.
-    transfers: Mutex<Transfers>,
-    /// Replicas for ranks of other nodes, by the run's directory and the rank.
-    replica_stores: Mutex<HashMap<(PathBuf, u32), Stand>>,
     /// The runs whose replicas and parity are freed after their jobs.
     tracked_runs: self::peers::expiry::TrackedRuns,
-    /// Ranks of lost nodes whose replicas this node has to repair.
-    healing: Mutex<HashMap<(PathBuf, u32), self::peers::repair::Repair>>,
-    /// Ranks that are expected on this node, and whose shards are being fetched.
-    prefetching: Mutex<HashSet<(PathBuf, u32)>>,
-    /// The thread that repairs replicas holds a clone, so that there is only one such thread.
-    healer: Arc<()>,
-    /// Why this node is about to go away, if it is.
-    leaving: Mutex<Option<String>>,
     cluster: Arc<ClusterState>,
-    /// Bytes that went to and from other agents.
-    tally: Arc<TransferCounters>,
     /// The agents of other nodes, if there are any.
     network: OnceLock<Arc<dyn Network>>,
     /// The locks of the socket and of the ram tier. Each of them has only one agent.
@@ -193,42 +188,41 @@ impl AgentServer {
         let is_open = users.are_many() || settings.tenancy.is_some();
         let mode = std::fs::Permissions::from_mode(if is_open { 0o666 } else { 0o600 });
         std::fs::set_permissions(&settings.socket, mode).at("set the mode of", &settings.socket)?;
-        let host = Self {
+        let node = Arc::new(NodeState {
             settings,
             shares: OnceLock::new(),
             runs_in_ram: RunsInRam::default(),
             users,
-            clock,
+            clock: SystemClock,
             rank_entries: Mutex::default(),
+            changed: Notifier::default(),
+            tracked_runs: Mutex::default(),
+            cluster: Arc::default(),
+            network: OnceLock::new(),
+            _locks: locks,
+        });
+        let host = Self {
+            peer_service: Arc::new(PeerService::new(node.clone())),
+            node,
+            clock,
             connected: AtomicUsize::new(0),
             connections: AtomicU64::new(0),
             open: Mutex::default(),
             ending: AtomicBool::new(false),
-            changed: Notifier::default(),
-            transfers: Mutex::default(),
-            replica_stores: Mutex::default(),
-            tracked_runs: Mutex::default(),
-            healing: Mutex::default(),
-            prefetching: Mutex::default(),
-            healer: Arc::default(),
             leaving: Mutex::default(),
-            cluster: Arc::default(),
-            tally: Arc::default(),
-            network: OnceLock::new(),
-            _locks: locks,
         };
         Ok((Arc::new(host), listener))
     }
 
     /// Connects this agent with those of other nodes. Only the first call has an effect.
     pub fn meet(&self, network: Arc<dyn Network>) {
-        let _ = self.network.set(network);
+        let _ = self.node.network.set(network);
     }
 
     /// The agent's settings.
     #[must_use]
     pub fn settings(&self) -> &Settings {
-        &self.settings
+        &self.node.settings
     }
 
     /// Serves trainers until [`end`](Self::end).
@@ -236,7 +230,7 @@ impl AgentServer {
     /// # Errors
     /// The socket failed.
     pub fn serve(self: &Arc<Self>, listener: &UnixListener) -> Result<()> {
-        let socket = &self.settings.socket;
+        let socket = &self.node.settings.socket;
         listener.set_nonblocking(true).at("set up", socket)?;
         let host = self.clone();
         let rounds = std::thread::Builder::new().name("tierkeep-rounds".into());
@@ -264,7 +258,7 @@ impl AgentServer {
         let before = self.connected.fetch_add(1, Ordering::AcqRel);
         let id = self.connections.fetch_add(1, Ordering::AcqRel) + 1;
         let host = self.clone();
-        let full = before >= self.settings.trainers_max;
+        let full = before >= self.node.settings.trainers_max;
         let serve = move || {
             match Connection::new(host.clone(), id, stream) {
                 Ok(connection) if full => connection.refuse(&Error::Io {
@@ -289,37 +283,24 @@ impl AgentServer {
         }
     }
 
-    fn rank_entries(&self) -> Vec<((PathBuf, u32), Arc<RankEntry>)> {
-        locked(&self.rank_entries)
-            .iter()
-            .map(|(place, rank_entry)| (place.clone(), rank_entry.clone()))
-            .collect()
-    }
-
-    /// The entry of a rank. Creates it if there is none.
-    fn rank_entry(&self, config: &Config) -> Arc<RankEntry> {
-        let real = crate::config::real(&config.destination);
-        locked(&self.rank_entries).entry((real, config.rank)).or_default().clone()
-    }
-
     /// Opens a `LocalSession` for a rank that has none in this agent.
     fn session(&self, config: Config, who: &Who, start: Id, nonce: Id) -> Result<LocalSession> {
         if let Some(bucket) = &config.bucket {
-            self.users.check_bucket(who.uid, bucket, &self.settings.buckets)?;
+            self.node.users.check_bucket(who.uid, bucket, &self.node.settings.buckets)?;
         }
         let Who { uid, gid, groups } = who.clone();
         let site = RunLocation { destination: config.destination.clone(), uid, gid, groups };
-        let (budget, disk_quotas) = (self.budget(&site)?, self.disk_quotas(&site));
-        let peers = self.network.get().map(|network| Peers {
+        let (budget, disk_quotas) = (self.node.budget(&site)?, self.node.disk_quotas(&site));
+        let peers = self.node.network.get().map(|network| Peers {
             network: network.clone(),
             site,
-            cluster: self.cluster.clone(),
+            cluster: self.node.cluster.clone(),
         });
         let ground = SessionMode::Agent { budget, disk_quotas, start, nonce, peers };
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
-        self.wait_for_prefetch(&place, config.lock_wait);
-        self.release_replicas(&place, &config.ram_dir());
+        self.peer_service.wait_for_prefetch(&place, config.lock_wait);
+        self.peer_service.release_replicas(&place, &config.ram_dir());
         // An older session of this rank has ended by now, so there is nothing to take over from.
         LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))
     }
@@ -347,18 +328,12 @@ impl AgentServer {
         }
     }
 
-    /// All ranks. While another thread opens or closes a rank, this returns the rank as it was before.
-    fn hosted_ranks(&self) -> Vec<Arc<HostedRank>> {
-        let rank_entries = self.rank_entries().into_iter();
-        rank_entries.filter_map(|(_, rank_entry)| rank_entry.seen()).collect()
-    }
-
     /// The status of each rank, for people.
     #[must_use]
     pub fn ranks(&self) -> Vec<RankView> {
-        let nodes = self.network.get().map(|network| network.nodes()).unwrap_or_default();
+        let nodes = self.node.network.get().map(|network| network.nodes()).unwrap_or_default();
         let alive = nodes.into_iter().map(|node| node.name).collect();
-        let hosted_ranks = self.hosted_ranks().into_iter();
+        let hosted_ranks = self.node.hosted_ranks().into_iter();
         let mut views: Vec<RankView> =
             hosted_ranks.map(|hosted| hosted.view(&self.clock, &alive)).collect();
         views.sort_by(|a, b| (&a.destination, a.rank).cmp(&(&b.destination, b.rank)));
@@ -370,7 +345,7 @@ impl AgentServer {
     /// # Errors
     /// The file system did not answer.
     pub fn memory(&self) -> Result<(u64, u64)> {
-        let budget = self.users.whole_budget(&self.settings)?;
+        let budget = self.node.users.whole_budget(&self.node.settings)?;
         let used = budget.used()?;
         Ok((used, budget.limit(used)?.0))
     }
@@ -380,10 +355,10 @@ impl AgentServer {
     /// again.
     pub fn end(&self) {
         self.ending.store(true, Ordering::Release);
-        self.changed.notify();
+        self.node.changed.notify();
         let (done, ended) = std::sync::mpsc::channel();
         // A rank that another thread opens or closes is left to that thread.
-        let hosted_ranks = self.rank_entries().into_iter();
+        let hosted_ranks = self.node.rank_entries().into_iter();
         let hosted_ranks =
             hosted_ranks.filter_map(|(_, rank_entry)| rank_entry.try_lock()?.clone());
         for hosted in hosted_ranks {
@@ -412,5 +387,52 @@ impl AgentServer {
 
     fn is_ending(&self) -> bool {
         self.ending.load(Ordering::Acquire)
+    }
+}
+
+impl NodeState {
+    fn rank_entries(&self) -> Vec<((PathBuf, u32), Arc<RankEntry>)> {
+        locked(&self.rank_entries)
+            .iter()
+            .map(|(place, rank_entry)| (place.clone(), rank_entry.clone()))
+            .collect()
+    }
+
+    /// The entry of a rank. Creates it if there is none.
+    fn rank_entry(&self, config: &Config) -> Arc<RankEntry> {
+        let real = crate::config::real(&config.destination);
+        locked(&self.rank_entries).entry((real, config.rank)).or_default().clone()
+    }
+
+    /// All ranks. While another thread opens or closes a rank, this returns the rank as it was before.
+    fn hosted_ranks(&self) -> Vec<Arc<HostedRank>> {
+        let rank_entries = self.rank_entries().into_iter();
+        rank_entries.filter_map(|(_, rank_entry)| rank_entry.seen()).collect()
+    }
+
+    /// Removes an entry that has no rank, unless another thread uses it.
+    fn forget(&self, place: &(PathBuf, u32), rank_entry: &Arc<RankEntry>) {
+        let mut rank_entries = locked(&self.rank_entries);
+        // One reference is in the table, and the caller has one.
+        if Arc::strong_count(rank_entry) <= 2
+            && rank_entry.try_lock().is_some_and(|taken| taken.is_none())
+        {
+            rank_entries.remove(place);
+        }
+    }
+
+    /// From now on, this thread accesses files as the run's user.
+    fn act_as(&self, site: &RunLocation) -> Result<()> {
+        let (uid, gid, groups) = (site.uid, site.gid, site.groups.clone());
+        self.users.act_as(&Who { uid, gid, groups })
+    }
+
+    fn ram_dir(&self, site: &RunLocation) -> PathBuf {
+        crate::config::ram_dir(&self.users.root_of(site.uid), &site.destination)
+    }
+
+    /// The directory of this node with the run's records.
+    fn home(&self, site: &RunLocation) -> PathBuf {
+        crate::config::home(&self.users.root_of(site.uid), &site.destination)
     }
 }

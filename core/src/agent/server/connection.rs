@@ -66,7 +66,7 @@ impl Connection {
             Peer::of(&socket)
         };
         let mut peer = set_up().doing(|| "set up the socket of a client process".into())?;
-        if host.settings.tenancy.is_some() {
+        if host.node.settings.tenancy.is_some() {
             peer.who = Who::own(); // The agent's user owns all files.
         }
         Ok(Arc::new(Self {
@@ -113,7 +113,7 @@ impl Connection {
             let dead = dead || (!self.host.is_ending() && self.peer.dies_within(DYING));
             hosted.session.storage.signal.notify();
             hosted.hung_up(self.id, dead, &self.host.clock);
-            self.host.changed.notify();
+            self.host.node.changed.notify();
         }
     }
 
@@ -154,10 +154,10 @@ impl Connection {
     /// # Errors
     /// The agent does not serve this user or tenant.
     fn know(&self, token: &str) -> Result<()> {
-        let Some(tenancy) = &self.host.settings.tenancy else {
+        let Some(tenancy) = &self.host.node.settings.tenancy else {
             // From now on, this thread and all threads that it starts access files as the trainer's
             // user.
-            return self.host.users.act_for(&self.peer);
+            return self.host.node.users.act_for(&self.peer);
         };
         let tenant = tenancy.tenant(token).inspect_err(|e| {
             tracing::warn!("refused process {}: {}", self.peer.pid, e.chain());

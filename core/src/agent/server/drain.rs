@@ -85,7 +85,7 @@ impl AgentServer {
         let mut leaving = locked(&self.leaving);
         if leaving.as_deref() != why {
             *leaving = why.map(String::from);
-            self.changed.notify();
+            self.node.changed.notify();
         }
     }
 
@@ -97,10 +97,10 @@ impl AgentServer {
 
     /// Informs each rank's persister whether a node of its run is about to go away.
     pub(super) fn take_leave(&self) {
-        let members = self.network.get().map(|network| self.cluster.members(&**network));
+        let members = self.node.network.get().map(|network| self.node.cluster.members(&**network));
         let away = members.map(|members| members.leaving.clone()).unwrap_or_default();
         let own = locked(&self.leaving).is_some();
-        for hosted in self.hosted_ranks() {
+        for hosted in self.node.hosted_ranks() {
             let Some((_, persister)) = hosted.session.running() else { continue };
             // Only the leader knows the nodes of the other ranks. It chooses the steps for all ranks.
             let others = || !away.is_disjoint(&locked(&hosted.session.leading().nodes));
@@ -112,7 +112,7 @@ impl AgentServer {
     /// locked after `deadline`, it is in the second list, with the reason.
     fn ranks_by(&self, deadline: &Deadline) -> (Vec<Arc<HostedRank>>, Vec<Drained>) {
         let (mut hosted_ranks, mut unseen) = (Vec::new(), Vec::new());
-        for ((destination, rank), rank_entry) in self.rank_entries() {
+        for ((destination, rank), rank_entry) in self.node.rank_entries() {
             if let Some(taken) = rank_entry.lock_by(&self.clock, deadline) {
                 hosted_ranks.extend(taken.clone());
             } else {

@@ -13,38 +13,35 @@ use std::{path::PathBuf, sync::Arc};
 use super::{AgentServer, LEFT_AFTER, ROUND, rank::HostedRank, rank_slot::RankEntry};
 use crate::{
     session::CloseMode,
-    util::{
-        clock::{Clock, Deadline},
-        notify::locked,
-    },
+    util::clock::{Clock, Deadline},
 };
 
 impl AgentServer {
     /// Maintains all ranks until the agent stops.
     pub(super) fn maintain(self: &Arc<Self>) {
-        self.recover_replicas();
-        self.recover_parity();
+        self.peer_service.recover_replicas();
+        self.peer_service.recover_parity();
         let mut worked = true;
         let mut grace = Some(Deadline::after(&self.clock, LEFT_AFTER));
         while !self.is_ending() {
-            let seen = self.changed.seen();
+            let seen = self.node.changed.seen();
             if grace.take_if(|grace| grace.left(&self.clock).is_none()).is_some() {
                 self.recover_ranks();
             }
-            self.end_transfers();
-            self.repair_ranks();
+            self.peer_service.end_transfers();
+            self.peer_service.repair_ranks();
             self.take_leave();
             if grace.is_none() {
-                self.expire_runs();
+                self.peer_service.expire_runs();
             }
             // Sealing reads the manifests of all ranks. Return the memory for that to the system.
-            let works = self.hosted_ranks().iter().any(|hosted| hosted.is_busy());
+            let works = self.node.hosted_ranks().iter().any(|hosted| hosted.is_busy());
             let due = works || worked;
             let done = due && crate::util::sys::give_free_memory_back(self.clock.monotonic());
             worked = works || (due && !done);
-            for (place, rank_entry) in self.rank_entries() {
+            for (place, rank_entry) in self.node.rank_entries() {
                 let Some(hosted) = rank_entry.seen() else { continue };
-                let idle = self.settings.idle;
+                let idle = self.node.settings.idle;
                 let cares = hosted.is_done(&self.clock, idle) || hosted.may_rest(&self.clock, idle);
                 if hosted.has_lost_trainer(&self.clock) || cares {
                     let host = self.clone();
@@ -55,7 +52,7 @@ impl AgentServer {
                     }
                 }
             }
-            self.changed.wait(seen, ROUND);
+            self.node.changed.wait(seen, ROUND);
         }
     }
 
@@ -67,7 +64,7 @@ impl AgentServer {
         rank_entry: &Arc<RankEntry>,
         hosted: &Arc<HostedRank>,
     ) {
-        if let Err(e) = self.users.act_as(&hosted.who) {
+        if let Err(e) = self.node.users.act_as(&hosted.who) {
             tracing::error!("{}: {}", hosted.name(), e.chain());
             return;
         }
@@ -77,10 +74,10 @@ impl AgentServer {
             return;
         }
         hosted.check_trainer(&self.clock);
-        if hosted.may_rest(&self.clock, self.settings.idle) {
+        if hosted.may_rest(&self.clock, self.node.settings.idle) {
             hosted.rest();
         }
-        if !hosted.is_done(&self.clock, self.settings.idle) {
+        if !hosted.is_done(&self.clock, self.node.settings.idle) {
             return;
         }
         let begun = hosted.has_begun();
@@ -92,7 +89,7 @@ impl AgentServer {
         }
         *taken = None;
         drop(taken);
-        self.forget(place, rank_entry);
+        self.node.forget(place, rank_entry);
         let words = hosted.words();
         if !begun && words.exists() {
             // Nobody has started an attempt after the last one. So that one continues, and goes to
@@ -100,17 +97,6 @@ impl AgentServer {
             if let Err(e) = self.recover_rank(&words) {
                 tracing::warn!("could not recover {}: {}", hosted.name(), e.chain());
             }
-        }
-    }
-
-    /// Removes an entry that has no rank, unless another thread uses it.
-    pub(super) fn forget(&self, place: &(PathBuf, u32), rank_entry: &Arc<RankEntry>) {
-        let mut rank_entries = locked(&self.rank_entries);
-        // One reference is in the table, and the caller has one.
-        if Arc::strong_count(rank_entry) <= 2
-            && rank_entry.try_lock().is_some_and(|taken| taken.is_none())
-        {
-            rank_entries.remove(place);
         }
     }
 }

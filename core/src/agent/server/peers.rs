@@ -1,4 +1,4 @@
-//! Answers the requests of other agents.
+//! [`PeerService`] answers the requests of other agents, and holds replicas for their ranks.
 //!
 //! # Invariants
 //!
@@ -13,20 +13,29 @@ mod joins;
 pub(crate) mod leader;
 pub(crate) mod overview;
 pub(crate) mod prefetch;
+mod public;
 pub(crate) mod repair;
 pub(crate) mod replicas;
 
-use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    ops::Deref,
+    path::PathBuf,
+    sync::{Arc, Mutex, atomic::AtomicU64},
+    time::Duration,
+};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{AgentServer, process::Who, status::TransferCounters};
+use super::NodeState;
 use crate::{
     agent::protocol::convert,
     catalog::{attempt, nodes::ROSTER},
     cluster::{
-        IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, parity, replica::OfferResult,
-        replica_owner::ReplicaOwner, reply_of,
+        IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, parity,
+        replica::{OfferResult, ReplicaStore},
+        replica_owner::ReplicaOwner,
+        reply_of,
     },
     error::{Error, Result},
     format::{
@@ -108,9 +117,57 @@ pub(super) struct Transfers {
     pub(super) open: HashMap<Ticket, (Transfer, Duration)>,
 }
 
-impl AgentServer {
-    /// Answers another agent. The call blocks, so each request needs a thread of its own.
-    pub fn answer(&self, request: wire::Request) -> wire::Reply {
+/// The sums of [`PeersView`](super::PeersView).
+#[derive(Debug, Default)]
+pub(super) struct TransferCounters {
+    pub(super) received_bytes: AtomicU64,
+    pub(super) given_bytes: AtomicU64,
+    pub(super) healed_bytes: AtomicU64,
+    pub(super) offers_refused: AtomicU64,
+}
+
+/// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
+type Stand = (RunLocation, Arc<ReplicaStore>);
+
+/// The part of an agent that serves other agents.
+#[derive(Debug)]
+pub(super) struct PeerService {
+    node: Arc<NodeState>,
+    /// Transfers of shards to and from other agents.
+    transfers: Mutex<Transfers>,
+    /// Replicas for ranks of other nodes, by the run's directory and the rank.
+    pub(super) replica_stores: Mutex<HashMap<(PathBuf, u32), Stand>>,
+    /// Ranks of lost nodes whose replicas this node has to repair.
+    healing: Mutex<HashMap<(PathBuf, u32), repair::Repair>>,
+    /// Ranks that are expected on this node, and whose shards are being fetched.
+    prefetching: Mutex<HashSet<(PathBuf, u32)>>,
+    /// The thread that repairs replicas holds a clone, so that there is only one such thread.
+    healer: Arc<()>,
+    /// Bytes that went to and from other agents.
+    pub(super) tally: Arc<TransferCounters>,
+}
+
+impl Deref for PeerService {
+    type Target = NodeState;
+    fn deref(&self) -> &NodeState {
+        &self.node
+    }
+}
+
+impl PeerService {
+    pub(super) fn new(node: Arc<NodeState>) -> Self {
+        Self {
+            node,
+            transfers: Mutex::default(),
+            replica_stores: Mutex::default(),
+            healing: Mutex::default(),
+            prefetching: Mutex::default(),
+            healer: Arc::default(),
+            tally: Arc::default(),
+        }
+    }
+
+    fn answer(&self, request: wire::Request) -> wire::Reply {
         let from = request.from.clone();
         let answer = self.answer_peer(request).unwrap_or_else(|e| {
             tracing::debug!("refused a request of {from:?}: {}", e.chain());
@@ -175,28 +232,14 @@ impl AgentServer {
         }
     }
 
-    /// From now on, this thread accesses files as the run's user.
-    pub(super) fn act_as(&self, site: &RunLocation) -> Result<()> {
-        let (uid, gid, groups) = (site.uid, site.gid, site.groups.clone());
-        self.users.act_as(&Who { uid, gid, groups })
-    }
-
-    /// The shard that arrives under this ticket.
-    ///
-    /// # Errors
-    /// There is no such transfer, or it has ended.
-    pub fn incoming(&self, ticket: &Ticket) -> Result<Arc<IncomingShard>> {
+    fn incoming(&self, ticket: &Ticket) -> Result<Arc<IncomingShard>> {
         match self.transfer(ticket)? {
             Transfer::In { incoming, .. } => Ok(incoming),
             Transfer::Out(_) => Err(Error::invalid("this ticket is for reading")),
         }
     }
 
-    /// The file that is read under this ticket.
-    ///
-    /// # Errors
-    /// There is no such transfer, or it has ended.
-    pub fn outgoing(&self, ticket: &Ticket) -> Result<Arc<Outgoing>> {
+    fn outgoing(&self, ticket: &Ticket) -> Result<Arc<Outgoing>> {
         match self.transfer(ticket)? {
             Transfer::Out(outgoing) => Ok(outgoing),
             Transfer::In { .. } => Err(Error::invalid("this ticket is for sending")),
@@ -246,15 +289,6 @@ impl AgentServer {
             over.iter().filter_map(|ticket| open.remove(ticket)).collect()
         };
         drop(old);
-    }
-
-    pub(super) fn ram_dir(&self, site: &RunLocation) -> PathBuf {
-        crate::config::ram_dir(&self.users.root_of(site.uid), &site.destination)
-    }
-
-    /// The directory of this node with the run's records.
-    pub(super) fn home(&self, site: &RunLocation) -> PathBuf {
-        crate::config::home(&self.users.root_of(site.uid), &site.destination)
     }
 
     fn offer(&self, site: &RunLocation, from: String, offer: wire::Offer) -> Result<Answer> {

@@ -24,7 +24,7 @@ use rustix::fs::OFlags;
 use tierkeep_proto::trainer as wire;
 
 use super::{
-    AgentServer,
+    AgentServer, NodeState,
     process::{Peer, Who},
     rank::HostedRank,
 };
@@ -75,10 +75,24 @@ impl HostedRank {
     }
 }
 
+impl NodeState {
+    /// Reads a file that an earlier agent left in a user's ram tier. From now on this thread acts as
+    /// that user, because the user may replace the file by a link at any moment.
+    pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(Who, Vec<u8>)> {
+        let meta = std::fs::symlink_metadata(file).at("stat", file)?;
+        if !meta.is_file() || meta.len() > BYTES_MAX {
+            return Err(Error::damaged(file.display().to_string(), "no agent writes such a file"));
+        }
+        let who = Who { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
+        self.users.act_as(&who)?;
+        Ok((who, read_words(file).at("read", file)?))
+    }
+}
+
 impl AgentServer {
     /// Recovers the ranks of earlier agents, each on a thread of its own.
     pub(super) fn recover_ranks(self: &Arc<Self>) {
-        for file in self.users.roots().iter().flat_map(|root| kept_below(root, DIR)) {
+        for file in self.node.users.roots().iter().flat_map(|root| kept_below(root, DIR)) {
             let host = self.clone();
             let own = move || {
                 if let Err(e) = host.recover_rank(&file) {
@@ -93,20 +107,8 @@ impl AgentServer {
         }
     }
 
-    /// Reads a file that an earlier agent left in a user's ram tier. From now on this thread acts as
-    /// that user, because the user may replace the file by a link at any moment.
-    pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(Who, Vec<u8>)> {
-        let meta = std::fs::symlink_metadata(file).at("stat", file)?;
-        if !meta.is_file() || meta.len() > BYTES_MAX {
-            return Err(Error::damaged(file.display().to_string(), "no agent writes such a file"));
-        }
-        let who = Who { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
-        self.users.act_as(&who)?;
-        Ok((who, read_words(file).at("read", file)?))
-    }
-
     pub(super) fn recover_rank(self: &Arc<Self>, file: &Path) -> Result<()> {
-        let (who, bytes) = self.read_as_its_user(file)?;
+        let (who, bytes) = self.node.read_as_its_user(file)?;
         let uid = who.uid;
         let kept = wire::Kept::decode(bytes.as_slice()).ok();
         let Some(wire::Kept { open: Some(open), pid, started }) = kept else {
@@ -115,14 +117,14 @@ impl AgentServer {
                 "it is not the record of a client process",
             ));
         };
-        let mut config = convert::config(&open, self.users.root_of(uid))?;
+        let mut config = convert::config(&open, self.node.users.root_of(uid))?;
         config.lock_wait = Duration::ZERO;
         if file.parent().and_then(Path::parent) != Some(config.ram_dir().as_path()) {
             return Err(Error::damaged(file.display().to_string(), "it belongs to another run"));
         }
         let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
         let (rank, leads) = (Rank(config.rank), config.leads());
-        let rank_entry = self.rank_entry(&config);
+        let rank_entry = self.node.rank_entry(&config);
         let mut taken = rank_entry.lock();
         // Its trainer may have reconnected. Or another thread has ended the rank since the file was read,
         // and the slots now belong to a `ReplicaStore`.

@@ -195,9 +195,9 @@ impl Connection {
         }
         let host = &self.host;
         let open = &self.own(open)?;
-        let config = convert::config(open, host.users.root_of(self.peer.who.uid))?;
+        let config = convert::config(open, host.node.users.root_of(self.peer.who.uid))?;
         let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
-        let rank_entry = host.rank_entry(&config);
+        let rank_entry = host.node.rank_entry(&config);
         let mut taken = rank_entry.lock_for_trainer();
         if self.is_over() {
             // The trainer has given up this connection, and may have the rank through another one.
@@ -431,7 +431,7 @@ impl Connection {
         // If a checkpoint is only in RAM, the session stays. The checkpoint goes to disk, and then the
         // memory is freed. A leader's session also stays while ranks on other nodes need its decisions.
         let is_over = hosted.is_durable() && !hosted.is_sending() && !hosted.is_asked();
-        let rank_entry = self.host.rank_entry(&config);
+        let rank_entry = self.host.node.rank_entry(&config);
         if close.clean && hosted.has_begun() && is_over {
             let mut taken = rank_entry.lock();
             if taken.as_ref().is_some_and(|there| Arc::ptr_eq(there, hosted)) {
@@ -445,8 +445,10 @@ impl Connection {
         {
             tracing::warn!("{}: {}", hosted.name(), e.chain());
         }
-        self.host.forget(&(crate::config::real(&config.destination), config.rank), &rank_entry);
-        self.host.changed.notify();
+        self.host
+            .node
+            .forget(&(crate::config::real(&config.destination), config.rank), &rank_entry);
+        self.host.node.changed.notify();
         done()
     }
 }

@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{AgentServer, tenants::namespace_of};
+use super::{AgentServer, NodeState, tenants::namespace_of};
 use crate::{
     cluster::RunLocation,
     error::Result,
@@ -64,14 +64,14 @@ const RUNS_MAX: usize = 1024;
 impl AgentServer {
     /// Sets limits for runs that start from now on. Only the first call has an effect.
     pub fn limit(&self, shares: Shares) {
-        let _ = self.shares.set(shares);
+        let _ = self.node.shares.set(shares);
     }
 
     /// How much of each share of a tier is in use, for all runs with ranks or replicas on this node. Blocks
     /// as long as a disk hangs.
     pub fn shares(&self, tier: TierKind) -> Vec<ShareView> {
-        let quotas = self.sites();
-        let quotas = quotas.iter().flat_map(|site| self.quotas(site));
+        let quotas = self.peer_service.sites();
+        let quotas = quotas.iter().flat_map(|site| self.node.quotas(site));
         let quotas: BTreeMap<String, Quota> = quotas
             .filter(|quota| quota.tier == tier)
             .map(|quota| (quota.owner.clone(), quota))
@@ -84,7 +84,9 @@ impl AgentServer {
         };
         quotas.into_iter().filter_map(view).collect()
     }
+}
 
+impl NodeState {
     /// The memory budget of a run. Asking for it counts as activity of the run.
     pub(super) fn budget(&self, site: &RunLocation) -> Result<Budget> {
         if self.settings.tenancy.is_some() {

@@ -122,22 +122,13 @@ pub struct PeersView {
     pub offers_refused: u64,
 }
 
-/// The sums of [`PeersView`].
-#[derive(Debug, Default)]
-pub(super) struct TransferCounters {
-    pub(super) received_bytes: AtomicU64,
-    pub(super) given_bytes: AtomicU64,
-    pub(super) healed_bytes: AtomicU64,
-    pub(super) offers_refused: AtomicU64,
-}
-
 impl AgentServer {
     /// What this agent does in its cluster. `None`: there are no other agents.
     #[must_use]
     pub fn peers(&self) -> Option<PeersView> {
-        let network = self.network.get()?;
+        let network = self.node.network.get()?;
         let number = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
-        let replica_stores: Vec<_> = locked(&self.replica_stores)
+        let replica_stores: Vec<_> = locked(&self.peer_service.replica_stores)
             .values()
             .map(|(_, replica_store)| replica_store.clone())
             .collect();
@@ -149,10 +140,10 @@ impl AgentServer {
                 replica_stores.iter().map(|replica_store| replica_store.held().len()).sum(),
             ),
             held_bytes: replica_stores.iter().map(|replica_store| replica_store.bytes()).sum(),
-            received_bytes: sum(&self.tally.received_bytes),
-            given_bytes: sum(&self.tally.given_bytes),
-            healed_bytes: sum(&self.tally.healed_bytes),
-            offers_refused: sum(&self.tally.offers_refused),
+            received_bytes: sum(&self.peer_service.tally.received_bytes),
+            given_bytes: sum(&self.peer_service.tally.given_bytes),
+            healed_bytes: sum(&self.peer_service.tally.healed_bytes),
+            offers_refused: sum(&self.peer_service.tally.offers_refused),
         })
     }
 }

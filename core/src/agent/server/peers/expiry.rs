@@ -28,7 +28,7 @@ use std::{
 };
 
 use crate::{
-    agent::server::{AgentServer, recover},
+    agent::server::{NodeState, peers::PeerService, recover},
     catalog::{
         attempt::Attempts,
         nodes::marked_on_peers,
@@ -130,7 +130,7 @@ impl Evidence {
     }
 }
 
-impl AgentServer {
+impl NodeState {
     /// Records that a run is active on this node. Returns the flag that its budget sets after a refusal.
     pub(in crate::agent::server) fn track(&self, site: &RunLocation) -> Arc<AtomicBool> {
         let key = (crate::config::real(&site.destination), site.uid);
@@ -147,7 +147,9 @@ impl AgentServer {
         run.active = now;
         run.was_refused.clone()
     }
+}
 
+impl PeerService {
     /// Finds the runs of which earlier agents have left parity.
     pub(in crate::agent::server) fn recover_parity(self: &Arc<Self>) {
         let files =

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    agent::{protocol::convert, server::AgentServer},
+    agent::{protocol::convert, server::peers::PeerService},
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
@@ -19,7 +19,7 @@ use crate::{
     tier::TierKind,
 };
 
-impl AgentServer {
+impl PeerService {
     pub(super) fn take_inventory(&self, site: &RunLocation) -> Result<Answer> {
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {

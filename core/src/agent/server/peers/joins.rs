@@ -8,7 +8,7 @@
 use tierkeep_proto::peer::{self as wire, reply::Answer};
 
 use crate::{
-    agent::{protocol::convert, server::AgentServer},
+    agent::{protocol::convert, server::peers::PeerService},
     catalog::{attempt, nodes::Roster},
     cluster::{RunLocation, decisions::claims::Claim, inventory::numbers, wire_key},
     error::{Error, Result},
@@ -20,7 +20,7 @@ use crate::{
 /// costs two syncs.
 const CLAIM_FILES_MAX: u32 = 256;
 
-impl AgentServer {
+impl PeerService {
     pub(super) fn admit(
         &self,
         site: &RunLocation,

@@ -12,7 +12,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use crate::{
     agent::{
         protocol::convert,
-        server::{AgentServer, rank::HostedRank},
+        server::{peers::PeerService, rank::HostedRank},
     },
     catalog::attempt::{self, AttemptRecord},
     cluster::{
@@ -33,7 +33,7 @@ const NEWS_WAIT_MAX: Duration = Duration::from_secs(8);
 const NAME_BYTES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 4000;
 
-impl AgentServer {
+impl PeerService {
     /// Another agent has sent the attempt record of a run's leader. The run may have ranks on this
     /// node.
     pub(in crate::agent::server) fn is_led(
@@ -172,9 +172,7 @@ impl AgentServer {
         board.wait_for_changes(life, news.since, &self.clock, wait).map(heard)
     }
 
-    /// Same as [`answer`](Self::answer), but returns at once if a request for new decisions finds none. The
-    /// caller then waits with the listener, and needs no thread for that.
-    pub fn answer_now(&self, mut request: wire::Request) -> (wire::Reply, Option<Listener>) {
+    pub(super) fn answer_now(&self, mut request: wire::Request) -> (wire::Reply, Option<Listener>) {
         let Some(Ask::News(news)) = &mut request.ask else { return (self.answer(request), None) };
         let within = Duration::from_millis(std::mem::take(&mut news.wait_ms)).min(NEWS_WAIT_MAX);
         let (site, news) = (request.site.clone(), news.clone());

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    agent::server::AgentServer,
+    agent::server::peers::PeerService,
     catalog::{
         attempt::Attempts,
         availability::{Availability, reach},
@@ -52,11 +52,8 @@ pub struct Held {
     pub step: u64,
 }
 
-impl AgentServer {
-    /// The runs that have ranks or replicas on this node, as all nodes together have them. Asks every
-    /// live agent.
-    #[must_use]
-    pub fn across(&self) -> Vec<RunAcross> {
+impl PeerService {
+    pub(super) fn across(&self) -> Vec<RunAcross> {
         let sites = self.sites();
         let all: Vec<_> = std::thread::scope(|scope| {
             // Each run needs a thread of its own, which acts as the run's user.

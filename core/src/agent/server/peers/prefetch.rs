@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    agent::server::AgentServer,
+    agent::server::peers::PeerService,
     catalog::{
         attempt::{self, Attempts},
         commit::TierListing,
@@ -73,13 +73,8 @@ struct Chosen {
     ram: MemoryTier,
 }
 
-impl AgentServer {
-    /// Fetches the shards that `ranks` of the run at `destination` would resume from. `user`: the user
-    /// and group that the run belongs to. `None`: those of this agent.
-    ///
-    /// # Errors
-    /// This agent has no peers, does not serve the user, or does not find the other agents in time.
-    pub fn prefetch(
+impl PeerService {
+    pub(super) fn prefetch(
         &self,
         destination: &Path,
         user: Option<(u32, u32)>,

@@ -14,7 +14,7 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use crate::{
-    agent::server::AgentServer,
+    agent::server::peers::PeerService,
     cluster::{
         Peers, RunLocation,
         replica::ReplicaStore,
@@ -56,7 +56,7 @@ struct LostRank {
     owner: ReplicaOwner,
 }
 
-impl AgentServer {
+impl PeerService {
     /// Finds ranks whose nodes are lost, and repairs their replicas on a thread of its own. Only one
     /// such thread runs at a time.
     pub(in crate::agent::server) fn repair_ranks(self: &Arc<Self>) {

@@ -22,7 +22,7 @@ use tierkeep_proto::peer as wire;
 
 use super::Transfer;
 use crate::{
-    agent::server::{AgentServer, recover},
+    agent::server::{peers::PeerService, recover},
     cluster::{
         RunLocation,
         replica::ReplicaStore,
@@ -35,7 +35,7 @@ use crate::{
     util::{lock, notify::locked},
 };
 
-impl AgentServer {
+impl PeerService {
     /// Whether this agent owns the rank.
     fn owns(&self, place: &(PathBuf, u32)) -> bool {
         let rank_entry = locked(&self.rank_entries).get(place).cloned();
