@@ -3,6 +3,8 @@
 
 pub mod best;
 pub mod bucket;
+#[doc(hidden)]
+pub mod extra;
 pub(crate) mod node_disk;
 pub mod redundancy;
 

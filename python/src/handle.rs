@@ -27,7 +27,7 @@ use tierkeep::{
     StartOptions,
     catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest, device::Bring},
-    config::nearest_saver,
+    config::{extra::ExtraConfig, nearest_saver},
     each_counter,
     format::manifest::Meta,
     ids::Step,
@@ -56,6 +56,7 @@ const FENCE: Duration = Duration::from_secs(600);
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
 pub(crate) struct Handle {
     core: ManuallyDrop<Checkpointer>,
+    extra: ExtraConfig,
     cache: Mutex<Cache>,
     allow_pickle: HashSet<String>,
     /// `tierkeep._cuda.Stager`.
@@ -134,10 +135,12 @@ impl Handle {
         allow_pickle: HashSet<String>,
         stager: Py<PyAny>,
     ) -> PyResult<Self> {
-        let (config, agent) = configured(&destination, settings)?;
-        let core = wait::apart(py, move || Checkpointer::find(config, agent.as_deref()))?;
+        let (config, extra, agent) = configured(&destination, settings)?;
+        let core =
+            wait::apart(py, move || Checkpointer::find_with(config, extra, agent.as_deref()))?;
         Ok(Self {
             core: ManuallyDrop::new(core),
+            extra,
             cache: Mutex::default(),
             allow_pickle,
             stager,
@@ -150,7 +153,7 @@ impl Handle {
     /// The settings in force, as a dict.
     #[getter]
     fn settings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let settings = in_force(py, self.core.config())?;
+        let settings = in_force(py, self.core.config(), self.extra)?;
         settings.set_item("attempt_id", self.core.start_id().to_string())?;
         Ok(settings)
     }

@@ -13,7 +13,7 @@ use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
 use tierkeep::{
     agent::client::{Agent, find_agent},
     checkpointer::Checkpointer,
-    config::{Config, best::Mode, bucket::Bucket},
+    config::{Config, best::Mode, bucket::Bucket, extra::ExtraConfig},
     ids::Id,
     state::replicated::Rule,
     tier::object::address::Options,
@@ -30,12 +30,13 @@ use crate::{
 pub(crate) fn configured(
     destination: &Path,
     settings: &Bound<'_, PyDict>,
-) -> PyResult<(Config, Option<OsString>)> {
+) -> PyResult<(Config, ExtraConfig, Option<OsString>)> {
     let py = settings.py();
     let mut config = Config::new(destination).raise(py)?;
-    let agent = configure(&mut config, settings)?;
+    let mut extra = ExtraConfig::from_env().raise(py)?;
+    let agent = configure(&mut config, &mut extra, settings)?;
     config.check().raise(py)?;
-    Ok((config, agent))
+    Ok((config, extra, agent))
 }
 
 /// The settings that a rank would have, as a dict. The agent in it is the one that runs now.
@@ -45,7 +46,7 @@ pub(crate) fn settings_for<'py>(
     destination: PathBuf,
     settings: &Bound<'py, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let (mut config, wish) = configured(&destination, settings)?;
+    let (mut config, extra, wish) = configured(&destination, settings)?;
     if config.destination.is_file() {
         let file = config.destination.display();
         return Err(invalid(
@@ -56,7 +57,7 @@ pub(crate) fn settings_for<'py>(
     if let Agent::At { socket, .. } = wait::apart(py, move || find_agent(wish.as_deref()))? {
         config.agent = Some(socket);
     }
-    let found = in_force(py, &config)?;
+    let found = in_force(py, &config, extra)?;
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
@@ -74,7 +75,7 @@ pub(crate) fn reader_for(
     destination: PathBuf,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Option<Reader>> {
-    let (config, wish) = configured(&destination, settings)?;
+    let (config, _, wish) = configured(&destination, settings)?;
     let look = move || {
         let has_agent = matches!(find_agent(wish.as_deref())?, Agent::At { .. });
         // An agent that identifies processes by tokens owns the files, so this process cannot read them.
@@ -85,7 +86,11 @@ pub(crate) fn reader_for(
 }
 
 /// The settings in force, with the names that people use.
-pub(crate) fn in_force<'py>(py: Python<'py>, config: &Config) -> PyResult<Bound<'py, PyDict>> {
+pub(crate) fn in_force<'py>(
+    py: Python<'py>,
+    config: &Config,
+    extra: ExtraConfig,
+) -> PyResult<Bound<'py, PyDict>> {
     let settings = PyDict::new(py);
     settings.set_item("destination", config.destination.as_os_str())?;
     settings.set_item("rank", config.rank)?;
@@ -104,6 +109,7 @@ pub(crate) fn in_force<'py>(py: Python<'py>, config: &Config) -> PyResult<Bound<
     settings.set_item("mode", config.mode.map(Mode::name))?;
     settings.set_item("replicas", config.replicas)?;
     settings.set_item("redundancy", config.redundancy.to_string())?;
+    settings.set_item("disk_replicas", extra.disk_replicas)?;
     if let Some(bucket) = &config.bucket {
         settings.set_item("object", &bucket.url)?;
         settings.set_item("object_every", bucket.every)?;
@@ -118,7 +124,11 @@ pub(crate) fn in_force<'py>(py: Python<'py>, config: &Config) -> PyResult<Bound<
 
 /// Applies the settings from Python. They replace those from the environment and the defaults. Returns
 /// the agent that they ask for.
-fn configure(config: &mut Config, settings: &Bound<'_, PyDict>) -> PyResult<Option<OsString>> {
+fn configure(
+    config: &mut Config,
+    extra: &mut ExtraConfig,
+    settings: &Bound<'_, PyDict>,
+) -> PyResult<Option<OsString>> {
     let py = settings.py();
     let (mut agent, mut bucket) = (None, ForBucket::default());
     let mut set = |name: &str, value: &Bound<'_, PyAny>| -> PyResult<()> {
@@ -159,6 +169,7 @@ fn configure(config: &mut Config, settings: &Bound<'_, PyDict>) -> PyResult<Opti
             "disk_wait_s" => config.disk_wait = seconds()?,
             "replicas" => config.replicas = Some(value.extract()?),
             "redundancy" => config.redundancy = value.extract::<String>()?.parse().raise(py)?,
+            "disk_replicas" => extra.disk_replicas = Some(value.extract()?),
             "never_skips" => config.never_skips = value.extract()?,
             "peer_wait_s" => config.peer_wait = seconds()?,
             "object" => bucket.url = Some(value.extract()?),

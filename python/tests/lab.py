@@ -155,8 +155,10 @@ class Node:
         (self.root / "agent.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
             variables = (f"{name}={value}" for name, value in self.variables.items())
+            # A variable and not a key, because the released agents refuse unknown keys.
+            state = f"TIERKEEP_STATE_DIR={self.lab.here}/state"
             command = (self.program, "agent", "--config", f"{self.lab.here}/agent.toml")
-            agent = self.start("env", *variables, *command, stdout=log, stderr=log)
+            agent = self.start("env", state, *variables, *command, stdout=log, stderr=log)
         end = time.monotonic() + 20
         while not (self.root / "agent.sock").exists():
             if agent.poll() is not None or time.monotonic() > end:

@@ -55,7 +55,7 @@ def places(
     return expanded(os.path.join(os.fsdecode(disk), path.rsplit("/", 1)[-1])), path
 
 
-_OF_DISK = ("disk_every", "keep_last", "keep_every")
+_OF_DISK = ("disk_every", "disk_replicas", "keep_last", "keep_every")
 
 _OF_BUCKET = (
     "object_every",

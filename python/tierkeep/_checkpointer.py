@@ -84,9 +84,8 @@ class Checkpointer(Resuming):
             mpirun, srun, Kubeflow or an indexed Job; else one process alone.
         ranks: the ranks that save, the same list on all ranks; default: all. If all ranks have the
             same state, as with DDP, use `[0]`. On the other ranks `save` copies nothing, and the
-            `Save` that it returns follows the checkpoint of the ranks that save. To restore, a rank
-            that does not save takes the state of the nearest saving rank below it, or else of the
-            first.
+            `Save` that it returns follows the checkpoint of the ranks that save. Such a rank
+            restores the state of the nearest saving rank below it, or else of the first.
         replicated: tensors that several ranks hold alike; the same value on all ranks. These ranks
             store each tensor once, share the work, and all restore it. Every save compares
             their checksums: if one differs, the save fails and the error names tensor and ranks.
@@ -113,13 +112,13 @@ class Checkpointer(Resuming):
             copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
         slots: how many snapshots RAM holds for this rank: at least 2, or 3 without a disk.
         disk_every: steps divisible by this number go to disk.
+        disk_replicas: whether another node's disk gets them too. Default: unless there is a bucket.
         keep_last, keep_every: what stays on disk: this many of the newest checkpoints, and the
             steps divisible by this number.
         keep_best, metric, mode: this many of the best checkpoints stay too, on disk and in the
             bucket, whatever the schedules of these say. `metric` is the name of a number in
             `save(metrics=)`; `mode` is `"min"` if small values are good (a loss), `"max"` if large
-            ones are (an accuracy). With several ranks, the lowest rank's number counts. Default:
-            none.
+            ones are (an accuracy). With several ranks, the lowest rank's counts. Default: none.
         object_every: steps divisible by this number go on to the bucket, one at a time: a slow
             bucket gets fewer checkpoints, each of them complete. Default: `disk_every`.
         object_every_minutes: of these steps, at most one in this many minutes. Default: no limit.
@@ -178,6 +177,7 @@ class Checkpointer(Resuming):
         redundancy: str | None = None,
         slots: int | None = None,
         disk_every: int | None = None,
+        disk_replicas: bool | None = None,
         keep_last: int | None = None,
         keep_every: int | None = None,
         keep_best: int | None = None,
@@ -416,7 +416,7 @@ class Checkpointer(Resuming):
     # -- pins, waits, stops ------------------------------------------------------------------
 
     def pin(self, step: int) -> None:
-        """Keeps the checkpoint of `step` for ever: retention does not delete it.
+        """Keeps the checkpoint of `step` for ever. On several nodes, call it on every rank.
 
         Raises:
             CheckpointNotFoundError: there is no complete checkpoint of that step.

@@ -32,6 +32,8 @@ identity = {{ .agent.identity | toJson }}
 disk_dir = {{ .disk.hostPath | toJson }}
 token_audience = {{ .agent.tokenAudience | toJson }}
 token_keys = {{ .agent.tokenKeys | toJson }}
+{{- else }}
+state_dir = {{ printf "%s/.agent" .disk.hostPath | toJson }}
 {{- end }}
 {{- with .agent.buckets }}
 buckets = {{ . | toJson }}

@@ -39,7 +39,7 @@ pub use crate::config::token_file;
 use crate::{
     agent::protocol::convert,
     catalog::attempt::AttemptRecord,
-    config::Config,
+    config::{Config, extra::ExtraConfig},
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Id, Rank},
@@ -229,14 +229,26 @@ impl AgentSession {
     ///
     /// # Errors
     /// There is no agent, it speaks another protocol, or another live process has the rank.
-    pub(crate) fn open(mut config: Config, socket: PathBuf) -> Result<Self> {
+    pub(crate) fn open(mut config: Config, extra: ExtraConfig, socket: PathBuf) -> Result<Self> {
         config.check()?;
         let clock: SharedClock = Arc::new(SystemClock);
         let start = config.attempt_id.or(config.start).map_or_else(Id::random, Ok)?;
         let nonce = Id::random()?;
-        let open = convert::open(&config, start, nonce);
-        let dial = AgentConnection::new(socket, open, config.token_file.clone(), clock.clone());
-        let (stream, opened) = dial.first(config.lock_wait)?;
+        let open = convert::with_extra(convert::open(&config, start, nonce), extra);
+        let dial =
+            AgentConnection::new(socket.clone(), open, config.token_file.clone(), clock.clone());
+        let (stream, opened) = match (dial.first(config.lock_wait), extra.disk_replicas) {
+            (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
+                return Self::open(config, ExtraConfig::default(), socket); // That agent makes none anyway.
+            }
+            (Err(e), Some(true)) if convert::is_extra_refused(&e) => {
+                return Err(Error::invalid(
+                    "disk_replicas: this node's agent is too old for this setting: upgrade the agent, or \
+                     remove disk_replicas",
+                ));
+            }
+            (opened, _) => opened?,
+        };
         if config.keep_best.is_some() && !opened.keeps_best {
             return Err(Error::invalid(
                 "keep_best: this node's agent is too old for this setting and would delete the \

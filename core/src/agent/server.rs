@@ -73,9 +73,10 @@ pub use self::{
 pub use crate::persist::bucket::ToBucket;
 use crate::{
     cluster::{Network, Peers, RunLocation, shared::ClusterState},
-    config::Config,
+    config::{Config, extra::ExtraConfig},
     error::{Context, Error, Result},
     ids::Id,
+    persist::disk_replicas::{DiskReplicaTarget, DiskReplicas},
     session::{
         CloseMode,
         local::{LocalSession, SessionMode},
@@ -142,6 +143,7 @@ struct NodeState {
     /// The runs whose replicas and parity are freed after their jobs.
     tracked_runs: self::peers::expiry::TrackedRuns,
     cluster: Arc<ClusterState>,
+    disk_replicas: DiskReplicas,
     /// The agents of other nodes, if there are any.
     network: OnceLock<Arc<dyn Network>>,
     /// The locks of the socket and of the ram tier. Each of them has only one agent.
@@ -198,6 +200,7 @@ impl AgentServer {
             changed: Notifier::default(),
             tracked_runs: Mutex::default(),
             cluster: Arc::default(),
+            disk_replicas: DiskReplicas::default(),
             network: OnceLock::new(),
             _locks: locks,
         });
@@ -284,13 +287,20 @@ impl AgentServer {
     }
 
     /// Opens a `LocalSession` for a rank that has none in this agent.
-    fn session(&self, config: Config, who: &Who, start: Id, nonce: Id) -> Result<LocalSession> {
+    fn session(
+        &self,
+        (config, extra): (Config, ExtraConfig),
+        who: &Who,
+        start: Id,
+        nonce: Id,
+    ) -> Result<LocalSession> {
         if let Some(bucket) = &config.bucket {
             self.node.users.check_bucket(who.uid, bucket, &self.node.settings.buckets)?;
         }
         let Who { uid, gid, groups } = who.clone();
         let site = RunLocation { destination: config.destination.clone(), uid, gid, groups };
         let (budget, disk_quotas) = (self.node.budget(&site)?, self.node.disk_quotas(&site));
+        let disk_replicas = self.node.disk_replicas_of(&site);
         let peers = self.node.network.get().map(|network| Peers {
             network: network.clone(),
             site,
@@ -302,7 +312,10 @@ impl AgentServer {
         self.peer_service.wait_for_prefetch(&place, config.lock_wait);
         self.peer_service.release_replicas(&place, &config.ram_dir());
         // An older session of this rank has ended by now, so there is nothing to take over from.
-        LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))
+        let mut session = LocalSession::open(config, ground, &|tier| tier, &|_| Ok(()))?;
+        session.storage.disk_replicas =
+            disk_replicas.map(|run| DiskReplicaTarget { run, setting: extra.disk_replicas });
+        Ok(session)
     }
 
     /// Waits until the trainer of `hosted` is dead, for at most `wait`.
@@ -355,6 +368,7 @@ impl AgentServer {
     /// again.
     pub fn end(&self) {
         self.ending.store(true, Ordering::Release);
+        self.node.disk_replicas.end();
         self.node.changed.notify();
         let (done, ended) = std::sync::mpsc::channel();
         // A rank that another thread opens or closes is left to that thread.

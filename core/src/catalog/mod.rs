@@ -8,6 +8,7 @@ pub mod attempt;
 pub mod availability;
 pub mod commit;
 pub mod copies;
+pub(crate) mod disk_replicas;
 pub(crate) mod nodes;
 pub mod notes;
 pub mod resume_point;

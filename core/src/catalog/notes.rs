@@ -33,7 +33,7 @@ use crate::{
     tier::{Created, Tier, TierKind, find_record, label},
 };
 
-const NOTES: &str = "_notes";
+pub(crate) const NOTES: &str = "_notes";
 
 /// The content of one note.
 #[derive(Serialize, Deserialize)]
@@ -224,6 +224,30 @@ pub(crate) fn forget(tier: &dyn Tier, found: &[CheckpointListing]) -> Result<()>
         }
     }
     Ok(())
+}
+
+/// The paths that the first notes of a shard have, for a reader that cannot list them.
+pub(crate) fn first_names(key: &CheckpointKey, rank: Rank) -> Vec<String> {
+    (0..64).map(|number| name(key, rank, number)).collect()
+}
+
+/// Adds to `meta` the note with these bytes, unless it is damaged.
+pub(crate) fn add_file(meta: &mut Meta, path: &str, bytes: &[u8]) {
+    match record::open::<Note>(bytes, path) {
+        Ok(note) => add(meta, note.meta),
+        Err(e) => tracing::warn!("{}", e.chain()),
+    }
+}
+
+/// The paths of all notes in a tier.
+pub(crate) fn files(tier: &dyn Tier) -> Result<BTreeSet<String>> {
+    Ok(tier.list(NOTES)?.iter().map(|entry| format!("{NOTES}/{}", entry.name)).collect())
+}
+
+/// The shard that the note with this path belongs to. `None` if it is not the path of a note.
+pub(crate) fn shard_of(path: &str) -> Option<(CheckpointKey, Rank)> {
+    let (key, rank, number) = parse(path.strip_prefix(NOTES)?.strip_prefix('/')?)?;
+    (name(&key, rank, number) == path).then_some((key, rank))
 }
 
 fn name(key: &CheckpointKey, rank: Rank, number: u32) -> String {

@@ -38,7 +38,7 @@ use crate::{
     tier::{Tier, TierKind, find_record, read_manifest},
 };
 
-const PINS: &str = "_pins";
+pub(crate) const PINS: &str = "_pins";
 
 /// The rules for which checkpoints stay.
 #[derive(Clone, Debug)]

@@ -36,7 +36,7 @@ use crate::{
     agent::client::{Agent, AgentSession, find_agent},
     catalog::attempt::AttemptRecord,
     checkpointer::device::Bring,
-    config::Config,
+    config::{Config, extra::ExtraConfig},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -165,13 +165,22 @@ impl Checkpointer {
     /// # Errors
     /// A directory cannot be used, or another live process has the rank.
     pub fn open(config: Config) -> Result<Self> {
+        Self::open_with(config, ExtraConfig::from_env()?)
+    }
+
+    /// The same as [`open`](Self::open), with further settings.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    #[doc(hidden)]
+    pub fn open_with(config: Config, extra: ExtraConfig) -> Result<Self> {
         let Some(socket) = config.agent.clone() else {
             return Self::open_wrapped(config, &|tier| tier);
         };
         let run = crate::config::real(&config.destination);
         let hosted = HandleKey::Agent(socket.clone(), run, config.rank);
         hosted.take_over()?;
-        Ok(Self::of(Arc::new(AgentSession::open(config, socket)?), hosted))
+        Ok(Self::of(Arc::new(AgentSession::open(config, extra, socket)?), hosted))
     }
 
     /// The same as [`open`](Self::open), with the node's agent if there is one (`find_agent`). A handle
@@ -179,12 +188,21 @@ impl Checkpointer {
     ///
     /// # Errors
     /// As [`open`](Self::open), or the agent that `wish` names does not answer.
-    pub fn find(mut config: Config, wish: Option<&OsStr>) -> Result<Self> {
+    pub fn find(config: Config, wish: Option<&OsStr>) -> Result<Self> {
+        Self::find_with(config, ExtraConfig::from_env()?, wish)
+    }
+
+    /// The same as [`find`](Self::find), with further settings.
+    ///
+    /// # Errors
+    /// As [`find`](Self::find).
+    #[doc(hidden)]
+    pub fn find_with(mut config: Config, extra: ExtraConfig, wish: Option<&OsStr>) -> Result<Self> {
         let found = find_agent(wish)?;
         if let Agent::At { socket, .. } = &found {
             config.agent = Some(socket.clone());
         }
-        let handle = Self::open(config)?;
+        let handle = Self::open_with(config, extra)?;
         found.report(handle.observer());
         Ok(handle)
     }

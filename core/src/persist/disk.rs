@@ -12,6 +12,8 @@
 
 mod checksum;
 mod choose;
+mod elsewhere;
+mod replica;
 mod retention;
 
 use std::{
@@ -20,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use self::checksum::ChunkCheck;
+use self::{checksum::ChunkCheck, replica::DiskReplica};
 use super::{
     bucket::BucketLane,
     context::PersistContext,
@@ -58,6 +60,8 @@ struct DiskTransfer {
     step: u64,
     deadline: Deadline,
     own_done: bool,
+    /// This rank's weights have NaN or infinity. Noted here because the slot may be reused before the report.
+    has_non_finite: bool,
     /// This rank has reported to the leader that its shard is on disk. Used only if the ranks run on several
     /// nodes.
     reported: bool,
@@ -86,6 +90,8 @@ struct DiskState {
     retry_pause: Duration,
     /// Metrics and tags of complete checkpoints on disk, as far as they were read.
     metas: Metas,
+    /// The same for the disks of other nodes, once the leader has asked them.
+    elsewhere: Option<Arc<elsewhere::Elsewhere>>,
     /// Why the last turn failed, if it did; most often the disk does not answer. While this is set, no slot
     /// is kept for the disk.
     trouble: Option<String>,
@@ -97,6 +103,7 @@ pub(super) struct DiskLane {
     shards: Arc<RamShards>,
     peers: Option<Arc<PeerLane>>,
     bucket: Option<Arc<BucketLane>>,
+    replica: Option<DiskReplica>,
     state: Mutex<DiskState>,
 }
 
@@ -109,7 +116,7 @@ impl DiskLane {
         parent_waits: bool,
     ) -> Self {
         let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
-        Self { context, shards, peers, bucket, state }
+        Self { context, shards, peers, bucket, replica: None, state }
     }
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
@@ -148,7 +155,7 @@ impl DiskLane {
 
     fn transfer(&self, step: u64) -> DiskTransfer {
         let deadline = Deadline::after(&*self.context.clock, self.context.config.disk_wait);
-        DiskTransfer { step, deadline, own_done: false, reported: false }
+        DiskTransfer { step, deadline, own_done: false, has_non_finite: false, reported: false }
     }
 
     /// The step that is being copied to disk.
@@ -203,6 +210,7 @@ impl DiskLane {
     /// Records that this start has its first complete checkpoint. From then on it leads the lineage of the
     /// run.
     pub(super) fn join(&self) -> Result<bool> {
+        self.replica.iter().for_each(DiskReplica::start);
         let (config, decisions) = (&self.context.config, &self.context.decisions);
         if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
             return Ok(false);
@@ -269,8 +277,9 @@ impl DiskLane {
         };
         match done {
             Ok(()) => {
+                let has_non_finite = self.has_non_finite(step);
                 if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
-                    now.own_done = true;
+                    (now.own_done, now.has_non_finite) = (true, has_non_finite);
                 }
             }
             // The next owner writes the shard again.
@@ -362,7 +371,7 @@ impl DiskLane {
             self.fail(step, &why);
             return Ok(true);
         }
-        if !done {
+        if !done || self.replica.as_ref().is_some_and(|other| other.is_pending(step, &deadline)) {
             return Ok(false);
         }
         let key = self.context.key_of(step);
@@ -470,9 +479,9 @@ impl DiskLane {
         }
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();
-            if let Some(shard) = shards.shards.get(&step) {
-                shard.save.set_waiting_for(String::new());
-                shard.save.reach(Level::Disk, false);
+            if let Some(save) = shards.take_for_disk(step) {
+                save.set_waiting_for(String::new());
+                save.reach(Level::Disk, false);
             }
             shards.failed = shards.failed.split_off(&step);
             let (before, chosen) = {
@@ -533,8 +542,8 @@ impl DiskLane {
         let error = Error::Skipped { step: Step(step), why };
         self.context.observer.error("disk_failed", Some(step), error.to_string());
         add(&self.context.observer.counters.saves_failed, 1);
-        if let Some(shard) = self.shards.get(step) {
-            shard.save.fail(Level::Disk, &error);
+        if let Some(save) = self.shards.lock().take_for_disk(step) {
+            save.fail(Level::Disk, &error);
         }
     }
 

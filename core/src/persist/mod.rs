@@ -28,6 +28,7 @@
 pub(crate) mod bucket;
 pub(crate) mod context;
 mod disk;
+pub(crate) mod disk_replicas;
 mod drain;
 mod follower;
 pub(crate) mod kept;
@@ -45,6 +46,7 @@ use self::{
     bucket::{BucketLane, BucketTarget},
     context::{PersistContext, Turn},
     disk::DiskLane,
+    disk_replicas::DiskReplicaTarget,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
     shards::{Completeness, RamShards, Shard},
@@ -66,6 +68,8 @@ pub(crate) struct PersistStart {
     pub(crate) peers: Option<PeerTarget>,
     /// The bucket, if the run has one.
     pub(crate) bucket: Option<BucketTarget>,
+    /// The disk replicas of this node, if it has an agent with peers.
+    pub(crate) disk_replicas: Option<DiskReplicaTarget>,
 }
 
 /// Copies the checkpoints of one rank and one start of the job to disk, to other nodes and to the bucket.
@@ -99,6 +103,7 @@ impl Persister {
             .map(|target| Arc::new(BucketLane::new(context.clone(), shards.clone(), target)));
         let lanes = (peers.clone(), bucket.clone());
         let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
+        let disk = disk.with_replicas(start.disk_replicas);
         let persister = Self { context, shards, disk, peers, bucket, pace: Mutex::default() };
         if persister.context.config.saves() {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save

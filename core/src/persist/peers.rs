@@ -15,6 +15,7 @@
 //! - If a holder is lost, is full or refuses, the next node of the placement replaces it. After the
 //!   deadline the step fails, and the error names what was missing.
 
+mod for_disk;
 mod holders;
 mod last_copy;
 mod parity;

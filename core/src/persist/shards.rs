@@ -62,7 +62,7 @@ pub(crate) struct Shard {
 pub(super) struct ShardState {
     pub(super) shards: BTreeMap<u64, Shard>,
     /// On a rank that does not save: the steps for which the trainer called `save`, and whose checkpoints
-    /// it follows.
+    /// it follows. On another rank: a step that has left its slot, and waits for its seal on disk.
     pub(super) watched: BTreeMap<u64, Save>,
     /// The newest checkpoint that is complete in RAM, of this start or the one that it resumed from.
     pub(super) newest: Option<CheckpointKey>,
@@ -80,6 +80,11 @@ impl ShardState {
     /// Every save that a caller may be waiting for.
     pub(super) fn saves(&self) -> impl Iterator<Item = &Save> {
         self.shards.values().map(|shard| &shard.save).chain(self.watched.values())
+    }
+
+    /// The save of `step`, for the disk lane to give it its outcome.
+    pub(super) fn take_for_disk(&mut self, step: u64) -> Option<Save> {
+        self.watched.remove(&step).or_else(|| Some(self.shards.get(&step)?.save.clone()))
     }
 
     /// The steps that are complete in RAM and still in a slot.
@@ -225,7 +230,9 @@ impl RamShards {
                 }
             }
         }
-        self.context.skip_disk(&shard.save, newer);
+        if !self.lock().watched.contains_key(&shard.key.step.0) {
+            self.context.skip_disk(&shard.save, newer);
+        }
         self.context.skip_peers(&shard.save, newer);
     }
 

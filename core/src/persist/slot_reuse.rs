@@ -11,7 +11,11 @@
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
 //! - No directory is read while the list of shards is locked.
 
-use super::{Persister, shards::Completeness};
+use super::{
+    Persister,
+    save::{Level, Save},
+    shards::Completeness,
+};
 use crate::{cluster::decisions::Lane, error::Result, format::paths::CheckpointKey};
 
 impl Persister {
@@ -48,7 +52,12 @@ impl Persister {
             if shards.newest.as_ref() == Some(key) || self.is_copied(key) {
                 return false;
             }
-            shards.shards.remove(&step)
+            let removed = shards.shards.remove(&step);
+            let is_open =
+                |save: &Save| self.disk.now() == Some(step) && save.is_pending(Level::Disk);
+            let open = removed.as_ref().map(|shard| shard.save.clone()).filter(is_open);
+            shards.watched.extend(open.map(|save| (step, save)));
+            removed
         };
         if let Some(shard) = removed {
             self.shards.report_removed(&shard, newest);
@@ -66,7 +75,7 @@ impl Persister {
 
     /// Whether a lane needs the slot of `key`, because it is copying from there.
     fn is_copied(&self, key: &CheckpointKey) -> bool {
-        self.disk.now().is_some_and(|step| self.context.key_of(step) == *key)
+        self.disk.slot_in_use().is_some_and(|step| self.context.key_of(step) == *key)
             || self.peers.as_ref().is_some_and(|peers| peers.needs_slot(key))
             || self.bucket.as_ref().is_some_and(|bucket| bucket.needs_slot(key))
     }

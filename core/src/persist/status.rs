@@ -143,6 +143,12 @@ impl Persister {
         self.context.signal.notify();
     }
 
+    /// The checkpoint of `step`, if all ranks have saved it and this one still has it in RAM.
+    pub(crate) fn complete_in_ram(&self, step: u64) -> Option<CheckpointKey> {
+        let in_slot = self.shards.get(step).filter(|shard| shard.complete).map(|shard| shard.key);
+        in_slot.or_else(|| self.newest().filter(|newest| newest.step.0 == step))
+    }
+
     pub(crate) fn newest(&self) -> Option<CheckpointKey> {
         self.shards.newest()
     }

@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use crate::{
     catalog::{
+        disk_replicas::mark_collected,
         resume_point::lineage_of,
         retention::{
             self, Collected, Grace, Known, Policy, Victim,
@@ -16,7 +17,7 @@ use crate::{
     },
     config::best::KeepBest,
     error::{Error, Result},
-    format::paths::{AttemptDir, parse_step_dir},
+    format::paths::{AttemptDir, CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
     restore::reader::Reader,
     tier::{
@@ -41,6 +42,8 @@ pub struct Plan {
     sealed: Option<Step>,
     sealed_own: Option<Step>,
     ranks: Vec<u32>,
+    /// The victims whose disk replicas go too. One that is incomplete here may be sealed on other nodes.
+    everywhere: Vec<CheckpointKey>,
 }
 
 impl Plan {
@@ -134,7 +137,11 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let ranks = attempts.all_savers().into_iter().collect();
     let on_line = found.iter().filter(|f| f.sealed() && lineage.contains(&f.key));
     let sealed = on_line.map(|f| f.key.step).max();
-    Ok(Plan { victims, live, newest: newest.map(|r| r.attempt), sealed, sealed_own, ranks })
+    let is_sealed = |key: &CheckpointKey| found.iter().any(|f| f.key == *key && f.sealed());
+    let keys = victims.iter().map(|(victim, _)| victim.key.clone());
+    let everywhere = keys.filter(|key| is_sealed(key) || !lineage.contains(key)).collect();
+    let newest = newest.map(|r| r.attempt);
+    Ok(Plan { victims, live, newest, sealed, sealed_own, ranks, everywhere })
 }
 
 /// Deletes the checkpoints in `plan`. Returns how the collection ended, and how many unfinished uploads of
@@ -163,6 +170,12 @@ pub fn collect(reader: &Reader, plan: &Plan, grace: Duration) -> Result<(Collect
     let collected = retention::collect(&disk, &victims, plan.number(), Grace::default())?;
     if !has_room {
         disk.drop_retired()?;
+    }
+    if collected == Collected::All {
+        match mark_collected(&disk, &plan.everywhere) {
+            Err(e) if is_full(&e) => {} // Then no replica fits here either.
+            other => other?,
+        }
     }
     for rank in &plan.ranks {
         let path = Path::new(&root).join(format!("_locks/rank-{rank:06}"));

@@ -15,6 +15,7 @@ use crate::{
     config::Config,
     error::{Error, Result},
     ids::Id,
+    persist::disk_replicas::DiskReplicaTarget,
     tier::{Tier, memory::slots::SlotPool},
     util::{
         clock::SharedClock,
@@ -85,6 +86,7 @@ pub(crate) struct RankStorage {
     pub(crate) fetched_into: Mutex<Option<PathBuf>>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
+    pub(crate) disk_replicas: Option<DiskReplicaTarget>,
 }
 
 impl Deref for RankStorage {

@@ -15,6 +15,7 @@
 mod adapter;
 mod close;
 mod leading;
+mod pin;
 mod reclaim;
 mod resume;
 mod run;
@@ -179,6 +180,7 @@ impl LocalSession {
             pool,
             fetched_into: Mutex::default(),
             peers,
+            disk_replicas: None,
         };
         let start_lock = if storage.config.leads() { Some(storage.start_lock()?) } else { None };
         Ok(Self {

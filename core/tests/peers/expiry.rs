@@ -180,7 +180,7 @@ fn replicas_of_a_live_job_stay_although_its_step_is_on_disk() {
 
 #[test]
 fn replicas_of_all_ranks_stay_while_a_node_is_lost_or_has_lost_its_disk() {
-    let world = World::new(&THREE);
+    let world = World::without_disk_replicas(&THREE);
     finish(&world, start(&world, &THREE, |_| ()));
     world.lose("c");
     restart_as_idle(&world, &TWO);
@@ -192,7 +192,7 @@ fn replicas_of_all_ranks_stay_while_a_node_is_lost_or_has_lost_its_disk() {
 
 #[test]
 fn a_replaced_node_without_the_directory_does_not_make_the_run_deleted() {
-    let world = World::new(&TWO);
+    let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.lose("a");
     world.begin("a");
@@ -203,7 +203,7 @@ fn a_replaced_node_without_the_directory_does_not_make_the_run_deleted() {
 
 #[test]
 fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
-    let world = World::new(&TWO);
+    let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     delete_run(&world, "b");
     restart_as_idle(&world, &TWO);
@@ -213,7 +213,7 @@ fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
 
 #[test]
 fn the_disk_of_a_node_that_is_being_drained_does_not_count() {
-    let world = World::new(&TWO);
+    let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.leave("a");
     restart_as_idle(&world, &["b"]);

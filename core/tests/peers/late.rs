@@ -23,7 +23,7 @@ const ALL: [&str; 4] = ["a", "b", "c", "spare"];
 
 /// A cluster whose job on [`NODES`] has saved steps 1 and 2 to disk and has ended.
 fn trained(replicas: u32) -> Arc<World> {
-    let world = World::new(&ALL);
+    let world = World::without_disk_replicas(&ALL);
     let job = Job::start(&world, &NODES, 3, replicas);
     assert_eq!(job.resume(), 0);
     job.train(1..=2, Level::Disk);
@@ -125,7 +125,7 @@ fn more_missing_nodes_than_replicas_give_the_same_advice() {
 
 #[test]
 fn an_older_step_in_the_bucket_takes_accept_older_once() {
-    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let (world, bucket) = (World::without_disk_replicas(&ALL), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
         *world.bucket.lock().unwrap() = bucket;
@@ -178,7 +178,7 @@ fn a_job_that_starts_before_its_agent_does_not_restart_the_run() {
 
 #[test]
 fn ranks_that_do_not_save_know_of_the_step_on_the_missing_node() {
-    let world = World::new(&ALL);
+    let world = World::without_disk_replicas(&ALL);
     let job = start_with(&world, &NODES, 3, |config| {
         config.savers = vec![0];
         (config.redundancy, config.disk_every) = (Redundancy::Copies, 1);

@@ -2,6 +2,7 @@
 
 mod again;
 mod bucket;
+mod disk_replicas;
 mod expiry;
 mod found_by_seeds;
 mod full;

@@ -13,7 +13,7 @@ const WITHIN: Duration = Duration::from_secs(20);
 
 /// Two ranks on nodes a and b, saved up to step 3, and node a gone; a job restarted has a there again, new.
 fn lost() -> std::sync::Arc<World> {
-    let world = World::new(&["a", "b", "c"]);
+    let world = World::without_disk_replicas(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
     job.train(1..=3, Level::Peer);

@@ -71,6 +71,8 @@ pub(crate) struct World {
     pub(crate) only_names: Mutex<BTreeSet<String>>,
     /// Agents of the last release: they do not know the requests that came after it.
     pub(crate) older: Mutex<BTreeSet<String>>,
+    /// All agents refuse disk replicas, as those of the last release do. So each shard is on one disk.
+    pub(crate) no_disk_replicas: AtomicBool,
     /// These cannot read the manifests that they are to check, as if a newer release had written them.
     pub(crate) cannot_check: Mutex<BTreeSet<String>>,
     /// The bucket that all of them reach, and how fast each rank.
@@ -84,6 +86,13 @@ impl World {
     pub(crate) fn new(names: &[&str]) -> Arc<Self> {
         let world = Arc::new(Self::default());
         names.iter().for_each(|name| world.begin(name));
+        world
+    }
+
+    /// The same with [`no_disk_replicas`](Self::no_disk_replicas).
+    pub(crate) fn without_disk_replicas(names: &[&str]) -> Arc<Self> {
+        let world = Self::new(names);
+        world.no_disk_replicas.store(true, Ordering::Relaxed);
         world
     }
 
@@ -112,6 +121,7 @@ impl World {
         let (host, listener) =
             (0..7).find_map(|_| open().ok()).expect("the agent before has ended");
         host.meet(Arc::new(Sim { me: name.into(), world: Arc::downgrade(self) }));
+        host.list_runs_in(disk.path().join("state")).unwrap();
         let serving = host.clone();
         std::thread::spawn(move || serving.serve(&listener).unwrap());
         let machine = Machine { disk, ram, host };
@@ -355,6 +365,13 @@ impl Network for Sim {
         }
         if world.older.lock().unwrap().contains(node) && is_new(&request) {
             request.ask = None; // What an older agent makes of it.
+        }
+        if let Some(Ask::Decide(decide)) = &mut request.ask
+            && decide.name == "disk-replicas"
+            && (world.no_disk_replicas.load(Ordering::Relaxed)
+                || world.older.lock().unwrap().contains(node))
+        {
+            decide.name = "unknown".into();
         }
         let checks = matches!(request.ask, Some(Ask::CheckShards(_)));
         if checks && world.cannot_check.lock().unwrap().contains(node) {

@@ -25,6 +25,10 @@ pub(crate) struct AgentArgs {
     /// [default: control.sock beside the other]
     #[arg(long, value_name = "PATH")]
     control: Option<OsString>,
+    /// Where the agent lists the runs with disk replicas, to repair them after a reboot [default:
+    /// /var/lib/tierkeep for root, else ~/.local/state/tierkeep; with --disk-dir, .agent in there]
+    #[arg(long, value_name = "PATH")]
+    state_dir: Option<OsString>,
     /// Limit of the ram tier, as in 160GiB [default: 80 % of its tmpfs, or of what the memory control
     /// group allows]
     #[arg(long, value_name = "SIZE")]
@@ -159,10 +163,11 @@ pub(crate) struct AgentArgs {
 
 impl AgentArgs {
     /// The settings that the arguments give, by key.
-    pub(crate) fn given(&self) -> [(&'static str, Option<OsString>); 40] {
+    pub(crate) fn given(&self) -> [(&'static str, Option<OsString>); 41] {
         [
             ("socket", self.socket.clone()),
             ("control", self.control.clone()),
+            ("state_dir", self.state_dir.clone()),
             ("ram_bytes_max", self.ram_bytes_max.clone()),
             ("run_bytes_max", self.run_bytes_max.clone()),
             ("run_disk_bytes_max", self.run_disk_bytes_max.clone()),

@@ -267,8 +267,10 @@ async fn meet(
     };
     // Listen before gossip starts, because a peer may connect as soon as gossip has named this agent.
     let listener = http::listen(cluster.listen).await?;
+    let run_list = settings.run_list(&cluster.name);
     let cluster = join(cluster, places).await?;
     host.meet(Arc::new(Mesh::new(cluster.clone(), mesh, runtime.handle().clone())));
+    host.list_runs_in(run_list)?;
     let plain = if mesh.tls.is_none() { ", in plain text (insecure)" } else { "" };
     tracing::info!("other agents reach this one at {}/tcp{plain}", listener_at(&listener));
     let (host, tls) = (host.clone(), mesh.tls.clone());

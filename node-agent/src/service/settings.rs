@@ -40,9 +40,10 @@ use crate::{
 const FILE: &str = "/etc/tierkeep/agent.toml";
 
 /// All keys, each with its environment variable.
-const KEYS: [(&str, &str); 41] = [
+const KEYS: [(&str, &str); 42] = [
     ("socket", "TIERKEEP_AGENT"),
     ("control", "TIERKEEP_CONTROL"),
+    ("state_dir", "TIERKEEP_STATE_DIR"),
     ("ram_dir", "TIERKEEP_RAM_DIR"),
     ("ram_bytes_max", "TIERKEEP_RAM_BYTES_MAX"),
     ("run_bytes_max", "TIERKEEP_RUN_BYTES_MAX"),
@@ -90,6 +91,8 @@ pub(crate) struct Settings {
     pub(crate) socket: PathBuf,
     /// The socket for the `tierkeep` command.
     pub(crate) control: PathBuf,
+    /// What the agent needs after a reboot is stored there.
+    state_dir: PathBuf,
     pub(crate) ram_dir: PathBuf,
     pub(crate) ram_bytes_max: Option<u64>,
     pub(crate) run_bytes_max: Option<u64>,
@@ -264,6 +267,7 @@ impl Settings {
         let hold = hold.transpose()?;
         Ok(Self {
             control: path("control", socket_beside(&socket))?,
+            state_dir: path("state_dir", default_state_dir(root, tokens.as_ref()))?,
             socket,
             tokens,
             watching: node::settings(&last, hold)?,
@@ -302,6 +306,13 @@ impl Settings {
         }
     }
 
+    /// The directory with the list of this agent's runs. Several agents may have the same `state_dir`, on one
+    /// machine or in a home directory.
+    pub(super) fn run_list(&self, node: &str) -> PathBuf {
+        let id = crc32fast::hash(format!("{node} {}", self.socket.display()).as_bytes());
+        self.state_dir.join(format!("runs-{id:08x}"))
+    }
+
     /// Gives the agent's directories the SELinux type that is set.
     pub(super) fn relabel(&self) {
         let Some(wanted) = &self.selinux_type else { return };
@@ -320,6 +331,7 @@ impl Settings {
         let values = [
             self.socket.display().to_string(),
             self.control.display().to_string(),
+            self.state_dir.display().to_string(),
             self.ram_dir.display().to_string(),
             self.ram_bytes_max.map_or_else(
                 || "80 % of the tmpfs, or of the control group".into(),
@@ -360,6 +372,15 @@ impl Settings {
             writeln!(out, "{key:<19} {value}  ({from})")?;
         }
         Ok(())
+    }
+}
+
+fn default_state_dir(is_root: bool, tokens: Option<&Tokens>) -> PathBuf {
+    match (tokens, std::env::home_dir()) {
+        // No namespace has a name with a dot.
+        (Some(tokens), _) => tokens.disk_dir().join(".agent"),
+        (None, Some(home)) if !is_root => home.join(".local/state/tierkeep"),
+        (None, _) => "/var/lib/tierkeep".into(),
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
         copies::{BadCopy, ShardCopy},
         resume_point::ResumeRequest,
     },
-    config::{Config, bucket::Bucket},
+    config::{Config, bucket::Bucket, extra::ExtraConfig},
     error::{Error, Result},
     format::{
         manifest::decode,
@@ -82,6 +82,28 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
     }
 }
 
+/// `Open.redundancy` may end with this and `on` or `off`, because the released message cannot get new fields.
+const DISK_REPLICAS: &str = ";disk_replicas=";
+
+/// Adds the settings that `open` has no fields for. An agent that does not know them refuses the message.
+pub(crate) fn with_extra(mut open: wire::Open, extra: ExtraConfig) -> wire::Open {
+    if let Some((text, is_on)) = open.redundancy.as_mut().zip(extra.disk_replicas) {
+        text.extend([DISK_REPLICAS, if is_on { "on" } else { "off" }]);
+    }
+    open
+}
+
+/// The settings that [`with_extra`] has added.
+pub(crate) fn extra(open: &wire::Open) -> ExtraConfig {
+    let setting = open.redundancy.as_ref().and_then(|text| text.split_once(DISK_REPLICAS));
+    ExtraConfig { disk_replicas: setting.map(|(_, value)| value == "on") }
+}
+
+/// Whether an agent has refused a message because of [`with_extra`].
+pub(crate) fn is_extra_refused(error: &Error) -> bool {
+    error.chain().contains(DISK_REPLICAS)
+}
+
 /// The settings that a trainer has sent, with the agent's own `ram_root`.
 ///
 /// # Errors
@@ -95,6 +117,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
     let run = destination.file_name().and_then(|name| name.to_str()).unwrap_or("");
     crate::format::paths::check_run_name(run)?;
     let length = |ms: u64, max_s: u64| Duration::from_millis(ms).min(Duration::from_secs(max_s));
+    let redundancy = open.redundancy.as_ref().and_then(|text| text.split(DISK_REPLICAS).next());
     let savers = open.savers.clone();
     let all = || vec![Rule { pattern: "*".into(), ranks: savers.clone() }];
     let config = Config {
@@ -124,7 +147,7 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
         disk_wait: length(open.disk_wait_ms, 86_400),
         stragglers_wait: length(open.stragglers_wait_ms, 86_400),
         replicas: open.replicas,
-        redundancy: open.redundancy.as_deref().map(str::parse).transpose()?.unwrap_or_default(),
+        redundancy: redundancy.map(str::parse).transpose()?.unwrap_or_default(),
         never_skips: open.never_skips,
         peer_wait: length(open.peer_wait_ms, 86_400),
         bucket: open.bucket.as_ref().map(|bucket| Bucket {

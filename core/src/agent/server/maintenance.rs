@@ -30,6 +30,7 @@ impl AgentServer {
             }
             self.peer_service.end_transfers();
             self.peer_service.repair_ranks();
+            self.node.check_disk_replicas();
             self.take_leave();
             if grace.is_none() {
                 self.peer_service.expire_runs();

@@ -7,6 +7,7 @@
 //!   slot is freed.
 //! - A request that is repeated, because its answer was lost, has its effect only once.
 
+mod disk_replicas;
 pub(crate) mod expiry;
 mod inventory;
 mod joins;
@@ -43,6 +44,7 @@ use crate::{
         paths::{ATTEMPTS, AttemptDir, BAD, CheckpointKey, parse_payload_name, parse_step_dir},
     },
     ids::{Id, Rank},
+    persist::disk_replicas::message::request_in,
     tier::{Source, Tier, TierKind, disk::DiskTier, find_record, memory::MemoryTier},
     util::{clock::Clock, events::add, notify::locked, parallel::parallel_map},
 };
@@ -221,7 +223,10 @@ impl PeerService {
             Some(Ask::Forward(forward)) => self.forward(site, from, *forward),
             Some(Ask::Roster(roster)) => self.roster(site, &roster),
             Some(Ask::Holders(holders)) => self.holders(site, &holders),
-            Some(Ask::Decide(decide)) => self.decide(site, decide),
+            Some(Ask::Decide(decide)) => match request_in(&decide) {
+                Some(request) => self.answer_disk_replicas(site, from, request),
+                None => self.decide(site, decide),
+            },
             Some(Ask::News(news)) => self.news(site, from, &news),
             Some(Ask::Relay(relay)) => self.relay(site, from, *relay),
             Some(Ask::TakeInventory(_)) => self.take_inventory(site),

@@ -131,7 +131,7 @@ impl AgentServer {
         if taken.is_some() || read_words(file).ok() != Some(bytes) {
             return Ok(());
         }
-        let session = self.session(config, &who, start, nonce)?;
+        let session = self.session((config, convert::extra(&open)), &who, start, nonce)?;
         let disk = session.storage.disk.clone();
         let attempts = Attempts::load(&[&*disk, &*session.storage.ram])?;
         let newest = attempts.records().iter().rev().find(|record| {

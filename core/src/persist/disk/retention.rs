@@ -9,11 +9,12 @@
 
 use std::collections::BTreeSet;
 
-use super::DiskLane;
+use super::{DiskLane, DiskReplica, elsewhere::Elsewhere};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
         commit::{mark_non_finite, mark_whole},
+        disk_replicas::Best,
         notes,
         resume_point::lineage_of,
         retention::{self, merit},
@@ -39,10 +40,15 @@ impl DiskLane {
     /// If each node has only its own ranks' shards: reports to the leader that this rank's weights have NaN
     /// or infinity, if they do.
     pub(super) fn report_non_finite(&self, step: u64) -> Result<()> {
-        match self.shards.get(step).is_some_and(|shard| Head::of(&shard.manifest).has_non_finite) {
+        let has_non_finite = locked(&self.state).now.as_ref().is_some_and(|now| now.has_non_finite);
+        match has_non_finite {
             true => self.context.decisions.record_non_finite(step),
             false => Ok(()),
         }
+    }
+
+    pub(super) fn has_non_finite(&self, step: u64) -> bool {
+        self.shards.get(step).is_some_and(|shard| Head::of(&shard.manifest).has_non_finite)
     }
 
     /// Marks checkpoints that were sealed while this node's agent was away. The leader keeps the record of
@@ -63,6 +69,12 @@ impl DiskLane {
 
     /// Deletes the checkpoints that the policy does not keep.
     pub(super) fn retain(&self) -> Result<()> {
+        let retained = self.retain_here();
+        self.replica.iter().for_each(DiskReplica::step_ended);
+        retained
+    }
+
+    fn retain_here(&self) -> Result<()> {
         let disk = &*self.context.disk;
         let mut found = survey(&[disk])?;
         let attempts = Attempts::load(&[disk, &*self.context.ram])?;
@@ -92,6 +104,11 @@ impl DiskLane {
             own.map(|s| self.context.key_of(*s)).collect()
         };
         let (upto, stays) = self.stays(&found, &lineage)?;
+        if let (Some(replica), Some(count)) = (&self.replica, self.context.config.keep_best) {
+            let newest = found.iter().rfind(|f| f.sealed() && lineage.contains(&f.key));
+            let upto = newest.map_or(0, |newest| newest.key.step.min(upto).0);
+            replica.set_best(Best { count, upto, keys: stays.clone() });
+        }
         let known = retention::Known {
             saved: &retention::Saved::new(),
             found: &found,
@@ -138,7 +155,7 @@ impl DiskLane {
             return Ok(decisions.kept()?.unwrap_or((Step(0), BTreeSet::new())));
         }
         let mut metas = std::mem::take(&mut locked(&self.state).metas);
-        let stays = merit::stays_in(&*self.context.disk, config, found, lineage, &mut metas);
+        let stays = self.stays_on_any_disk(found, lineage, &mut metas);
         locked(&self.state).metas = metas;
         let mut stays = stays?;
         let newest = found.iter().rev().find(|f| f.sealed() && lineage.contains(&f.key));
@@ -146,5 +163,37 @@ impl DiskLane {
             stays = decisions.record_kept(newest.key.step, &stays)?;
         }
         Ok((Step(u64::MAX), stays))
+    }
+
+    /// Chooses among this disk's checkpoints, and those that earlier attempts have left on other nodes.
+    fn stays_on_any_disk(
+        &self,
+        found: &[CheckpointListing],
+        lineage: &Lineage,
+        metas: &mut merit::Metas,
+    ) -> Result<BTreeSet<CheckpointKey>> {
+        let (context, disk) = (&self.context, &*self.context.disk);
+        let peers = self
+            .peers
+            .as_ref()
+            .filter(|_| context.record.parent.is_some() && !context.is_bucket_only());
+        let Some((peers, best)) = peers.zip(context.config.best()?) else {
+            return merit::stays_in(disk, &context.config, found, lineage, metas);
+        };
+        let known = locked(&self.state).elsewhere.clone();
+        let elsewhere = match known {
+            Some(known) => known,
+            None => Elsewhere::find(context, peers.agents(), found, &best.metric)?.into(),
+        };
+        locked(&self.state).elsewhere = Some(elsewhere.clone());
+        let mut values = merit::learn_values(disk, found, &best, metas)?;
+        for (key, value) in &elsewhere.values {
+            // This rank may have evaluated the resumed checkpoint since.
+            if !(context.is_parent(key.step.0) && values.contains_key(key)) {
+                values.insert(key.clone(), *value);
+            }
+        }
+        let stays = merit::stays(Some(&best), &elsewhere.with(found), lineage, &values);
+        Ok(&stays | &elsewhere.unknown)
     }
 }

@@ -112,6 +112,7 @@ impl Persister {
             true => self.context.mark(step, Reason::Pinned),
             false => self.context.kept.set(step, Reason::Pinned, false),
         }
+        self.disk.share_pins();
     }
 
     /// Whether `busy="skip"` may skip the save of `step`. A `keep_every` of 1 singles out no step: it keeps

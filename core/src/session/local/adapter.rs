@@ -59,7 +59,9 @@ impl Session for Arc<LocalSession> {
     }
 
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
-        Reader::of(self.tiers()).pin(Step(step), None, pinned)?;
+        if !(pinned && self.storage.is_spread() && self.pin_among_nodes(Step(step))?) {
+            Reader::of(self.tiers()).pin(Step(step), None, pinned)?;
+        }
         self.running().iter().for_each(|(_, persister)| persister.was_pinned(step, pinned));
         Ok(())
     }

@@ -119,6 +119,7 @@ impl LocalSession {
                 holders: elsewhere.holders.get(&storage.config.rank).cloned().unwrap_or_default(),
             }),
             bucket: bucket.map(|(tier, settings)| BucketTarget { tier, settings, first, sealed }),
+            disk_replicas: storage.disk_replicas.clone(),
         };
         // `Persister::new` reads directories. Call it before `running` is locked, so that a slow
         // directory blocks nobody else.

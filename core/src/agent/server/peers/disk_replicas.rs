@@ -1,0 +1,75 @@
+//! Connects the disk replicas of runs (`persist::disk_replicas`) with the agent: its users, its limits and
+//! its rounds.
+
+use std::{path::PathBuf, sync::Arc};
+
+use tierkeep_proto::peer::{self as wire, reply::Answer};
+
+use crate::{
+    agent::server::{AgentServer, NodeState},
+    cluster::{Peers, RunLocation},
+    error::{Error, Result},
+    persist::disk_replicas::RunReplicas,
+};
+
+impl AgentServer {
+    /// Lists the runs with disk replicas in `dir`, so that the next agent repairs them after a reboot,
+    /// without a job. Call it after [`meet`](Self::meet). Only the first call has an effect.
+    ///
+    /// # Errors
+    /// No thread could be started.
+    #[doc(hidden)]
+    pub fn list_runs_in(&self, dir: PathBuf) -> Result<()> {
+        let node = self.node.clone();
+        self.node.disk_replicas.list_in(dir, move |run| drop(node.disk_replicas_of(run)))
+    }
+}
+
+impl NodeState {
+    /// `None` if this agent has no peers, or the run has no directory that the agent may use.
+    pub(in crate::agent::server) fn disk_replicas_of(
+        &self,
+        site: &RunLocation,
+    ) -> Option<Arc<RunReplicas>> {
+        let tenants_dir = self.settings.tenancy.as_ref().map(|tenancy| &tenancy.disk_dir);
+        let is_allowed = site.destination.is_absolute()
+            && tenants_dir.is_none_or(|dir| site.destination.starts_with(dir));
+        let network = self.network.get().filter(|_| is_allowed)?.clone();
+        let peers = Peers { network, site: site.clone(), cluster: self.cluster.clone() };
+        Some(self.disk_replicas.run(peers, &self.users.root_of(site.uid), self.disk_quotas(site)))
+    }
+
+    pub(super) fn answer_disk_replicas(
+        &self,
+        site: &RunLocation,
+        from: &str,
+        request: &str,
+    ) -> Result<Answer> {
+        let run = self.disk_replicas_of(site).ok_or_else(|| {
+            Error::invalid(format!(
+                "this agent keeps no disk replicas in {}",
+                site.destination.display()
+            ))
+        })?;
+        Ok(Answer::Decided(wire::Decided { text: Some(run.answer(from, request)?) }))
+    }
+
+    /// Starts the checks that are due, each on a thread of its own. Touches no disk.
+    pub(in crate::agent::server) fn check_disk_replicas(self: &Arc<Self>) {
+        let Some(network) = self.network.get() else { return };
+        for run in self.disk_replicas.due(&self.cluster.members(&**network)) {
+            // The thread drops the node at once, because a repair may take long and outlive the agent.
+            let (node, checked) = (self.clone(), run.clone());
+            let check = move || {
+                let acts = node.act_as(checked.location());
+                drop(node);
+                if acts.is_ok() { checked.check() } else { checked.skip_check() }
+            };
+            if let Err(e) = std::thread::Builder::new().name("tierkeep-mirror".into()).spawn(check)
+            {
+                tracing::error!("could not start a thread to check disk replicas: {e}");
+                run.skip_check();
+            }
+        }
+    }
+}

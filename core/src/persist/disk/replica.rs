@@ -1,0 +1,210 @@
+//! A rank's wait for the disk replica of its shard, between its own write and the seal.
+//!
+//! # Invariants
+//!
+//! - A step is sealed only after every shard has its disk replica, or its rank has warned that it has none.
+//! - The rank waits for the replica in the holder's RAM first, so that the shard crosses the network once.
+//! - The wait needs no slot, so it delays no save.
+
+use std::{
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use super::DiskLane;
+use crate::{
+    catalog::disk_replicas::{Best, Rules},
+    persist::{
+        context::PersistContext,
+        disk_replicas::{
+            DiskReplicaTarget,
+            new_steps::{Outcome, SavingRank},
+        },
+        peers::PeerLane,
+    },
+    restore::probe::filesystem,
+    util::{clock::Deadline, notify::locked},
+};
+
+/// How long the choice of a step for other nodes may come after this rank has written it to disk.
+const CHOSEN_WITHIN: Duration = Duration::from_secs(1);
+
+const SHARED: &str = "the nodes share the run's folder";
+
+pub(super) struct DiskReplica {
+    context: Arc<PersistContext>,
+    peers: Arc<PeerLane>,
+    target: DiskReplicaTarget,
+    /// Set by [`start`](Self::start). `None`: the run has no disk replicas.
+    joined: OnceLock<Option<(SavingRank, Rules)>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    wait: Option<Wait>,
+    /// The last step got no replica, and that was logged.
+    is_failing: bool,
+    is_shared: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Wait {
+    step: u64,
+    since: Duration,
+    deadline: Deadline,
+    is_over: bool,
+}
+
+impl DiskLane {
+    /// The same lane, which also gets disk replicas.
+    pub(in crate::persist) fn with_replicas(self, target: Option<DiskReplicaTarget>) -> Self {
+        let target = target.filter(|_| !self.context.is_bucket_only());
+        let replica = self.peers.clone().zip(target).map(|(peers, target)| {
+            let (context, (joined, state)) = (self.context.clone(), Default::default());
+            DiskReplica { context, peers, target, joined, state }
+        });
+        Self { replica, ..self }
+    }
+
+    /// The step whose slot this lane needs. A shard that is written needs none while it waits for the disk
+    /// replicas of all ranks.
+    pub(in crate::persist) fn slot_in_use(&self) -> Option<u64> {
+        let has_replicas = self.replica.as_ref().is_some_and(|replica| replica.active().is_some());
+        let state = locked(&self.state);
+        state.now.as_ref().filter(|now| !(now.own_done && has_replicas)).map(|now| now.step)
+    }
+
+    /// The pins of this disk have changed.
+    pub(in crate::persist) fn share_pins(&self) {
+        let joined = self.replica.as_ref().and_then(|replica| replica.joined.get()?.as_ref());
+        joined.into_iter().for_each(|(rank, _)| rank.share_changes());
+    }
+}
+
+impl DiskReplica {
+    /// Why the run has no disk replicas, if it has none.
+    fn why_off(&self) -> Option<&'static str> {
+        let config = &self.context.config;
+        match self.target.setting {
+            Some(false) => Some("disk_replicas is False"),
+            _ if filesystem(&config.home()).is_ok_and(|found| found.is_network) => Some(SHARED),
+            Some(true) => None,
+            None if config.bucket.is_some() => {
+                Some("the run has a bucket (disk_replicas=True turns them on)")
+            }
+            None if self.peers.replicas() == 0 => {
+                Some("replicas is 0 (disk_replicas=True turns them on)")
+            }
+            None => None,
+        }
+    }
+
+    fn log_off(&self, why: &str) {
+        if self.context.config.leads() {
+            let text =
+                format!("no other node keeps the checkpoints of this node's disk, because {why}");
+            self.context.observer.info("no_disk_replicas", None, text);
+        }
+    }
+
+    /// Joins the disk replicas of this node, unless that is done. It writes to disk, so the lane's thread
+    /// calls it and the restore does not wait. After a failure the next call tries again.
+    pub(super) fn start(&self) {
+        if self.joined.get().is_some() {
+            return;
+        }
+        let (context, why_off) = (&self.context, self.why_off());
+        let (config, attempt) = (&context.config, context.record.attempt);
+        let rules = Rules {
+            attempt: attempt.number,
+            is_on: why_off.is_none(),
+            is_forced: self.target.setting == Some(true),
+            keep_last: config.keep_last,
+            disk_every: config.disk_every,
+            keep_every: config.keep_every,
+            best: config.keep_best.map(|count| Best { count, ..Best::default() }),
+        };
+        let (run, id) = (self.target.run.clone(), (attempt, config.rank));
+        match SavingRank::join(run, id, rules.clone(), context.signal.clone()) {
+            Ok(rank) => {
+                self.joined.get_or_init(|| rank.map(|rank| (rank, rules)));
+                why_off.into_iter().for_each(|why| self.log_off(why));
+            }
+            Err(e) => tracing::debug!("could not set up disk replicas: {}", e.chain()),
+        }
+    }
+
+    /// The rank, if new steps get disk replicas.
+    fn active(&self) -> Option<&SavingRank> {
+        let (rank, rules) = self.joined.get()?.as_ref()?;
+        (rules.is_on && !locked(&self.state).is_shared).then_some(rank)
+    }
+
+    /// Called after this rank has written `step` to its own disk; true while the seal has to wait. `limit` is
+    /// the deadline of the whole step.
+    pub(super) fn is_pending(&self, step: u64, limit: &Deadline) -> bool {
+        let Some(rank) = self.active() else { return false };
+        let (clock, config) = (&*self.context.clock, &self.context.config);
+        let wait = {
+            let mut state = locked(&self.state);
+            state.wait.take_if(|wait| wait.step != step);
+            *state.wait.get_or_insert_with(|| {
+                // The holder's disk writes for two nodes, and may be slower than this one.
+                let left = limit.left(clock).unwrap_or_default();
+                let allowed = config.peer_wait + 4 * config.disk_wait.saturating_sub(left);
+                let deadline = Deadline::after(clock, allowed.min(left / 2));
+                Wait { step, since: clock.monotonic(), deadline, is_over: false }
+            })
+        };
+        if wait.is_over {
+            return false;
+        }
+        let may_be_chosen = clock.monotonic().saturating_sub(wait.since) < CHOSEN_WITHIN;
+        let outcome = if wait.deadline.left(clock).is_none() {
+            Some(Outcome::Failed(wait.deadline.passed("the other node", "").chain()))
+        } else if self.peers.is_about_to_send(step, may_be_chosen) {
+            None
+        } else {
+            rank.replicate(
+                &self.context.key_of(step),
+                [config.rank].into(),
+                self.peers.first_holder(),
+            )
+        };
+        let Some(outcome) = outcome else { return true };
+        let mut state = locked(&self.state);
+        state.wait = Some(Wait { is_over: true, ..wait });
+        let was_failing =
+            std::mem::replace(&mut state.is_failing, matches!(outcome, Outcome::Failed(_)));
+        match outcome {
+            Outcome::SharedFolder => {
+                state.is_shared = true;
+                self.log_off(SHARED);
+            }
+            Outcome::Failed(why) if !was_failing && rank.is_first() => {
+                let text = format!(
+                    "step {step} has no disk replica, so a power cut together with the loss of this node \
+                     would lose it: {why}"
+                );
+                self.context.observer.warn("no_disk_replicas", Some(step), text);
+            }
+            Outcome::Failed(_) | Outcome::Stored => {}
+        }
+        false
+    }
+
+    /// Records which checkpoints are the best, for the nodes that hold replicas and run no rank.
+    pub(super) fn set_best(&self, best: Best) {
+        let Some(Some((rank, rules))) = self.joined.get() else { return };
+        if let Err(e) = rank.set_rules(Rules { best: Some(best), ..rules.clone() }) {
+            tracing::warn!("could not record the best checkpoints for other nodes: {}", e.chain());
+        }
+    }
+
+    /// A step is sealed or has failed, and retention has run.
+    pub(super) fn step_ended(&self) {
+        locked(&self.state).wait = None;
+        self.joined.get().into_iter().flatten().for_each(|(rank, _)| rank.step_ended());
+    }
+}

@@ -1,0 +1,168 @@
+//! Disk replicas: a second copy of each shard that goes to disk, on the disk of another node. With them a
+//! run survives a power cut together with the loss of a node.
+//!
+//! A replica is stored in the holder's run folder in the ordinary layout, so a resume finds it like any shard
+//! of that disk. One rule serves new steps and repairs: each shard of each sealed checkpoint is on two
+//! disks. A node that has a shard asks another one to store it, and the two are peers from then on.
+//!
+//! | part | job |
+//! |---|---|
+//! | `folder` | this node's run folder: what it has, what it learns from a peer, what it deletes |
+//! | `message` | what peers send each other |
+//! | `client` | asks other nodes, and chooses the holder |
+//! | `holder` | answers them, and writes replicas |
+//! | `new_steps` | gets the replicas of a step before it is sealed |
+//! | `repair` | compares with the peers from time to time, and replaces lost copies |
+//! | `rescue` | writes a step to disk that a lost node has left only in RAM |
+//! | `run_list` | finds the runs again after a reboot |
+//!
+//! # Invariants
+//!
+//! - A node talks only to its peers and to the nodes that may become peers. All nodes are asked only for
+//!   a rescue, before a deleted run's replicas go, and by the leader's node after a change of pins.
+//! - Everything here runs on threads that act as the run's user.
+//! - No save waits for a disk replica, and no step fails for the lack of one.
+
+mod client;
+mod folder;
+mod holder;
+pub(crate) mod message;
+pub(super) mod new_steps;
+mod repair;
+mod rescue;
+mod run_list;
+
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use self::{
+    client::Client, folder::Folder, holder::Holder, new_steps::NewSteps, repair::Repair,
+    run_list::RunList,
+};
+use crate::{
+    cluster::{Peers, RunLocation, members::Members},
+    config::real,
+    error::{Error, Result},
+    tier::quota::Quota,
+    util::notify::locked,
+};
+
+/// The runs that have disk replicas on this node, by real directory and user.
+#[derive(Debug, Default)]
+pub(crate) struct DiskReplicas {
+    runs: Mutex<HashMap<(PathBuf, u32), Arc<RunReplicas>>>,
+    list: Arc<RunList>,
+    is_ending: Arc<AtomicBool>,
+}
+
+impl DiskReplicas {
+    /// The run of `peers`. `ram_root` is the ram tier of its user, and `quotas` limit its files on disk.
+    pub(crate) fn run(
+        &self,
+        peers: Peers,
+        ram_root: &Path,
+        quotas: Arc<[Quota]>,
+    ) -> Arc<RunReplicas> {
+        let key = (real(&peers.site.destination), peers.site.uid);
+        let create = || RunReplicas {
+            folder: Folder::new(peers.site.clone(), ram_root.into(), quotas, self.list.clone()),
+            peers,
+            client: Client::default(),
+            holder: Holder::default(),
+            new_steps: NewSteps::default(),
+            repair: Repair::default(),
+            is_ending: self.is_ending.clone(),
+        };
+        locked(&self.runs).entry(key).or_insert_with(|| Arc::new(create())).clone()
+    }
+
+    /// The runs for which the caller has to call [`RunReplicas::check`] now. Touches no disk.
+    pub(crate) fn due(&self, members: &Members) -> Vec<Arc<RunReplicas>> {
+        let mut runs = locked(&self.runs);
+        let is_over =
+            |run: &Arc<RunReplicas>| Arc::strong_count(run) == 1 && run.folder.is_long_gone();
+        for (_, run) in runs.extract_if(|_, run| is_over(run)) {
+            self.list.set(run.location(), false);
+        }
+        runs.values().filter(|run| run.repair.begin_if_due(members)).cloned().collect()
+    }
+
+    /// Lists the runs in `dir` from now on, and calls `found` in the background for those listed there.
+    pub(crate) fn list_in(
+        &self,
+        dir: PathBuf,
+        found: impl Fn(&RunLocation) + Send + 'static,
+    ) -> Result<()> {
+        self.list.open(dir, found)
+    }
+
+    /// Stops all work at its next block or request.
+    pub(crate) fn end(&self) {
+        self.is_ending.store(true, Ordering::Release);
+    }
+}
+
+/// The disk replicas of one run, as this node takes part in them.
+#[derive(Debug)]
+pub(crate) struct RunReplicas {
+    peers: Peers,
+    folder: Folder,
+    client: Client,
+    holder: Holder,
+    new_steps: NewSteps,
+    repair: Repair,
+    is_ending: Arc<AtomicBool>,
+}
+
+impl RunReplicas {
+    pub(crate) fn location(&self) -> &RunLocation {
+        &self.peers.site
+    }
+
+    /// Compares this node's disk with those of its peers, deletes what has expired, and replaces lost copies.
+    pub(crate) fn check(self: &Arc<Self>) {
+        repair::check(self);
+    }
+
+    /// The check that was due cannot run now.
+    pub(crate) fn skip_check(&self) {
+        self.repair.postpone();
+    }
+
+    /// Answers a request of the node `from`.
+    pub(crate) fn answer(self: &Arc<Self>, from: &str, request: &str) -> Result<String> {
+        message::encode(&holder::answer(self, from, &message::decode(request)?)?)
+    }
+
+    fn add_peer(&self, node: &str, theirs: &message::Summary) -> Result<()> {
+        self.repair.watch(node);
+        self.folder.update(|record| record.peers.extend([(node.into(), theirs.saved_in)]))
+    }
+
+    fn check_running(&self) -> Result<()> {
+        match self.is_ending.load(Ordering::Acquire) {
+            true => Err(Error::Fenced { why: "the agent is stopping".into() }),
+            false => Ok(()),
+        }
+    }
+}
+
+/// What the session of a rank needs for disk replicas.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskReplicaTarget {
+    pub(crate) run: Arc<RunReplicas>,
+    /// The user's `disk_replicas`.
+    pub(crate) setting: Option<bool>,
+}
+
+/// Starts a thread, which acts as the same user as this one.
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let spawned = std::thread::Builder::new().name("tierkeep-mirror".into()).spawn(work);
+    spawned.map(drop).map_err(|source| Error::Io { what: "start a thread".into(), source })
+}

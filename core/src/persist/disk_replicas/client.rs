@@ -1,0 +1,183 @@
+//! Asks other nodes about disk replicas, and chooses the node that stores one.
+//!
+//! # Invariants
+//!
+//! - A node is recorded as a peer before it counts as the holder of a replica.
+//! - A node that keeps failing is asked less and less often, so that it does not delay every step.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+    time::Duration,
+};
+
+use super::{
+    RunReplicas,
+    message::{self, Progress, Purpose, Reply, Request, Store, Summary},
+};
+use crate::{
+    catalog::commit::TierListing,
+    error::{Error, ErrorKind, Result},
+    format::paths::CheckpointKey,
+    ids::{AttemptRef, Rank},
+    tier::Tier,
+    util::{
+        clock::{Clock, SystemClock},
+        notify::locked,
+    },
+};
+
+/// How many nodes are asked to store the same shards.
+const TRIED_MAX: usize = 3;
+
+/// A holder that writes nothing for so long has failed.
+const STALLED_AFTER: Duration = Duration::from_secs(60);
+
+/// A node is left out for this long after its second failure in a row, and twice as long after each further
+/// one.
+const PAUSE_MIN: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The nodes whose last try to store a replica has failed.
+#[derive(Debug, Default)]
+pub(super) struct Client(Mutex<BTreeMap<String, Failure>>);
+
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    pause: Duration,
+    until: Duration,
+}
+
+/// What became of a request to store shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::persist) enum Outcome {
+    Stored,
+    /// The nodes share the run's folder.
+    SharedFolder,
+    Failed(String),
+}
+
+impl Client {
+    /// Has another node store these shards of this node's disk: `preferred`, or else the next one of the
+    /// placement. `running` is set for a new step.
+    pub(super) fn store(
+        &self,
+        run: &RunReplicas,
+        (key, ranks): (&CheckpointKey, &BTreeSet<u32>),
+        preferred: Option<&str>,
+        running: Option<AttemptRef>,
+    ) -> Outcome {
+        let purpose = if running.is_some() { Purpose::NewStep } else { Purpose::Repair };
+        let request = payload_bytes(&run.folder.disk, key, ranks).and_then(|bytes| {
+            let store = Some(Store { key: key.clone(), ranks: ranks.clone(), bytes, purpose });
+            Ok(Request { summary: run.folder.summary()?, running, store, is_one_off: false })
+        });
+        let request = match request {
+            Ok(request) => request,
+            Err(e) => return Outcome::Failed(e.chain()),
+        };
+        let (members, now) = (run.peers.members(), SystemClock.monotonic());
+        let mut refused: BTreeSet<String> = {
+            let mut failures = locked(&self.0);
+            failures.retain(|node, _| members.alive.contains(node));
+            failures
+                .iter()
+                .filter(|(_, last)| now < last.until)
+                .map(|(node, _)| node.clone())
+                .collect()
+        };
+        for _ in 0..TRIED_MAX.saturating_sub(refused.len()) {
+            let preferred =
+                preferred.filter(|node| members.alive.contains(*node) && !refused.contains(*node));
+            let next = || members.partners(1, &refused).into_iter().next();
+            let Some(node) = preferred.map(String::from).or_else(next) else { break };
+            match store_at(run, &node, &request) {
+                Ok((outcome, _)) => {
+                    locked(&self.0).remove(&node);
+                    return outcome;
+                }
+                Err(e) => self.add_failure(&node, &e),
+            }
+            refused.insert(node);
+        }
+        let failures = locked(&self.0);
+        let reasons = failures.iter().filter(|(node, _)| refused.contains(*node)).take(TRIED_MAX);
+        let reasons: Vec<_> = reasons.map(|(node, last)| format!("{node}: {}", last.why)).collect();
+        Outcome::Failed(if reasons.is_empty() {
+            "no other node is alive".into()
+        } else {
+            reasons.join("; ")
+        })
+    }
+
+    fn add_failure(&self, node: &str, error: &Error) {
+        // An older agent takes the request for a decision, and finds no leader or too long a text.
+        let why = error.chain();
+        let is_older = why.ends_with("is no decision")
+            || (error.kind() == ErrorKind::NotFound && why.starts_with("the leader of "));
+        let why = if is_older {
+            "its agent is too old for disk replicas: upgrade it".into()
+        } else {
+            why
+        };
+        let mut failures = locked(&self.0);
+        let pause = failures.get(node).map(|last| (2 * last.pause).clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = pause.unwrap_or_default();
+        failures
+            .insert(node.into(), Failure { why, pause, until: SystemClock.monotonic() + pause });
+    }
+}
+
+/// Repeats a request with a [`Store`] until `node` has written the shards. Returns its summary too.
+pub(super) fn store_at(
+    run: &RunReplicas,
+    node: &str,
+    request: &Request,
+) -> Result<(Outcome, Summary)> {
+    let mut last = (0, SystemClock.monotonic());
+    loop {
+        let bytes = match exchange(run, node, request)? {
+            Reply::Summary(summary, Progress::Done) => return Ok((Outcome::Stored, *summary)),
+            Reply::Summary(summary, Progress::BadSource(why)) => {
+                return Ok((Outcome::Failed(why), *summary));
+            }
+            Reply::Summary(_, Progress::Writing(bytes)) => bytes,
+            Reply::SharedFolder => return Ok((Outcome::SharedFolder, Summary::default())),
+            Reply::Deleted { .. } => {
+                return Err(Error::invalid("the run's folder was deleted there"));
+            }
+        };
+        let now = SystemClock.monotonic();
+        if bytes != last.0 {
+            last = (bytes, now);
+        } else if now.saturating_sub(last.1) > STALLED_AFTER {
+            let seconds = STALLED_AFTER.as_secs();
+            return Err(Error::invalid(format!("its disk has written nothing for {seconds} s")));
+        }
+    }
+}
+
+/// Sends a request, and takes over what the reply says about the run.
+pub(super) fn exchange(run: &RunReplicas, node: &str, request: &Request) -> Result<Reply> {
+    run.check_running()?;
+    let reply = message::ask(&run.peers, node, request)?;
+    run.check_running()?;
+    match &reply {
+        Reply::Summary(theirs, _) if theirs.run_id.is_some() && run.folder.record()?.is_some() => {
+            run.folder.learn_run(&run.peers, node, theirs)?;
+            if !request.is_one_off {
+                run.add_peer(node, theirs)?;
+            }
+        }
+        Reply::SharedFolder => run.folder.set_shared()?,
+        Reply::Summary(..) | Reply::Deleted { .. } => {}
+    }
+    Ok(reply)
+}
+
+fn payload_bytes(disk: &dyn Tier, key: &CheckpointKey, ranks: &BTreeSet<u32>) -> Result<u64> {
+    let listing = TierListing::of(disk, key)?;
+    let files = ranks.iter().filter_map(|rank| listing.payloads.get(&Rank(*rank))?.first());
+    files.map(|file| Ok(disk.open(&key.file(file))?.len())).sum()
+}

@@ -1,0 +1,241 @@
+//! Answers the requests of other nodes, and writes their shards to this node's disk.
+//!
+//! # Invariants
+//!
+//! - A shard is written from this node's RAM if that has it, and is fetched from the sender's disk otherwise.
+//!   No slot is kept for this: if a newer replica overwrites the slot meanwhile, the checksums show it.
+//! - Every chunk is checked, and the order of writes and syncs is that of any shard.
+//! - A replica is refused if it would take the room that this node's own ranks need for their next steps.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use super::{
+    RunReplicas,
+    folder::ranks_in,
+    message::{Progress, Purpose, Reply, Request, Store, Summary},
+    spawn,
+};
+use crate::{
+    catalog::{
+        commit::{TierListing, mark_non_finite, publish_shard},
+        copies::copies,
+        survey::CheckpointListing,
+    },
+    cluster::{ANSWER_WITHIN, remote_tier::PeerTier},
+    error::{Error, ErrorKind, Result},
+    format::paths::CheckpointKey,
+    ids::Rank,
+    restore::{priority::RESTORES, shard::ShardReader},
+    tier::{Tier, TierKind, payload::ObservedPayload, read_manifest},
+    util::{
+        clock::{Deadline, SystemClock},
+        events::EventLog,
+        notify::{Notifier, locked},
+    },
+};
+
+/// The writes that are running, and those whose senders have not asked for the result yet.
+#[derive(Debug, Default)]
+pub(super) struct Holder(Mutex<BTreeMap<(CheckpointKey, BTreeSet<u32>), Arc<Write>>>);
+
+#[derive(Debug, Default)]
+struct Write {
+    bytes: AtomicU64,
+    result: OnceLock<Result<()>>,
+    ended: Notifier,
+}
+
+pub(super) fn answer(run: &Arc<RunReplicas>, from: &str, request: &Request) -> Result<Reply> {
+    run.check_running()?;
+    let deadline = Deadline::after(&SystemClock, ANSWER_WITHIN / 3);
+    let (folder, theirs) = (&run.folder, &request.summary);
+    match &request.running {
+        Some(attempt) if folder.is_used_by(attempt, from)? => {
+            return Ok(Reply::SharedFolder);
+        }
+        Some(_) => {}
+        None => {
+            if let Some(saved_in) = folder.was_deleted() {
+                return Ok(Reply::Deleted { saved_in });
+            }
+        }
+    }
+    if request.running.is_some() || request.store.is_some() {
+        folder.create()?;
+        run.repair.was_active(false);
+    }
+    let mut progress = Progress::Done;
+    if folder.record()?.is_some() {
+        folder.learn_run(&run.peers, from, theirs)?;
+        if !request.is_one_off {
+            run.add_peer(from, theirs)?;
+        }
+        if let Some(store) = &request.store {
+            progress = run.holder.store(run, (from, theirs), store, &deadline)?;
+        }
+        folder.learn_steps(&run.peers, from, theirs)?;
+        match &request.store {
+            Some(store) => run.repair.was_active(store.purpose == Purpose::Rescue),
+            None => drop(folder.collect(&[theirs])?),
+        }
+    }
+    Ok(Reply::Summary(folder.summary()?.into(), progress))
+}
+
+impl Holder {
+    /// Starts to write the shards, unless that has begun, and waits for the result until `deadline`.
+    fn store(
+        &self,
+        run: &Arc<RunReplicas>,
+        (from, theirs): (&str, &Summary),
+        store: &Store,
+        deadline: &Deadline,
+    ) -> Result<Progress> {
+        let id = (store.key.clone(), store.ranks.clone());
+        let write = {
+            let mut writes = locked(&self.0);
+            writes.retain(|other, write| *other == id || write.result.get().is_none());
+            if !writes.contains_key(&id) {
+                let write = Arc::new(Write::default());
+                writes.insert(id.clone(), write.clone());
+                let (run, from, store) = (run.clone(), from.to_owned(), store.clone());
+                let theirs = theirs.clone();
+                let spawned = spawn(move || {
+                    write
+                        .result
+                        .get_or_init(|| write_all(&run, (&from, &theirs), &store, &write.bytes));
+                    write.ended.notify();
+                });
+                spawned.inspect_err(|_| drop(writes.remove(&id)))?;
+            }
+            writes[&id].clone()
+        };
+        loop {
+            let seen = write.ended.seen();
+            if let Some(result) = write.result.get() {
+                locked(&self.0).remove(&id);
+                return match result {
+                    Ok(()) => Ok(Progress::Done),
+                    Err(e) if is_bad_source(e) => Ok(Progress::BadSource(e.chain())),
+                    Err(e) => Err(e.shared()),
+                };
+            }
+            match deadline.left(&SystemClock) {
+                Some(left) => write.ended.wait(seen, left),
+                None => return Ok(Progress::Writing(write.bytes.load(Ordering::Relaxed))),
+            }
+        }
+    }
+}
+
+fn is_bad_source(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound)
+}
+
+/// Writes the shards that this disk lacks. One whose source is damaged does not stop the others.
+fn write_all(
+    run: &RunReplicas,
+    (from, theirs): (&str, &Summary),
+    store: &Store,
+    bytes: &AtomicU64,
+) -> Result<()> {
+    let (disk, key) = (&run.folder.disk, &store.key);
+    let listing = TierListing::of(disk, key)?;
+    if listing.deleted {
+        return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+    }
+    let missing: Vec<u32> = store.ranks.difference(&ranks_in(&listing)).copied().collect();
+    if !missing.is_empty() && store.purpose != Purpose::Rescue {
+        run.folder.check_room(room_for(run, store)?)?;
+    }
+    // The marks come first, or retention would take an older step for one that never became complete.
+    run.folder.copy_marks(theirs, key)?;
+    let mut result = Ok(());
+    for rank in missing.into_iter().map(Rank) {
+        let copy = |source: Arc<dyn Tier>| write_shard(run, source, (key, rank), bytes);
+        let copied = copy(Arc::new(run.folder.ram())).or_else(|e| match is_bad_source(&e) {
+            true => {
+                copy(Arc::new(PeerTier::list_files(&run.peers, from, TierKind::Disk, Some(key))?))
+            }
+            false => Err(e),
+        });
+        match copied {
+            Ok(()) => {}
+            Err(e) if is_bad_source(&e) => result = Err(e),
+            Err(e) => return Err(e),
+        }
+    }
+    result?;
+    if store.purpose == Purpose::Rescue {
+        for rank in &store.ranks {
+            let tensors = read_manifest(disk, key, Rank(*rank), None)?.0.non_finite;
+            if !tensors.is_empty() {
+                mark_non_finite(disk, key, &tensors)?;
+            }
+        }
+    }
+    disk.confirm(&key.dir()) // Another thread may have written a shard a moment ago.
+}
+
+/// The bytes that must be free before `store` is written: for it, and for the steps that retention will add.
+/// This node's own ranks are assumed to have as many bytes as those of the sender.
+fn room_for(run: &RunReplicas, store: &Store) -> Result<u64> {
+    let own = run.folder.summary()?;
+    let rules = &own.rules;
+    let has_ranks = own.saved_in >= rules.attempt;
+    let steps = if rules.is_forced {
+        1
+    } else if store.purpose == Purpose::Repair {
+        2 + usize::from(has_ranks)
+    } else {
+        let best = rules.best.as_ref().map_or(0, |best| best.count);
+        let most = rules.keep_last.saturating_add(best).saturating_add(1);
+        let copies = own.shards.values().filter(|ranks| store.ranks.is_subset(ranks)).count();
+        let others = own.shards.values().filter(|ranks| !ranks.is_subset(&store.ranks)).count();
+        let for_own = if has_ranks { most.saturating_sub(others) } else { 0 };
+        most.saturating_sub(copies).max(1).saturating_add(for_own).min(STEPS_AHEAD_MAX)
+    };
+    Ok(store.bytes.saturating_mul(steps as u64))
+}
+
+/// A huge `keep_last` means "keep everything", and not that the disk must have room for so many steps.
+const STEPS_AHEAD_MAX: usize = 32;
+
+/// Copies one shard from `source` to this node's disk. Adds to `bytes` as it goes.
+pub(super) fn write_shard(
+    run: &RunReplicas,
+    source: Arc<dyn Tier>,
+    (key, rank): (&CheckpointKey, Rank),
+    bytes: &AtomicU64,
+) -> Result<()> {
+    let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
+    let (good, bad) =
+        copies(&[&*source], &CheckpointListing { key: key.clone(), listings }, rank, None)?;
+    if good.is_empty() {
+        let why = bad.into_iter().map(|bad| bad.why).collect();
+        return Err(Error::Lost { step: key.step, rank, why });
+    }
+    let is_remote = source.kind() == TierKind::Peer;
+    let shard = ShardReader::of(key.clone(), rank, vec![source], (good, bad), EventLog::default());
+    let giving_way = RESTORES.giving_way(Duration::MAX);
+    let on_block = |_, block: &[u8]| {
+        giving_way.wait(&SystemClock);
+        if is_remote {
+            run.peers.network.pace(block.len() as u64);
+        }
+        bytes.fetch_add(block.len() as u64, Ordering::Relaxed);
+        run.check_running()
+    };
+    let (disk, manifest) = (run.folder.writer()?, shard.manifest());
+    let payload = shard.payload();
+    let receipt =
+        disk.put(&key.file(&manifest.payload.file), &ObservedPayload::new(&payload, on_block))?;
+    publish_shard(&disk, &manifest.identity, shard.manifest_bytes(), receipt)
+}

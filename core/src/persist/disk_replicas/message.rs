@@ -1,0 +1,117 @@
+//! What agents send each other about disk replicas: one request and one reply, as JSON.
+//!
+//! They travel as the text of a `Decide` without an attempt, because the released messages cannot get new
+//! fields. An older agent refuses that, and so holds no disk replicas.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+
+use crate::{
+    catalog::disk_replicas::{Pins, Rules, Shards},
+    cluster::{Peers, unexpected_answer},
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    ids::{AttemptRef, Id},
+};
+
+const TOPIC: &str = "disk-replicas";
+
+/// What a node's disk has of a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) run_id: Option<Id>,
+    /// The attempts whose records are there, and those that had a complete checkpoint.
+    pub(super) records: BTreeSet<u32>,
+    pub(super) joined: BTreeSet<u32>,
+    /// The newest attempt that had saving ranks on the node, or 0.
+    pub(super) saved_in: u32,
+    pub(super) rules: Rules,
+    pub(super) pins: Pins,
+    pub(super) shards: Shards,
+    pub(super) sealed: BTreeSet<CheckpointKey>,
+    pub(super) non_finite: BTreeSet<CheckpointKey>,
+    /// The checkpoints that `gc` has deleted.
+    pub(super) collected: BTreeSet<CheckpointKey>,
+    /// The files with metrics and tags that came after a save.
+    pub(super) notes: BTreeSet<String>,
+}
+
+impl Summary {
+    pub(super) fn has(&self, key: &CheckpointKey, rank: u32) -> bool {
+        self.shards.get(key).is_some_and(|ranks| ranks.contains(&rank))
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Request {
+    pub(super) summary: Summary,
+    /// Set if a running job asks. If the receiver finds the sender's mark of this attempt in its own folder,
+    /// the two nodes share the folder.
+    pub(super) running: Option<AttemptRef>,
+    pub(super) store: Option<Store>,
+    /// The sender shares no shards with the receiver, and is not to become its peer.
+    pub(super) is_one_off: bool,
+}
+
+/// Asks the receiver to write these shards to its disk.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Store {
+    pub(super) key: CheckpointKey,
+    pub(super) ranks: BTreeSet<u32>,
+    /// The sum of their payloads.
+    pub(super) bytes: u64,
+    pub(super) purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    NewStep,
+    Repair,
+    Rescue,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    /// The receiver's disk, and how far it is with `Request::store`.
+    Summary(Box<Summary>, Progress),
+    SharedFolder,
+    /// The receiver has seen that its run folder was deleted. `saved_in` is as in [`Summary`].
+    Deleted {
+        saved_in: u32,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Progress {
+    Done,
+    /// So many bytes are written. The sender asks again.
+    Writing(u64),
+    /// The sender's own copy is damaged or gone, so no other node could store it either.
+    BadSource(String),
+}
+
+/// Sends a request to `node`.
+pub(super) fn ask(peers: &Peers, node: &str, request: &Request) -> Result<Reply> {
+    let text = Some(encode(request)?);
+    let decide = wire::Decide { name: TOPIC.into(), text, ..wire::Decide::default() };
+    match peers.ask(node, Ask::Decide(decide))? {
+        Answer::Decided(wire::Decided { text: Some(text) }) => decode(&text),
+        _ => Err(unexpected_answer(node)),
+    }
+}
+
+/// The request in `decide`, if it is about disk replicas.
+pub(crate) fn request_in(decide: &wire::Decide) -> Option<&str> {
+    decide.text.as_deref().filter(|_| decide.attempt.is_empty() && decide.name == TOPIC)
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Result<String> {
+    serde_json::to_string(message).map_err(|e| Error::Bug(format!("{TOPIC}: {e}")))
+}
+
+pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {
+    serde_json::from_str(text)
+        .map_err(|e| Error::invalid(format!("invalid message about disk replicas: {e}")))
+}

@@ -1,0 +1,121 @@
+//! Writes the newest step from RAM to disk after a node of the job was lost. The ranks cannot do that any
+//! more, because a step is sealed only after every rank has written its shard.
+//!
+//! A peer of the lost node asks all nodes what they have, and has each shard written by a node that has it in
+//! RAM. It rebuilds shards from parity itself. Then each of these nodes makes the second copy by its next
+//! check.
+//!
+//! # Invariants
+//!
+//! - The step is the one that a resume would choose.
+//! - It is marked as sealed only after all its shards are on disks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::AtomicU64},
+};
+
+use super::{
+    RunReplicas,
+    client::{Outcome, store_at},
+    holder::write_shard,
+    message::{Purpose, Request, Store, Summary},
+};
+use crate::{
+    catalog::{
+        attempt::Attempts,
+        commit::TierListing,
+        resume_point::{ResumeRequest, decide},
+        survey::{CheckpointListing, survey},
+    },
+    cluster::inventory::{Inventory, PeersTier},
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    ids::Rank,
+    tier::TierKind,
+    util::parallel::try_parallel_map,
+};
+
+/// How many nodes write at the same time.
+const NODES_AT_ONCE: usize = 256;
+
+/// `own` is what this node's disk has. `was_running`: the job has been active since this agent started.
+pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Result<()> {
+    let (peers, members) = (&run.peers, run.peers.members());
+    let is_resumed = peers.cluster.led(&peers.site).is_some_and(|led| {
+        led.record.attempt.number > own.rules.attempt && members.alive.contains(&led.node)
+    });
+    // Most often this node's RAM shows that there is nothing to do, and nobody has to be asked.
+    let is_on_disk =
+        survey(&[&run.folder.ram()])?.last().map(|CheckpointListing { key, listings }| {
+            own.sealed.contains(key)
+                && listings[0].manifests.iter().all(|rank| own.has(key, rank.0))
+        });
+    if is_resumed || is_on_disk.unwrap_or(!was_running || own.saved_in >= own.rules.attempt) {
+        return Ok(());
+    }
+    let (inventory, _) = Inventory::take(peers, &Vec::from_iter(members.alive.iter().cloned()));
+    let [rams, disks] = PeersTier::both(&inventory);
+    let attempts = Attempts::load(&[&disks, &rams])?;
+    let newest = decide(&[&rams, &disks], &disks, &attempts, &ResumeRequest::default())?;
+    let is_same_run = attempts.newest().map(|record| record.run_id) == own.run_id;
+    let Some(key) = newest.parent.filter(|_| is_same_run).map(|parent| parent.key()) else {
+        return Ok(());
+    };
+    let on_disks = TierListing::of(&disks, &key)?;
+    if on_disks.sealed && on_disks.missing(&newest.savers).is_empty() {
+        return Ok(());
+    }
+    let (mut places, mut writers) =
+        (inventory.places(&key), BTreeMap::<String, BTreeSet<u32>>::new());
+    for rank in newest.savers {
+        let places = places.remove(&rank).unwrap_or_default();
+        let node = match places.iter().find(|(_, kind)| *kind == TierKind::Disk).or(places.first())
+        {
+            Some((node, _)) => node.clone(),
+            None => {
+                let parity = Arc::new(PeersTier::of_parity(&inventory));
+                write_shard(run, parity, (&key, Rank(rank)), &AtomicU64::new(0))?;
+                peers.network.me()
+            }
+        };
+        writers.entry(node).or_default().insert(rank);
+    }
+    let (writers, mut summary) = (Vec::from_iter(writers), own.clone());
+    if ask_all(run, &writers, &key, &summary)?.contains(&true) {
+        summary.non_finite.insert(key.clone());
+    }
+    summary.sealed.insert(key.clone());
+    ask_all(run, &writers, &key, &summary)?;
+    tracing::info!(
+        "{}: a node of the job is gone; {key} is on disk now",
+        peers.site.destination.display()
+    );
+    Ok(())
+}
+
+/// Has each node store its ranks' shards. Returns for each whether it has found NaN or infinity.
+fn ask_all(
+    run: &RunReplicas,
+    writers: &[(String, BTreeSet<u32>)],
+    key: &CheckpointKey,
+    summary: &Summary,
+) -> Result<Vec<bool>> {
+    try_parallel_map(NODES_AT_ONCE, writers, |(node, ranks)| {
+        let store = Some(Store {
+            key: key.clone(),
+            ranks: ranks.clone(),
+            bytes: 0,
+            purpose: Purpose::Rescue,
+        });
+        let request = Request { summary: summary.clone(), store, is_one_off: true, running: None };
+        let why = match store_at(run, node, &request) {
+            Ok((Outcome::Failed(why), _)) => why,
+            Ok((_, theirs)) => return Ok(theirs.non_finite.contains(key)),
+            Err(e) => e.chain(),
+        };
+        Err(Error::invalid(format!(
+            "{key} is only in RAM, because {node} could not write it to disk: {why}"
+        )))
+    })
+}

@@ -1,0 +1,367 @@
+//! Disk replicas: a power cut together with the loss of a node costs no step that is on disk.
+
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tierkeep::{
+    StartOptions,
+    agent::server::Shares,
+    catalog::retention::Policy,
+    checkpointer::Checkpointer,
+    config::{Config, best::Mode, extra::ExtraConfig, redundancy::Redundancy},
+    ids::{Id, Step},
+    persist::save::Level,
+    restore::{gc, reader::Reader},
+};
+
+use crate::{
+    common::{self, Model, SMALL, read_whole, time::simulated_time, wait},
+    peers::world::{Job, World},
+};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+
+/// Longer than a node may be away before its copies are replaced.
+const REPAIRED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Starts one rank on each of `nodes`.
+fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&mut Config)) -> Job {
+    let (start, mut extra) = (Id::random().unwrap(), ExtraConfig::default());
+    extra.disk_replicas = setting;
+    let open = |(rank, node): (u32, &&str)| {
+        let mut config = world.config(node, rank, u32::try_from(nodes.len()).unwrap(), 1);
+        config.attempt_id = Some(start);
+        change(&mut config);
+        ((*node).to_owned(), Checkpointer::open_with(config, extra).unwrap())
+    };
+    Job { ckpts: (0..).zip(nodes).map(open).collect() }
+}
+
+/// Starts a job, which must resume from `step`.
+#[track_caller]
+fn start(world: &World, nodes: &[&str], step: u64, change: impl Fn(&mut Config)) -> Job {
+    let job = open(world, nodes, None, change);
+    assert_eq!(job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap()), vec![step; nodes.len()]);
+    job
+}
+
+/// Saves these steps. Step 2 has the lowest loss, which only rank 0 knows.
+fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Level) {
+    for step in steps {
+        job.each(|ckpt| {
+            let model = Model::at(ckpt.config().rank, &SMALL, step);
+            let mut request = model.request(step);
+            if ckpt.config().leads() {
+                request.meta.metrics.insert("loss".into(), step.abs_diff(2) as f64);
+            }
+            // SAFETY: the memory is read only during the call.
+            wait(&unsafe { ckpt.save(request) }.unwrap(), level);
+        });
+    }
+}
+
+/// Keeps the newest step, the best one and the multiples of 5.
+fn keep_some(config: &mut Config) {
+    (config.keep_last, config.keep_every) = (1, Some(5));
+    (config.keep_best, config.metric, config.mode) =
+        (Some(1), Some("loss".into()), Some(Mode::Min));
+}
+
+fn alive(world: &World) -> Vec<String> {
+    world.machines.lock().unwrap().keys().cloned().collect()
+}
+
+/// Cuts these nodes off from all others.
+fn disconnect(world: &World, nodes: &[String]) {
+    let all = alive(world);
+    let pairs =
+        nodes.iter().flat_map(|node| all.iter().map(move |other| (node.clone(), other.clone())));
+    world.cut.lock().unwrap().extend(pairs.filter(|(node, other)| node != other));
+}
+
+/// All nodes reboot and keep only their disks, and `dead` do not come back.
+fn cut_power(world: &Arc<World>, job: Option<Job>, dead: &[&str]) {
+    disconnect(world, &alive(world));
+    dead.iter().for_each(|node| world.lose(node));
+    alive(world).iter().for_each(|node| world.machine(node).host.end());
+    drop(job);
+    for node in alive(world) {
+        world.restart(&node, |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    }
+    world.cut.lock().unwrap().clear();
+}
+
+/// The steps of which a node's disk has a shard of `rank`.
+fn steps_on(world: &World, node: &str, rank: u32) -> BTreeSet<u64> {
+    let root = world.machine(node).destination();
+    let files = if root.exists() { common::files(&root) } else { Vec::new() };
+    let step = |file: &Path| file.parent()?.parent()?.file_name()?.to_str()?.parse().ok();
+    let is_payload = |file: &&std::path::PathBuf| {
+        file.file_name().unwrap().to_str().unwrap().starts_with(&format!("rank-{rank:06}-"))
+    };
+    files.iter().filter(is_payload).filter_map(|file| step(file)).collect()
+}
+
+/// Checks that each shard of these steps is on exactly two disks, and that no disk has another step.
+#[track_caller]
+fn assert_two_copies(world: &World, ranks: u32, steps: &[u64]) {
+    assert_two_copies_but(world, ranks, steps, None);
+}
+
+/// The same for three ranks with `keep_best`. A node that has applied retention before the leader's decision
+/// still has the step before the newest.
+#[track_caller]
+fn assert_kept(world: &World, steps: &[u64]) {
+    let late = steps.last().map(|newest| newest - 1).filter(|step| !steps.contains(step));
+    assert_two_copies_but(world, 3, steps, late);
+}
+
+#[track_caller]
+fn assert_two_copies_but(world: &World, ranks: u32, steps: &[u64], ignored: Option<u64>) {
+    for rank in 0..ranks {
+        let mut found: Vec<u64> =
+            alive(world).iter().flat_map(|node| steps_on(world, node, rank)).collect();
+        found.retain(|step| Some(*step) != ignored);
+        found.sort_unstable();
+        assert_eq!(
+            found,
+            steps.iter().flat_map(|step| [*step; 2]).collect::<Vec<_>>(),
+            "rank {rank}"
+        );
+    }
+}
+
+/// The node other than "a" whose disk has a shard of rank 0.
+fn holder(world: &World) -> String {
+    alive(world)
+        .into_iter()
+        .find(|node| node != "a" && !steps_on(world, node, 0).is_empty())
+        .unwrap()
+}
+
+fn settle() {
+    std::thread::sleep(Duration::from_secs(1));
+}
+
+fn messages(job: &Job) -> Vec<String> {
+    settle();
+    let all = job.ckpts.iter().flat_map(|(_, ckpt)| common::events(ckpt));
+    all.filter(|event| event.starts_with("no_disk_replicas")).collect()
+}
+
+#[test]
+fn disk_steps_survive_a_power_cut_and_the_loss_of_any_node() {
+    let Some(_time) = simulated_time() else { return };
+    for dead in NODES {
+        let world = World::new(&NODES);
+        let job = start(&world, &NODES, 0, |_| ());
+        train(&job, 1..=2, Level::Disk);
+        assert_eq!(world.fetched.load(Ordering::Relaxed), 0, "a second transfer");
+        cut_power(&world, Some(job), &[dead]);
+        world.begin("spare");
+        start(&world, &NODES.map(|node| if node == dead { "spare" } else { node }), 2, |_| ());
+    }
+}
+
+#[test]
+fn kept_steps_survive_the_loss_of_the_leaders_disk_and_the_next_retention() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = start(&world, &NODES, 0, keep_some);
+    train(&job, 1..=3, Level::Disk);
+    job.each(|ckpt| ckpt.pin(3, true).unwrap());
+    train(&job, 4..=7, Level::Disk);
+    settle();
+    assert_kept(&world, &[2, 3, 5, 7]);
+    cut_power(&world, Some(job), &["a"]);
+    world.begin("spare");
+    let job = start(&world, &["spare", "b", "c"], 7, keep_some);
+    train(&job, 8..=9, Level::Disk);
+    std::thread::sleep(REPAIRED_WITHIN);
+    assert_kept(&world, &[2, 3, 5, 9]);
+    cut_power(&world, Some(job), &["b"]);
+    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
+    how.wish.step = Some(Step(3));
+    open(&world, &["c", "spare"], None, keep_some).each(|ckpt| {
+        let found = ckpt.begin(&how).unwrap().unwrap();
+        assert_eq!(found.step().0, 3);
+        read_whole(&found, &SMALL).unwrap();
+    });
+}
+
+#[test]
+fn a_holder_without_ranks_follows_retention_also_after_an_absence() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = start(&world, &["a"], 0, keep_some);
+    train(&job, 1..=3, Level::Disk);
+    job.each(|ckpt| ckpt.pin(3, true).unwrap());
+    train(&job, 4..=6, Level::Disk);
+    settle();
+    assert_two_copies(&world, 1, &[2, 3, 5, 6]);
+    let away = holder(&world);
+    disconnect(&world, std::slice::from_ref(&away));
+    job.each(|ckpt| ckpt.pin(3, false).unwrap());
+    train(&job, 7..=8, Level::Disk);
+    std::thread::sleep(REPAIRED_WITHIN);
+    world.cut.lock().unwrap().clear();
+    settle();
+    // The steps that stay have got a third copy meanwhile.
+    assert_eq!(steps_on(&world, &away, 0), [2, 5].into());
+    assert_eq!(
+        alive(&world).iter().filter(|node| steps_on(&world, node, 0) == [2, 5, 8].into()).count(),
+        2
+    );
+}
+
+#[test]
+fn a_pin_by_rank_0_reaches_all_nodes() {
+    let Some(_time) = simulated_time() else { return };
+    let nodes = ["a", "b", "c", "d"];
+    let world = World::new(&nodes);
+    let job = start(&world, &nodes, 0, |config| config.keep_last = 1);
+    train(&job, [1], Level::Disk);
+    job.ckpts[0].1.pin(1, true).unwrap();
+    settle();
+    train(&job, 2..=3, Level::Disk);
+    settle();
+    assert_two_copies(&world, 4, &[1, 3]);
+}
+
+#[test]
+fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = start(&world, &["a"], 0, |config| config.keep_last = 5);
+    train(&job, 1..=3, Level::Disk);
+    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
+    how.wish.step = Some(Step(2));
+    job.each(|ckpt| read_whole(&ckpt.begin(&how).unwrap().unwrap(), &SMALL).unwrap());
+    train(&job, [4], Level::Disk);
+    job.each(common::close);
+    settle();
+    assert_two_copies(&world, 1, &[1, 2, 3, 4]);
+    let reader = Reader::open(&world.machine("a").destination(), None).unwrap();
+    let policy =
+        Policy { keep_last: 2, every: 1, keep_every: None, keep_hours: None, abandoned: true };
+    gc::collect(&reader, &gc::plan(&reader, &policy).unwrap(), Duration::ZERO).unwrap();
+    std::thread::sleep(REPAIRED_WITHIN);
+    assert_two_copies(&world, 1, &[2, 4]);
+    // The same for the whole run.
+    let holder = holder(&world);
+    std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
+    std::thread::sleep(10 * REPAIRED_WITHIN);
+    assert!(!world.machine(&holder).destination().exists());
+    assert_two_copies(&world, 1, &[]);
+}
+
+#[test]
+fn lost_copies_are_replaced_after_a_power_cut_without_a_job() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = start(&world, &NODES, 0, keep_some);
+    train(&job, 1..=6, Level::Disk);
+    settle();
+    cut_power(&world, Some(job), &["b"]);
+    std::thread::sleep(REPAIRED_WITHIN);
+    assert_kept(&world, &[2, 5, 6]);
+    // A node whose disk is new gets its copies back too.
+    world.lose("a");
+    world.begin("a");
+    std::thread::sleep(4 * REPAIRED_WITHIN);
+    assert_kept(&world, &[2, 5, 6]);
+    cut_power(&world, None, &["c"]);
+    start(&world, &["a"], 6, keep_some);
+}
+
+#[test]
+fn a_step_that_a_lost_node_left_in_ram_reaches_two_disks() {
+    let Some(_time) = simulated_time() else { return };
+    let nodes = ["a", "b", "c", "d"];
+    for (redundancy, dead) in [(Redundancy::Copies, "a"), (Redundancy::Xor { nodes: 4 }, "c")] {
+        let world = World::new(&nodes);
+        let change =
+            |config: &mut Config| (config.disk_every, config.redundancy) = (10, redundancy);
+        let job = start(&world, &nodes, 0, change);
+        train(&job, [10], Level::Disk);
+        train(&job, [11], Level::Peer);
+        settle();
+        world.lose(dead);
+        std::thread::sleep(REPAIRED_WITHIN);
+        assert_two_copies(&world, 4, &[10, 11]);
+        cut_power(&world, Some(job), &[]);
+        start(&world, &["d"], 11, change);
+    }
+}
+
+#[test]
+fn a_step_without_a_replica_in_ram_is_fetched_from_the_senders_disk() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));
+    job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+    train(&job, [1], Level::Disk);
+    cut_power(&world, Some(job), &["a"]);
+    start(&world, &["b"], 1, |_| ());
+}
+
+#[test]
+fn a_holder_that_hangs_delays_no_save() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));
+    let ckpt = &job.ckpts[0].1;
+    ckpt.begin(&StartOptions::default()).unwrap();
+    world.hanging.lock().unwrap().insert("b".into());
+    let first = Model::at(0, &SMALL, 1).save(ckpt, 1).unwrap();
+    assert!(first.poll(Level::Disk, true, Duration::from_secs(5)).unwrap());
+    train(&job, 2..=4, Level::Ram);
+    assert!(!first.poll(Level::Disk, false, Duration::ZERO).unwrap(), "the saves have waited");
+    wait(&first, Level::Disk);
+}
+
+#[test]
+fn one_line_says_why_a_run_has_no_disk_replicas() {
+    let Some(_time) = simulated_time() else { return };
+    let bucket = tempfile::tempdir().unwrap();
+    for why in ["is False", "has a bucket", "has no room", "is too old"] {
+        let world = World::new(&["a", "b"]);
+        match why {
+            "has a bucket" => {
+                *world.bucket.lock().unwrap() =
+                    Some(format!("file://{}/run", bucket.path().display()));
+            }
+            "has no room" => {
+                let mut shares = Shares::default();
+                shares.run_disk_bytes_max = Some(1);
+                world.machine("b").host.limit(shares);
+            }
+            "is too old" => world.no_disk_replicas.store(true, Ordering::Relaxed),
+            _ => {}
+        }
+        let job = open(&world, &["a", "a"], (why == "is False").then_some(false), |_| ());
+        job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+        train(&job, 1..=3, Level::Disk);
+        let lines = messages(&job);
+        assert!(lines.len() == 1 && lines[0].contains(why), "{why}: {lines:?}");
+        assert!(steps_on(&world, "b", 0).is_empty());
+    }
+}
+
+#[test]
+fn nodes_that_share_the_folder_make_no_disk_replicas() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    let folder = world.machine("a").destination();
+    std::fs::create_dir(&folder).unwrap();
+    std::os::unix::fs::symlink(&folder, world.machine("b").destination()).unwrap();
+    let job = start(&world, &["a", "b"], 0, |_| ());
+    train(&job, 1..=2, Level::Disk);
+    let lines = messages(&job);
+    assert!(lines.len() == 1 && lines[0].contains("share the run's folder"), "{lines:?}");
+    assert!(!folder.join("_replicas").exists());
+}
