@@ -156,7 +156,9 @@ impl BucketLane {
         let (context, schedule) = (&self.context, &self.context.schedule);
         let is_chosen = step.is_multiple_of(self.settings.every)
             || schedule.is_last(step)
-            || context.kept.is_due(Lane::Bucket, step);
+            || context.kept.is_due(Lane::Bucket, step)
+            // Ranks whose own disks have it have offered it already, and wait for the leader's choice.
+            || (context.is_parent(step) && context.decisions.is_spread());
         match context.is_bucket_only() {
             true => is_chosen || context.is_parent(step) || schedule.is_hurried(step),
             false => (is_chosen || schedule.is_draining()) && context.is_due_for_disk(step),

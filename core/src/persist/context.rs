@@ -12,6 +12,7 @@ use std::{
 };
 
 use super::{
+    earlier::{EarlierSteps, sources::ShardSources},
     kept::{KeptSteps, Reason},
     save::{Level, Save},
 };
@@ -55,6 +56,8 @@ pub(crate) struct PersistContext {
     pub(crate) is_embedded: bool,
     pub(crate) schedule: Schedule,
     pub(crate) kept: KeptSteps,
+    pub(crate) earlier: EarlierSteps,
+    pub(crate) sources: ShardSources,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) resuming: Resuming,
 }

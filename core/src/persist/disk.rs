@@ -133,6 +133,8 @@ impl DiskLane {
         self.mark_sealed_shards(step);
         let mut state = locked(&self.state);
         state.chosen = Some(step);
+        // This node's mark does not show that the disks have all shards.
+        state.parent_waits |= self.context.is_parent(step);
         if sealed {
             state.sealed = Some(step);
         } else if !gave_up {
@@ -271,11 +273,7 @@ impl DiskLane {
             }
             now.step
         };
-        let done = match &self.shards.get(step) {
-            None => self.has_own_shard(step),
-            Some(shard) => self.write(shard),
-        };
-        match done {
+        match self.write_all(step) {
             Ok(()) => {
                 let has_non_finite = self.has_non_finite(step);
                 if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
@@ -310,27 +308,36 @@ impl DiskLane {
         self.context.signal.notify();
     }
 
-    /// Succeeds if the disk already has this rank's shard of `step`, because the rank restored it from there
-    /// or wrote it before its owner died. Then no slot is needed.
-    fn has_own_shard(&self, step: u64) -> Result<()> {
-        let listing = TierListing::of(&*self.context.disk, &self.context.key_of(step))?;
-        if listing.manifests.contains(&Rank(self.context.config.rank)) {
-            return Ok(());
+    /// Writes the shards of `step` that this rank is in charge of.
+    fn write_all(&self, step: u64) -> Result<()> {
+        let (disk, key) = (&*self.context.disk, self.context.key_of(step));
+        let is_earlier = self.context.is_earlier(step);
+        if is_earlier && self.context.decisions.is_spread() && TierListing::of(disk, &key)?.deleted
+        {
+            // The earlier start had begun to delete this checkpoint on this node's disk, when the leader of
+            // this start chose it from other copies.
+            disk.delete(&key.file(TOMBSTONE))?;
         }
-        Err(Error::Skipped { step: Step(step), why: "this rank has no shard of the step".into() })
+        let in_slot = self.shards.get(step);
+        for rank in self.context.own_shards(step)? {
+            match in_slot.as_ref().filter(|shard| shard.identity.rank == rank.0) {
+                Some(shard) => self.write(shard)?,
+                None if is_earlier => self.context.copy_to_disk(&key, rank)?,
+                // The rank wrote it before its owner died.
+                None if TierListing::of(disk, &key)?.has(rank) => {}
+                None => {
+                    let why = "this rank has no shard of the step".into();
+                    return Err(Error::Skipped { step: Step(step), why });
+                }
+            }
+        }
+        Ok(())
     }
 
     fn write(&self, shard: &Shard) -> Result<()> {
         let disk = &*self.context.disk;
         let rank = Rank(shard.identity.rank);
-        let listing = TierListing::of(disk, &shard.key)?;
-        if listing.deleted && self.context.decisions.is_spread() && !self.context.is_own(&shard.key)
-        {
-            // The earlier start had begun to delete this checkpoint on this node's disk, when the leader of
-            // this start chose it from other copies.
-            disk.delete(&shard.key.file(TOMBSTONE))?;
-        }
-        if !listing.manifests.contains(&rank) {
+        if !TierListing::of(disk, &shard.key)?.has(rank) {
             drop_shard(disk, &shard.key, rank)?;
             let begun = self.context.clock.monotonic();
             let name = shard.key.file(&shard.identity.payload_name());
@@ -381,7 +388,9 @@ impl DiskLane {
         if self.is_sealed(&key)? {
             return self.was_sealed(step, &key).map(|()| true);
         }
-        match gather(&*self.context.disk, &key, &self.context.config.savers)? {
+        let others = self.context.other_savers(step)?;
+        let savers = others.as_deref().unwrap_or(&self.context.config.savers);
+        match gather(&*self.context.disk, &key, savers)? {
             Gathered::Complete(complete) => {
                 self.check_fence()?;
                 if !self.context.lifecycle.is_fenced() {

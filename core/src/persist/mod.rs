@@ -4,6 +4,7 @@
 //! One `Persister` belongs to one rank and one start of the job. It consists of:
 //! - `persist::shards`: what lies in the slots, complete or not
 //! - `persist::kept`: the steps that no lane may skip
+//! - `persist::earlier`: the checkpoints of earlier starts that this start copies
 //! - `persist::disk`, `persist::peers`, `persist::bucket`: one lane a tier, each with its own state, lock
 //!   and thread
 //!
@@ -30,6 +31,7 @@ pub(crate) mod context;
 mod disk;
 pub(crate) mod disk_replicas;
 mod drain;
+pub(crate) mod earlier;
 mod follower;
 pub(crate) mod kept;
 pub(crate) mod peers;
@@ -111,8 +113,24 @@ impl Persister {
             persister.resume_marks()?;
             persister.bucket.as_ref().map_or(Ok(()), |bucket| bucket.resume())?;
             persister.disk.resume()?;
+            persister.choose_parent();
         }
         Ok(Arc::new(persister))
+    }
+
+    /// With agents, the leader chooses the checkpoint that this start resumed from before other ranks can
+    /// join, and they read that choice before their trainers can close. After an error the threads do it.
+    fn choose_parent(&self) {
+        let Some(peers) = self.peers.as_ref().filter(|_| self.context.record.parent.is_some())
+        else {
+            return;
+        };
+        if self.shards.lock().shards.values().any(|shard| self.context.is_own(&shard.key)) {
+            return; // This start continues under a new owner, and has saved since.
+        }
+        if let Err(e) = self.disk.choose().and(peers.choose_parent()) {
+            tracing::debug!("could not choose the resumed step for its copies: {}", e.chain());
+        }
     }
 
     pub(crate) fn decisions(&self) -> &Decisions {

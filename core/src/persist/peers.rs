@@ -5,6 +5,9 @@
 //! shard of that step to as many nodes as it should have replicas, and reports when they hold it. After all
 //! ranks have reported, the step survives the loss of nodes.
 //!
+//! The first step is the one that this start resumed from, wherever it came from and whichever ranks
+//! saved it.
+//!
 //! Owns the step that is being sent, and which nodes hold this rank's shards. Does not own where replicas
 //! belong (`cluster::placement`) or how bytes travel (`cluster::send`).
 //!
@@ -15,6 +18,7 @@
 //! - If a holder is lost, is full or refuses, the next node of the placement replaces it. After the
 //!   deadline the step fails, and the error names what was missing.
 
+mod adopted;
 mod for_disk;
 mod holders;
 mod last_copy;
@@ -78,6 +82,8 @@ struct ReplicaProgress {
     whole: Option<CheckpointKey>,
     /// The receipts for the shard that this rank sent last.
     receipts: Vec<PeerReceipt>,
+    adopted: adopted::AdoptedReceipts,
+    has_released_adopted: bool,
     /// The step before `whole`, and the nodes that have confirmed that they hold `whole`. It is set while
     /// some holder has not confirmed it: until then the others keep the older step.
     unsure: Option<(CheckpointKey, BTreeSet<String>)>,
@@ -179,11 +185,40 @@ impl PeerLane {
         self.replicas
     }
 
-    /// How many of the nodes in `alive` hold the shard that was sent last. Parity counts as one.
+    /// How many of the nodes in `alive` hold each of the shards that were sent last. Parity counts as one.
     pub(super) fn copies(&self, alive: &BTreeSet<String>) -> usize {
         let state = locked(&self.state);
         let parity = usize::from(state.has_parity && state.whole.is_some() && !state.trouble);
-        parity + state.receipts.iter().filter(|receipt| alive.contains(&receipt.node)).count()
+        let count = |all: &Vec<PeerReceipt>| all.iter().filter(|r| alive.contains(&r.node)).count();
+        let sent = state.adopted.values().chain([&state.receipts]).filter(|all| !all.is_empty());
+        // A new rank has no shard of the step that it resumed from, so it lacks no replica.
+        let is_new = self.context.earlier.parent_has_other_savers
+            && !state.has_parity
+            && state.whole.as_ref().is_some_and(|key| !self.context.is_own(key));
+        parity + sent.map(count).min().unwrap_or(if is_new { self.replicas } else { 0 })
+    }
+
+    /// True while closing has to wait for this lane. It does not wait for nodes that are not there, only to
+    /// send them the step that this start resumed from.
+    pub(super) fn is_busy(&self) -> bool {
+        let Some(step) = self.now() else { return false };
+        let has_trouble = locked(&self.state).trouble;
+        !self.context.is_parent(step) || (!has_trouble && self.peers.members().alive.len() > 1)
+    }
+
+    /// Chooses the step that this start resumed from, or reads that choice.
+    pub(super) fn choose_parent(&self) -> Result<bool> {
+        Ok(self.replicas > 0 && self.choose()?)
+    }
+
+    /// The step that this start resumed from, unless it has saved a newer one. A start that saves a step
+    /// again must leave the replicas of the old one in place, so it sends nothing older.
+    fn parent_to_send(&self) -> Result<Option<u64>> {
+        let record = &self.context.record;
+        let Some(parent) = record.parent.filter(|_| !record.replaces) else { return Ok(None) };
+        let has_newer = self.shards.lock().shards.keys().any(|step| *step > parent.step)
+            || self.context.decisions.copied()? > Some(parent.step);
+        Ok((!has_newer).then_some(parent.step))
     }
 
     /// The leader chooses the next step for other nodes, and the other ranks read its choice.
@@ -196,7 +231,10 @@ impl PeerLane {
         let newer = |step: &u64| before.is_none_or(|before| *step > before);
         let next = match leads {
             true if !is_idle => None,
-            true => self.shards.lock().complete_steps().filter(newer).max(),
+            true => {
+                let parent = if before.is_none() { self.parent_to_send()? } else { None };
+                self.shards.lock().complete_steps().chain(parent).filter(newer).max()
+            }
             // A newer choice means that the leader has finished with the older step: it is complete or has
             // failed.
             false => decisions.copied()?.filter(newer),
@@ -227,7 +265,7 @@ impl PeerLane {
         Ok(true)
     }
 
-    /// Sends this rank's shard of the chosen step.
+    /// Sends this rank's shards of the chosen step.
     fn send_own(&self) -> Result<bool> {
         let (step, deadline) = {
             let state = locked(&self.state);
@@ -240,15 +278,7 @@ impl PeerLane {
             return Ok(false);
         }
         let (rank, decisions) = (self.context.config.rank, &self.context.decisions);
-        let done = self.own_shard(step).and_then(|shard| {
-            let why = "a newer step took its slot".into();
-            let shard = shard.ok_or(Error::Skipped { step: Step(step), why })?;
-            match self.make_parity(&shard.key, &deadline)? {
-                None => Ok((None, self.send_shard(&shard, &deadline)?)),
-                parity => Ok((parity, Vec::new())),
-            }
-        });
-        match done {
+        match self.protect(step, &deadline) {
             Ok((parity, receipts)) => {
                 let has_parity = parity.is_some();
                 match parity {
@@ -283,7 +313,7 @@ impl PeerLane {
 
     /// Sends a shard to the nodes that the placement chooses, until it has all its replicas.
     fn send_shard(&self, shard: &OwnShard<'_>, deadline: &Deadline) -> Result<Vec<PeerReceipt>> {
-        let (key, rank) = (&shard.key, Rank(self.context.config.rank));
+        let (key, rank) = (&shard.key, shard.rank);
         let manifest = decode(&shard.manifest, "a manifest in RAM", key, rank)?;
         let begun = self.context.clock.monotonic();
         let mut receipts: Vec<PeerReceipt> = Vec::new();
@@ -371,7 +401,7 @@ impl PeerLane {
             let keep = self.needed_by(node);
             let outbound = Outbound {
                 key: &shard.key,
-                rank: Rank(self.context.config.rank),
+                rank: shard.rank,
                 manifest: &shard.manifest,
                 payload: &manifest.payload,
                 source: shard,

@@ -25,7 +25,7 @@ impl Persister {
             || shards.watched.values().any(Save::is_open)
             || self.disk.now().is_some()
             || self.is_sending()
-            || self.peers.as_ref().is_some_and(|peers| peers.now().is_some())
+            || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
     }
 
     /// The trainer has read the checkpoint that it resumes from, or will not read it.

@@ -248,33 +248,32 @@ impl LocalSession {
             found.slot = storage.pool.find(&found.key).and_then(|slot| slot.map().cloned());
             found
         });
-        let ParentDurability { on_disk, in_bucket, whole_in_bucket, is_others } = started.stands;
+        let ParentDurability { on_disk, in_bucket, whole_in_bucket, is_others, stays } =
+            started.stands;
+        let on_disk =
+            on_disk && !started.elsewhere.has_shard_on_no_disk(started.record.savers.len());
         // A checkpoint in the bucket is durable, so no slot waits to bring it to disk.
-        let in_ram = keep.is_some() && !on_disk && !whole_in_bucket && !is_others;
+        let in_ram = keep.is_some() && !on_disk && !whole_in_bucket && !stays;
         let waits = in_ram && !storage.config.is_bucket_only();
         let step = keep.as_ref().map(|key| key.step.0);
         // A shard that is not durable goes to disk from its slot. Replicas are sent from the slot in
         // either case.
+        let is_own = |found: &&ShardReader| found.rank.0 == storage.config.rank;
         let resumed =
-            restorable.as_ref().filter(|_| in_ram || (storage.replicas() > 0 && !is_others));
+            restorable.as_ref().filter(is_own).filter(|_| in_ram || storage.replicas() > 0);
         let resumed = resumed.and_then(|found| resumed_shard(&storage.pool, found));
         let resumed = resumed.into_iter().collect();
         let record = started.record.clone();
         let found = ResumeState {
             parent_waits: waits,
-            parent_stays_in_ram: is_others && !is_durable,
+            parent_stays_in_ram: stays && !is_durable,
+            parent_has_other_savers: is_others,
             first_for_bucket: step.filter(|_| storage.lacks_in_bucket(started.stands)),
             in_bucket: step.filter(|_| in_bucket),
             shards: resumed,
             is_read: true,
         };
-        let mut elsewhere = started.elsewhere;
-        if is_others {
-            // The fallback stays until replicas of the resumed checkpoint are on other nodes again. In
-            // this case no rank would send them, so the fallback would stay for ever.
-            elsewhere.fallback = None;
-        }
-        let persister = self.run(started.record, elsewhere, found)?;
+        let persister = self.run(started.record, started.elsewhere, found)?;
         if let Some(kept) = persister.decisions().kept_here().filter(|_| storage.config.leads()) {
             self.join_as_leader(kept)?;
             self.announce(&record)?;

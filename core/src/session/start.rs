@@ -107,6 +107,14 @@ pub(crate) struct KnownReplicas {
     pub(crate) places: BTreeMap<u32, Vec<(String, TierKind)>>,
 }
 
+impl KnownReplicas {
+    /// True if the leader saw a shard of the resumed checkpoint on no disk. `savers` is their number.
+    pub(crate) fn has_shard_on_no_disk(&self, savers: usize) -> bool {
+        let is_on_disk = |places: &&Vec<(_, _)>| places.iter().any(|at| at.1 == TierKind::Disk);
+        !self.places.is_empty() && self.places.values().filter(is_on_disk).count() < savers
+    }
+}
+
 /// How often a rank looks for the leader's record in a shared directory.
 const POLL: Duration = Duration::from_millis(10);
 
@@ -353,9 +361,11 @@ pub(crate) struct ParentDurability {
     /// The bucket has the shards of all ranks. The seal may be missing, because the process that sent
     /// the last shard may have died before it wrote the seal.
     pub(crate) whole_in_bucket: bool,
-    /// The ranks that save now are not those that saved this checkpoint, so no rank copies it to other
-    /// tiers. It stays where it is until a newer checkpoint is complete.
+    /// The ranks that save now are not those that saved this checkpoint.
     pub(crate) is_others: bool,
+    /// The same in a job without other nodes. No rank copies the checkpoint to other tiers then: it stays
+    /// where it is until a newer one is complete.
+    pub(crate) stays: bool,
 }
 
 impl ParentDurability {
@@ -372,7 +382,11 @@ impl ParentDurability {
         let disk = TierListing::of(&*storage.disk, &key)?;
         let on_disk = disk.sealed && !disk.deleted;
         let whole_in_bucket = in_bucket || bucket == Some(InBucket::Complete);
-        Ok(Self { on_disk, in_bucket, whole_in_bucket, is_others: savers != record.savers })
+        let is_others = savers != record.savers;
+        let stays = is_others && storage.peers.is_none();
+        // The mark on a node's own disk says nothing about the shards that its ranks adopt.
+        let on_disk = on_disk && (stays || !is_others);
+        Ok(Self { on_disk, in_bucket, whole_in_bucket, is_others, stays })
     }
 }
 
@@ -406,6 +420,6 @@ impl RankStorage {
     /// known.
     pub(crate) fn lacks_in_bucket(&self, stands: ParentDurability) -> bool {
         let is_source = stands.on_disk || stands.whole_in_bucket || self.config.is_bucket_only();
-        self.bucket.is_some() && is_source && !stands.in_bucket && !stands.is_others
+        self.bucket.is_some() && is_source && !stands.in_bucket && !stands.stays
     }
 }

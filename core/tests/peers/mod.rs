@@ -12,6 +12,7 @@ mod heal;
 mod next_start;
 mod older;
 mod prefetch;
+mod resumed;
 mod silent;
 mod kept;
 mod killed;

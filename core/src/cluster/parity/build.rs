@@ -31,14 +31,13 @@ use crate::{
 /// How often the chunks of a row are fetched if their XOR is wrong. A bit may have flipped on the way.
 const TRIES: usize = 3;
 
-/// The nodes of a group, sorted by name, each with its saving ranks.
+/// The nodes of a group, sorted by name, each with the ranks whose shards it has.
 pub(crate) type Group = Vec<(String, Vec<u32>)>;
 
 /// Makes this node's parity of `key` in `ram`. `progress` gets the bytes that were fetched for each row, and
 /// may end the work.
 ///
-/// Returns `<ranks of the group>:<hash of the layout>`. The checkpoint is safe once that many ranks have
-/// reported the same.
+/// Returns the hash of the layout.
 ///
 /// # Errors
 /// A node of the group does not answer, does not have its shards yet, or has damaged ones; or RAM is full.
@@ -73,7 +72,7 @@ pub(crate) fn build(
     let body =
         serde_json::to_vec(&layout).map_err(|e| Error::Bug(format!("parity layout: {e}")))?;
     let hash = &sha256(&body)[..16];
-    let (stem, digest) = (Stem::new(key, hash), format!("{}:{hash}", shards.len()));
+    let stem = Stem::new(key, hash);
     ram.create(&stem.layout(), &record::seal(&body))?;
     let before = (holder + group.len() - 1) % group.len();
     for (rank, (_, bytes)) in group[before].1.iter().zip(&manifests[before]) {
@@ -86,7 +85,7 @@ pub(crate) fn build(
         let len = (0..).map_while(end).last().unwrap_or(0);
         drop(ram.put(&stem.rows(holder), &Rows { key, layout, holder, len, shards, progress })?);
     }
-    Ok(digest)
+    Ok(hash.into())
 }
 
 /// Reads manifests on a node, each with its tier. A rank that has restored from disk has no shard in RAM.
@@ -94,6 +93,9 @@ fn read_manifests(peers: &Peers, node: &str, names: &[String]) -> Result<Vec<(Ti
     let read = |kind, names: &[String]| -> Result<Vec<_>> {
         Ok(read_all(peers, node, kind, names)?.into_iter().map(|bytes| (kind, bytes)).collect())
     };
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
     match read(TierKind::Ram, names) {
         Err(e) if e.is_not_found() => {
             let one = |name| read(TierKind::Ram, name).or_else(|_| read(TierKind::Disk, name));

@@ -50,7 +50,8 @@ impl BucketLane {
         if TierListing::of(tier, key)?.sealed {
             return Ok(());
         }
-        match gather(tier, key, &self.context.config.savers)? {
+        let others = self.context.other_savers(key.step.0)?;
+        match gather(tier, key, others.as_deref().unwrap_or(&self.context.config.savers))? {
             Gathered::Complete(complete) => {
                 self.check_fence(tier)?;
                 complete.seal(tier).map(drop)

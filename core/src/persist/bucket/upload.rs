@@ -37,7 +37,9 @@ impl BucketLane {
             return Ok(false);
         }
         let key = self.context.key_of(step);
-        match self.send_shard(&key) {
+        let ranks = self.context.own_shards(step);
+        match ranks.and_then(|all| all.into_iter().try_for_each(|rank| self.send_shard(&key, rank)))
+        {
             Ok(()) => {
                 let mut state = locked(&self.state);
                 state.trouble = None;
@@ -82,15 +84,17 @@ impl BucketLane {
         }
     }
 
-    fn send_shard(&self, key: &CheckpointKey) -> Result<()> {
+    fn send_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<()> {
         self.keep_records()?;
-        let rank = Rank(self.context.config.rank);
         if has_manifest(&*self.tier, key, rank)? {
             return Ok(());
         }
         let begun = self.context.clock.monotonic();
         let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
-        let shard = reader.shard(key, rank)?;
+        let shard = match self.context.is_own(key) {
+            true => reader.shard(key, rank)?,
+            false => self.context.find_shard(key, rank)?,
+        };
         let identity = &shard.manifest().identity;
         let save = locked(&self.state).saves.get(&key.step.0).cloned();
         let whole = shard.payload();

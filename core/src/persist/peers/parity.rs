@@ -27,17 +27,18 @@ use crate::{
 };
 
 impl PeerLane {
-    /// How long `step` may take. The parity of the step that the job resumed from has to wait until lost
-    /// shards are rebuilt, which reads several times their bytes.
+    /// How long `step` may take. The step that the job resumed from has to wait until lost shards are rebuilt
+    /// from parity, which reads several times their bytes, and until adopted shards are on this node.
     pub(super) fn time_for(&self, step: u64) -> Duration {
-        let config = &self.context.config;
-        match config.redundancy != Redundancy::Copies && self.context.is_parent(step) {
+        let (config, earlier) = (&self.context.config, &self.context.earlier);
+        let may_wait = config.redundancy != Redundancy::Copies || earlier.parent_has_other_savers;
+        match may_wait && self.context.is_parent(step) {
             true => config.peer_wait.max(config.disk_wait),
             false => config.peer_wait,
         }
     }
 
-    /// Returns the digest to report, or `None` if the job has whole replicas.
+    /// Returns the digest to report, or `None` if the job has whole replicas or the group has no shard.
     pub(super) fn make_parity(
         &self,
         key: &CheckpointKey,
@@ -53,7 +54,7 @@ impl PeerLane {
                 Err(e) => Err(e),
             };
             let trouble = match made {
-                Ok(digest) => return Ok(Some(digest)),
+                Ok(digest) => return Ok(digest),
                 Err(e @ (Error::Damaged { .. } | Error::Budget { .. })) => return Err(e),
                 Err(e) => e,
             };
@@ -78,10 +79,15 @@ impl PeerLane {
         }
     }
 
-    fn try_parity(&self, key: &CheckpointKey, group: &Group) -> Result<String> {
+    fn try_parity(&self, key: &CheckpointKey, group: &Group) -> Result<Option<String>> {
+        let reporting: usize = group.iter().map(|(_, ranks)| ranks.len()).sum();
+        let group = &self.group_for(key.step.0, group)?;
+        if group.iter().all(|(_, shards)| shards.is_empty()) {
+            return Ok(None);
+        }
         let mut built = locked(&self.node.parity);
         if let Some((_, digest)) = built.as_ref().filter(|(built, _)| built == key) {
-            return Ok(digest.clone());
+            return Ok(Some(digest.clone()));
         }
         let mut needed = self.needed_by(&self.peers.network.me());
         needed.push(key.clone());
@@ -102,10 +108,12 @@ impl PeerLane {
             self.context.lifecycle.check()
         };
         let begun = self.context.clock.monotonic();
-        let digest = build(&self.peers, &*self.context.ram, (key, group), &progress)?;
+        let hash = build(&self.peers, &*self.context.ram, (key, group), &progress)?;
+        // The checkpoint is safe once so many ranks have reported the same layout.
+        let digest = format!("{reporting}:{hash}");
         let took = self.context.clock.monotonic().saturating_sub(begun);
         add(&counters.peer_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-        Ok(built.insert((key.clone(), digest)).1.clone())
+        Ok(Some(built.insert((key.clone(), digest)).1.clone()))
     }
 
     /// Deletes this node's parity, but for the `needed` checkpoints and newer ones.

@@ -30,7 +30,8 @@ impl PeerLane {
         let (whole, receipts) = {
             let state = locked(&self.state);
             let whole = state.whole.as_ref().filter(|_| state.now.is_none());
-            (whole.map(|key| key.step.0), state.receipts.clone())
+            let receipts = state.adopted.values().flatten().chain(&state.receipts);
+            (whole.map(|key| key.step.0), receipts.cloned().collect::<Vec<_>>())
         };
         let Some(step) = whole else { return Ok(false) };
         let members = self.peers.members();
@@ -53,19 +54,23 @@ impl PeerLane {
             }
             state.below = Some(now);
         }
-        let Some(shard) = self.own_shard(step)? else { return Ok(false) };
+        let key = self.context.key_of(step);
+        if !self.context.is_parent(step) && self.shards.get(step).is_none() {
+            return Ok(false);
+        }
         let deadline = Deadline::after(&*self.context.clock, REPAIR_WITHIN);
-        // Nodes that already hold the shard answer at once, without a transfer.
-        let receipts = self.send_shard(&shard, &deadline)?;
+        // Nodes that already hold a shard answer at once, without a transfer.
+        let (_, receipts) = self.protect(step, &deadline)?;
         let mut state = locked(&self.state);
-        if state.whole.as_ref() == Some(&shard.key) {
+        if state.whole.as_ref() == Some(&key) {
             state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));
             // The nodes that stay may be full. Then try again later.
-            let stay = receipts.iter().all(|receipt| members.staying.contains(&receipt.node));
+            let mut all = state.adopted.values().flatten().chain(&receipts);
+            let stay = all.all(|receipt| members.staying.contains(&receipt.node));
             state.receipts = receipts;
             state.below = (!stay).then_some(now + FULL_PAUSE);
             if stay {
-                tracing::info!("{} has all its replicas again", shard.key);
+                tracing::info!("{key} has all its replicas again");
             }
         }
         Ok(true)

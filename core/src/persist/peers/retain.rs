@@ -74,6 +74,7 @@ impl PeerLane {
     /// Tells nodes that hold only steps older than `key` to free them, because `key` is
     /// safe on other nodes.
     pub(super) fn release_older(&self, key: &CheckpointKey) {
+        self.release_adopted(key);
         let before: Vec<String> = {
             let copies = locked(&self.state);
             // This node holds the shard in its own slots, not as a replica.

@@ -1,4 +1,5 @@
-//! This rank's shard on its way to other nodes: from its slot or, after a restore from disk, from there.
+//! This rank's shard on its way to other nodes: from its slot or, if it is of the step that this start
+//! resumed from, from any file of this node.
 
 use std::sync::Arc;
 
@@ -8,12 +9,13 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::{context::Lifecycle, save::Save},
-    tier::{Source, memory::slot::SlotPayload, read_manifest},
+    tier::{Source, memory::slot::SlotPayload},
 };
 
 /// Reading fails once the `Persister` is stopped.
 pub(super) struct OwnShard<'a> {
     pub(super) key: CheckpointKey,
+    pub(super) rank: Rank,
     pub(super) manifest: Arc<Vec<u8>>,
     pub(super) save: Save,
     payload: Stored,
@@ -22,27 +24,31 @@ pub(super) struct OwnShard<'a> {
 
 enum Stored {
     InSlot(SlotPayload),
-    OnDisk(Box<dyn Source>),
+    InFile(Box<dyn Source>),
 }
 
 impl PeerLane {
     /// `None` if a newer step has taken the slot.
-    pub(super) fn own_shard(&self, step: u64) -> Result<Option<OwnShard<'_>>> {
-        let (key, disk) = (self.context.key_of(step), &*self.context.disk);
-        let (manifest, save, payload) = match self.shards.get(step) {
+    pub(super) fn own_shard(&self, step: u64, rank: Rank) -> Result<Option<OwnShard<'_>>> {
+        let key = self.context.key_of(step);
+        let in_slot = self.shards.get(step).filter(|shard| shard.identity.rank == rank.0);
+        let (manifest, save, payload) = match in_slot {
             Some(shard) => (shard.manifest, shard.save, Stored::InSlot(shard.payload)),
             None if self.context.is_parent(step) => {
-                let (manifest, bytes) =
-                    read_manifest(disk, &key, Rank(self.context.config.rank), None)?;
-                (
-                    bytes.into(),
-                    Save::new(step),
-                    Stored::OnDisk(disk.open(&key.file(&manifest.payload.file))?),
-                )
+                let here = self.context.bring_here(&key, rank)?;
+                let manifest = here.manifest_bytes().to_vec().into();
+                (manifest, Save::new(step), Stored::InFile(here.open_first()?))
             }
             None => return Ok(None),
         };
-        Ok(Some(OwnShard { key, manifest, save, payload, lifecycle: &self.context.lifecycle }))
+        Ok(Some(OwnShard {
+            key,
+            rank,
+            manifest,
+            save,
+            payload,
+            lifecycle: &self.context.lifecycle,
+        }))
     }
 }
 
@@ -50,7 +56,7 @@ impl Source for OwnShard<'_> {
     fn len(&self) -> u64 {
         match &self.payload {
             Stored::InSlot(payload) => payload.len,
-            Stored::OnDisk(file) => file.len(),
+            Stored::InFile(file) => file.len(),
         }
     }
 
@@ -65,7 +71,7 @@ impl Source for OwnShard<'_> {
         self.lifecycle.check()?;
         match &self.payload {
             Stored::InSlot(payload) => payload.read_into(offset, into),
-            Stored::OnDisk(file) => file.read_at(offset, into),
+            Stored::InFile(file) => file.read_at(offset, into),
         }
     }
 }

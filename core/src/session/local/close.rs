@@ -115,8 +115,7 @@ impl LocalSession {
                     persister.stop(fenced.as_ref());
                 }
             }
-            // On several nodes, this node's disk does not tell whether the others have the checkpoint.
-            let stays = running.parent_stays_in_ram && !self.storage.is_spread();
+            let stays = running.parent_stays_in_ram;
             let parent = running.record.parent.filter(|_| stays).map(|parent| parent.key());
             let has_time = ending == CloseMode::Done && !self.storage.is_hosted;
             let stopped = running.join(&self.storage, if has_time { DONE_WAIT } else { STOP_WAIT });

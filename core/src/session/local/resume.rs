@@ -8,7 +8,10 @@
 
 use super::{LocalSession, ResumeState};
 use crate::{
-    catalog::attempt,
+    catalog::{
+        attempt,
+        survey::{CheckpointListing, survey},
+    },
     cluster::shared::ask_who_leads,
     error::{Error, Result},
     format::{manifest::facts::ShardFacts, paths::CheckpointKey},
@@ -36,8 +39,13 @@ impl LocalSession {
         attempt::claim(&*storage.disk, &record.attempt, rank, &storage.nonce)?;
         self.set_decisions(decisions);
         let stands = ParentDurability::of(storage, &record)?;
-        let durable = stands.on_disk || stands.whole_in_bucket;
-        let in_ram = record.parent.is_some() && !durable && !stands.is_others;
+        // Retention may have deleted the parent since, for a checkpoint of this attempt.
+        let is_newer =
+            |found: &CheckpointListing| found.sealed() && found.key.attempt.is(&record.attempt);
+        let durable = stands.on_disk
+            || stands.whole_in_bucket
+            || (record.parent.is_some() && survey(&[&*storage.disk])?.iter().any(is_newer));
+        let in_ram = record.parent.is_some() && !durable && !stands.stays;
         let step = record.parent.map(|parent| parent.step);
         let ours = |key: &CheckpointKey| {
             key.attempt.is(&record.attempt)
@@ -47,7 +55,8 @@ impl LocalSession {
         let shards = held.filter_map(|key| self.shard_in_ram(key)).collect();
         let found = ResumeState {
             parent_waits: in_ram && !storage.config.is_bucket_only(),
-            parent_stays_in_ram: stands.is_others && !durable,
+            parent_stays_in_ram: stands.stays && !durable,
+            parent_has_other_savers: stands.is_others,
             first_for_bucket: step.filter(|_| storage.lacks_in_bucket(stands)),
             in_bucket: step.filter(|_| stands.in_bucket),
             shards,

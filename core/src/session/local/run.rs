@@ -17,6 +17,7 @@ use crate::{
         PersistStart, Persister,
         bucket::BucketTarget,
         context::{Lifecycle, PersistContext, Schedule},
+        earlier::{EarlierSteps, sources::ShardSources},
         kept::KeptSteps,
         peers::PeerTarget,
         shards::Shard,
@@ -69,6 +70,7 @@ pub(super) struct ResumeState {
     pub(super) parent_waits: bool,
     /// That checkpoint is durable nowhere either, but nobody writes it, because other ranks saved it.
     pub(super) parent_stays_in_ram: bool,
+    pub(super) parent_has_other_savers: bool,
     /// The step that the attempt resumed from. It is in `first_for_bucket` if the bucket lacks it, and
     /// in `in_bucket` if the bucket has it.
     pub(super) first_for_bucket: Option<u64>,
@@ -103,6 +105,8 @@ impl LocalSession {
             is_embedded: !storage.is_hosted,
             schedule: Schedule::default(),
             kept: KeptSteps::default(),
+            earlier: EarlierSteps::new(found.parent_has_other_savers),
+            sources: ShardSources::new(storage.peers.clone(), storage.bucket.clone()),
             lifecycle: Lifecycle::default(),
             resuming: Resuming::new(&*storage.clock, found.is_read),
         };
