@@ -13,6 +13,7 @@
 mod checksum;
 mod choose;
 mod elsewhere;
+mod protected;
 mod replica;
 mod retention;
 
@@ -95,6 +96,7 @@ struct DiskState {
     /// Why the last turn failed, if it did; most often the disk does not answer. While this is set, no slot
     /// is kept for the disk.
     trouble: Option<String>,
+    protected: protected::ProtectedCopy,
 }
 
 /// Copies steps from RAM to disk. See the module's documentation.

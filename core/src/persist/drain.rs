@@ -33,6 +33,9 @@ impl Persister {
         let step = newest.step.0;
         let is_new = self.context.schedule.hurry(step);
         self.context.resuming.end();
+        if let Some(older) = self.disk.protected_in_slot().filter(|key| key.step < newest.step) {
+            self.disk.want_slot_of(older);
+        }
         self.shards.lock().shards.get(&step).iter().for_each(|shard| self.mark_due(&shard.save));
         if self.disk.ask_for_retry(step) || is_new {
             self.offer_from_ram(step);

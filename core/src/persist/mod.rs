@@ -300,6 +300,7 @@ impl Persister {
         }
         let stages = [
             judged,
+            Ok(self.disk.keep_protected()),
             self.disk.retry(),
             self.disk.join(),
             self.disk.watch(),

@@ -40,7 +40,7 @@ use super::{
     shards::RamShards,
 };
 use crate::{
-    catalog::nodes::{Roster, mark_on_peers},
+    catalog::nodes::{Roster, mark_on_peers, marked_on_peers},
     cluster::{
         Peers,
         decisions::{RankProgress, StepOutcome},
@@ -131,12 +131,11 @@ impl PeerLane {
     ) -> Self {
         let PeerTarget { peers, node, replicas, fallback, holders } = target;
         let holders = holders.into_iter().collect();
-        // An earlier agent of this node may have taken part in this start.
-        let whole = context
-            .decisions
-            .newest_on_peers()
-            .unwrap_or_default()
-            .map(|step| context.key_of(step));
+        // An earlier agent of this node may have taken part in this start. A single rank records no decisions.
+        let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
+        let own = marked.into_iter().rfind(|key| context.is_own(key));
+        let recorded = context.decisions.newest_on_peers().unwrap_or_default();
+        let whole = recorded.map(|step| context.key_of(step)).max(own);
         let state = Mutex::new(ReplicaProgress { holders, whole, ..ReplicaProgress::default() });
         Self { context, shards, peers, replicas, node, fallback, state }
     }
@@ -202,8 +201,8 @@ impl PeerLane {
     /// send them the step that this start resumed from.
     pub(super) fn is_busy(&self) -> bool {
         let Some(step) = self.now() else { return false };
-        let has_trouble = locked(&self.state).trouble;
-        !self.context.is_parent(step) || (!has_trouble && self.peers.members().alive.len() > 1)
+        !self.context.is_parent(step)
+            || (!self.has_trouble() && self.peers.members().alive.len() > 1)
     }
 
     /// Chooses the step that this start resumed from, or reads that choice.
@@ -382,8 +381,7 @@ impl PeerLane {
     /// True if this rank has saved a newer step while there are too few nodes for its replicas. That step
     /// need not be complete: ranks that have their replicas may wait for the slot of this one.
     fn is_superseded(&self, key: &CheckpointKey) -> bool {
-        let has_trouble = locked(&self.state).trouble;
-        has_trouble && self.shards.lock().shards.keys().any(|step| *step > key.step.0)
+        self.has_trouble() && self.shards.lock().shards.keys().any(|step| *step > key.step.0)
     }
 
     fn send_to(

@@ -6,8 +6,8 @@
 //!   copied to disk, to other nodes or, without a disk tier, to the bucket; and that of a step which the
 //!   leader is about to choose.
 //! - The newest step that other nodes hold also stays in this rank's slot, until they hold a newer one. The
-//!   reason is that each lost node takes a replica with it. If there are too few nodes, no slot is kept for
-//!   replicas, unless a node of the job itself is gone or has lost its RAM.
+//!   reason is that each lost node takes a replica with it. While replicas fail, this node's disk takes the
+//!   place of that slot (`persist::disk::protected`), unless a node of the job is gone or has lost its RAM.
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
 //! - No directory is read while the list of shards is locked.
 
@@ -26,6 +26,10 @@ impl Persister {
         let (shard, newest) = {
             let shards = self.shards.lock();
             if shards.newest.as_ref() == Some(key) || self.is_copied(key) {
+                return false;
+            }
+            if self.disk.protected_in_slot().as_ref() == Some(key) {
+                self.disk.want_slot_of(key.clone());
                 return false;
             }
             let Some(shard) = shards.shards.get(&step).filter(|s| s.key == *key) else {
@@ -69,7 +73,10 @@ impl Persister {
     pub(crate) fn why_no_slot(&self) -> String {
         match self.peers.as_ref().and_then(|peers| peers.why_slot_stays()) {
             Some(why) => format!("{why}: restart the job"),
-            None => "the disk has not finished an older step".into(),
+            None => self
+                .disk
+                .why_protected_stays()
+                .unwrap_or_else(|| "the disk has not finished an older step".into()),
         }
     }
 

@@ -24,6 +24,7 @@ impl Persister {
         shards.shards.values().any(waits)
             || shards.watched.values().any(Save::is_open)
             || self.disk.now().is_some()
+            || self.disk.has_protected_work()
             || self.is_sending()
             || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
     }
@@ -81,7 +82,7 @@ impl Persister {
     }
 
     /// True if the newest step in RAM is sealed on disk or, without a disk tier, in the bucket; also true if
-    /// there is none.
+    /// there is none. False while a slot has this node's only copy of an older step that is still needed.
     pub(crate) fn is_durable(&self) -> bool {
         if !self.context.config.saves() {
             return true;
@@ -94,6 +95,9 @@ impl Persister {
             shards.newest.as_ref().map(|newest| newest.step.0)
         };
         match newest {
+            Some(step) if self.disk.protected_in_slot().is_some_and(|key| key.step.0 < step) => {
+                false
+            }
             Some(step) if self.context.is_bucket_only() => self.in_bucket() == Some(step),
             Some(step) => {
                 self.sealed() == Some(step)

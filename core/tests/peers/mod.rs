@@ -4,6 +4,7 @@ mod again;
 mod bucket;
 mod disk_replicas;
 mod expiry;
+mod failing;
 mod found_by_seeds;
 mod full;
 mod parity;

@@ -6,6 +6,7 @@
 //!   Before that decision, no other node deletes a complete checkpoint.
 //! - The newest checkpoint that is complete in RAM is never marked as deleted, even if its copy to disk
 //!   failed: the next start may resume from it.
+//! - The newest step with replicas stays (`persist::disk::protected`).
 
 use std::collections::BTreeSet;
 
@@ -121,6 +122,7 @@ impl DiskLane {
         let mut victims = retention::plan(&policy, &known);
         let complete = |key: &CheckpointKey| found.iter().any(|f| f.key == *key && f.sealed());
         victims.retain(|victim| victim.key.step <= upto || !complete(&victim.key));
+        self.spare_protected(&mut victims);
         retention::collect(disk, &victims, newest, retention::Grace::default())?;
         notes::forget(disk, &found)
     }

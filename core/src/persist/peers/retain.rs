@@ -106,7 +106,28 @@ impl PeerLane {
         state.whole.clone().or_else(|| self.fallback.clone()).or_else(parent)
     }
 
-    /// The same for one node. If a holder of the newest step has not confirmed it, this also names the step
+    /// The same, if other nodes do hold something of it.
+    pub(in crate::persist) fn protected_step(&self) -> Option<CheckpointKey> {
+        let (state, me) = (locked(&self.state), self.peers.network.me());
+        let is_held = state.whole.is_some()
+            || self.fallback.is_some()
+            || self.context.config.redundancy != Default::default()
+            || state.holders.iter().any(|node| *node != me);
+        self.needed(&state).filter(|_| is_held && self.replicas > 0 && self.context.config.saves())
+    }
+
+    /// True while there are too few nodes for replicas, and after a step's replicas have failed.
+    pub(in crate::persist) fn has_trouble(&self) -> bool {
+        locked(&self.state).trouble
+    }
+
+    /// True while a step is being sent and has time left.
+    pub(in crate::persist) fn may_complete(&self) -> bool {
+        let state = locked(&self.state);
+        state.now.as_ref().is_some_and(|now| now.deadline.left(&*self.context.clock).is_some())
+    }
+
+    /// The same as [`needed`](Self::needed) for one node. If a holder of the newest step has not confirmed it, this also names the step
     /// before, except for nodes that have confirmed the newest one.
     pub(super) fn needed_by(&self, node: &str) -> Vec<CheckpointKey> {
         let state = locked(&self.state);

@@ -10,6 +10,7 @@ use super::{LocalSession, ResumeState};
 use crate::{
     catalog::{
         attempt,
+        nodes::marked_on_peers,
         survey::{CheckpointListing, survey},
     },
     cluster::shared::ask_who_leads,
@@ -66,7 +67,10 @@ impl LocalSession {
         if !leads {
             self.find_leader(&record);
         }
-        self.run(record.clone(), KnownReplicas::default(), found)?;
+        let marked = marked_on_peers(&[&*storage.ram]).unwrap_or_default();
+        let parent = record.parent.map(|parent| parent.key()).filter(|key| !marked.contains(key));
+        let fallback = parent.and_then(|parent| marked.into_iter().rfind(|key| *key < parent));
+        self.run(record.clone(), KnownReplicas { fallback, ..KnownReplicas::default() }, found)?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.
         if leads { self.announce(&record) } else { Ok(()) }

@@ -240,13 +240,16 @@ pub(super) fn record_decision(
         Some(inventory) => {
             let rams = [&*storage.ram, &around.remotes[0] as &dyn Tier];
             let on_peers = marked_on_peers(&rams)?;
-            let before = match parent.as_ref().filter(|parent| !on_peers.contains(parent)) {
-                Some(parent) => whole_before(&tiers, &attempts, parent, &mut wholes)?,
-                None => None,
-            };
+            // Replicas may have failed for several steps.
+            let mut before = parent.clone().filter(|parent| !on_peers.contains(parent));
+            while let Some(later) = before.take_if(|key| !on_peers.contains(key)) {
+                if on_peers.first().is_some_and(|oldest| *oldest < later) {
+                    before = whole_before(&tiers, &attempts, &later, &mut wholes)?;
+                }
+            }
             let places = parent.filter(|_| !how.fresh).map(|key| places(storage, inventory, &key));
             KnownReplicas {
-                fallback: before.filter(|before| on_peers.contains(before)),
+                fallback: before,
                 holders: inventory.ram_holders(),
                 places: places.transpose()?.unwrap_or_default(),
             }

@@ -1,0 +1,131 @@
+//! While replicas fail, training goes on, and the last step that has them still survives the loss of a node.
+
+use std::{sync::Arc, time::Duration};
+
+use tierkeep::{StartOptions, persist::save::Level};
+
+use crate::{
+    common::{self, Model, SMALL, time::simulated_time},
+    peers::{
+        resumed::{resume, settle, start_changed, train},
+        world::{Job, World},
+    },
+};
+
+const NODES: [&str; 2] = ["a", "b"];
+
+/// A state of rank 0 for which node b has no room.
+const GROWN: [usize; 1] = [2 << 20];
+
+fn start(world: &World, nodes: &[&str], disk_every: u64) -> Job {
+    start_changed(world, nodes, "copies", |config| {
+        (config.disk_every, config.keep_last) = (disk_every, 1);
+        (config.peer_wait, config.slot_wait) = (Duration::from_secs(3), Duration::from_secs(15));
+    })
+}
+
+/// Step 3 is the last one that gets replicas.
+fn protected(disk_every: u64) -> (Arc<World>, Job) {
+    let world = World::new(&["a"]);
+    world.begin_with("b", Some(1 << 20));
+    let job = start(&world, &NODES, disk_every);
+    assert_eq!(resume(&job), 0);
+    train(&job, [3], Level::Peer);
+    (world, job)
+}
+
+fn save_grown(job: &Job, step: u64) -> Vec<tierkeep::Save> {
+    job.each(|ckpt| {
+        let sizes = if ckpt.config().leads() { &GROWN[..] } else { &SMALL };
+        Model::at(ckpt.config().rank, sizes, step).save(ckpt, step).unwrap()
+    })
+}
+
+fn train_grown(job: &Job, steps: impl IntoIterator<Item = u64>) {
+    for step in steps {
+        for save in save_grown(job, step) {
+            common::wait(&save, Level::Ram);
+            assert!(save.poll(Level::Peer, false, Duration::from_secs(60)).is_err());
+        }
+    }
+    settle();
+}
+
+/// The step that is left without node a.
+fn left_on_b(world: &World, job: Job) -> u64 {
+    world.lose("a");
+    drop(job);
+    let mut how = StartOptions::default();
+    how.wish.accept_older = true;
+    let steps = start(world, &["b", "b"], 1).each(|ckpt| {
+        let found = ckpt.begin(&how).unwrap().expect("a checkpoint");
+        common::read_whole(&found, &SMALL).unwrap();
+        found.step().0
+    });
+    steps[0]
+}
+
+fn is_on_disk(world: &World, node: &str, step: u64) -> bool {
+    world.machine(node).destination().join(format!("{step:020}")).exists()
+}
+
+#[test]
+fn the_last_step_with_replicas_outlives_its_slot_and_keep_last() {
+    let Some(_time) = simulated_time() else { return };
+    // With 2, the schedule leaves step 3 out.
+    for disk_every in [1, 2] {
+        let (world, job) = protected(disk_every);
+        train_grown(&job, 4..=8);
+        assert_eq!(left_on_b(&world, job), 3);
+    }
+}
+
+#[test]
+fn the_last_step_with_replicas_outlives_a_close() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = protected(2);
+    train_grown(&job, [4]);
+    job.each(common::close);
+    assert_eq!(left_on_b(&world, job), 3);
+}
+
+#[test]
+fn the_last_step_with_replicas_outlives_restarts_of_the_job_and_of_an_agent() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = protected(1);
+    train_grown(&job, 4..=6);
+    drop(job);
+    let job = start(&world, &NODES, 1);
+    job.each(|ckpt| assert_eq!(ckpt.begin(&StartOptions::default()).unwrap().unwrap().step().0, 6));
+    train_grown(&job, 7..=8);
+    world.restart("a", |_| ());
+    train_grown(&job, 9..=11);
+    assert!(is_on_disk(&world, "a", 3));
+    assert_eq!(left_on_b(&world, job), 3);
+}
+
+#[test]
+fn retention_deletes_that_step_when_a_newer_one_has_replicas() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = protected(2);
+    train_grown(&job, 4..=6);
+    assert!(NODES.iter().all(|node| is_on_disk(&world, node, 3)));
+    train(&job, [7], Level::Peer);
+    settle();
+    assert!(!NODES.iter().any(|node| is_on_disk(&world, node, 3)));
+}
+
+#[test]
+fn a_save_takes_no_slot_of_that_step_while_the_disk_refuses_it() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = protected(1000);
+    let in_the_way = world.machine("b").destination().join(format!("{:020}", 3));
+    std::fs::write(&in_the_way, b"").unwrap();
+    train_grown(&job, [4]);
+    let refused = save_grown(&job, 5).remove(1).poll(Level::Staged, false, Duration::ZERO);
+    let error = refused.unwrap_err().chain();
+    assert!(error.contains("step 3 is the last step with replicas on other nodes"), "{error}");
+    std::fs::remove_file(in_the_way).unwrap();
+    train_grown(&job, [6]);
+    assert_eq!(left_on_b(&world, job), 3);
+}
