@@ -445,7 +445,6 @@ impl Decisions {
             "sealed-",
             "nonfinite-",
             "stays-",
-            "keep-",
         ];
         self.forget(&of_disk, step)
     }

@@ -80,16 +80,21 @@ impl BucketLane {
         let decisions = &self.context.decisions;
         let chosen = decisions.chosen(Lane::Bucket)?;
         let outcome = chosen.map(|step| decisions.was_in_bucket(step)).transpose()?.flatten();
+        locked(&self.state).chosen = chosen;
         let found = survey(&[&*self.context.disk])?.into_iter();
-        let is_sealed = |listings: &[TierListing]| listings.iter().any(|listing| listing.sealed);
-        let own = found.filter(|f| self.context.is_own(&f.key) && is_sealed(&f.listings));
+        let own = found.filter(|found| self.context.is_own(&found.key) && found.sealed());
         let due = own.map(|found| found.key.step.0).filter(|step| self.is_due(*step));
-        let mut due = due.rev();
-        let newest = due.next();
-        let kept = due.filter(|step| self.why_kept(*step).is_some()).take(queue::WAITING_MAX);
-        kept.chain(newest).for_each(|step| self.enqueue(step));
+        let mut due: Vec<u64> = due.filter(|step| Some(*step) > chosen).collect();
+        if self.context.config.is_lone() {
+            // No decision says how far the uploads were. The backlog has the kept steps.
+            due.drain(..due.len().saturating_sub(1));
+        }
+        self.context
+            .backlog_for_bucket()
+            .into_iter()
+            .chain(due)
+            .for_each(|step| self.enqueue(step));
         let mut state = locked(&self.state);
-        state.chosen = chosen;
         state.now = chosen.filter(|_| outcome.is_none()).map(|step| self.transfer(step));
         // The attempt's record shows the parent as it was before its upload.
         if let (Some(step), Some(StepOutcome::Whole)) = (chosen, outcome)
@@ -286,7 +291,7 @@ impl BucketLane {
                 self.warn_too_slow(step);
                 return Ok(true);
             }
-            let has_shard = self.context.is_parent(step) || self.shards.get(step).is_some();
+            let has_shard = self.context.is_earlier(step) || self.shards.get(step).is_some();
             if self.context.is_bucket_only() && config.saves() && !has_shard {
                 let why = "a newer step took its slot".into();
                 decisions.in_bucket(step, StepOutcome::GivenUp(why))?;
@@ -445,6 +450,7 @@ impl BucketLane {
         let decisions = &self.context.decisions;
         let forgotten = decisions
             .forget_sent_before(step)
+            .and_then(|()| decisions.forget_marks_before(step))
             // Without a disk tier, nothing else deletes the decisions about steps in RAM.
             .and_then(|()| {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }

@@ -236,7 +236,10 @@ impl PersistContext {
     pub(super) fn key_of(&self, step: u64) -> CheckpointKey {
         match self.record.parent.filter(|parent| parent.step == step) {
             Some(parent) => parent.key(),
-            None => CheckpointKey::new(Step(step), &self.record.attempt),
+            None => match self.in_backlog(step) {
+                Some(earlier) => earlier.key,
+                None => CheckpointKey::new(Step(step), &self.record.attempt),
+            },
         }
     }
 

@@ -142,6 +142,7 @@ impl DiskLane {
         } else if !gave_up {
             state.now = Some(self.transfer(step));
         }
+        self.context.settle_backlog(|other| other < step || (other == step && state.now.is_none()));
         Ok(())
     }
 
@@ -219,7 +220,7 @@ impl DiskLane {
         if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
             return Ok(false);
         }
-        let has_sealed = self.sealed().is_some_and(|step| !self.context.is_parent(step));
+        let has_sealed = self.sealed().is_some_and(|step| !self.context.is_earlier(step));
         let is_due = (has_sealed || !self.context.record.replaces) && {
             let shards = self.shards.lock();
             shards.shards.values().any(|s| s.complete && self.context.is_own(&s.key))
@@ -502,6 +503,7 @@ impl DiskLane {
             };
             // Before the shards are unlocked: a close in between would find nothing left to wait for.
             self.bucket.iter().for_each(|bucket| bucket.offer(step));
+            self.context.settle_backlog(|other| other <= step);
             // The thread that sends replicas still needs the shard that it is sending.
             let sent = self.peers.as_ref().and_then(|peers| peers.now()).unwrap_or(u64::MAX);
             let newest = shards.newest_step();
@@ -512,18 +514,25 @@ impl DiskLane {
         add(&self.context.observer.counters.disk_sealed, 1);
         tracing::info!("{key} is sealed on disk");
         self.context.signal.notify();
+        // Other ranks' memory may have the only copy of the checkpoint that this start resumed from.
+        let replaces_parent = self.context.is_parent(step) || !self.context.is_earlier(step);
         if config.leads() {
             // Delete only the decisions about steps before the previous seal. A rank that has just written
             // its shard of this step may not have read yet what became of the steps since then.
             if let Some(before) = before.filter(|before| *before < step) {
                 decisions.forget_before(before)?;
+                if self.bucket.is_none() {
+                    decisions.forget_marks_before(before)?;
+                }
             }
             self.retain()?;
-            clear_if_embedded(&self.context);
+            if replaces_parent {
+                clear_if_embedded(&self.context);
+            }
         } else if decisions.is_spread() {
             self.retain()?; // On this node's own disk.
         }
-        if !self.shards.sees_all_shards() {
+        if replaces_parent && !self.shards.sees_all_shards() {
             clear_moved(&self.context);
         }
         Ok(())
@@ -538,6 +547,7 @@ impl DiskLane {
         state.failed.insert(step);
         state.has_leftovers = true;
         drop(state);
+        self.context.settle_backlog(|other| other == step);
         self.context.signal.notify();
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
         if collects && let Err(e) = self.retain() {

@@ -1,4 +1,5 @@
-//! Checkpoints of earlier starts that this start copies to other tiers, such as the one that it resumed from.
+//! Checkpoints of earlier starts that this start copies to other tiers: the one that it resumed from, and
+//! kept steps that were still on their way (`backlog`).
 //!
 //! Other ranks may have saved them, on other nodes. This module owns which saving rank is in charge of which
 //! of their shards. It does not own where those shards are (`sources`), or when they are copied (the lanes).
@@ -9,6 +10,7 @@
 //!   otherwise the rank that adopts it. All ranks compute this from the attempt records, without a message.
 //! - A rank reports a step as copied only after it has copied every shard that it is in charge of.
 
+pub(crate) mod backlog;
 pub(crate) mod sources;
 
 use std::{
@@ -32,6 +34,7 @@ pub(crate) struct EarlierSteps {
     pub(super) parent_has_other_savers: bool,
     /// The saving ranks of earlier starts, as far as they were read.
     savers: Mutex<BTreeMap<AttemptDir, Arc<[u32]>>>,
+    backlog: Mutex<backlog::Backlog>,
 }
 
 impl EarlierSteps {

@@ -27,7 +27,7 @@ const MARKS_MAX: usize = 1024;
 
 /// Why a step is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reason {
+pub(crate) enum Reason {
     /// `keep_every` or `object_keep_every` divides it. All ranks know that without a mark.
     Multiple,
     /// It is among the best, and goes to disk and bucket whatever their schedules say.
@@ -45,7 +45,7 @@ impl Reason {
     const MARKED: [Self; 4] = [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned];
 
     /// The word in the name of a decision.
-    fn word(self) -> &'static str {
+    pub(super) fn word(self) -> &'static str {
         match self {
             Self::Multiple => "multiple",
             Self::Best => "best",
@@ -55,8 +55,13 @@ impl Reason {
         }
     }
 
+    /// `None` for a reason that only a newer release knows.
+    pub(super) fn of(word: &str) -> Option<Self> {
+        Self::MARKED.into_iter().chain([Self::Multiple]).find(|reason| reason.word() == word)
+    }
+
     /// Goes on after "step 5" in a message.
-    pub(super) fn in_words(self) -> &'static str {
+    pub(crate) fn in_words(self) -> &'static str {
         match self {
             Self::Multiple => "should stay for ever",
             Self::Best | Self::LateBest => "is among the best",
@@ -82,7 +87,7 @@ pub(crate) struct KeptSteps(Mutex<KeptState>);
 
 impl KeptSteps {
     /// Adds a mark, unless this rank knows it.
-    fn add(&self, step: u64, reason: Reason) {
+    pub(super) fn add(&self, step: u64, reason: Reason) {
         let marks = &mut locked(&self.0).marks;
         marks.entry((step, reason)).or_insert(true);
         if marks.len() > MARKS_MAX {

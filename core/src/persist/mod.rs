@@ -49,6 +49,7 @@ use self::{
     context::{PersistContext, Turn},
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
+    earlier::backlog::BacklogStep,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
     shards::{Completeness, RamShards, Shard},
@@ -66,6 +67,8 @@ pub(crate) struct PersistStart {
     pub(crate) shards: Vec<Shard>,
     /// The checkpoint that this start resumed from is not sealed on disk.
     pub(crate) parent_waits: bool,
+    /// On the leader: the kept steps that are not in their tiers yet.
+    pub(crate) backlog: Vec<BacklogStep>,
     /// The agents of other nodes, if this node has one.
     pub(crate) peers: Option<PeerTarget>,
     /// The bucket, if the run has one.
@@ -111,6 +114,7 @@ impl Persister {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save
             // copies nothing, and closing would wait for a copy that never ends.
             persister.resume_marks()?;
+            persister.context.load_backlog(start.backlog)?;
             persister.bucket.as_ref().map_or(Ok(()), |bucket| bucket.resume())?;
             persister.disk.resume()?;
             persister.choose_parent();

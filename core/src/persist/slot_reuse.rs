@@ -33,7 +33,8 @@ impl Persister {
                 return false;
             }
             let Some(shard) = shards.shards.get(&step).filter(|s| s.key == *key) else {
-                return true; // It is of an older start, and this start did not resume from it.
+                drop(shards);
+                return !self.waits_in_backlog(key);
             };
             (shard.clone(), shards.newest_step())
         };
@@ -85,6 +86,18 @@ impl Persister {
         self.disk.slot_in_use().is_some_and(|step| self.context.key_of(step) == *key)
             || self.peers.as_ref().is_some_and(|peers| peers.needs_slot(key))
             || self.bucket.as_ref().is_some_and(|bucket| bucket.needs_slot(key))
+    }
+
+    /// Whether `key`, which is not among this start's shards, has to go to a tier from its slot.
+    fn waits_in_backlog(&self, key: &CheckpointKey) -> bool {
+        let step = key.step.0;
+        self.context.in_backlog(step).is_some_and(|earlier| {
+            let for_disk =
+                || self.context.backlog_for_disk().contains(&step) && self.may_go_to_disk(step);
+            let for_bucket = || earlier.for_bucket && self.may_go_to_bucket(step);
+            // The lanes may have chosen it in the meantime.
+            earlier.key == *key && (for_disk() || for_bucket() || self.is_copied(key))
+        })
     }
 
     fn may_go_to_bucket(&self, step: u64) -> bool {

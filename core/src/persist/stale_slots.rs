@@ -34,6 +34,7 @@ impl Persister {
     pub(crate) fn clear_moved(&self) -> bool {
         let is_on_disk = |key| TierListing::of(&*self.context.disk, &key).is_ok_and(|l| l.sealed);
         self.context.record.parent.is_none_or(|parent| is_on_disk(parent.key()))
+            && self.context.backlog_for_disk().is_empty()
             && clear_moved(&self.context)
     }
 }
@@ -64,7 +65,7 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
         }
         match Ownership::take(&lock, "its memory", Duration::ZERO, &*context.clock) {
             Ok(_lock) if !is_needed(rank)? => {
-                clear(ram, rank, None)?;
+                clear(ram, rank, &[])?;
                 freed = true;
             }
             Ok(_) | Err(Error::Fenced { .. }) => {}
@@ -78,7 +79,13 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
 /// the same for every rank whose trainer has ended.
 pub(super) fn clear_if_embedded(context: &PersistContext) {
     if context.is_embedded && context.config.leads() {
-        clear_strangers(&*context.ram, &context.config, &*context.clock, None);
+        let waiting = context.backlog_for_disk().into_iter().map(|step| context.key_of(step));
+        clear_strangers(
+            &*context.ram,
+            &context.config,
+            &*context.clock,
+            &waiting.collect::<Vec<_>>(),
+        );
     }
 }
 
@@ -87,7 +94,7 @@ pub(crate) fn clear_strangers(
     ram: &dyn Tier,
     config: &Config,
     clock: &dyn Clock,
-    keep: Option<&CheckpointKey>,
+    keep: &[CheckpointKey],
 ) {
     if let Err(e) = try_to_clear(ram, config, clock, keep) {
         tracing::warn!(
@@ -101,7 +108,7 @@ fn try_to_clear(
     ram: &dyn Tier,
     config: &Config,
     clock: &dyn Clock,
-    keep: Option<&CheckpointKey>,
+    keep: &[CheckpointKey],
 ) -> Result<()> {
     for rank in strangers(ram, config)? {
         let what = format!("{rank} of {}", config.destination.display());
@@ -137,9 +144,9 @@ fn ranks_in(ram: &dyn Tier) -> Result<BTreeSet<Rank>> {
     Ok(ranks)
 }
 
-/// Deletes what a rank has in RAM, except for its shard of `keep`. Each manifest goes before its payload.
-fn clear(ram: &dyn Tier, rank: Rank, keep: Option<&CheckpointKey>) -> Result<()> {
-    for found in survey(&[ram])?.into_iter().filter(|found| Some(&found.key) != keep) {
+/// Deletes what a rank has in RAM, except for its shards of `keep`. Each manifest goes before its payload.
+fn clear(ram: &dyn Tier, rank: Rank, keep: &[CheckpointKey]) -> Result<()> {
+    for found in survey(&[ram])?.into_iter().filter(|found| !keep.contains(&found.key)) {
         let files = ram.list(&found.key.dir())?;
         let ours = |name: &str| parse_payload_name(name) == Some(rank);
         ram.delete(&found.key.manifest(rank))?;

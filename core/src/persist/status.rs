@@ -25,6 +25,7 @@ impl Persister {
             || shards.watched.values().any(Save::is_open)
             || self.disk.now().is_some()
             || self.disk.has_protected_work()
+            || !self.context.backlog_for_disk().is_empty()
             || self.is_sending()
             || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
     }
@@ -89,8 +90,8 @@ impl Persister {
         }
         let newest = {
             let shards = self.shards.lock();
-            if !shards.judged {
-                return false; // A shard that was found in RAM may not have been checked yet.
+            if !shards.judged || !self.context.backlog_for_disk().is_empty() {
+                return false; // A shard that was found in RAM has not been checked or written yet.
             }
             shards.newest.as_ref().map(|newest| newest.step.0)
         };

@@ -233,7 +233,9 @@ impl LocalSession {
         }
         let keep = started.record.parent.map(|p| p.key());
         if !storage.is_hosted && storage.config.leads() {
-            clear_strangers(&*storage.ram, &storage.config, &*storage.clock, keep.as_ref());
+            let backlog = started.elsewhere.backlog.iter().map(|step| step.key.clone());
+            let needed: Vec<_> = backlog.chain(keep.clone()).collect();
+            clear_strangers(&*storage.ram, &storage.config, &*storage.clock, &needed);
         }
         let is_durable = started.stands.on_disk || started.stands.whole_in_bucket;
         if storage.config.saves() {

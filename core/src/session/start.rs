@@ -14,6 +14,7 @@
 //!   abandoned at once.
 
 mod at_risk;
+pub(crate) mod backlog;
 pub(crate) mod fetch;
 mod follower;
 mod leader;
@@ -23,7 +24,7 @@ mod rescue;
 mod silent;
 mod waiting;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use self::{
     fetch::KnownLocations,
@@ -40,10 +41,14 @@ use crate::{
         resume_point::ResumeRequest,
         survey::{InBucket, in_bucket},
     },
+    cluster::inventory::Inventory,
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::{Rank, Step},
-    persist::shards::absent::{REPORT_AFTER, if_alone},
+    persist::{
+        earlier::backlog::BacklogStep,
+        shards::absent::{REPORT_AFTER, if_alone},
+    },
     restore::shard::ShardReader,
     session::context::RankStorage,
     tier::TierKind,
@@ -105,6 +110,10 @@ pub(crate) struct KnownReplicas {
     pub(crate) holders: BTreeMap<u32, Vec<String>>,
     /// For each rank, where its shard of the resumed checkpoint is.
     pub(crate) places: BTreeMap<u32, Vec<(String, TierKind)>>,
+    /// All that the other nodes have, until the backlog is known.
+    pub(crate) inventory: Option<Arc<Inventory>>,
+    /// Kept steps of earlier attempts that are not in their tiers yet.
+    pub(crate) backlog: Vec<BacklogStep>,
 }
 
 impl KnownReplicas {
@@ -183,7 +192,7 @@ fn lead(
             Some(record) => Ok((record, KnownReplicas::default())),
             None => record_decision(storage, how, decision),
         };
-        let (record, elsewhere) = match decided {
+        let (record, mut elsewhere) = match decided {
             // A node that answered a moment ago is gone. Ask the other nodes again.
             Err(e)
                 if storage.peers.is_some()
@@ -201,6 +210,7 @@ fn lead(
             other => other?,
         };
         clear_old(storage, &record);
+        elsewhere.backlog = backlog::take_over(storage, &record, elsewhere.inventory.take());
         match join_attempt(storage, &record, &KnownLocations::Here(&elsewhere)) {
             Ok(started) => return Ok(Started { elsewhere, ..started }),
             Err(e) => {

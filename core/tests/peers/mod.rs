@@ -1,6 +1,7 @@
 //! Shards on other nodes.
 
 mod again;
+mod backlog;
 mod bucket;
 mod disk_replicas;
 mod expiry;

@@ -13,6 +13,7 @@ use crate::{
 const STAYS: &str = "stays-";
 const NON_FINITE: &str = "nonfinite-";
 const KEEP: &str = "keep-";
+const BACKLOG: &str = "backlog-";
 
 impl Decisions {
     /// Records that no lane may skip `step`. `reason` is one word.
@@ -33,6 +34,31 @@ impl Decisions {
             Some((step.parse().ok()?, reason.to_owned()))
         };
         Ok(self.names(KEEP)?.iter().filter_map(mark).collect())
+    }
+
+    /// Deletes the marks of steps before `step`, which the last lane has passed.
+    ///
+    /// # Errors
+    /// The directory did not answer.
+    pub(crate) fn forget_marks_before(&self, step: u64) -> Result<()> {
+        self.forget(&[KEEP], step)
+    }
+
+    /// For the leader: records what is left to do for `step` of an earlier start.
+    ///
+    /// # Errors
+    /// The directory did not answer.
+    pub(crate) fn record_backlog(&self, step: u64, text: &str) -> Result<()> {
+        self.record(&format!("{BACKLOG}{step:020}"), text).map(drop)
+    }
+
+    /// The steps and texts that [`record_backlog`](Self::record_backlog) has recorded.
+    ///
+    /// # Errors
+    /// The directory did not answer.
+    pub(crate) fn backlog(&self) -> Result<Vec<(u64, String)>> {
+        let read = |step| Ok(self.get(&format!("{BACKLOG}{step:020}"))?.map(|text| (step, text)));
+        self.steps(BACKLOG)?.into_iter().filter_map(|step| read(step).transpose()).collect()
     }
 
     /// Records that a rank's weights at `step` have NaN or infinity. The rank calls this before it reports

@@ -18,7 +18,9 @@ impl BucketLane {
     /// Whether `step` is uploaded as soon as it can be, whatever `object_every_minutes` says. All ranks get
     /// the same answer.
     pub(super) fn ignores_clock(&self, step: u64) -> bool {
-        self.settings.keeps(step) || self.context.kept.is_due(Lane::Bucket, step)
+        self.settings.keeps(step)
+            || self.context.kept.is_due(Lane::Bucket, step)
+            || self.context.in_backlog(step).is_some_and(|earlier| earlier.for_bucket)
     }
 
     /// Why this lane must not skip `step`, if it must not.
@@ -53,6 +55,9 @@ impl BucketLane {
 
     /// For the leader: the step to upload now, if there is one.
     pub(super) fn next(&self) -> Option<u64> {
+        if !self.context.backlog_for_disk().is_empty() {
+            return None; // Those steps are older, and may have to come here too.
+        }
         let waiting = locked(&self.state).waiting();
         let (newest, older) = waiting.split_last().filter(|(newest, _)| self.is_time(**newest))?;
         let mut kept = older.iter().filter_map(|step| Some((*step, self.why_kept(*step)?)));

@@ -40,7 +40,8 @@ impl DiskLane {
         let parent = self.context.record.parent.filter(|_| parent_waits).map(|p| p.step);
         let shards = self.shards.lock();
         let due = shards.complete_steps().filter(|step| self.context.is_due_for_disk(*step));
-        let due: Vec<u64> = due.chain(parent).filter(newer).collect();
+        let due: Vec<u64> =
+            due.chain(parent).chain(self.context.backlog_for_disk()).filter(newer).collect();
         // A node that is being drained may have time for one step only.
         let has_time = !self.context.schedule.is_draining();
         let kept = due.iter().filter(|step| self.context.why_kept(Lane::Disk, **step).is_some());
@@ -66,7 +67,7 @@ impl DiskLane {
             return Ok(true);
         }
         let mut shards = self.shards.lock();
-        if leads && !self.context.is_parent(step) && !shards.shards.contains_key(&step) {
+        if leads && !self.context.is_earlier(step) && !shards.shards.contains_key(&step) {
             // The slot was reused at this very moment, because a newer step is complete. The other ranks
             // have not read the choice yet, or fail the step too.
             drop(shards);
@@ -94,6 +95,8 @@ impl DiskLane {
             }
         }
         skipped.iter().for_each(|save| self.context.skip_disk(save, step));
+        let backlog = self.context.backlog_for_disk().into_iter();
+        backlog.filter(|other| *other < step).for_each(|other| self.skip_backlog(other, step));
         if !leads {
             self.make_room(step);
         }
@@ -138,7 +141,7 @@ impl DiskLane {
             let shards = self.shards.lock();
             let newest = shards.newest_step();
             let waits = |step: &u64| *step < newest && self.may_be_chosen(*step);
-            shards.complete_steps().filter(waits).collect()
+            shards.complete_steps().chain(self.context.backlog_for_disk()).filter(waits).collect()
         };
         let mut moved = false;
         for step in waiting {
@@ -161,7 +164,16 @@ impl DiskLane {
         };
         if let Some(shard) = removed {
             self.context.skip_disk(&shard.save, newest);
+        } else if self.context.backlog_for_disk().contains(&step) {
+            self.skip_backlog(step, newest);
         }
+        self.context.settle_backlog(|other| other == step);
         self.context.signal.notify();
+    }
+
+    /// A step of the backlog is not written, because `newer` cannot wait.
+    fn skip_backlog(&self, step: u64, newer: u64) {
+        self.context.settle_backlog(|other| other == step);
+        self.context.skip_disk(&Save::new(step), newer);
     }
 }

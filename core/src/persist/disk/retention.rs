@@ -88,8 +88,9 @@ impl DiskLane {
         }
         let lineage = lineage_of(&[disk], &found, &attempts)?;
         let uploaded = self.bucket.iter().flat_map(|bucket| bucket.needed());
-        let written = self.now().map(|step| self.context.key_of(step));
-        let in_flight: BTreeSet<CheckpointKey> = written.into_iter().chain(uploaded).collect();
+        let written = self.now().into_iter().chain(self.context.backlog_for_disk());
+        let written = written.map(|step| self.context.key_of(step));
+        let in_flight: BTreeSet<CheckpointKey> = written.chain(uploaded).collect();
         let policy = retention::Policy {
             keep_last: self.context.config.keep_last,
             every: self.context.config.disk_every,
@@ -101,7 +102,7 @@ impl DiskLane {
         let given_up: BTreeSet<CheckpointKey> = {
             let state = locked(&self.state);
             // The checkpoint that this start resumed from may have no other copy.
-            let own = state.failed.range(..in_ram).filter(|s| !self.context.is_parent(**s));
+            let own = state.failed.range(..in_ram).filter(|s| !self.context.is_earlier(**s));
             own.map(|s| self.context.key_of(*s)).collect()
         };
         let (upto, stays) = self.stays(&found, &lineage)?;

@@ -19,8 +19,7 @@ impl PersistContext {
     /// Reads the marks that other ranks have recorded.
     pub(in crate::persist) fn read_marks(&self) -> Result<()> {
         for (step, word) in self.decisions.marks()? {
-            // A newer release may know more reasons.
-            if let Some(reason) = Reason::MARKED.into_iter().find(|reason| reason.word() == word) {
+            if let Some(reason) = Reason::of(&word) {
                 self.kept.add(step, reason);
             }
         }

@@ -127,8 +127,8 @@ impl PeerLane {
         state.now.as_ref().is_some_and(|now| now.deadline.left(&*self.context.clock).is_some())
     }
 
-    /// The same as [`needed`](Self::needed) for one node. If a holder of the newest step has not confirmed it, this also names the step
-    /// before, except for nodes that have confirmed the newest one.
+    /// The same as [`needed`](Self::needed) for one node. If a holder of the newest step has not confirmed
+    /// it, this also names the step before, except for nodes that have confirmed the newest one.
     pub(super) fn needed_by(&self, node: &str) -> Vec<CheckpointKey> {
         let state = locked(&self.state);
         let mut needed: Vec<CheckpointKey> = self.needed(&state).into_iter().collect();

@@ -18,7 +18,7 @@ use crate::{
     format::{manifest::facts::ShardFacts, paths::CheckpointKey},
     ids::Rank,
     persist::{Persister, save::Save, shards::Shard},
-    session::start::{KnownReplicas, ParentDurability},
+    session::start::{KnownReplicas, ParentDurability, backlog},
     tier::{memory::slot::SlotPayload, read_manifest},
 };
 
@@ -70,7 +70,16 @@ impl LocalSession {
         let marked = marked_on_peers(&[&*storage.ram]).unwrap_or_default();
         let parent = record.parent.map(|parent| parent.key()).filter(|key| !marked.contains(key));
         let fallback = parent.and_then(|parent| marked.into_iter().rfind(|key| *key < parent));
-        self.run(record.clone(), KnownReplicas { fallback, ..KnownReplicas::default() }, found)?;
+        // A single rank has recorded neither its marks nor its backlog.
+        let backlog = match storage.config.is_lone() {
+            true => backlog::find(storage, &record, None),
+            false => Vec::new(),
+        };
+        self.run(
+            record.clone(),
+            KnownReplicas { fallback, backlog, ..KnownReplicas::default() },
+            found,
+        )?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.
         if leads { self.announce(&record) } else { Ok(()) }

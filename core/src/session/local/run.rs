@@ -115,6 +115,7 @@ impl LocalSession {
         let start = PersistStart {
             shards: found.shards,
             parent_waits: found.parent_waits,
+            backlog: elsewhere.backlog.clone(),
             peers: storage.peers.clone().map(|peers| PeerTarget {
                 peers,
                 node: node.unwrap_or_default(),

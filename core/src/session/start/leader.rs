@@ -252,6 +252,8 @@ pub(super) fn record_decision(
                 fallback: before,
                 holders: inventory.ram_holders(),
                 places: places.transpose()?.unwrap_or_default(),
+                inventory: Some(inventory.clone()),
+                ..KnownReplicas::default()
             }
         }
         None => KnownReplicas::default(),

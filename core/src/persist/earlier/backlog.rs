@@ -1,0 +1,102 @@
+//! The backlog: kept steps that an earlier start did not get to disk or to the bucket. The leader finds them
+//! (`session::start::backlog`), and the lanes take them like kept steps of this start, oldest first.
+//!
+//! # Invariants
+//!
+//! - The leader records the backlog before any other rank can save, so no rank reuses the slot of such a
+//!   step, or deletes it on disk, before it knows of it.
+//! - A step of the backlog goes to the bucket only after the disk is done with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    cluster::decisions::Decisions,
+    error::Result,
+    format::paths::{AttemptDir, CheckpointKey},
+    ids::Step,
+    persist::{context::PersistContext, kept::Reason},
+    util::notify::locked,
+};
+
+/// A kept step, and the tiers that lack it.
+#[derive(Clone, Debug)]
+pub(crate) struct BacklogStep {
+    pub(crate) key: CheckpointKey,
+    pub(crate) reason: Reason,
+    pub(crate) for_disk: bool,
+    pub(crate) for_bucket: bool,
+}
+
+impl BacklogStep {
+    /// Records the backlog for the other ranks.
+    ///
+    /// # Errors
+    /// The directory of the decisions did not answer.
+    pub(crate) fn record_all(steps: &[Self], decisions: &Decisions) -> Result<()> {
+        steps.iter().try_for_each(|step| {
+            let disk = if step.for_disk { " disk" } else { "" };
+            let bucket = if step.for_bucket { " bucket" } else { "" };
+            let text = format!("{} {}{disk}{bucket}", step.key.attempt, step.reason.word());
+            decisions.record_backlog(step.key.step.0, &text)
+        })
+    }
+
+    fn parse((step, text): (u64, String)) -> Option<Self> {
+        let words: Vec<&str> = text.split(' ').collect();
+        Some(Self {
+            key: CheckpointKey { step: Step(step), attempt: AttemptDir::parse(words.first()?)? },
+            reason: Reason::of(words.get(1)?)?,
+            for_disk: words.contains(&"disk"),
+            for_bucket: words.contains(&"bucket"),
+        })
+    }
+}
+
+/// The backlog as one rank knows it.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    steps: BTreeMap<u64, BacklogStep>,
+    /// The steps of earlier starts that the disk is not done with.
+    waiting: BTreeSet<u64>,
+}
+
+impl PersistContext {
+    /// Records the steps that this rank has `found` as the leader, and reads those that are recorded.
+    pub(in crate::persist) fn load_backlog(&self, found: Vec<BacklogStep>) -> Result<()> {
+        BacklogStep::record_all(&found, &self.decisions)?;
+        let recorded = self.decisions.backlog()?.into_iter().filter_map(BacklogStep::parse);
+        for step in found.into_iter().chain(recorded) {
+            let number = step.key.step.0;
+            self.kept.add(number, step.reason);
+            let mut backlog = locked(&self.earlier.backlog);
+            if step.for_disk && self.is_earlier(number) {
+                backlog.waiting.insert(number);
+            }
+            backlog.steps.insert(number, step);
+        }
+        Ok(())
+    }
+
+    pub(in crate::persist) fn in_backlog(&self, step: u64) -> Option<BacklogStep> {
+        locked(&self.earlier.backlog).steps.get(&step).cloned()
+    }
+
+    /// The steps of the backlog that the bucket lacked, oldest first.
+    pub(in crate::persist) fn backlog_for_bucket(&self) -> Vec<u64> {
+        let backlog = locked(&self.earlier.backlog);
+        // A step of this start that the disk lacks is offered when it is sealed.
+        let waits =
+            |step: &&BacklogStep| step.for_bucket && !(step.for_disk && self.is_own(&step.key));
+        backlog.steps.values().filter(waits).map(|step| step.key.step.0).collect()
+    }
+
+    /// The steps of the backlog that wait for the disk or are being written, oldest first.
+    pub(in crate::persist) fn backlog_for_disk(&self) -> Vec<u64> {
+        locked(&self.earlier.backlog).waiting.iter().copied().collect()
+    }
+
+    /// The disk is done with the steps that `is_done` names: they are sealed, have failed or were skipped.
+    pub(in crate::persist) fn settle_backlog(&self, is_done: impl Fn(u64) -> bool) {
+        locked(&self.earlier.backlog).waiting.retain(|step| !is_done(*step));
+    }
+}

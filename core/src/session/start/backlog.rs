@@ -1,0 +1,240 @@
+//! Finds the kept steps (`persist::kept`) that were still on their way to disk or to the bucket when the
+//! last start, or the last agent, ended.
+//!
+//! # Invariants
+//!
+//! - The result follows from the settings, the pins and the checkpoints themselves, so it needs nothing that
+//!   the earlier process knew.
+//! - Only steps of this start's lineage count, and only those that this start would not let a lane skip.
+//! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
+    time::Duration,
+};
+
+use crate::{
+    catalog::{
+        attempt::{AttemptRecord, Attempts},
+        availability::{Availability, availability},
+        commit::TierListing,
+        notes::Notes,
+        retention::pins,
+        survey::{CheckpointListing, InBucket, survey},
+    },
+    cluster::{
+        decisions::Decisions,
+        inventory::{Inventory, PeersTier},
+    },
+    config::best::Mode,
+    error::Result,
+    format::{manifest::head::Head, paths::CheckpointKey},
+    ids::Rank,
+    persist::{earlier::backlog::BacklogStep, kept::Reason},
+    session::context::RankStorage,
+    tier::{Tier, find_record},
+    util::parallel::try_parallel_map,
+};
+
+/// For how many of the newest kept steps the bucket is asked. Fewer can wait for it at any time.
+const ASKED_MAX: usize = 32;
+
+/// The trainer waits for the search, and requests to a bucket that is away are retried for a minute.
+const BUCKET_WITHIN: Duration = Duration::from_secs(5);
+
+/// For the leader of a new start: finds the backlog. In a shared directory it is recorded at once, because
+/// the other ranks go on as soon as the leader has claimed its rank.
+pub(super) fn take_over(
+    storage: &RankStorage,
+    record: &AttemptRecord,
+    others: Option<Arc<Inventory>>,
+) -> Vec<BacklogStep> {
+    let backlog = record.parent.map(|_| find(storage, record, others.as_ref())).unwrap_or_default();
+    if !storage.is_spread() {
+        let decisions =
+            Decisions::new(&storage.config.home(), &record.attempt, storage.config.is_lone());
+        // The persister records it again, and reports an error.
+        let _ = BacklogStep::record_all(&backlog, &decisions);
+    }
+    backlog
+}
+
+/// For the leader: the backlog of the start `record`. `others` is what the other nodes have.
+pub(crate) fn find(
+    storage: &RankStorage,
+    record: &AttemptRecord,
+    others: Option<&Arc<Inventory>>,
+) -> Vec<BacklogStep> {
+    let remotes = others.map(PeersTier::both);
+    let mut tiers = vec![&*storage.ram, &*storage.disk];
+    tiers.extend(remotes.iter().flatten().map(|tier| tier as &dyn Tier));
+    Search { storage, record, tiers, is_bucket_away: false.into() }.run().unwrap_or_else(|e| {
+        let text = format!(
+            "could not check whether steps that should stay still have to go to disk or to the \
+             bucket: {}",
+            e.chain()
+        );
+        storage.observer.warn("not_kept", None, text);
+        Vec::new()
+    })
+}
+
+struct Search<'a> {
+    storage: &'a RankStorage,
+    record: &'a AttemptRecord,
+    /// This node's RAM and disk, then those of the other nodes.
+    tiers: Vec<&'a dyn Tier>,
+    is_bucket_away: AtomicBool,
+}
+
+/// A checkpoint of the lineage, and the ranks that saved it.
+type Candidate = (CheckpointListing, Vec<u32>);
+
+impl Search<'_> {
+    fn run(&self) -> Result<Vec<BacklogStep>> {
+        let (storage, config) = (self.storage, &self.storage.config);
+        let mut pinned = pins(&*storage.disk)?;
+        pinned.extend(self.ask_bucket(pins).into_iter().flatten());
+        let has_nan = self.parent_has_nan();
+        let every = [config.keep_every, config.bucket.as_ref().and_then(|all| all.keep_every)];
+        if every == [None; 2] && config.keep_best.is_none() && pinned.is_empty() && !has_nan {
+            return Ok(Vec::new());
+        }
+        let candidates = self.candidates()?;
+        let best = self.best(&candidates)?;
+        let is_finite = |(found, savers): &&Candidate| {
+            !found.non_finite() && !self.head(&found.key, savers[0]).has_non_finite
+        };
+        let finite = has_nan.then(|| candidates.iter().find(is_finite)).flatten();
+        let mut backlog = Vec::new();
+        for candidate @ (found, _) in &candidates {
+            let (key, step) = (&found.key, found.key.step.0);
+            let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
+            let is_multiple = config.keep_every.is_some_and(|every| step.is_multiple_of(every));
+            let is_sent = config.bucket.as_ref().is_some_and(|all| step.is_multiple_of(all.every));
+            let is_due = step.is_multiple_of(config.disk_every);
+            let (reason, for_bucket) = match () {
+                () if best.contains(key) => (Reason::Best, storage.bucket.is_some()),
+                () if (is_sent || is_due) && pinned.contains(key) => (Reason::Pinned, is_sent),
+                () if keeps || (is_due && is_multiple) => (Reason::Multiple, keeps),
+                () if finite.is_some_and(|(it, _)| it.key == *key) => (Reason::LastFinite, false),
+                () => continue,
+            };
+            let for_disk =
+                !found.sealed() && !config.is_bucket_only() && !self.is_parent_in_bucket(key);
+            if for_disk || for_bucket {
+                backlog.push((
+                    candidate,
+                    BacklogStep { key: key.clone(), reason, for_disk, for_bucket },
+                ));
+            }
+        }
+        backlog.truncate(ASKED_MAX);
+        let checked =
+            try_parallel_map(ASKED_MAX, &backlog, |(found, step)| self.check(found, step))?;
+        Ok(checked.into_iter().flatten().collect())
+    }
+
+    /// `None` if there is no bucket, or it does not answer in time. The bucket's lane reports the reason.
+    fn ask_bucket<T: Send + 'static>(
+        &self,
+        ask: impl FnOnce(&dyn Tier) -> Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let is_away = self.is_bucket_away.load(Ordering::Relaxed);
+        let (bucket, (sender, answer)) =
+            (self.storage.bucket.clone().filter(|_| !is_away)?, mpsc::channel());
+        let thread = std::thread::Builder::new().name("tierkeep-ask".into());
+        thread.spawn(move || drop(sender.send(ask(&*bucket)))).ok()?;
+        let answer = answer.recv_timeout(BUCKET_WITHIN);
+        self.is_bucket_away.fetch_or(answer.is_err(), Ordering::Relaxed);
+        answer.ok()?.ok()
+    }
+
+    /// The checkpoints of the lineage that have shards on some node, newest first.
+    fn candidates(&self) -> Result<Vec<Candidate>> {
+        let attempts = Attempts::load(&self.tiers[..2])?;
+        let lineage = attempts.lineage_of(&self.record.attempt);
+        let counts = |found: &CheckpointListing| {
+            let has_shards = found.listings.iter().any(|listing| !listing.manifests.is_empty());
+            has_shards && lineage.contains(&found.key) && !found.deleted()
+        };
+        let with_savers = |found: CheckpointListing| {
+            let savers = attempts.find_or_rebuild(&found.key.attempt)?.savers;
+            (!savers.is_empty()).then_some((found, savers))
+        };
+        Ok(survey(&self.tiers)?.into_iter().rev().filter(counts).filter_map(with_savers).collect())
+    }
+
+    /// What is left to do for `step`, if anything is and can be done.
+    fn check(
+        &self,
+        (found, savers): &Candidate,
+        step: &BacklogStep,
+    ) -> Result<Option<BacklogStep>> {
+        let key = step.key.clone();
+        let has = move |bucket: &dyn Tier| {
+            TierListing::of(bucket, &key).map(|there| there.sealed || there.deleted)
+        };
+        let for_bucket = step.for_bucket && self.ask_bucket(has) != Some(true);
+        if !step.for_disk && !for_bucket {
+            return Ok(None);
+        }
+        // Nodes that only share a folder do not see each other's RAM. Their seal checks the shards.
+        let may_be_elsewhere = self.storage.peers.is_none() && *savers == self.record.savers;
+        let is_whole = (may_be_elsewhere && savers.len() > 1)
+            || matches!(
+                availability(&self.tiers, found, Some(&self.record.run_id))?.0,
+                Availability::Whole(_)
+            );
+        if !is_whole {
+            let (number, why) = (step.key.step.0, step.reason.in_words());
+            let tier = if step.for_disk { "disk" } else { "bucket" };
+            let text = format!(
+                "step {number} {why}, but it cannot go to the {tier}: some shards are lost"
+            );
+            self.storage.observer.warn("not_kept", Some(number), text);
+        }
+        Ok(is_whole.then(|| BacklogStep { for_bucket, ..step.clone() }))
+    }
+
+    /// The best of `candidates`. As during a start, a step with an equal value displaces no older one.
+    fn best(&self, candidates: &[Candidate]) -> Result<BTreeSet<CheckpointKey>> {
+        let Some(best) = self.storage.config.best()? else { return Ok(BTreeSet::new()) };
+        let (notes, mut ranked) = (Notes::of(&[&*self.storage.disk])?, Vec::new());
+        for (found, savers) in candidates.iter().rev() {
+            let mut meta = self.head(&found.key, savers[0]).meta;
+            notes.add_to(&found.key, Rank(savers[0]), &mut meta)?;
+            if let Some(value) = meta.metrics.get(&best.metric).filter(|value| value.is_finite()) {
+                ranked.push((if best.mode == Mode::Min { *value } else { -value }, &found.key));
+            }
+        }
+        ranked.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+        Ok(ranked.into_iter().take(best.count).map(|(_, key)| key.clone()).collect())
+    }
+
+    fn head(&self, key: &CheckpointKey, rank: u32) -> Head {
+        head_in(&self.tiers, key, rank)
+    }
+
+    /// Judged by the leader's shard, if this node has it.
+    fn parent_has_nan(&self) -> bool {
+        let (here, rank) = (&self.tiers[..2], self.storage.config.rank);
+        self.record.parent.is_some_and(|parent| head_in(here, &parent.key(), rank).has_non_finite)
+    }
+
+    fn is_parent_in_bucket(&self, key: &CheckpointKey) -> bool {
+        self.record.parent.is_some_and(|parent| parent.key() == *key)
+            && matches!(self.record.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete))
+    }
+}
+
+/// The head of a shard's manifest. It is empty if no tier has the manifest.
+fn head_in(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> Head {
+    let read = |tier: &&dyn Tier| find_record(*tier, &key.manifest(Rank(rank))).ok().flatten();
+    tiers.iter().find_map(read).map(|bytes| Head::of(&bytes)).unwrap_or_default()
+}

@@ -1,0 +1,136 @@
+//! Kept steps that are still on their way when a job without an agent is killed.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tierkeep::{
+    StartOptions,
+    checkpointer::Checkpointer,
+    config::{Config, best::Mode, bucket::Bucket},
+    testing::hooked::{Hooked, Op},
+    tier::{Tier, TierKind},
+};
+
+use crate::{
+    best::{Weights, sealed},
+    common::{Places, close, time::simulated_time},
+};
+
+pub(super) fn bucket_dir(places: &Places) -> PathBuf {
+    places.destination().with_file_name("bucket").join("run")
+}
+
+pub(super) fn bucket(places: &Places) -> Bucket {
+    std::fs::create_dir_all(bucket_dir(places)).unwrap();
+    let bucket = Bucket::new(&format!("file://{}", bucket_dir(places).display()), 1).unwrap();
+    Bucket { keep_last: 1, grace: Duration::ZERO, ..bucket }
+}
+
+/// Saves steps 1 to 5 on `before` ranks while the tier `slow` takes no shard, and kills the job. Then `after`
+/// ranks save steps 6 and 7. Step 4 is the best, and `keep` may keep it.
+fn steps_after_a_kill(
+    slow: TierKind,
+    (before, after): (u32, u32),
+    configure: impl Fn(&Places, &mut Config) + Sync,
+    pins: bool,
+) -> Vec<u64> {
+    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let hangs = hangs.clone();
+        Arc::new(Hooked::before(tier, move |call| {
+            while call.kind == slow && call.op == Op::Put && hangs.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            Ok(())
+        }))
+    };
+    let run =
+        |world: u32, steps: std::ops::RangeInclusive<u64>, end: &(dyn Fn(&Checkpointer) + Sync)| {
+            let rank = |rank| {
+                let config = places.config_of(rank, world);
+                let mut config = Config { agent: None, slots: 5, keep_last: 1, ..config };
+                configure(&places, &mut config);
+                let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
+                ckpt.begin(&StartOptions::default()).unwrap();
+                for step in steps.clone() {
+                    let loss = [("loss", step.abs_diff(4) as f64)];
+                    Weights::of(step as f32).save(&ckpt, step, &loss, &[]).unwrap();
+                    std::thread::sleep(Duration::from_secs(1));
+                    if pins && step == 4 {
+                        ckpt.pin(4, true).unwrap();
+                    }
+                }
+                end(&ckpt);
+                ckpt
+            };
+            std::thread::scope(|scope| {
+                let ranks: Vec<_> = (0..world).map(|r| scope.spawn(move || rank(r))).collect();
+                ranks.into_iter().map(|rank| rank.join().unwrap()).collect::<Vec<_>>()
+            })
+        };
+    let killed = run(before, 1..=5, &|ckpt| assert!(ckpt.close(Duration::ZERO, true).unwrap()));
+    hangs.store(false, Ordering::SeqCst);
+    std::thread::sleep(Duration::from_secs(1)); // The threads that hung end.
+    drop(killed);
+    run(after, 6..=7, &close);
+    let tier = if slow == TierKind::Disk { places.destination() } else { bucket_dir(&places) };
+    sealed(&tier, Path::new("/nowhere"))
+}
+
+#[test]
+fn a_kept_step_reaches_its_tier_after_the_job_was_killed() {
+    let Some(_time) = simulated_time() else { return };
+    for tiers in ["disk", "disk and bucket", "bucket"] {
+        for (why, ranks) in
+            [("multiple", (1, 1)), ("best", (2, 2)), ("pinned", (2, 2)), ("multiple", (3, 2))]
+        {
+            let configure = |places: &Places, config: &mut Config| {
+                let every = (why == "multiple").then_some(4);
+                match tiers {
+                    "disk" => config.keep_every = every,
+                    _ => config.bucket = Some(Bucket { keep_every: every, ..bucket(places) }),
+                }
+                if let Some(bucket) = config.bucket.as_ref().filter(|_| tiers == "bucket") {
+                    config.destination = Config::new(Path::new(&bucket.url)).unwrap().destination;
+                }
+                if why == "best" {
+                    (config.keep_best, config.metric) = (Some(1), Some("loss".into()));
+                    config.mode = Some(Mode::Min);
+                }
+            };
+            let slow = if tiers == "disk" { TierKind::Disk } else { TierKind::Object };
+            let steps = steps_after_a_kill(slow, ranks, configure, why == "pinned");
+            assert_eq!(steps, [4, 7], "{tiers}, {why}, {ranks:?}");
+        }
+    }
+}
+
+#[test]
+fn a_start_does_not_wait_for_a_bucket_that_hangs_when_it_is_asked_for_pins() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let config = || Config { bucket: Some(bucket(&places)), ..places.config_of(0, 1) };
+    let first = Checkpointer::open(config()).unwrap();
+    Weights::of(1.0).save(&first, 1, &[], &[]).unwrap();
+    close(&first);
+    let has_answered = Arc::new(AtomicBool::new(false));
+    let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let has_answered = has_answered.clone();
+        Arc::new(Hooked::before(tier, move |call| {
+            if call.kind == TierKind::Object && call.name == "_pins" {
+                std::thread::sleep(Duration::from_secs(60));
+                has_answered.store(true, Ordering::SeqCst);
+            }
+            Ok(())
+        }))
+    };
+    let second = Checkpointer::open_wrapped(config(), &slowed).unwrap();
+    assert!(second.begin(&StartOptions::default()).unwrap().is_some());
+    assert!(!has_answered.load(Ordering::SeqCst));
+}
