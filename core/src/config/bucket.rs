@@ -92,9 +92,9 @@ impl Bucket {
     }
 
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
-    /// that singles out no step keeps those that the clock chooses.
+    /// of 1 singles out no step: it keeps those that the clock chooses.
     pub(crate) fn keeps(&self, step: u64) -> bool {
-        let singles_out = |every: &u64| self.every_minutes.is_none() || *every > self.every;
+        let singles_out = |every: &u64| self.every_minutes.is_none() || *every > 1;
         step.is_multiple_of(self.every)
             && self.keep_every.filter(singles_out).is_some_and(|every| step.is_multiple_of(every))
     }

@@ -16,6 +16,7 @@
 //! - A step is reported as being in the bucket only after it was sealed there.
 //! - Retention keeps a step on disk while it is being uploaded.
 
+mod closed_ranks;
 mod collector;
 mod commit;
 mod progress;
@@ -130,6 +131,10 @@ impl BucketLane {
             return Ok(false);
         }
         self.forget_skipped()?;
+        let has_clock = self.settings.every_minutes.is_some() && self.context.config.leads();
+        if has_clock && locked(&self.state).waits().is_some() {
+            self.context.read_marks()?; // Another rank may have pinned the step.
+        }
         let chosen = self.choose()?;
         let sent = self.send_own()?;
         let watched = self.watch()?;
@@ -256,7 +261,9 @@ impl BucketLane {
         }
         // The other ranks do not know the leader's schedule, so they do not wait for it.
         let (now, state) = (self.context.clock.monotonic(), locked(&self.state));
-        state.urgent > state.chosen || (self.context.config.leads() && state.is_time(minutes, now))
+        let has_kept = || state.waiting().into_iter().any(|step| self.why_kept(step).is_some());
+        state.urgent > state.chosen
+            || (self.context.config.leads() && (state.is_time(minutes, now) || has_kept()))
     }
 
     /// Fails the saves that still wait for the bucket, because nothing more is uploaded.
@@ -395,12 +402,18 @@ impl BucketLane {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
         let missing = decisions.ranks_missing(step, RankProgress::InBucket, savers)?;
         let is_late = deadline.left(&*self.context.clock).is_none();
-        if !missing.is_empty() {
-            let why = || format!("{} did not send its shard in time", ranks(&missing));
-            return Ok(is_late.then(|| StepOutcome::GivenUp(why())));
-        }
-        match self.seal(&self.context.key_of(step)) {
-            Ok(()) => Ok(Some(StepOutcome::Whole)),
+        let done = match missing.is_empty() {
+            true => self.seal(&self.context.key_of(step)).map(|()| Some(StepOutcome::Whole)),
+            false if is_late => {
+                let why = format!("{} did not send its shard in time", ranks(&missing));
+                Ok(Some(StepOutcome::GivenUp(why)))
+            }
+            false => self.send_for_closed(step, &missing).map(|()| None),
+        };
+        match done {
+            Ok(outcome) => Ok(outcome),
+            // The next owner goes on with the upload.
+            Err(e) if !missing.is_empty() && self.context.lifecycle.is_stopped() => Err(e),
             Err(e) if is_worth_retrying(&e) && !is_late => {
                 locked(&self.state).is_away(self.context.clock.monotonic(), e.chain());
                 Err(e)

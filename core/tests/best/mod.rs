@@ -1,6 +1,7 @@
 //! A good step is never lost to a bad one: what stays for what it is, and what a second save of a step
 //! brings.
 
+mod clock;
 mod restarts;
 mod slow_tiers;
 

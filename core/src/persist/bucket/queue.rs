@@ -16,7 +16,7 @@ pub(super) const WAITING_MAX: usize = 8;
 
 impl BucketLane {
     /// Whether `step` is uploaded as soon as it can be, whatever `object_every_minutes` says. All ranks get
-    /// the same answer.
+    /// the same answer. Other kept steps do not wait for the clock either, but only the leader relies on that.
     pub(super) fn ignores_clock(&self, step: u64) -> bool {
         self.settings.keeps(step)
             || self.context.kept.is_due(Lane::Bucket, step)
@@ -25,8 +25,10 @@ impl BucketLane {
 
     /// Why this lane must not skip `step`, if it must not.
     pub(super) fn why_kept(&self, step: u64) -> Option<Reason> {
-        let is_due = self.settings.every_minutes.is_none() || self.ignores_clock(step);
-        self.context.why_kept(Lane::Bucket, step).filter(|_| is_due)
+        let is_disks = |reason: &Reason| {
+            *reason == Reason::LastFinite && self.settings.every_minutes.is_some()
+        };
+        self.context.why_kept(Lane::Bucket, step).filter(|reason| !is_disks(reason))
     }
 
     /// Adds `step` to the queue, and removes the older steps that need not wait or cannot.

@@ -84,14 +84,14 @@ impl BucketLane {
         }
     }
 
-    fn send_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<()> {
+    pub(super) fn send_shard(&self, key: &CheckpointKey, rank: Rank) -> Result<()> {
         self.keep_records()?;
         if has_manifest(&*self.tier, key, rank)? {
             return Ok(());
         }
         let begun = self.context.clock.monotonic();
         let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
-        let shard = match self.context.is_own(key) {
+        let shard = match self.context.is_own(key) && rank.0 == self.context.config.rank {
             true => reader.shard(key, rank)?,
             false => self.context.find_shard(key, rank)?,
         };
