@@ -185,6 +185,15 @@ impl Shared {
         }
     }
 
+    /// Notes how far a save is, if `answer` says that. An older agent only says that it is done.
+    fn learn_from(&self, answer: Answer) {
+        let Answer::Published(wire::Published { save: Some(said) }) = answer else { return };
+        let save = locked(&self.state).saves.get(&said.step).cloned();
+        if let Some(save) = save {
+            save.learn(said);
+        }
+    }
+
     fn is_busy(&self) -> bool {
         let state = locked(&self.state);
         state.fenced.is_none() && (state.busy || state.saves.values().any(Save::is_open))
@@ -397,7 +406,10 @@ impl Session for AgentSession {
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {
         let meta = serde_json::to_vec(meta).map_err(|e| Error::Bug(format!("a note: {e}")))?;
-        self.dial.ask(Call::Note(wire::Note { step: key.step.0, meta }), SHORT).map(drop)
+        let (answer, _) =
+            self.dial.ask(Call::Note(wire::Note { step: key.step.0, meta }), SHORT)?;
+        self.shared.learn_from(answer);
+        Ok(())
     }
 
     fn taken_over(&self) {

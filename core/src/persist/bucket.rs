@@ -145,11 +145,15 @@ impl BucketLane {
     pub(super) fn mark_due(&self, save: &Save) {
         let (step, context) = (save.step(), &self.context);
         let is_final = context.config.is_lone() && context.schedule.is_last(step);
-        // An agent cannot take back what it has sent to the trainer.
-        if context.is_embedded && (is_final || context.kept.is_due(Lane::Bucket, step)) {
+        if is_final || context.kept.is_due(Lane::Bucket, step) {
             save.reopen_bucket(if context.is_bucket_only() { Level::Ram } else { Level::Disk });
         }
-        if !self.is_due(step) {
+        // The leader's metric is known here when the step is complete in RAM.
+        let config = &context.config;
+        let may_be_best = config.keep_best.is_some() && config.saves() && !config.leads();
+        if !self.is_due(step) && may_be_best && save.is_pending(Level::Ram) {
+            locked(&self.state).saves.insert(step, save.clone());
+        } else if !self.is_due(step) {
             let why =
                 format!("skipped for the bucket because object_every = {}", self.settings.every);
             save.fail(Level::Object, &Error::Skipped { step: Step(step), why });
@@ -160,6 +164,17 @@ impl BucketLane {
             }
             locked(&self.state).saves.insert(step, save.clone());
         }
+    }
+
+    /// Called when `step` is complete in RAM, so that its marks are known.
+    pub(super) fn was_completed(&self, step: u64) {
+        let mut state = locked(&self.state);
+        let waiting = state.saves.get(&step).filter(|save| !save.is_due(Level::Object)).cloned();
+        if !self.is_due(step) {
+            state.saves.remove(&step);
+        }
+        drop(state);
+        waiting.iter().for_each(|save| self.mark_due(save));
     }
 
     pub(super) fn is_due(&self, step: u64) -> bool {

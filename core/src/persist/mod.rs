@@ -351,7 +351,10 @@ impl Persister {
                 }
             }
             match completeness {
-                Completeness::Whole => self.was_completed(step.0),
+                Completeness::Whole => {
+                    self.was_completed(step.0);
+                    self.bucket.iter().for_each(|bucket| bucket.was_completed(step.0));
+                }
                 // One rank recorded it, so it holds for all.
                 Completeness::GivenUp(why) => self.shards.fail_incomplete(&shard, why),
                 Completeness::Missing(missing) => {

@@ -6,16 +6,15 @@
 //!   of the same step reaches it.
 //! - When [`Save::poll`] returns true, the checkpoint has that level.
 
+mod message;
+
 use std::{
     collections::{BTreeMap, HashSet},
     sync::{Arc, Condvar, Mutex, MutexGuard},
     time::Duration,
 };
 
-use tierkeep_proto::trainer as wire;
-
 use crate::{
-    cluster::convert,
     error::{Error, Result},
     format::{floats::Floats, manifest::Meta},
     util::notify::{Notifier, locked},
@@ -69,6 +68,8 @@ struct LevelState {
     /// Bytes that were copied there.
     bytes: u64,
     is_due: bool,
+    /// The schedule had left the step out, and it goes there after all.
+    was_reopened: bool,
 }
 
 #[derive(Debug, Default)]
@@ -272,76 +273,6 @@ impl Save {
         }
     }
 
-    /// The state as a message for another process.
-    pub(crate) fn state(&self) -> wire::SaveState {
-        let stages = self.lock();
-        let at = |level| stages.at(level);
-        let mut state = wire::SaveState {
-            step: self.step(),
-            due_for_disk: at(Level::Disk).is_due,
-            due_for_peers: at(Level::Peer).is_due,
-            due_for_object: at(Level::Object).is_due,
-            disk_bytes: at(Level::Disk).bytes,
-            peer_bytes: at(Level::Peer).bytes,
-            object_bytes: at(Level::Object).bytes,
-            waiting_for: stages.waiting_for.clone(),
-            skipped: stages.skipped.clone().unwrap_or_default(),
-            ..wire::SaveState::default()
-        };
-        for (level, own, stage) in stages_of(&mut state) {
-            *stage = match stages.stage(level, own) {
-                Stage::Pending => None,
-                Stage::Reached => Some(wire::Stage { reached: true, failure: None }),
-                Stage::Failed(e) => {
-                    Some(wire::Stage { reached: false, failure: Some(convert::failure(e)) })
-                }
-            };
-        }
-        state
-    }
-
-    /// The same message without the levels that failed.
-    pub(crate) fn reached(&self) -> wire::SaveState {
-        let mut state = self.state();
-        for (_, _, stage) in stages_of(&mut state) {
-            stage.take_if(|stage| stage.failure.is_some());
-        }
-        state
-    }
-
-    /// Adds what another process reports. A level that is decided here already does not change.
-    pub(crate) fn learn(&self, mut state: wire::SaveState) {
-        let levels = [
-            (Level::Disk, state.due_for_disk, state.disk_bytes),
-            (Level::Peer, state.due_for_peers, state.peer_bytes),
-            (Level::Object, state.due_for_object, state.object_bytes),
-        ];
-        levels.iter().filter(|(_, is_due, _)| *is_due).for_each(|(level, ..)| self.set_due(*level));
-        if !state.skipped.is_empty() {
-            self.skip(&state.skipped);
-        }
-        self.set_waiting_for(std::mem::take(&mut state.waiting_for));
-        let mut stages = self.lock();
-        for (level, _, bytes) in levels {
-            let state = stages.at_mut(level);
-            state.bytes = state.bytes.max(bytes);
-        }
-        for (level, own, reported) in stages_of(&mut state) {
-            let (Some(reported), stage) = (reported.take(), stages.stage_mut(level, own)) else {
-                continue;
-            };
-            match (stage, reported.failure) {
-                (stage @ Stage::Pending, Some(failure)) => {
-                    *stage = Stage::Failed(convert::error(failure));
-                }
-                (stage @ Stage::Pending, None) if reported.reached => *stage = Stage::Reached,
-                _ => {}
-            }
-        }
-        drop(stages);
-        self.shared.notify();
-    }
-
     /// Waits up to `timeout` until the checkpoint reaches `level`; with `own`, until this rank's shard
     /// does. False: it has not yet.
     ///
@@ -451,7 +382,8 @@ impl Save {
         let mut stages = self.lock();
         let has_failed = |level| matches!(stages.stage(level, false), Stage::Failed(_));
         if has_failed(Level::Object) && !stages.at(Level::Object).is_due && !has_failed(source) {
-            *stages.at_mut(Level::Object) = LevelState::default();
+            *stages.at_mut(Level::Object) =
+                LevelState { was_reopened: true, ..LevelState::default() };
         }
     }
 
@@ -549,20 +481,6 @@ impl Save {
         let void = matches!(stages.stage(Level::Ram, true), Stage::Failed(_));
         void && !agreed && !std::mem::replace(&mut stages.reported, true)
     }
-}
-
-/// The levels of a message: which one, whether this rank's own shard is meant, and what became of it.
-fn stages_of(state: &mut wire::SaveState) -> [(Level, bool, &mut Option<wire::Stage>); 8] {
-    [
-        (Level::Ram, false, &mut state.ram),
-        (Level::Ram, true, &mut state.ram_own),
-        (Level::Peer, false, &mut state.peer),
-        (Level::Peer, true, &mut state.peer_own),
-        (Level::Disk, false, &mut state.disk),
-        (Level::Disk, true, &mut state.disk_own),
-        (Level::Object, false, &mut state.object),
-        (Level::Object, true, &mut state.object_own),
-    ]
 }
 
 #[cfg(test)]

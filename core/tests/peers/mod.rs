@@ -12,6 +12,7 @@ mod parity;
 mod priority;
 mod heal;
 mod next_start;
+mod off_schedule;
 mod older;
 mod prefetch;
 mod resumed;

@@ -181,8 +181,9 @@ impl RunningAttempt for AgentAttempt {
         saves.iter().for_each(|save| self.mark_due(save));
         // If there is no agent, the next one gets this request.
         let stop = Call::StopAfter(wire::StopAfter { step });
-        if let Err(e) = self.dial.ask_until(&stop, SHORT, None) {
-            tracing::warn!("could not tell the agent the last step: {}", e.chain());
+        match self.dial.ask_until(&stop, SHORT, None) {
+            Ok(answer) => answer.into_iter().for_each(|(answer, _)| self.shared.learn_from(answer)),
+            Err(e) => tracing::warn!("could not tell the agent the last step: {}", e.chain()),
         }
     }
 

@@ -135,7 +135,7 @@ impl Connection {
             }
             Call::StopAfter(stop) => {
                 attempt(hosted)?.stop_after(stop.step);
-                done()
+                published(hosted.save(stop.step).as_ref()) // It may be due for the bucket now.
             }
             Call::GiveUp(give_up) => {
                 attempt(hosted)?.give_up(&give_up.steps);
@@ -180,7 +180,7 @@ impl Connection {
                 let meta = serde_json::from_slice(&note.meta);
                 let meta = meta.map_err(|e| Error::invalid(format!("metrics and tags: {e}")))?;
                 session.note(&key, &meta)?;
-                done()
+                published(hosted.save(note.step).as_ref()) // It may be due for the bucket now.
             }
             Call::Close(close) => self.close(hosted, &close),
             Call::Hello(_) | Call::Open(_) | Call::Interrupt(_) => {

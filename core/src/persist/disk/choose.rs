@@ -86,6 +86,7 @@ impl DiskLane {
         let skipped = shards.shards.range(..step).filter(|(other, _)| is_skipped(**other));
         let skipped: Vec<Save> = skipped.map(|(_, shard)| shard.save.clone()).collect();
         drop(shards);
+        self.bucket.iter().for_each(|bucket| bucket.was_completed(step));
         if let Some(old) = old {
             let key = self.context.key_of(old);
             if self.is_sealed(&key)? {
