@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{
-    earlier::{EarlierSteps, sources::ShardSources},
+    earlier::{EarlierSteps, ShardSources},
     kept::{KeptSteps, Reason},
     save::{Level, Save},
 };

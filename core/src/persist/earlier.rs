@@ -1,30 +1,23 @@
 //! Checkpoints of earlier starts that this start copies to other tiers: the one that it resumed from, and
 //! kept steps that were still on their way (`backlog`).
 //!
-//! Other ranks may have saved them, on other nodes. This module owns which saving rank is in charge of which
-//! of their shards. It does not own where those shards are (`sources`), or when they are copied (the lanes).
-//!
-//! # Invariants
-//!
-//! - Each shard of such a checkpoint has exactly one rank in charge: its own rank if that still saves, and
-//!   otherwise the rank that adopts it. All ranks compute this from the attempt records, without a message.
-//! - A rank reports a step as copied only after it has copied every shard that it is in charge of.
+//! Other ranks may have saved them, on other nodes. This module owns which rank is in charge of which of
+//! their shards (`in_charge`) and where those are (`sources`), but not when they are copied (the lanes).
 
-pub(crate) mod backlog;
-pub(crate) mod sources;
+mod backlog;
+mod in_charge;
+mod sources;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
-use super::context::PersistContext;
+use super::kept::Reason;
 use crate::{
-    catalog::attempt::Attempts,
-    error::{Error, Result},
-    format::paths::AttemptDir,
-    ids::Rank,
-    util::notify::locked,
+    cluster::{Peers, inventory::Inventory},
+    format::paths::{AttemptDir, CheckpointKey},
+    tier::Tier,
 };
 
 /// What a rank knows about the checkpoints of earlier starts.
@@ -34,7 +27,7 @@ pub(crate) struct EarlierSteps {
     pub(super) parent_has_other_savers: bool,
     /// The saving ranks of earlier starts, as far as they were read.
     savers: Mutex<BTreeMap<AttemptDir, Arc<[u32]>>>,
-    backlog: Mutex<backlog::Backlog>,
+    backlog: Mutex<Backlog>,
 }
 
 impl EarlierSteps {
@@ -43,55 +36,36 @@ impl EarlierSteps {
     }
 }
 
-impl PersistContext {
-    /// True for the step that this start resumed from, and for older ones.
-    pub(super) fn is_earlier(&self, step: u64) -> bool {
-        self.record.parent.is_some_and(|parent| step <= parent.step)
-    }
+/// A kept step, and the tiers that lack it.
+#[derive(Clone, Debug)]
+pub(crate) struct BacklogStep {
+    pub(crate) key: CheckpointKey,
+    pub(crate) reason: Reason,
+    pub(crate) for_disk: bool,
+    pub(crate) for_bucket: bool,
+}
 
-    /// The ranks that saved `step`, unless they are those that save now.
-    pub(super) fn other_savers(&self, step: u64) -> Result<Option<Arc<[u32]>>> {
-        if !self.is_earlier(step) || (self.is_parent(step) && !self.earlier.parent_has_other_savers)
-        {
-            return Ok(None);
-        }
-        let key = self.key_of(step);
-        let known = locked(&self.earlier.savers).get(&key.attempt).cloned();
-        let savers = match known {
-            Some(savers) => savers,
-            None => {
-                let record =
-                    Attempts::load(&[&*self.disk, &*self.ram])?.find_or_rebuild(&key.attempt);
-                let what = format!("the record of the start that saved {key}");
-                let savers: Arc<[u32]> = record.ok_or(Error::NotFound { what })?.savers.into();
-                locked(&self.earlier.savers).insert(key.attempt, savers.clone());
-                savers
-            }
-        };
-        Ok(Some(savers).filter(|savers| **savers != *self.config.savers))
-    }
+/// The backlog as one rank knows it.
+#[derive(Debug, Default)]
+struct Backlog {
+    steps: BTreeMap<u64, BacklogStep>,
+    /// The steps of earlier starts that the disk is not done with.
+    waiting: BTreeSet<u64>,
+}
 
-    /// The shards of `step` that `ranks`, which save now, are in charge of.
-    pub(super) fn shards_of(&self, step: u64, ranks: &[u32]) -> Result<Vec<u32>> {
-        Ok(match self.other_savers(step)? {
-            Some(before) => assign(&before, &self.config.savers, ranks),
-            None => ranks.to_vec(),
-        })
-    }
+/// Where shards may be, besides this node.
+pub(crate) struct ShardSources {
+    peers: Option<Peers>,
+    bucket: Option<Arc<dyn Tier>>,
+    /// What all nodes had when they were last asked for a shard of this checkpoint.
+    inventory: Mutex<Option<(CheckpointKey, Arc<Inventory>)>>,
+    /// Locked while a shard is copied to this node.
+    copying: Mutex<()>,
+}
 
-    /// The shards of `step` that this rank is in charge of.
-    pub(super) fn own_shards(&self, step: u64) -> Result<Vec<Rank>> {
-        Ok(self.shards_of(step, &[self.config.rank])?.into_iter().map(Rank).collect())
+impl ShardSources {
+    pub(crate) fn new(peers: Option<Peers>, bucket: Option<Arc<dyn Tier>>) -> Self {
+        Self { peers, bucket, inventory: Mutex::default(), copying: Mutex::default() }
     }
 }
 
-/// The shards of `before` that `ranks` are in charge of, if `now` are the ranks that save. The shards of
-/// ranks that no longer save are dealt out in turn. All lists are sorted.
-fn assign(before: &[u32], now: &[u32], ranks: &[u32]) -> Vec<u32> {
-    let gone = before.iter().filter(|rank| now.binary_search(rank).is_err());
-    let adopted = gone.zip(now.iter().cycle()).filter(|(_, by)| ranks.contains(by));
-    let own = ranks.iter().filter(|rank| before.binary_search(rank).is_ok());
-    let mut shards: Vec<u32> = own.chain(adopted.map(|(shard, _)| shard)).copied().collect();
-    shards.sort_unstable();
-    shards
-}

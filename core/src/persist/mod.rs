@@ -49,7 +49,7 @@ use self::{
     context::{PersistContext, Turn},
     disk::DiskLane,
     disk_replicas::DiskReplicaTarget,
-    earlier::backlog::BacklogStep,
+    earlier::BacklogStep,
     peers::{PeerLane, PeerTarget},
     save::{Level, Save},
     shards::{Completeness, RamShards, Shard},

@@ -131,7 +131,7 @@ impl PeerLane {
     ) -> Self {
         let PeerTarget { peers, node, replicas, fallback, holders } = target;
         let holders = holders.into_iter().collect();
-        // An earlier agent of this node may have taken part in this start. A single rank records no decisions.
+        // An earlier agent of this node may have been in this start. A single rank records no decisions.
         let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
         let own = marked.into_iter().rfind(|key| context.is_own(key));
         let recorded = context.decisions.newest_on_peers().unwrap_or_default();

@@ -46,7 +46,7 @@ use crate::{
     format::paths::{AttemptDir, CheckpointKey},
     ids::{Rank, Step},
     persist::{
-        earlier::backlog::BacklogStep,
+        earlier::BacklogStep,
         shards::absent::{REPORT_AFTER, if_alone},
     },
     restore::shard::ShardReader,

@@ -16,7 +16,7 @@ pub(super) const WAITING_MAX: usize = 8;
 
 impl BucketLane {
     /// Whether `step` is uploaded as soon as it can be, whatever `object_every_minutes` says. All ranks get
-    /// the same answer. Other kept steps do not wait for the clock either, but only the leader relies on that.
+    /// the same answer. Other kept steps do not wait for the clock either, but only the leader knows that.
     pub(super) fn ignores_clock(&self, step: u64) -> bool {
         self.settings.keeps(step)
             || self.context.kept.is_due(Lane::Bucket, step)

@@ -7,8 +7,7 @@
 //!   step, or deletes it on disk, before it knows of it.
 //! - A step of the backlog goes to the bucket only after the disk is done with it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use super::BacklogStep;
 use crate::{
     cluster::decisions::Decisions,
     error::Result,
@@ -17,15 +16,6 @@ use crate::{
     persist::{context::PersistContext, kept::Reason},
     util::notify::locked,
 };
-
-/// A kept step, and the tiers that lack it.
-#[derive(Clone, Debug)]
-pub(crate) struct BacklogStep {
-    pub(crate) key: CheckpointKey,
-    pub(crate) reason: Reason,
-    pub(crate) for_disk: bool,
-    pub(crate) for_bucket: bool,
-}
 
 impl BacklogStep {
     /// Records the backlog for the other ranks.
@@ -50,14 +40,6 @@ impl BacklogStep {
             for_bucket: words.contains(&"bucket"),
         })
     }
-}
-
-/// The backlog as one rank knows it.
-#[derive(Debug, Default)]
-pub(super) struct Backlog {
-    steps: BTreeMap<u64, BacklogStep>,
-    /// The steps of earlier starts that the disk is not done with.
-    waiting: BTreeSet<u64>,
 }
 
 impl PersistContext {

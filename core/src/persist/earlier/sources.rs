@@ -7,7 +7,7 @@
 //! - Every chunk is checked when it is copied. No copy is repaired, and none is marked as bad.
 //! - The lanes of a rank copy one such shard at a time, so none is written twice.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -19,7 +19,6 @@ use crate::{
         survey::{CheckpointListing, listing_for},
     },
     cluster::{
-        Peers,
         inventory::{Inventory, PeersTier},
         remote_tier::list_places,
     },
@@ -31,22 +30,6 @@ use crate::{
     tier::{Tier, TierKind, payload::ObservedPayload},
     util::notify::locked,
 };
-
-/// Where shards may be, besides this node.
-pub(crate) struct ShardSources {
-    peers: Option<Peers>,
-    bucket: Option<Arc<dyn Tier>>,
-    /// What all nodes had when they were last asked for a shard of this checkpoint.
-    inventory: Mutex<Option<(CheckpointKey, Arc<Inventory>)>>,
-    /// Locked while a shard is copied to this node.
-    copying: Mutex<()>,
-}
-
-impl ShardSources {
-    pub(crate) fn new(peers: Option<Peers>, bucket: Option<Arc<dyn Tier>>) -> Self {
-        Self { peers, bucket, inventory: Mutex::default(), copying: Mutex::default() }
-    }
-}
 
 impl PersistContext {
     /// The good copies of a shard in `tiers`. Tiers that do not answer count only if no other has one.

@@ -17,7 +17,7 @@ use crate::{
         PersistStart, Persister,
         bucket::BucketTarget,
         context::{Lifecycle, PersistContext, Schedule},
-        earlier::{EarlierSteps, sources::ShardSources},
+        earlier::{EarlierSteps, ShardSources},
         kept::KeptSteps,
         peers::PeerTarget,
         shards::Shard,

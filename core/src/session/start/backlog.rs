@@ -35,7 +35,7 @@ use crate::{
     error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Rank,
-    persist::{earlier::backlog::BacklogStep, kept::Reason},
+    persist::{earlier::BacklogStep, kept::Reason},
     session::context::RankStorage,
     tier::{Tier, find_record},
     util::parallel::try_parallel_map,

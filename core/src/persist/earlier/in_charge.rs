@@ -1,0 +1,70 @@
+//! Which saving rank is in charge of which shards of an earlier start's checkpoint.
+//!
+//! # Invariants
+//!
+//! - Each shard of such a checkpoint has exactly one rank in charge: its own rank if that still saves, and
+//!   otherwise the rank that adopts it. All ranks compute this from the attempt records, without a message.
+//! - A rank reports a step as copied only after it has copied every shard that it is in charge of.
+
+use std::sync::Arc;
+
+use crate::{
+    catalog::attempt::Attempts,
+    error::{Error, Result},
+    ids::Rank,
+    persist::context::PersistContext,
+    util::notify::locked,
+};
+
+impl PersistContext {
+    /// True for the step that this start resumed from, and for older ones.
+    pub(in crate::persist) fn is_earlier(&self, step: u64) -> bool {
+        self.record.parent.is_some_and(|parent| step <= parent.step)
+    }
+
+    /// The ranks that saved `step`, unless they are those that save now.
+    pub(in crate::persist) fn other_savers(&self, step: u64) -> Result<Option<Arc<[u32]>>> {
+        if !self.is_earlier(step) || (self.is_parent(step) && !self.earlier.parent_has_other_savers)
+        {
+            return Ok(None);
+        }
+        let key = self.key_of(step);
+        let known = locked(&self.earlier.savers).get(&key.attempt).cloned();
+        let savers = match known {
+            Some(savers) => savers,
+            None => {
+                let record =
+                    Attempts::load(&[&*self.disk, &*self.ram])?.find_or_rebuild(&key.attempt);
+                let what = format!("the record of the start that saved {key}");
+                let savers: Arc<[u32]> = record.ok_or(Error::NotFound { what })?.savers.into();
+                locked(&self.earlier.savers).insert(key.attempt, savers.clone());
+                savers
+            }
+        };
+        Ok(Some(savers).filter(|savers| **savers != *self.config.savers))
+    }
+
+    /// The shards of `step` that `ranks`, which save now, are in charge of.
+    pub(in crate::persist) fn shards_of(&self, step: u64, ranks: &[u32]) -> Result<Vec<u32>> {
+        Ok(match self.other_savers(step)? {
+            Some(before) => assign(&before, &self.config.savers, ranks),
+            None => ranks.to_vec(),
+        })
+    }
+
+    /// The shards of `step` that this rank is in charge of.
+    pub(in crate::persist) fn own_shards(&self, step: u64) -> Result<Vec<Rank>> {
+        Ok(self.shards_of(step, &[self.config.rank])?.into_iter().map(Rank).collect())
+    }
+}
+
+/// The shards of `before` that `ranks` are in charge of, if `now` are the ranks that save. The shards of
+/// ranks that no longer save are dealt out in turn. All lists are sorted.
+fn assign(before: &[u32], now: &[u32], ranks: &[u32]) -> Vec<u32> {
+    let gone = before.iter().filter(|rank| now.binary_search(rank).is_err());
+    let adopted = gone.zip(now.iter().cycle()).filter(|(_, by)| ranks.contains(by));
+    let own = ranks.iter().filter(|rank| before.binary_search(rank).is_ok());
+    let mut shards: Vec<u32> = own.chain(adopted.map(|(shard, _)| shard)).copied().collect();
+    shards.sort_unstable();
+    shards
+}
