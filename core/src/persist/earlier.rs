@@ -68,4 +68,3 @@ impl ShardSources {
         Self { peers, bucket, inventory: Mutex::default(), copying: Mutex::default() }
     }
 }
-

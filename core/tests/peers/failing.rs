@@ -24,9 +24,9 @@ fn start(world: &World, nodes: &[&str], disk_every: u64) -> Job {
     })
 }
 
-/// Step 3 is the last one that gets replicas.
+/// Step 3 is the last one that gets replicas, in RAM or on disk.
 fn protected(disk_every: u64) -> (Arc<World>, Job) {
-    let world = World::new(&["a"]);
+    let world = World::without_disk_replicas(&["a"]);
     world.begin_with("b", Some(1 << 20));
     let job = start(&world, &NODES, disk_every);
     assert_eq!(resume(&job), 0);
@@ -59,7 +59,8 @@ fn left_on_b(world: &World, job: Job) -> u64 {
     how.wish.accept_older = true;
     let steps = start(world, &["b", "b"], 1).each(|ckpt| {
         let found = ckpt.begin(&how).unwrap().expect("a checkpoint");
-        common::read_whole(&found, &SMALL).unwrap();
+        let has_grown = ckpt.config().leads() && found.step().0 > 3;
+        common::read_whole(&found, if has_grown { &GROWN } else { &SMALL }).unwrap();
         found.step().0
     });
     steps[0]

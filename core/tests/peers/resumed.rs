@@ -141,6 +141,21 @@ fn a_job_of_fewer_ranks_that_closes_without_a_save_leaves_the_step_on_disk() {
 }
 
 #[test]
+fn the_shards_of_a_rank_that_is_gone_get_disk_replicas_before_the_job_has_closed() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = resumed_without_a_node("copies");
+    job.each(common::close);
+    let name = |rank| format!("rank-{rank:06}.json");
+    for rank in 0..4 {
+        let has_it = |node: &&str| {
+            let files = common::files(&world.machine(node).destination());
+            files.iter().any(|file| file.ends_with(name(rank)))
+        };
+        assert!(["a", "b", "c"].into_iter().filter(has_it).count() >= 2, "rank {rank}");
+    }
+}
+
+#[test]
 fn the_replicas_of_a_rank_that_is_gone_are_freed_when_a_newer_step_has_its_own() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = resumed_without_a_node("copies");

@@ -166,11 +166,14 @@ impl DiskReplica {
         } else if self.peers.is_about_to_send(step, may_be_chosen) {
             None
         } else {
-            rank.replicate(
-                &self.context.key_of(step),
-                [config.rank].into(),
-                self.peers.first_holder(),
-            )
+            match self.context.shards_of(step, &[config.rank]) {
+                Ok(shards) if shards.is_empty() => Some(Outcome::Stored),
+                Ok(shards) => {
+                    let (key, holder) = (self.context.key_of(step), self.peers.first_holder());
+                    rank.replicate(&key, shards.into_iter().collect(), holder)
+                }
+                Err(e) => Some(Outcome::Failed(e.chain())),
+            }
         };
         let Some(outcome) = outcome else { return true };
         let mut state = locked(&self.state);

@@ -100,4 +100,3 @@ fn stages_of(state: &mut wire::SaveState) -> [(Level, bool, &mut Option<wire::St
         (Level::Object, true, &mut state.object_own),
     ]
 }
-
