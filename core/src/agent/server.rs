@@ -329,10 +329,13 @@ impl AgentServer {
                     0 => "a live process of another container".to_owned(),
                     pid => format!("live process {pid}"),
                 };
+                let node =
+                    self.node.network.get().map(|network| format!(" on node {}", network.me()));
+                let node = node.unwrap_or_default();
                 return Err(Error::Fenced {
                     why: format!(
-                        "{} is owned by {who}: stop that process, or give this one another rank or \
-                         destination",
+                        "{} is owned by {who}{node}: stop that process, or give this one another \
+                         rank or destination",
                         hosted.name()
                     ),
                 });

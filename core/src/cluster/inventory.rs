@@ -14,6 +14,7 @@
 mod parity;
 mod peers_tier;
 mod report;
+mod signs;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +28,7 @@ use self::report::checked_of;
 pub(crate) use self::{
     peers_tier::PeersTier,
     report::{check_reply, numbers, numbers_text, ranks_of, tier_report},
+    signs::LiveLeader,
 };
 use super::{
     ANSWER_WITHIN, Peers, convert, key_of, parity::PARITY, remote_tier::PeerTier,

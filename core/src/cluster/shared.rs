@@ -165,10 +165,12 @@ impl ClusterState {
         locked(&self.leads).get(&(real.into(), uid)).cloned()
     }
 
-    /// Notes who leads a run, unless the leader of a newer start is known.
+    /// Notes who leads a run, unless the leader of a newer start is known. The numbers of another run that
+    /// had this path say nothing.
     pub(crate) fn lead(&self, site: &RunLocation, led: LeaderInfo) {
         let mut leads = locked(&self.leads);
-        let known = leads.get(&run(site)).map_or(0, |led| led.record.attempt.number);
+        let known = leads.get(&run(site)).filter(|known| known.record.run_id == led.record.run_id);
+        let known = known.map_or(0, |led| led.record.attempt.number);
         if led.record.attempt.number >= known {
             leads.insert(run(site), led.into());
         }
@@ -189,6 +191,10 @@ pub(crate) fn ask_who_leads(peers: &Peers, node: &str) -> Result<()> {
         return Err(unexpected_answer(node));
     };
     let record = convert::record_of(&said.record)?;
+    // That agent may still remember an earlier run with this path.
+    if peers.cluster.led(&peers.site).is_some_and(|led| led.record.run_id != record.run_id) {
+        return Ok(());
+    }
     peers.cluster.lead(
         &peers.site,
         LeaderInfo { node: said.node, relay: said.relay, record, bytes: said.record },

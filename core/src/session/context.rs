@@ -81,6 +81,8 @@ pub(crate) struct RankStorage {
     pub(crate) is_hosted: bool,
     /// The trainer is of release 0.1, and has to read the attempt's record.
     pub(crate) has_older_trainer: AtomicBool,
+    /// This rank is the leader, and other nodes learn that it starts an attempt (`start::other_job`).
+    pub(crate) is_starting: AtomicBool,
     pub(crate) pool: Arc<SlotPool>,
     /// The slot that a shard is being fetched into. Locked while a fetch takes or publishes a slot.
     pub(crate) fetched_into: Mutex<Option<PathBuf>>,

@@ -31,7 +31,7 @@ use std::{
 
 pub(crate) use self::adapter::LocalAttempt;
 use self::{
-    leading::Leading,
+    leading::{Leading, Starting},
     run::{ResumeState, Running},
 };
 use crate::{
@@ -177,6 +177,7 @@ impl LocalSession {
             bucket,
             is_hosted,
             has_older_trainer: false.into(),
+            is_starting: false.into(),
             pool,
             fetched_into: Mutex::default(),
             peers,
@@ -218,6 +219,7 @@ impl LocalSession {
         self.check_open(true)?;
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
+        let _starting = Starting(storage);
         // The old attempt keeps running until the new one is recorded.
         let started = begin(storage, how, *decisions);
         *locked(&storage.fetched_into) = None;
@@ -278,8 +280,8 @@ impl LocalSession {
         let persister = self.run(started.record, started.elsewhere, found)?;
         if let Some(kept) = persister.decisions().kept_here().filter(|_| storage.config.leads()) {
             self.join_as_leader(kept)?;
-            self.announce(&record)?;
         }
+        self.announce(&record)?;
         let persister = Arc::downgrade(&persister);
         Ok(restorable.map(|found| {
             let over = RestoreEnd::new(move || {

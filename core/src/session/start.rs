@@ -19,6 +19,7 @@ pub(crate) mod fetch;
 mod follower;
 mod leader;
 pub(crate) mod locate;
+mod other_job;
 pub(crate) mod other_ranks;
 mod rescue;
 mod silent;
@@ -162,7 +163,8 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
             }
         }
         if deadline.left(&*storage.clock).is_none() {
-            return Err(refused.unwrap_or_else(|| no_record(storage, &deadline)));
+            let error = refused.unwrap_or_else(|| no_record(storage, &deadline));
+            return Err(if decision == 0 { other_job::explain(storage, error) } else { error });
         }
         if silence.take_if(|silence| silence.left(&*storage.clock).is_none()).is_some() {
             report_absent_leader(storage);

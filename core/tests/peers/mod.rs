@@ -23,6 +23,7 @@ mod late;
 mod leaving;
 mod listening;
 mod told;
+mod two_jobs;
 mod world;
 
 use std::{sync::atomic::Ordering, time::Duration};

@@ -443,6 +443,7 @@ impl PeerService {
         let ram = MemoryTier::open(&ram_dir, budget)?;
         for bytes in &records.records {
             let record = convert::record_of(bytes)?;
+            self.check_same_run(site, &record)?;
             attempt::keep(&ram, &record, bytes)?;
         }
         for number in &records.joined {

@@ -235,6 +235,14 @@ impl HostedRank {
         }
     }
 
+    /// True if the trainer is known to be alive. One that the agent cannot see must be connected.
+    pub(super) fn has_live_trainer(&self) -> bool {
+        match &locked(&self.state).trainer {
+            Trainer::Gone { .. } => false,
+            Trainer::Alive { peer, hung_up, .. } => !peer.is_dead().unwrap_or(hung_up.is_some()),
+        }
+    }
+
     /// Checks whether the trainer died unnoticed, and frees its slots if it did.
     pub(super) fn check_trainer(&self, clock: &dyn Clock) {
         if self.has_lost_trainer(clock) {

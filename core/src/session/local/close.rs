@@ -151,6 +151,7 @@ impl LocalSession {
 impl LocalSession {
     /// Releases the lock of this start of the job, so that no rank follows its attempt record any more.
     pub(crate) fn end_start(&self) {
+        self.leading().has_ended.store(true, Ordering::Release);
         if locked(&self.start_lock).take().is_some_and(|lock| lock.is_current()) {
             // The lock file is useless now. If it stayed, the next start would have to remove it.
             let path = start_lock_path(&self.storage.config.home(), &self.storage.start);

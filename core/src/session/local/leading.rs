@@ -2,7 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use tierkeep_proto::peer::{self as wire, request::Ask};
@@ -14,17 +18,32 @@ use crate::{
         nodes::Roster,
     },
     cluster::{
-        ANSWER_WITHIN, convert,
+        ANSWER_WITHIN, Peers, convert,
         decisions::{claims::Claim, local::LocalDecisions},
-        inventory::numbers_text,
+        inventory::{LiveLeader, numbers_text},
         parity,
         shared::LeaderInfo,
     },
     config::redundancy::Redundancy,
-    error::{Context, Result},
-    session::start::KnownReplicas,
+    error::{Context, ErrorKind, Result},
+    session::{
+        context::{RankStorage, SessionContext},
+        start::KnownReplicas,
+    },
     util::notify::locked,
 };
+
+/// How often the leader looks for agents that do not have its record yet.
+const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
+
+/// Clears [`RankStorage::is_starting`] when it is dropped.
+pub(super) struct Starting<'a>(pub(super) &'a RankStorage);
+
+impl Drop for Starting<'_> {
+    fn drop(&mut self) {
+        self.0.is_starting.store(false, Ordering::SeqCst);
+    }
+}
 
 /// The state of the leader of one attempt. Each part has its own lock, because the disk may hang.
 #[derive(Debug, Default)]
@@ -37,6 +56,8 @@ pub(crate) struct Leading {
     records: Mutex<Option<Arc<StoredRecords>>>,
     /// Made once, after all saving ranks have joined.
     roster: Mutex<Option<wire::Ranks>>,
+    /// The leader's trainer is gone.
+    pub(super) has_ended: AtomicBool,
 }
 
 impl Leading {
@@ -72,26 +93,28 @@ impl LocalSession {
             .map(drop)
     }
 
-    /// Sends the attempt record to every other agent, so that their ranks find the leader. An agent
-    /// that misses this message asks for the leader.
+    /// What other nodes learn about this rank while its trainer is alive.
+    pub(crate) fn as_live_leader(&self) -> impl Iterator<Item = LiveLeader> + use<> {
+        // Read this first, because it is cleared after the attempt has begun to run.
+        let is_starting = self.storage.is_starting.load(Ordering::SeqCst);
+        let running = self.running().filter(|(_, persister)| !persister.is_fenced());
+        let running = running.filter(|_| self.storage.config.leads());
+        let running = running.map(|(record, _)| LiveLeader::Running(record.attempt.number));
+        running.into_iter().chain(is_starting.then_some(LiveLeader::Starting))
+    }
+
+    /// If this rank is the leader: sends the attempt record to every other agent, so that their ranks find
+    /// the leader, and ranks of an older attempt stop.
     pub(super) fn announce(&self, record: &AttemptRecord) -> Result<()> {
-        let Some(peers) = self.storage.peers.clone() else { return Ok(()) };
+        let peers = self.storage.peers.clone().filter(|_| self.storage.config.leads());
+        let Some(peers) = peers else { return Ok(()) };
         let bytes = convert::record_bytes(record)?;
         let lead = Ask::Lead(wire::Lead { record: bytes.clone(), relay: None });
         let led =
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };
         peers.cluster.lead(&peers.site, led);
-        let tell = move || {
-            let nodes: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
-            for (node, told) in nodes.iter().zip(peers.ask_each(&nodes, &lead, ANSWER_WITHIN)) {
-                if let Err(e) = told {
-                    tracing::debug!(
-                        "could not report the start of the job to {node}: {}",
-                        e.chain()
-                    );
-                }
-            }
-        };
+        let (context, leading) = (self.storage.context.clone(), Arc::downgrade(&self.leading()));
+        let tell = move || keep_announcing(&peers, &lead, &context, &leading);
         let thread = std::thread::Builder::new().name("tierkeep-announce".into());
         thread.spawn(tell).map(drop).doing(|| "start a thread".into())
     }
@@ -156,5 +179,33 @@ impl LocalSession {
             |((node, ranks), group)| wire::NodeRanks { node, ranks: numbers_text(ranks), group };
         roster.nodes = convert::nodes_bytes(nodes.into_iter().zip(groups).map(node).collect())?;
         Ok(known.insert(roster).clone())
+    }
+}
+
+/// Sends `lead` once to each agent, for as long as the leader's trainer is alive. An agent that starts late
+/// or was cut off gets it when it appears, because an older attempt may still be running there.
+fn keep_announcing(peers: &Peers, lead: &Ask, context: &SessionContext, leading: &Weak<Leading>) {
+    let mut told = BTreeSet::new();
+    let mut nodes: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
+    loop {
+        for (node, answer) in nodes.iter().zip(peers.ask_each(&nodes, lead, ANSWER_WITHIN)) {
+            match answer {
+                Err(e) if e.kind() == ErrorKind::Unavailable => {
+                    tracing::debug!(
+                        "could not report the start of the job to {node}: {}",
+                        e.chain()
+                    );
+                }
+                _ => drop(told.insert(node.clone())),
+            }
+        }
+        context.clock.pause(ANNOUNCE_AGAIN);
+        let has_ended = |leading: Arc<Leading>| leading.has_ended.load(Ordering::Acquire);
+        if context.check_closed().is_err() || leading.upgrade().is_none_or(has_ended) {
+            return;
+        }
+        let members = peers.members();
+        told.retain(|node| members.alive.contains(node));
+        nodes = members.neighbours().filter(|node| !told.contains(*node)).map(Into::into).collect();
     }
 }

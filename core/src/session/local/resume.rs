@@ -63,8 +63,7 @@ impl LocalSession {
             shards,
             is_read: false,
         };
-        let leads = storage.is_spread() && storage.config.leads();
-        if !leads {
+        if !storage.config.leads() {
             self.find_leader(&record);
         }
         let marked = marked_on_peers(&[&*storage.ram]).unwrap_or_default();
@@ -82,7 +81,7 @@ impl LocalSession {
         )?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.
-        if leads { self.announce(&record) } else { Ok(()) }
+        self.announce(&record)
     }
 
     /// Asks other agents for the leader of the attempt, until this agent knows it.

@@ -19,7 +19,7 @@ use std::{
 use super::{
     KnownReplicas, StartOptions,
     at_risk::{AtRisk, Attendance},
-    rescue,
+    other_job, rescue,
     silent::Answering,
     waiting::Waiting,
 };
@@ -411,7 +411,7 @@ fn elsewhere(
     loop {
         let settled = peers.network.is_settled();
         let others: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
-        let (found, silent) = Inventory::take_within(peers, &others, within);
+        let (found, silent) = other_job::take_inventory(storage, peers, &others, within)?;
         if storage.clock.monotonic() >= begun + within {
             within = ANSWER_WITHIN.min(2 * within);
         }

@@ -9,7 +9,7 @@ use crate::{
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
-        inventory::{DELETED, check_reply, ranks_of, tier_report},
+        inventory::{DELETED, LiveLeader, check_reply, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
         reply_of,
@@ -21,6 +21,8 @@ use crate::{
 
 impl PeerService {
     pub(super) fn take_inventory(&self, site: &RunLocation) -> Result<Answer> {
+        // First, so that the answer has all that a leader has saved if it is not reported any more.
+        let mut signs: Vec<String> = self.live_leaders(site).map(LiveLeader::name).collect();
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(site, kind) else { continue };
@@ -29,6 +31,9 @@ impl PeerService {
             let is_deleted = || Origin::read(&self.ram_dir(site)).is_some_and(|at| at.is_deleted());
             if kind == TierKind::Ram && is_deleted() {
                 tier.files.push(DELETED.into());
+            }
+            if kind == TierKind::Ram {
+                tier.files.append(&mut signs);
             }
             tiers.push(tier);
         }

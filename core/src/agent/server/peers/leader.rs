@@ -18,7 +18,7 @@ use crate::{
     cluster::{
         RunLocation,
         decisions::local::{Heard, LocalDecisions, as_report},
-        inventory::numbers,
+        inventory::{LiveLeader, numbers},
         shared::LeaderInfo,
     },
     error::{Error, Result},
@@ -44,6 +44,7 @@ impl PeerService {
     ) -> Result<Answer> {
         let record = convert::record_of(&lead.record)?;
         record.check_itself()?;
+        self.check_same_run(site, &record)?;
         let bytes = lead.record;
         // Do this first, so that ranks that wait for the leader need not wait for a disk.
         let led = LeaderInfo {
@@ -81,6 +82,30 @@ impl PeerService {
             self.rank_entries().into_iter().filter(|((destination, _), _)| *destination == real);
         let rank_entries = of_it.map(|(_, rank_entry)| rank_entry);
         rank_entries.filter_map(|rank_entry| rank_entry.seen()).collect()
+    }
+
+    /// Those of them whose trainers are alive.
+    fn live_ranks_of(&self, site: &RunLocation) -> Vec<Arc<HostedRank>> {
+        let mut ranks = self.ranks_of(site);
+        ranks.retain(|hosted| hosted.has_live_trainer() && hosted.who.uid == site.uid);
+        ranks
+    }
+
+    /// What an inventory reports about the run's leader, if that is on this node.
+    pub(super) fn live_leaders(&self, site: &RunLocation) -> impl Iterator<Item = LiveLeader> {
+        self.live_ranks_of(site).into_iter().flat_map(|hosted| hosted.session.as_live_leader())
+    }
+
+    /// Refuses a record if a live job on this node has another run under the same path. Both began while they
+    /// could not reach each other, and the other's attempt numbers would stop this one.
+    pub(super) fn check_same_run(&self, site: &RunLocation, record: &AttemptRecord) -> Result<()> {
+        let is_other = |hosted: &Arc<HostedRank>| {
+            hosted.session.running().is_some_and(|(own, _)| own.run_id != record.run_id)
+        };
+        if !self.live_ranks_of(site).iter().any(is_other) {
+            return Ok(());
+        }
+        Err(Error::Fenced { why: format!("another job uses {} there", site.destination.display()) })
     }
 
     /// The leader, if it is on this node and has started this attempt.

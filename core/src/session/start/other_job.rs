@@ -1,0 +1,120 @@
+//! Refuses a start while another job runs under the same path.
+//!
+//! The lock of a rank covers one host, and a run is its path on all nodes. So an agent reports in its
+//! inventory that it has a leader with a live trainer, and a new leader reads that from the answers that it
+//! needs anyway.
+//!
+//! # Invariants
+//!
+//! - A leader is reported before it asks the other nodes. So of two leaders that start at the same moment, at
+//!   least one sees the other. If both do, the one on the node with the higher name stands back.
+//! - Only a live trainer keeps a start out. A leader that is dead, does not answer, or has been replaced by a
+//!   newer attempt costs no time.
+//! - Nothing is recorded before this check, so a job that is refused changes nothing for the other one.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use super::waiting::AGAIN;
+use crate::{
+    catalog::attempt,
+    cluster::{
+        Peers,
+        inventory::{Inventory, LiveLeader},
+    },
+    error::{Error, Result},
+    session::context::RankStorage,
+    util::clock::Deadline,
+};
+
+/// How long a rank that has given up waits to learn the reason.
+const REASON_WITHIN: Duration = Duration::from_secs(2);
+
+/// For the leader: [`Inventory::take_within`], at a moment when no other job is alive.
+///
+/// # Errors
+/// [`Error::Fenced`] if another job stays alive.
+pub(super) fn take_inventory(
+    storage: &RankStorage,
+    peers: &Peers,
+    nodes: &[String],
+    within: Duration,
+) -> Result<(Arc<Inventory>, Vec<(String, Error)>)> {
+    let (clock, config) = (&*storage.clock, &storage.config);
+    // The last start of this job may still be exiting. The other ranks wait for all of `attempt_wait`.
+    let longest = Deadline::after(clock, config.attempt_wait / 2);
+    let usual = Deadline::after(clock, config.lock_wait.min(config.attempt_wait / 2));
+    let mut other: Option<String> = None;
+    loop {
+        let stands_back = other.as_ref().is_some_and(|node| *node < peers.network.me());
+        storage.is_starting.store(!stands_back, Ordering::SeqCst);
+        let (found, silent) = Inventory::take_within(peers, nodes, within);
+        // One late answer does not show that the job has ended.
+        let is_slow = |node: &String| {
+            silent.iter().any(|(silent, _)| silent == node) && peers.members().alive.contains(node)
+        };
+        other = other_leader(storage, peers, &found).or(other.filter(is_slow));
+        match &other {
+            None if stands_back => continue,
+            None => return Ok((found, silent)),
+            Some(node) => {
+                // A trainer that is being evicted has a grace period for its last save.
+                let deadline = if peers.members().leaving.contains(node) { longest } else { usual };
+                if deadline.left(clock).is_none() {
+                    return Err(Error::Fenced { why: refusal(storage, node) });
+                }
+            }
+        }
+        clock.pause(AGAIN);
+        storage.check_closed()?;
+    }
+}
+
+/// The node of another job's leader, the first by name.
+fn other_leader(storage: &RankStorage, peers: &Peers, found: &Inventory) -> Option<String> {
+    let leaders = found.live_leaders();
+    if leaders.is_empty() {
+        return None;
+    }
+    let own = [&storage.ram, &storage.disk].map(|tier| attempt::stored_in(&[&**tier]));
+    let newest = own.into_iter().flatten().flatten().chain(found.newest_attempt()).max();
+    // A job that restores again, as for a rollback, has the run already.
+    let has_run = peers.cluster.led(&peers.site).is_some_and(|led| {
+        led.record.attempt.id == storage.start && Some(led.record.attempt.number) >= newest
+    });
+    let counts = |leader: &LiveLeader| match leader {
+        LiveLeader::Starting => !has_run,
+        LiveLeader::Running(number) => Some(*number) >= newest,
+    };
+    let nodes = leaders.into_iter().filter(|(leader, _)| counts(leader));
+    nodes.map(|(_, node)| node).min().map(Into::into)
+}
+
+/// For a rank that has waited for its leader in vain: `error`, or the refusal that its leader has got if
+/// another job is alive. Asks one node.
+pub(super) fn explain(storage: &RankStorage, error: Error) -> Error {
+    let Some(peers) = storage.peers.as_ref().filter(|_| !error.is_not_found()) else {
+        return error;
+    };
+    let led = peers.cluster.led(&peers.site);
+    let Some(led) = led.filter(|led| storage.config.attempt_id != Some(led.record.attempt.id))
+    else {
+        return error;
+    };
+    let (found, _) = Inventory::take_within(peers, std::slice::from_ref(&led.node), REASON_WITHIN);
+    let running = LiveLeader::Running(led.record.attempt.number);
+    if !found.live_leaders().iter().any(|(leader, _)| *leader == running) {
+        return error;
+    }
+    Error::Fenced { why: format!("{} ({})", refusal(storage, &led.node), error.chain()) }
+}
+
+fn refusal(storage: &RankStorage, node: &str) -> String {
+    format!(
+        "{} is in use by a live job whose leader is on node {node}. A path names the same run on all \
+         nodes: give this job a path of its own, or stop the other job first",
+        storage.config.destination.display()
+    )
+}

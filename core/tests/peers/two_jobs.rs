@@ -1,0 +1,145 @@
+//! Two jobs with the same path, each on its own nodes' disks.
+
+use std::time::Duration;
+
+use tierkeep::{
+    Config, Error, ErrorKind, StartOptions, checkpointer::Checkpointer, ids::Id,
+    persist::save::Level,
+};
+
+use crate::{
+    common::{self, Model, SIZES, time::simulated_time},
+    peers::world::{Job, World},
+};
+
+const NODES: [&str; 4] = ["a", "b", "c", "d"];
+
+/// A job with one rank on each node, whose ranks know no common id unless they are given one.
+fn open(world: &World, nodes: &[&str], attempt_id: Option<Id>) -> Job {
+    let ranks = u32::try_from(nodes.len()).unwrap();
+    let open = |(rank, node): (u32, &&str)| {
+        let config = Config { attempt_id, ..world.config(node, rank, ranks, 1) };
+        ((*node).to_owned(), Checkpointer::open(config).unwrap())
+    };
+    Job { ckpts: (0..).zip(nodes).map(open).collect() }
+}
+
+fn begin(job: &Job, how: &StartOptions) -> Vec<Result<Option<u64>, Error>> {
+    job.each(|ckpt| Ok(ckpt.begin(how)?.map(|found| found.step().0)))
+}
+
+fn trained(world: &World, nodes: &[&str]) -> Job {
+    let job = open(world, nodes, Some(Id::random().unwrap()));
+    assert_eq!(job.resume(), 0);
+    job.train(1..=2, Level::Peer);
+    job
+}
+
+#[track_caller]
+fn assert_refused(outcome: &Result<Option<u64>, Error>, node: &str) {
+    let error = outcome.as_ref().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Fenced, "{}", error.chain());
+    assert!(error.chain().contains(&format!("on node {node}")), "{}", error.chain());
+}
+
+fn cut_off(world: &World, node: &str) {
+    let others = NODES.into_iter().filter(|other| *other != node);
+    world.cut.lock().unwrap().extend(others.map(|other| (node.to_owned(), other.to_owned())));
+}
+
+#[test]
+fn a_second_job_is_refused_on_every_rank_and_the_first_goes_on() {
+    let Some(_time) = simulated_time() else { return };
+    // The last job meets the replicas of its own ranks on its nodes.
+    let placements =
+        [(&["a"][..], &["c"][..]), (&["a", "b"], &["c", "d"]), (&["a", "b"], &["b", "a"])];
+    for (nodes, others) in placements {
+        let world = World::new(&NODES);
+        let first = trained(&world, nodes);
+        for (fresh, attempt_id) in [(false, Some(Id::random().unwrap())), (true, None)] {
+            let second = open(&world, others, attempt_id);
+            let how = StartOptions { fresh, ..StartOptions::default() };
+            begin(&second, &how).iter().for_each(|outcome| assert_refused(outcome, "a"));
+        }
+        first.train([3], Level::Peer);
+        first.train([4], Level::Disk);
+        drop(first);
+        assert_eq!(open(&world, nodes, None).resume(), 4);
+    }
+}
+
+#[test]
+fn of_two_jobs_that_start_at_the_same_moment_one_runs() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    // Both leaders wait for this node, so each asks while the other has recorded nothing.
+    world.hanging.lock().unwrap().insert("d".into());
+    let both = Job { ckpts: ["a", "b"].map(|node| (node.into(), world.open(node, 1))).into() };
+    let outcomes = std::thread::scope(|scope| {
+        let starts = scope.spawn(|| begin(&both, &StartOptions::default()));
+        std::thread::sleep(Duration::from_millis(100));
+        world.hanging.lock().unwrap().clear();
+        starts.join().unwrap()
+    });
+    assert!(matches!(outcomes[0], Ok(None)), "{outcomes:?}");
+    assert_refused(&outcomes[1], "a");
+}
+
+#[test]
+fn a_restart_on_another_node_does_not_wait_for_a_leader_without_a_trainer() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    drop(trained(&world, &["a"]));
+    assert_eq!(world.machine("a").host.ranks().len(), 1, "its agent still has the rank");
+    let config = Config { lock_wait: Duration::ZERO, ..world.config("c", 0, 1, 1) };
+    assert_eq!(common::resume(&Checkpointer::open(config).unwrap(), &SIZES).unwrap(), 2);
+}
+
+#[test]
+fn a_restart_waits_for_a_leader_that_is_exiting() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let (old, new) = (trained(&world, &["a"]), open(&world, &["c"], None));
+    std::thread::scope(|scope| {
+        let resumed = scope.spawn(|| new.resume());
+        std::thread::sleep(Duration::from_secs(1));
+        old.train([3], Level::Peer);
+        drop(old);
+        assert_eq!(resumed.join().unwrap(), 3);
+    });
+}
+
+#[test]
+fn a_job_that_was_replaced_while_it_was_cut_off_is_stopped_when_it_is_back() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let old = trained(&world, &["a"]);
+    cut_off(&world, "a");
+    let new = open(&world, &["c"], None);
+    assert_eq!(new.resume(), 2);
+    world.cut.lock().unwrap().clear();
+    std::thread::sleep(Duration::from_secs(3));
+    let save = Model::at(0, &SIZES, 30).save(&old.ckpts[0].1, 30);
+    let error = save.and_then(|save| save.poll(Level::Disk, false, Duration::from_secs(20)));
+    assert_eq!(error.unwrap_err().kind(), ErrorKind::Fenced);
+    new.train([3], Level::Peer);
+}
+
+#[test]
+fn jobs_that_began_during_a_partition_do_not_stop_each_other() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let pairs = ["a", "b"].into_iter().flat_map(|one| [(one, "c"), (one, "d")]);
+    world.cut.lock().unwrap().extend(pairs.map(|(one, other)| (one.into(), other.into())));
+    let first = trained(&world, &["a", "b"]);
+    drop(trained(&world, &["c", "d"]));
+    // This job has the higher attempt number.
+    let second = open(&world, &["c", "d"], Some(Id::random().unwrap()));
+    assert_eq!(second.resume(), 2);
+    world.cut.lock().unwrap().clear();
+    std::thread::sleep(Duration::from_secs(3));
+    for job in [&first, &second] {
+        job.train([3], Level::Peer);
+        job.train([4], Level::Disk);
+    }
+}
