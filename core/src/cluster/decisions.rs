@@ -433,20 +433,15 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_before(&self, step: u64) -> Result<()> {
-        let of_disk = [
-            "save-",
-            "due-",
-            "ram-",
-            "carry-",
-            "gaveup-",
-            "alike-",
-            "inram-",
-            "ondisk-",
-            "sealed-",
-            "nonfinite-",
-            "stays-",
-        ];
-        self.forget(&of_disk, step)
+        self.forget_saves_before(step)?;
+        self.forget(&["sealed-", "nonfinite-", "stays-"], step)
+    }
+
+    /// The same, but what is recorded about sealed and kept steps stays.
+    pub(crate) fn forget_saves_before(&self, step: u64) -> Result<()> {
+        let of_saves =
+            ["save-", "due-", "ram-", "carry-", "gaveup-", "alike-", "inram-", "ondisk-"];
+        self.forget(&of_saves, step)
     }
 
     fn forget(&self, prefixes: &[&str], step: u64) -> Result<()> {

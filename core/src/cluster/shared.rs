@@ -24,7 +24,7 @@ use crate::{
         convert,
         decisions::{local::LocalDecisions, remote::DecisionFeed},
     },
-    config::real,
+    config::{Config, real},
     error::Result,
     format::paths::CheckpointKey,
     util::{notify::locked, recent::Recent},
@@ -93,16 +93,17 @@ pub(crate) enum Protection {
 }
 
 impl ClusterState {
-    /// The decisions of an attempt that this node keeps, below `shared`. Only this agent writes to them.
-    pub(crate) fn board(&self, shared: &Path, record: &AttemptRecord) -> Arc<LocalDecisions> {
-        let shared = real(shared);
+    /// The decisions of an attempt that this node keeps. Only this agent writes to them.
+    pub(crate) fn board(&self, config: &Config, record: &AttemptRecord) -> Arc<LocalDecisions> {
+        let shared = real(&config.home());
         let dir = LocalDecisions::dir(&shared, &record.attempt);
         let mut boards = locked(&self.boards);
         if let Some(board) = boards.get(&dir).and_then(Weak::upgrade) {
             return board;
         }
         boards.retain(|_, board| board.strong_count() > 0);
-        let board = Arc::new(LocalDecisions::sole(&shared, &record.attempt, record.savers.len()));
+        let roots = [shared.as_path(), &config.ram_dir()];
+        let board = Arc::new(LocalDecisions::sole(roots, &record.attempt, record.savers.len()));
         boards.insert(dir, Arc::downgrade(&board));
         board
     }

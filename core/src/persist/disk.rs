@@ -47,13 +47,16 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{Payload, payload::ObservedPayload},
+    tier::{Payload, fallback::is_broken, payload::ObservedPayload},
     util::{clock::Deadline, events::add, notify::locked},
 };
 
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
 /// is not copied to disk before that.
 const READ_WITHIN: Duration = Duration::from_secs(60);
+
+/// The decisions about so many failed steps stay, for ranks that are behind.
+const FAILED_KEPT: usize = 64;
 
 /// The step that is being copied to disk.
 #[derive(Debug)]
@@ -236,7 +239,11 @@ impl DiskLane {
     pub(super) fn check_fence(&self) -> Result<()> {
         let (disk, own) = (&*self.context.disk, self.context.record.attempt);
         // Look at the names first: this check runs often, and there is almost never a newer start.
-        let names = disk.list(ATTEMPTS)?;
+        let names = match disk.list(ATTEMPTS) {
+            // An agent stores each record in RAM too.
+            Err(e) if self.peers.is_some() && is_broken(&e) => self.context.ram.list(ATTEMPTS)?,
+            other => other?,
+        };
         let numbers = names.iter().filter_map(|e| parse_attempt_file(&e.name));
         if numbers.max().is_none_or(|number| number <= own.number) {
             return Ok(());
@@ -546,9 +553,17 @@ impl DiskLane {
         state.now.take_if(|now| now.step == step);
         state.failed.insert(step);
         state.has_leftovers = true;
+        let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
         drop(state);
         self.context.settle_backlog(|other| other == step);
         self.context.signal.notify();
+        // Else only a seal deletes decisions, and a job may run for days without one.
+        if let Some(old) = old.filter(|_| self.context.config.leads())
+            && self.context.decisions.is_spread()
+            && let Err(e) = self.context.decisions.forget_saves_before(old)
+        {
+            tracing::debug!("could not delete older decisions: {}", e.chain());
+        }
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
         if collects && let Err(e) = self.retain() {
             tracing::warn!(

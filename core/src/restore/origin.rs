@@ -62,8 +62,11 @@ impl Origin {
     pub(crate) fn write(config: &Config) -> Result<()> {
         let (dir, destination) = (config.ram_dir(), config.destination.clone());
         let parent = match destination.parent().filter(|_| !config.is_bucket_only()) {
-            Some(parent) => fs::metadata(parent).map(|meta| id_of(&meta)).at("stat", parent)?,
-            None => (0, 0),
+            // A disk that cannot be written may lack the directory, which does not mean that it was deleted.
+            Some(parent) if destination.exists() => {
+                fs::metadata(parent).map(|meta| id_of(&meta)).at("stat", parent)?
+            }
+            _ => (0, 0),
         };
         let origin = Self { parent, destination };
         if Self::read(&dir).as_ref() == Some(&origin) {

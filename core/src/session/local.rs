@@ -14,6 +14,7 @@
 
 mod adapter;
 mod close;
+mod home;
 mod leading;
 mod pin;
 mod reclaim;
@@ -31,6 +32,7 @@ use std::{
 
 pub(crate) use self::adapter::LocalAttempt;
 use self::{
+    home::Home,
     leading::{Leading, Starting},
     run::{ResumeState, Running},
 };
@@ -40,7 +42,7 @@ use crate::{
         Peers,
         decisions::{Decisions, remote::RemoteDecisions},
     },
-    config::{Config, node_disk::bytes_to_leave},
+    config::Config,
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
@@ -52,15 +54,14 @@ use crate::{
     },
     tier::{
         Tier, TierKind,
-        disk::DiskTier,
+        fallback::is_broken,
         memory::{MemoryTier, budget::Budget, slot::SlotPayload, slots::SlotPool},
         quota::Quota,
-        retry::RetryTier,
     },
     util::{
         clock::{SharedClock, SystemClock},
         events::EventLog,
-        lock::{FileId, Ownership, rank_lock},
+        lock::{FileId, Ownership},
         notify::{Notifier, locked},
     },
 };
@@ -115,9 +116,6 @@ impl LocalSession {
     ) -> Result<Self> {
         config.check()?;
         let clock: SharedClock = Arc::new(SystemClock);
-        let disk = DiskTier::open(&config.home())?;
-        let left = bytes_to_leave(disk.root())?;
-        let disk = disk.leaving(left);
         let (budget, disk_quotas, start, nonce, mapped, peers) = match ground {
             SessionMode::Trainer => {
                 let budget = Budget::open(&config.ram_root, config.ram_bytes_max)?;
@@ -128,20 +126,15 @@ impl LocalSession {
                 (budget, disk_quotas, start, nonce, false, peers)
             }
         };
-        let disk = disk.within(disk_quotas);
+        let mut home = Home::open(&config, peers.is_some(), disk_quotas)?;
         let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
-        let lock = rank_lock(&config.home(), Rank(config.rank));
-        let ownership = Ownership::take_over(
-            &lock,
-            &format!("rank {} of {}", config.rank, config.destination.display()),
-            config.lock_wait,
-            &*clock,
-        )?;
+        let ownership = home.lock(&config, &clock)?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;
-        disk.sweep(Rank(config.rank), true)?;
-        let disk = wrap(Arc::new(RetryTier::new(disk, clock.clone())));
+        home.sweep(&config)?;
+        let (disk, fault) = home.into_tier(&config, &clock);
+        let disk = wrap(disk);
         let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
         let signal = Arc::new(Notifier::default());
@@ -156,6 +149,14 @@ impl LocalSession {
         );
         pool.adopt()?;
         let observer = EventLog::notifying(signal.clone());
+        if let Some(e) = fault {
+            let text = format!(
+                "this node's disk cannot be written, so checkpoints go only to RAM and to other \
+                 nodes until it can: {}",
+                e.chain()
+            );
+            observer.warn("disk_unusable", None, text);
+        }
         let (closed, is_awaited) = Default::default();
         let pid = std::process::id();
         let context = Arc::new(SessionContext {
@@ -183,7 +184,11 @@ impl LocalSession {
             peers,
             disk_replicas: None,
         };
-        let start_lock = if storage.config.leads() { Some(storage.start_lock()?) } else { None };
+        let start_lock = match storage.config.leads().then(|| storage.start_lock()) {
+            // Ranks with peers find their leader through its agent.
+            Some(Err(e)) if storage.peers.is_some() && is_broken(&e) => None,
+            other => other.transpose()?,
+        };
         Ok(Self {
             storage,
             ownership,
@@ -310,7 +315,7 @@ impl LocalSession {
             }
         };
         if node == peers.network.me() {
-            let board = peers.cluster.board(shared, record);
+            let board = peers.cluster.board(&storage.config, record);
             board.notify_of_changes(&storage.signal);
             return Ok(Decisions::spread_from(board));
         }

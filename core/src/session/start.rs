@@ -52,7 +52,7 @@ use crate::{
     },
     restore::shard::ShardReader,
     session::context::RankStorage,
-    tier::TierKind,
+    tier::{Tier, TierKind, disk::DiskTier, fallback::FALLBACK},
     util::{
         clock::Deadline,
         lock::{is_held, start_lock_path},
@@ -281,10 +281,12 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
 /// Removes files that only the ranks of earlier attempts needed: decisions, claims, and locks of dead
 /// starts. Nobody reads them any more, so a file that cannot be removed just stays.
 fn clear_old(storage: &RankStorage, record: &AttemptRecord) {
-    let root = &storage.config.home();
+    let (root, ram) = (&storage.config.home(), &storage.config.ram_dir());
     let own = record.attempt.dir();
-    for kind in ["_decisions", "_claims"] {
-        for entry in storage.disk.list(kind).unwrap_or_default() {
+    // What the disk has refused is in RAM.
+    let roots = [root, ram, &ram.join(FALLBACK)];
+    for (root, kind) in roots.iter().flat_map(|root| [(root, "_decisions"), (root, "_claims")]) {
+        for entry in DiskTier::reader(root).list(kind).unwrap_or_default() {
             let older = AttemptDir::parse(&entry.name)
                 .is_some_and(|dir| dir.number < record.attempt.number && entry.name != own);
             if older && let Err(e) = std::fs::remove_dir_all(root.join(kind).join(&entry.name)) {

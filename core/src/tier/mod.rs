@@ -25,6 +25,7 @@
 
 pub(crate) mod directory;
 pub mod disk;
+pub(crate) mod fallback;
 pub mod memory;
 pub mod object;
 pub mod packed;

@@ -33,6 +33,8 @@ pub(super) struct Disk {
     files: BTreeMap<u64, Vec<u8>>,
     directories: BTreeMap<u64, Vec<(OsString, Entry)>>,
     health: Health,
+    /// It belongs to the processes that have no machine.
+    is_common: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,6 +55,13 @@ pub fn add_machine(root: &Path) -> usize {
         os.disks.push(Disk { root: root.into(), ..Disk::default() });
         os.disks.len() - 1
     })
+}
+
+/// The same for a disk of the processes that have no machine. Only its health is simulated.
+pub fn add_common(root: &Path) -> usize {
+    let number = add_machine(root);
+    with(|os| os.disks[number].is_common = true);
+    number
 }
 
 pub fn set_health(machine: usize, health: Health) {
@@ -85,13 +94,15 @@ fn path_of(fd: c_int) -> PathBuf {
 
 /// The health of the disk that has `path`, which is relative to the open file `at`.
 fn health_at(at: c_int, path: &Path) -> Health {
-    let Some(machine) = machine() else { return Health::Good };
+    let machine = machine();
     with(|os| {
         let is_on = |disk: &&Disk| {
             fs::read_link(path_of(at)).unwrap_or_default().join(path).starts_with(&disk.root)
         };
-        let broken = os.disks.get(machine).filter(|disk| disk.health != Health::Good);
-        broken.filter(is_on).map_or(Health::Good, |disk| disk.health)
+        let disks = machine.map_or(&os.disks[..], |at| os.disks.get(at..=at).unwrap_or_default());
+        let own = disks.iter().filter(|disk| machine.is_some() || disk.is_common);
+        let mut broken = own.filter(|disk| disk.health != Health::Good);
+        broken.find(is_on).map_or(Health::Good, |disk| disk.health)
     })
 }
 

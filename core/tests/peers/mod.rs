@@ -2,6 +2,7 @@
 
 mod again;
 mod backlog;
+mod broken_disk;
 mod bucket;
 mod disk_replicas;
 mod expiry;

@@ -45,7 +45,10 @@ use crate::{
     },
     ids::{Id, Rank},
     persist::disk_replicas::message::request_in,
-    tier::{Source, Tier, TierKind, disk::DiskTier, find_record, memory::MemoryTier},
+    tier::{
+        Source, Tier, TierKind, disk::DiskTier, fallback::FallbackTier, find_record,
+        memory::MemoryTier,
+    },
     util::{clock::Clock, events::add, notify::locked, parallel::parallel_map},
 };
 
@@ -382,7 +385,7 @@ impl PeerService {
         };
         root.is_dir().then(|| match kind {
             TierKind::Ram => Box::new(MemoryTier::reader(&root)) as Box<dyn Tier>,
-            _ => Box::new(DiskTier::reader(&root)),
+            _ => Box::new(FallbackTier::new(DiskTier::reader(&root), &self.ram_dir(site))),
         })
     }
 

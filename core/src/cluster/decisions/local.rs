@@ -6,25 +6,27 @@
 //! # Invariants
 //!
 //! - A listener receives every change in order, or all decisions again.
-//! - If only this process writes to the directory, the names in it are kept in memory.
+//! - If only this process writes to the directory, the decisions in its memory count, and the links are for
+//!   the next agent. A link that the disk refuses goes to RAM, so a broken disk stops no decision.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     fs, io,
     ops::Bound,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use super::{
     OWN,
-    reports::{Reports, Topic},
+    reports::{Reports, Topic, unless_broken},
 };
 use crate::{
     error::{Context, Error, Result},
     ids::{AttemptRef, Id},
+    tier::fallback::is_broken,
     util::{
         clock::{Clock, Deadline},
         files::{make_dirs, remove},
@@ -52,12 +54,43 @@ pub(crate) struct LocalDecisions {
     life: Id,
     news: Mutex<News>,
     changed: Notifier,
-    /// If only this process writes to the directory: the names in it, once they were listed.
-    sole: Option<Mutex<Option<BTreeSet<String>>>>,
+    /// Set if only this process writes to the directory.
+    sole: Option<Sole>,
     /// The ranks on this node. They are notified of every change.
     ranks: Mutex<Vec<Weak<Notifier>>>,
     /// The reports of a job on several nodes, and how many of its ranks save.
     reports: Option<(Reports, usize)>,
+}
+
+/// The decisions of a directory that has one writer.
+#[derive(Debug)]
+struct Sole {
+    /// The directory in RAM for links that the disk refuses.
+    fallback: PathBuf,
+    /// The texts by name, once both directories were read. Locked while a link is created or deleted.
+    known: Mutex<Option<BTreeMap<String, String>>>,
+}
+
+impl Sole {
+    /// Lets `work` read or change the decisions. `dir` is their directory on disk.
+    fn with<T>(
+        &self,
+        dir: &Path,
+        work: impl FnOnce(&mut BTreeMap<String, String>) -> Result<T>,
+    ) -> Result<T> {
+        match &mut *locked(&self.known) {
+            Some(known) => work(known),
+            unread => {
+                let mut known = BTreeMap::new();
+                for dir in [dir, &self.fallback] {
+                    for name in listed(dir)? {
+                        known.extend(read(&dir.join(&name))?.map(|text| (name, text)));
+                    }
+                }
+                work(unread.insert(known))
+            }
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -105,11 +138,13 @@ impl LocalDecisions {
         Self { dir, life, news, changed: Notifier::default(), sole: None, reports: None, ranks }
     }
 
-    /// For a directory to which only this process writes, and only through this value.
-    pub(crate) fn sole(shared: &Path, attempt: &AttemptRef, savers: usize) -> Self {
-        let reports = Reports::new(shared.join("_claims").join(attempt.dir()).join("reports"));
-        let (sole, reports) = (Some(Mutex::default()), Some((reports, savers)));
-        Self { sole, reports, ..Self::new(Self::dir(shared, attempt)) }
+    /// For decisions that only this process writes, and only through this value. `roots` are the run's
+    /// directories on disk and in RAM.
+    pub(crate) fn sole(roots: [&Path; 2], attempt: &AttemptRef, savers: usize) -> Self {
+        let reports = roots.map(|root| root.join("_claims").join(attempt.dir()).join("reports"));
+        let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
+        let sole = Some(Sole { fallback, known: Mutex::default() });
+        Self { sole, reports: Some((Reports::new(reports), savers)), ..Self::new(dir) }
     }
 
     fn reports(&self) -> Result<&(Reports, usize)> {
@@ -155,71 +190,46 @@ impl LocalDecisions {
     /// The recorded names that begin with `prefix`, sorted.
     pub(crate) fn names(&self, prefix: &str) -> Result<Vec<String>> {
         let Some(sole) = &self.sole else {
-            let mut names = self.listed()?;
+            let mut names = listed(&self.dir)?;
             names.retain(|name| name.starts_with(prefix));
             names.sort();
             return Ok(names);
         };
-        let mut known = locked(sole);
-        if known.is_none() {
-            *known = Some(self.listed()?.into_iter().collect());
-        }
-        let from = (Bound::Included(prefix), Bound::Unbounded);
-        let from = known.iter().flat_map(|names| names.range::<str, _>(from));
-        Ok(from.take_while(|name| name.starts_with(prefix)).cloned().collect())
-    }
-
-    fn listed(&self) -> Result<Vec<String>> {
-        let dir = &self.dir;
-        let entries = match fs::read_dir(dir) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.at("list", dir)?,
-        };
-        let name = |entry: io::Result<fs::DirEntry>| {
-            Ok(entry.at("list", dir)?.file_name().to_string_lossy().into_owned())
-        };
-        entries.map(name).collect()
-    }
-
-    /// Locks the known names while a decision is recorded or deleted, so that they always
-    /// match the directory.
-    fn changing(&self) -> Option<MutexGuard<'_, Option<BTreeSet<String>>>> {
-        self.sole.as_ref().map(locked)
+        sole.with(&self.dir, |known| {
+            let from = known.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            let names = from.map(|(name, _)| name).take_while(|name| name.starts_with(prefix));
+            Ok(names.cloned().collect())
+        })
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Option<String>> {
-        read(&self.dir.join(name))
+        match &self.sole {
+            Some(sole) => sole.with(&self.dir, |known| Ok(known.get(name).cloned())),
+            None => read(&self.dir.join(name)),
+        }
     }
 
     /// Records `text`, and returns the text that counts: if somebody recorded another one before, that one.
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
-        let path = self.dir.join(name);
-        for _ in 0..8 {
-            let mut known = self.changing();
-            match symlink(format!("{MARK}{text}"), &path) {
-                Ok(()) => {
-                    if let Some(Some(names)) = known.as_deref_mut() {
-                        names.insert(name.into());
-                    }
-                    drop(known);
-                    self.publish(name, Some(text));
-                    return Ok(text.into());
+        let earlier = match &self.sole {
+            None => link(&self.dir, name, text)?,
+            Some(sole) => sole.with(&self.dir, |known| {
+                if let Some(earlier) = known.get(name) {
+                    return Ok(Some(earlier.clone()));
                 }
-                Err(e) if e.kind() == io::ErrorKind::NotFound => make_dirs(&self.dir, false)?,
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                    if let Some(there) = read(&path)? {
-                        // A thread that an earlier session left behind may have recorded it since the names
-                        // were listed.
-                        if let Some(Some(names)) = known.as_deref_mut() {
-                            names.insert(name.into());
-                        }
-                        return Ok(there);
-                    }
-                }
-                Err(e) => return Err(e).at("record", &path),
-            }
-        }
-        Err(Error::Bug(format!("{} comes and goes", path.display())))
+                // A thread that an earlier session left behind may have recorded it since it was read.
+                let earlier = match link(&self.dir, name, text) {
+                    Err(e) if is_broken(&e) => link(&sole.fallback, name, text).unwrap_or_default(),
+                    other => other?,
+                };
+                known.insert(name.into(), earlier.as_deref().unwrap_or(text).into());
+                Ok(earlier)
+            })?,
+        };
+        Ok(earlier.unwrap_or_else(|| {
+            self.publish(name, Some(text));
+            text.into()
+        }))
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
@@ -238,12 +248,12 @@ impl LocalDecisions {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        let mut known = self.changing();
-        remove(&self.dir.join(name))?;
-        if let Some(Some(names)) = known.as_deref_mut() {
-            names.remove(name);
-        }
-        Ok(())
+        let Some(sole) = &self.sole else { return remove(&self.dir.join(name)) };
+        sole.with(&self.dir, |known| {
+            remove(&self.dir.join(name)).or_else(unless_broken)?;
+            known.remove(name);
+            remove(&sole.fallback.join(name))
+        })
     }
 
     fn publish(&self, name: &str, text: Option<&str>) {
@@ -355,6 +365,35 @@ pub(crate) fn as_report(name: &str) -> Option<(&str, u32)> {
     Some((topic, rank.parse().ok()?))
 }
 
+fn listed(dir: &Path) -> Result<Vec<String>> {
+    let entries = match fs::read_dir(dir) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        other => other.at("list", dir)?,
+    };
+    let name = |entry: io::Result<fs::DirEntry>| {
+        Ok(entry.at("list", dir)?.file_name().to_string_lossy().into_owned())
+    };
+    entries.map(name).collect()
+}
+
+/// Creates the link of a decision. If there is one already, returns its text.
+fn link(dir: &Path, name: &str, text: &str) -> Result<Option<String>> {
+    let path = dir.join(name);
+    for _ in 0..8 {
+        match symlink(format!("{MARK}{text}"), &path) {
+            Ok(()) => return Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => make_dirs(dir, false)?,
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                if let Some(earlier) = read(&path)? {
+                    return Ok(Some(earlier));
+                }
+            }
+            Err(e) => return Err(e).at("record", &path),
+        }
+    }
+    Err(Error::Bug(format!("{} comes and goes", path.display())))
+}
+
 fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_link(path) {
         Ok(text) => {
@@ -374,12 +413,16 @@ mod tests {
 
     const ATTEMPT: AttemptRef = AttemptRef { number: 1, id: Id([1; 16]) };
 
+    fn sole(dir: &Path) -> LocalDecisions {
+        LocalDecisions::sole([dir, &dir.join("ram")], &ATTEMPT, 2)
+    }
+
     #[test]
     fn reports_that_an_agent_of_the_last_release_recorded_count() {
         let dir = tempfile::tempdir().expect("tempdir");
         let older = LocalDecisions::new(LocalDecisions::dir(dir.path(), &ATTEMPT));
         older.record("held-7-1", "whole").expect("record");
-        let newer = LocalDecisions::sole(dir.path(), &ATTEMPT, 2);
+        let newer = sole(dir.path());
         newer.report("held-7", &[0], "whole").expect("report");
         assert_eq!(newer.topic("held-7", |held| held.count()).expect("topic"), 2);
     }
@@ -387,7 +430,7 @@ mod tests {
     #[test]
     fn a_forgotten_decision_reaches_listeners_with_the_next_change() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let decisions = LocalDecisions::sole(dir.path(), &ATTEMPT, 2);
+        let decisions = sole(dir.path());
         let heard_after = |since| {
             let clock = crate::util::clock::SystemClock;
             let life = Some(decisions.life);
@@ -406,7 +449,7 @@ mod tests {
     #[test]
     fn a_report_that_an_earlier_session_made_late_is_listed_once_it_is_made_again() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let [before, now] = [(); 2].map(|()| LocalDecisions::sole(dir.path(), &ATTEMPT, 2));
+        let [before, now] = [(); 2].map(|()| sole(dir.path()));
         assert!(now.names("inbucket-").expect("names").is_empty());
         before.record("inbucket-1-0", "whole").expect("record");
         now.record("inbucket-1-0", "whole").expect("record");

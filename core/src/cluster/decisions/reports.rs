@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A report is in the journal before it is acknowledged. If the disk refuses it, the report counts all
-//!   the same, because a full disk must not stop the saves to RAM and to other nodes.
+//! - A report is in the journal before it is acknowledged: on disk, or in RAM if the disk refuses it. If both
+//!   do, the report counts all the same, because that must not stop the saves to other nodes.
 //! - Journals are not synced: if this node loses power, its leader dies and the attempt is over.
 //! - A line that was cut off is skipped, and harms no other line.
 
@@ -14,13 +14,14 @@ use std::{
     fs::{self, File},
     io::{self, Read as _, Write as _},
     os::unix::fs::OpenOptionsExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
 
 use crate::{
     cluster::inventory::{numbers, numbers_text},
-    error::{Context, Result},
+    error::{Context, Error, Result},
+    tier::fallback::is_broken,
     util::{
         files::{make_dirs, remove},
         notify::locked,
@@ -77,13 +78,14 @@ impl Topic {
 /// The topics of one attempt. Those that were used last are in memory.
 #[derive(Debug)]
 pub(super) struct Reports {
-    dir: PathBuf,
+    /// On disk and in RAM.
+    dirs: [PathBuf; 2],
     topics: Mutex<Recent<String, Option<Topic>, 16>>,
 }
 
 impl Reports {
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, topics: Mutex::default() }
+    pub(super) fn new(dirs: [PathBuf; 2]) -> Self {
+        Self { dirs, topics: Mutex::default() }
     }
 
     /// Lets `work` read or change a topic. `earlier` returns the reports that are older than its journal.
@@ -110,21 +112,14 @@ impl Reports {
         Ok(result)
     }
 
-    /// The run's user may have put a link or a pipe in the place of a journal.
-    fn open(&self, name: &str, writes: bool) -> io::Result<File> {
-        let mut options = File::options();
-        options.read(true).append(writes).create(writes);
-        options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(self.dir.join(name))
-    }
-
     fn read(&self, name: &str, earlier: Vec<Entry>) -> Result<Topic> {
         let mut journal = Vec::new();
-        match self
-            .open(name, false)
-            .and_then(|file| file.take(JOURNAL_BYTES_MAX).read_to_end(&mut journal))
-        {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            other => drop(other.at("read", &self.dir.join(name))?),
+        for path in self.dirs.iter().map(|dir| dir.join(name)) {
+            let file = open(&path, false).map(|file| file.take(JOURNAL_BYTES_MAX));
+            match file.and_then(|mut file| file.read_to_end(&mut journal)).at("read", &path) {
+                Err(e) if !e.is_not_found() && !is_broken(&e) => return Err(e),
+                _ => {}
+            }
         }
         let entry = |line| {
             let (ranks, text): (String, String) = serde_json::from_slice(line).ok()?;
@@ -141,17 +136,34 @@ impl Reports {
     }
 
     fn append(&self, name: &str, lines: &str) -> Result<()> {
-        make_dirs(&self.dir, false)?;
-        let written = self.open(name, true).and_then(|mut file| file.write_all(lines.as_bytes()));
-        written.at("write", &self.dir.join(name))
+        let append = |dir: &Path| {
+            make_dirs(dir, false)?;
+            let path = dir.join(name);
+            open(&path, true)
+                .and_then(|mut file| file.write_all(lines.as_bytes()))
+                .at("write", &path)
+        };
+        append(&self.dirs[0]).or_else(|_| append(&self.dirs[1]))
     }
 
     pub(super) fn forget(&self, is_old: impl Fn(&str) -> bool) -> Result<()> {
         locked(&self.topics).retain(|name, _| !is_old(name));
-        let journals = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let journals = self.dirs.iter().flat_map(fs::read_dir).flatten().flatten();
         let mut old = journals.filter(|file| file.file_name().to_str().is_some_and(&is_old));
-        old.try_for_each(|file| remove(&file.path()))
+        old.try_for_each(|file| remove(&file.path()).or_else(unless_broken))
     }
+}
+
+/// The run's user may have put a link or a pipe in the place of a journal.
+fn open(path: &Path, writes: bool) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).append(writes).create(writes);
+    options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
+}
+
+/// What a broken disk does not delete stays until the next attempt.
+pub(super) fn unless_broken(error: Error) -> Result<()> {
+    if is_broken(&error) { Ok(()) } else { Err(error) }
 }
 
 #[cfg(test)]
@@ -161,12 +173,13 @@ mod tests {
     #[test]
     fn the_next_agent_has_all_reports_but_one_that_was_cut_off() {
         let dir = tempfile::tempdir().unwrap();
-        let reports = Reports::new(dir.path().join("reports"));
+        let dirs = ["disk", "ram"].map(|name| dir.path().join(name));
+        let reports = Reports::new(dirs.clone());
         reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[1, 2], "a\nb")).unwrap();
         reports.append("held-1", "\n[\"3-4\",\"wh").unwrap();
         reports.with("held-1", || Ok(vec![]), |topic| topic.add(&[2, 9], "c")).unwrap();
 
-        let next = Reports::new(dir.path().join("reports"));
+        let next = Reports::new(dirs);
         let check = |topic: &mut Topic| {
             assert_eq!(
                 Vec::from_iter(topic.iter()),

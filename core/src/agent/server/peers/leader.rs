@@ -136,8 +136,7 @@ impl PeerService {
 
     pub(super) fn board(&self, site: &RunLocation, attempt: &str) -> Result<Arc<LocalDecisions>> {
         let (hosted, record) = self.leader(site, attempt)?;
-        let shared = &hosted.session.storage.config.home();
-        Ok(self.cluster.board(shared, &record))
+        Ok(self.cluster.board(&hosted.session.storage.config, &record))
     }
 
     pub(in crate::agent::server) fn decide(

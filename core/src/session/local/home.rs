@@ -1,0 +1,98 @@
+//! Opens a run's directory on this node, and takes the rank's lock there.
+//!
+//! # Invariants
+//!
+//! - If other nodes hold replicas of the rank's shards, a disk that is full, read-only or failing does not
+//!   keep the rank from starting. Its agent then is the only process that can own the rank, and the lock is
+//!   beside the slots.
+//! - A wrong path or a missing permission is always an error.
+
+use std::{fs, sync::Arc};
+
+use crate::{
+    config::{Config, node_disk::bytes_to_leave},
+    error::{Context, Error, Result},
+    ids::Rank,
+    tier::{
+        Tier,
+        disk::DiskTier,
+        fallback::{FallbackTier, is_broken},
+        quota::Quota,
+        retry::RetryTier,
+    },
+    util::{
+        clock::SharedClock,
+        lock::{Ownership, live_lock, rank_lock},
+    },
+};
+
+/// The run's directory on this node, as one rank uses it.
+pub(super) struct Home {
+    disk: DiskTier,
+    has_fallback: bool,
+    /// The job can do without this disk.
+    is_optional: bool,
+    /// Why the disk cannot be written, if it cannot.
+    fault: Option<Error>,
+}
+
+impl Home {
+    /// `has_peers`: the rank belongs to an agent that gossips.
+    pub(super) fn open(config: &Config, has_peers: bool, quotas: Arc<[Quota]>) -> Result<Self> {
+        let root = config.home();
+        let has_fallback = has_peers && !config.is_bucket_only();
+        let is_optional = has_fallback && config.replicas != Some(0);
+        let mut home =
+            Self { disk: DiskTier::reader(&root), has_fallback, is_optional, fault: None };
+        home.tolerate(DiskTier::open(&root))?;
+        if home.fault.is_some() {
+            // A read-only disk gives the same error to a user who may not enter the directory.
+            match fs::read_dir(&root) {
+                Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {
+                    return Err(e).at("list", &root);
+                }
+                _ => {}
+            }
+        }
+        Ok(Self { disk: home.disk.leaving(bytes_to_leave(&root)?).within(quotas), ..home })
+    }
+
+    /// `None` in place of an error that the job can live with.
+    fn tolerate<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(e) if self.is_optional && is_broken(&e) => {
+                self.fault.get_or_insert(e);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+
+    /// Takes the rank's lock.
+    pub(super) fn lock(&mut self, config: &Config, clock: &SharedClock) -> Result<Ownership> {
+        let (rank, wait) = (Rank(config.rank), config.lock_wait);
+        let what = format!("{rank} of {}", config.destination.display());
+        let on_disk = Ownership::take_over(&rank_lock(&config.home(), rank), &what, wait, &**clock);
+        let in_ram =
+            || Ownership::beside_slots(&live_lock(&config.ram_dir(), rank), &what, wait, &**clock);
+        self.tolerate(on_disk)?.map_or_else(in_ram, Ok)
+    }
+
+    /// Deletes what earlier processes of the rank have left half written. The caller has the rank's lock.
+    pub(super) fn sweep(&mut self, config: &Config) -> Result<()> {
+        self.tolerate(self.disk.sweep(Rank(config.rank), true)).map(drop)
+    }
+
+    /// The disk tier, and why it cannot be written now, if it cannot.
+    pub(super) fn into_tier(
+        self,
+        config: &Config,
+        clock: &SharedClock,
+    ) -> (Arc<dyn Tier>, Option<Error>) {
+        let disk = RetryTier::new(self.disk, clock.clone());
+        match self.has_fallback {
+            true => (Arc::new(FallbackTier::new(disk, &config.ram_dir())), self.fault),
+            false => (Arc::new(disk), self.fault),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! A node's disk whose small files go to RAM while the disk refuses them.
+//!
+//! A job needs its attempt records, claims and marks on each of its nodes. With this wrapper, a disk that is
+//! full or read-only costs only the checkpoints on that disk.
+//!
+//! # Invariants
+//!
+//! - Files of checkpoints never go to RAM, so a step that is reported as on disk is there.
+//! - No payload gets to the disk before the files that the disk has refused. So after a power cut the disk
+//!   has the records of all its checkpoints.
+//! - A name is given once, in both places together.
+
+use std::{io, path::Path};
+
+use super::{
+    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, disk::is_full,
+    find_record, memory::MemoryTier,
+};
+use crate::{
+    error::{Error, Result},
+    format::paths::{CheckpointKey, parse_step_dir},
+    ids::Rank,
+};
+
+/// The directory of the refused files, in the run's RAM directory.
+pub(crate) const FALLBACK: &str = "_fallback";
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct FallbackTier<T> {
+    disk: T,
+    ram: MemoryTier,
+}
+
+/// Whether the disk is full, read-only or failing. Other errors show a wrong path or a missing permission.
+pub(crate) fn is_broken(error: &Error) -> bool {
+    let has_failed = |source: &io::Error| {
+        source.kind() == io::ErrorKind::ReadOnlyFilesystem
+            || source.raw_os_error() == Some(libc::EIO)
+    };
+    is_full(error) || matches!(error, Error::Io { source, .. } if has_failed(source))
+}
+
+/// Whether a file or a directory may be in RAM.
+fn may_fall_back(name: &str) -> bool {
+    name.split('/').next().is_some_and(|top| !top.is_empty() && parse_step_dir(top).is_none())
+}
+
+impl<T: Tier> FallbackTier<T> {
+    /// Wraps `disk`. `ram_dir` is the run's directory in the RAM tier.
+    pub(crate) fn new(disk: T, ram_dir: &Path) -> Self {
+        Self { disk, ram: MemoryTier::reader(&ram_dir.join(FALLBACK)) }
+    }
+
+    /// Moves the files below `dir` from RAM to the disk. Readers look in RAM first, so they miss none.
+    fn write_back(&self, dir: &str) -> Result<()> {
+        for entry in self.ram.list(dir)? {
+            let name = if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) };
+            if name == crate::util::files::STAGING {
+                continue;
+            } else if entry.is_dir {
+                self.write_back(&name)?;
+            } else if let Some(bytes) = find_record(&self.ram, &name)? {
+                self.disk.create(&name, &bytes)?;
+            }
+            self.ram.delete(&name)?;
+        }
+        Ok(())
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl<T: Tier> Tier for FallbackTier<T> {
+    fn kind(&self) -> TierKind {
+        self.disk.kind()
+    }
+
+    fn address(&self) -> String {
+        self.disk.address()
+    }
+
+    fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
+        self.write_back("")?;
+        self.disk.put(name, payload)
+    }
+
+    fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        if !may_fall_back(name) {
+            return self.disk.create(name, bytes);
+        }
+        if self.ram.open(name).is_ok() {
+            return Ok(Created::Exists);
+        }
+        match self.disk.create(name, bytes) {
+            // The disk may have the file, and have failed only to sync its directory.
+            Err(e) if is_broken(&e) => match find_record(&self.disk, name) {
+                Ok(Some(_)) => Ok(Created::Exists),
+                _ => self.ram.create(name, bytes).map_err(|_| e),
+            },
+            other => other,
+        }
+    }
+
+    fn open(&self, name: &str) -> Result<Box<dyn Source>> {
+        match may_fall_back(name).then(|| self.ram.open(name)) {
+            Some(Ok(source)) => Ok(source),
+            _ => self.disk.open(name),
+        }
+    }
+
+    fn list(&self, dir: &str) -> Result<Vec<Entry>> {
+        let mut entries = if may_fall_back(dir) { self.ram.list(dir)? } else { Vec::new() };
+        entries.extend(self.disk.list(dir)?);
+        entries.sort();
+        entries.dedup();
+        Ok(entries)
+    }
+
+    fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
+        self.disk.check_shards(key, ranks)
+    }
+
+    fn confirm(&self, dir: &str) -> Result<()> {
+        self.disk.confirm(dir)
+    }
+
+    fn delete(&self, name: &str) -> Result<()> {
+        if !may_fall_back(name) {
+            return self.disk.delete(name);
+        }
+        self.ram.delete(name)?;
+        match self.disk.delete(name) {
+            // A read-only disk also refuses to delete what it does not have.
+            Err(e) if is_broken(&e) && self.disk.open(name).is_err_and(|e| e.is_not_found()) => {
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    fn delete_all(&self, names: &[String]) -> Result<()> {
+        names.iter().try_for_each(|name| self.delete(name))
+    }
+
+    fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.disk.mend(name, offset, bytes)
+    }
+
+    fn retire(&self, name: &str) -> Result<()> {
+        self.disk.retire(name)
+    }
+
+    fn sweep(&self, stays: &dyn Fn(&str) -> bool) -> Result<usize> {
+        self.disk.sweep(stays)
+    }
+}

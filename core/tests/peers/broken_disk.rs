@@ -1,0 +1,93 @@
+//! A node's disk refuses writes. The job goes on with RAM and other nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use tierkeep::{checkpointer::Checkpointer, persist::save::Level};
+use tierkeep_test_os::disk::{self, Health};
+
+use crate::{
+    common::{self, Model, SIZES, time::simulated_time},
+    peers::world::{Job, World},
+};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+
+/// Returns the number of the disk, for [`disk::set_health`].
+fn break_disk(world: &World, node: &str, health: Health) -> usize {
+    let number = disk::add_common(world.machine(node).disk.path());
+    disk::set_health(number, health);
+    number
+}
+
+fn trained(nodes: &[&str]) -> (Arc<World>, Job) {
+    let world = World::new(&NODES);
+    let job = start(&world, nodes);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Disk);
+    (world, job)
+}
+
+fn start(world: &World, nodes: &[&str]) -> Job {
+    Job::start(world, nodes, u32::try_from(nodes.len()).unwrap(), 1)
+}
+
+#[test]
+fn saves_reach_other_nodes_while_the_leaders_disk_is_read_only() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = trained(&NODES);
+    let broken = break_disk(&world, "a", Health::ReadOnly);
+    job.train(2..=4, Level::Peer);
+    world.restart("a", |_| ());
+    job.train(5..=6, Level::Peer);
+    job.each(|ckpt| {
+        let save = Model::at(ckpt.config().rank, &SIZES, 7).save(ckpt, 7).unwrap();
+        let error = save.poll(Level::Disk, false, Duration::from_secs(20)).unwrap_err().chain();
+        assert!(error.contains("Read-only file system"), "{error}");
+    });
+    disk::set_health(broken, Health::Good);
+    job.train([8], Level::Disk);
+}
+
+#[test]
+fn a_job_restarts_on_a_disk_that_is_read_only_or_full() {
+    let Some(_time) = simulated_time() else { return };
+    for (node, health) in [("a", Health::ReadOnly), ("a", Health::Full), ("b", Health::ReadOnly)] {
+        let (world, mut job) = trained(&NODES);
+        break_disk(&world, node, health);
+        for step in [1, 2] {
+            drop(job);
+            job = start(&world, &NODES);
+            assert_eq!(job.resume(), step);
+            job.train([step + 1], Level::Peer);
+        }
+        world.lose(node);
+        drop(job);
+        world.begin(node);
+        assert_eq!(start(&world, &NODES).resume(), 3);
+    }
+}
+
+#[test]
+fn a_disk_that_works_again_gets_the_records_before_the_next_checkpoint() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = trained(&["a"]);
+    drop(job);
+    let broken = break_disk(&world, "a", Health::Full);
+    let job = start(&world, &["a"]);
+    assert_eq!(job.resume(), 1);
+    disk::set_health(broken, Health::Good);
+    job.train([2], Level::Disk);
+    drop(job);
+    ["b", "c"].into_iter().for_each(|node| world.lose(node));
+    world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    assert_eq!(common::resume(&world.open("a", 1), &SIZES).unwrap(), 2);
+}
+
+#[test]
+fn without_replicas_a_broken_disk_is_an_error_at_the_start() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    break_disk(&world, "a", Health::ReadOnly);
+    let error = Checkpointer::open(world.config("a", 0, 1, 0)).unwrap_err().chain();
+    assert!(error.contains("Read-only file system"), "{error}");
+}
