@@ -72,7 +72,10 @@ def _tell_all(events: Events, callbacks: list[Callback], rank: int, prefix: str)
             return
         if row is not None:
             severity, kind, text, step = row
-            logger.log(_LEVELS[severity], "%s%s", prefix, text, extra={"kind": kind, "step": step})
+            # A tier that keeps failing for the same reason is an error only the first time.
+            is_repeated = severity == "info" and kind.endswith("_failed")
+            level = logging.DEBUG if is_repeated else _LEVELS[severity]
+            logger.log(level, "%s%s", prefix, text, extra={"kind": kind, "step": step})
             _call(callbacks, Event(severity, kind, text, step, rank))
 
 

@@ -48,7 +48,7 @@ use crate::{
     ids::{Rank, Step},
     restore::priority::RESTORES,
     tier::{Payload, fallback::is_broken, payload::ObservedPayload},
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
@@ -110,6 +110,8 @@ pub(super) struct DiskLane {
     bucket: Option<Arc<BucketLane>>,
     replica: Option<DiskReplica>,
     state: Mutex<DiskState>,
+    /// Used if other nodes take the place of the disk. Otherwise each failed step is an error.
+    failures: Failures,
 }
 
 impl DiskLane {
@@ -121,7 +123,7 @@ impl DiskLane {
         parent_waits: bool,
     ) -> Self {
         let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
-        Self { context, shards, peers, bucket, replica: None, state }
+        Self { context, shards, peers, bucket, replica: None, state, failures: Failures::default() }
     }
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
@@ -520,6 +522,7 @@ impl DiskLane {
         removed.values().for_each(|shard| self.shards.report_removed(shard, newest));
         add(&self.context.observer.counters.disk_sealed, 1);
         tracing::info!("{key} is sealed on disk");
+        self.failures.end(&self.context.observer, step, "on disk");
         self.context.signal.notify();
         // Other ranks' memory may have the only copy of the checkpoint that this start resumed from.
         let replaces_parent = self.context.is_parent(step) || !self.context.is_earlier(step);
@@ -566,17 +569,18 @@ impl DiskLane {
         }
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
         if collects && let Err(e) = self.retain() {
-            tracing::warn!(
-                "could not delete old checkpoints after step {step} failed: {}",
-                e.chain()
-            );
+            self.report_cleanup(&format!("old checkpoints after step {step} failed"), &e);
         }
     }
 
     fn fail_save(&self, step: u64, why: &str) {
         let why = format!("the copy to disk failed: {why}");
         let error = Error::Skipped { step: Step(step), why };
-        self.context.observer.error("disk_failed", Some(step), error.to_string());
+        let (log, text) = (&self.context.observer, error.to_string());
+        match self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0) {
+            true => self.failures.report(log, "disk_failed", step, &text),
+            false => log.error("disk_failed", Some(step), text),
+        }
         add(&self.context.observer.counters.saves_failed, 1);
         if let Some(save) = self.shards.lock().take_for_disk(step) {
             save.fail(Level::Disk, &error);

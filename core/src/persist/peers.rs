@@ -54,7 +54,9 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::wait_within,
-    util::{clock::Deadline, events::add, notify::locked, parallel::parallel_map},
+    util::{
+        clock::Deadline, events::add, failures::Failures, notify::locked, parallel::parallel_map,
+    },
 };
 
 /// Pause before nodes are asked again, if there were too few of them.
@@ -121,6 +123,7 @@ pub(super) struct PeerLane {
     node: Arc<LocalSavers>,
     fallback: Option<CheckpointKey>,
     state: Mutex<ReplicaProgress>,
+    failures: Failures,
 }
 
 impl PeerLane {
@@ -137,7 +140,16 @@ impl PeerLane {
         let recorded = context.decisions.newest_on_peers().unwrap_or_default();
         let whole = recorded.map(|step| context.key_of(step)).max(own);
         let state = Mutex::new(ReplicaProgress { holders, whole, ..ReplicaProgress::default() });
-        Self { context, shards, peers, replicas, node, fallback, state }
+        Self {
+            context,
+            shards,
+            peers,
+            replicas,
+            node,
+            fallback,
+            state,
+            failures: Failures::default(),
+        }
     }
 
     /// The loop of the thread that sends replicas. It returns after the `Persister` was stopped.
@@ -512,6 +524,7 @@ impl PeerLane {
         };
         add(&self.context.observer.counters.peer_whole, 1);
         tracing::info!("{key} is complete on other nodes");
+        self.failures.end(&self.context.observer, step, "on other nodes");
         self.context.signal.notify();
         // The first ranks got their receipts a while ago, so ask their holders again.
         let (confirmed, all) = self.confirm_copies(&key);
@@ -545,7 +558,7 @@ impl PeerLane {
         }
         let error = not_on_peers(step, why);
         add(&self.context.observer.counters.peer_failed, 1);
-        self.context.observer.error("peers_failed", Some(step), error.to_string());
+        self.failures.report(&self.context.observer, "peers_failed", step, &error.to_string());
         if let Some(shard) = self.shards.get(step) {
             shard.save.fail(Level::Peer, &error);
         }

@@ -137,6 +137,10 @@ impl EventLog {
     /// Reports `event`: writes it to the log at once, and puts it into the queue for the host program.
     pub fn tell(&self, event: Event) {
         match event.severity {
+            // It repeats a failure that is in the log already (`util::failures`).
+            Severity::Info if event.kind.ends_with("_failed") => {
+                tracing::debug!(kind = &*event.kind, step = event.step, "{}", event.text);
+            }
             Severity::Info => {
                 tracing::info!(kind = &*event.kind, step = event.step, "{}", event.text)
             }

@@ -4,6 +4,7 @@ pub mod buffer;
 pub mod clock;
 pub(crate) mod env;
 pub mod events;
+pub(crate) mod failures;
 pub mod fds;
 pub mod files;
 pub(crate) mod free_name;

@@ -23,6 +23,7 @@ mod killed;
 mod late;
 mod leaving;
 mod listening;
+mod logged_once;
 mod told;
 mod two_jobs;
 mod world;

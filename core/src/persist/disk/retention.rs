@@ -21,9 +21,10 @@ use crate::{
         retention::{self, merit},
         survey::{CheckpointListing, survey},
     },
-    error::Result,
+    error::{Error, Result},
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Step,
+    tier::fallback::is_broken,
     util::notify::locked,
 };
 
@@ -140,7 +141,15 @@ impl DiskLane {
         }
         if let Err(e) = self.retain() {
             locked(&self.state).has_leftovers = true;
-            tracing::warn!("could not delete failed checkpoints before {step}: {}", e.chain());
+            self.report_cleanup(&format!("failed checkpoints before {step}"), &e);
+        }
+    }
+
+    /// Logs that `what` could not be deleted, unless the log already says that the disk is broken.
+    pub(super) fn report_cleanup(&self, what: &str, error: &Error) {
+        match self.failures.is_failing() && is_broken(error) {
+            true => tracing::debug!("could not delete {what}: {}", error.chain()),
+            false => tracing::warn!("could not delete {what}: {}", error.chain()),
         }
     }
 
