@@ -11,7 +11,7 @@ use std::{
 
 use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
 use tierkeep::{
-    agent::client::{Agent, find_agent},
+    agent::client::{Agent, agent_of},
     checkpointer::Checkpointer,
     config::{Config, best::Mode, bucket::Bucket, extra::ExtraConfig},
     ids::Id,
@@ -54,7 +54,8 @@ pub(crate) fn settings_for<'py>(
             format!("{file} is a file: the run must be a directory, <root>/<run>"),
         ));
     }
-    if let Agent::At { socket, .. } = wait::apart(py, move || find_agent(wish.as_deref()))? {
+    let asked = config.clone();
+    if let Agent::At { socket, .. } = wait::apart(py, move || agent_of(&asked, wish.as_deref()))? {
         config.agent = Some(socket);
     }
     let found = in_force(py, &config, extra)?;
@@ -77,7 +78,7 @@ pub(crate) fn reader_for(
 ) -> PyResult<Option<Reader>> {
     let (config, _, wish) = configured(&destination, settings)?;
     let look = move || {
-        let has_agent = matches!(find_agent(wish.as_deref())?, Agent::At { .. });
+        let has_agent = matches!(agent_of(&config, wish.as_deref())?, Agent::At { .. });
         // An agent that identifies processes by tokens owns the files, so this process cannot read them.
         let is_readable = !(has_agent && config.token_file.is_some());
         is_readable.then(|| Checkpointer::look(&config)).transpose()

@@ -232,9 +232,12 @@ def test_a_pod_on_a_node_without_an_agent_says_how_to_bring_one(ram: Path, tmp_p
     token.write_text("a token")
     env = os.environ | {"TIERKEEP_TOKEN_FILE": str(token)}
     env.pop("TIERKEEP_AGENT", None)
-    script = "import sys, tierkeep; tierkeep.Checkpointer(sys.argv[1]).restore({'step': 0})"
+    script = (
+        "import sys, tierkeep; waits = {'attempt_wait_s': 0.1, 'lock_wait_s': 0}\n"
+        "tierkeep.Checkpointer(sys.argv[1], timeouts_s=waits).restore({'step': 0})"
+    )
     trainer = [sys.executable, "-c", script, str(tmp_path / "run")]
-    log = subprocess.run(trainer, env=env, capture_output=True, text=True, check=True).stderr
+    log = subprocess.run(trainer, env=env, capture_output=True, text=True).stderr
     doctor = subprocess.run([COMMAND, "doctor"], env=env, capture_output=True, text=True).stdout
     for said in (log, doctor):
         assert "kubectl get daemonsets,pods" in said and "`extraTolerations`" in said, said

@@ -284,7 +284,7 @@ class Resuming(RunView):
                     "fresh=True starts at step 0: leave out step= and attempt=, or fresh=True"
                 )
             how = "fresh"
-        found = self._handle.begin(how, step, attempt)
+        found = self._session.begin(how, step, attempt)
         self._begun, self._fresh = True, False
         self._newest = found.step if found else 0
         return found
@@ -320,5 +320,5 @@ class Resuming(RunView):
             raise InvalidError(
                 "restore loads what init_from names: call restore(state) before the first save"
             )
-        self._handle.begin("fresh" if self._fresh else "new")
+        self._session.begin("fresh" if self._fresh else "new")
         self._begun, self._fresh = True, False

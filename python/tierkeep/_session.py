@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import socket
 import threading
 import uuid
 from typing import Any
@@ -28,8 +29,8 @@ from typing import Any
 from tierkeep._address import is_url
 from tierkeep._cuda import Stager
 from tierkeep._events import Callback, Teller
-from tierkeep._tierkeep import Handle, Reader, no_counters, reader_for, settings_for
-from tierkeep.errors import FencedError, InvalidError
+from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
+from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
@@ -63,6 +64,7 @@ class Session:
         #: Whether the parent of that directory did not exist either.
         self.is_new_folder = False
         self.closed = False
+        self._has_begun = False
         #: Functions that are called with every event.
         self.callbacks: list[Callback] = []
 
@@ -124,10 +126,30 @@ class Session:
         return self._expected if self.opened is None else self.opened.settings
 
     def _open(self) -> Handle:
+        agent = self._expected["agent"]
+        if agent is not None and not _listens(agent):
+            logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
         handle = Handle(self._path, self._given, self._allow_pickle, self.stager)
         rank, world = handle.settings["rank"], handle.settings["world_size"]
         self._teller = Teller(handle.events(), rank, world, self.callbacks)
         return handle
+
+    def begin(self, how: str, step: int | None = None, attempt: int | None = None) -> Found | None:
+        """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
+        handle = self.handle
+        try:
+            found = handle.begin(how, step, attempt)
+        except UnavailableError:
+            if self._has_begun or handle.settings["agent"] is not None:
+                raise
+            if settings_for(self._path, self._given)["agent"] is None:
+                raise
+            logger.info("this node's agent has started: this rank uses it from now on")
+            handle.close(_HURRY_SECONDS, True)
+            self.opened = self._open()
+            found = self.opened.begin(how, step, attempt)
+        self._has_begun = True
+        return found
 
     @property
     def _on_disk(self) -> str:
@@ -224,6 +246,15 @@ class Session:
             # place for its slots again.
             shutil.rmtree(self._on_disk, ignore_errors=True)
         return done
+
+
+def _listens(path: str) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            return probe.connect_ex(path) == 0
+        except OSError:  # The path is too long, which opening the rank reports.
+            return False
 
 
 def _without(run: str) -> str | None:

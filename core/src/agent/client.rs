@@ -33,7 +33,8 @@ use std::{
 
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
-pub use self::discover::{Agent, NO_AGENT_ON_KUBERNETES, default_sockets, find_agent};
+pub use self::discover::{Agent, NO_AGENT_ON_KUBERNETES, agent_of, default_sockets, find_agent};
+pub(crate) use self::discover::{has_default_agent, wait_for_agent_of};
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;
 use crate::{
@@ -246,7 +247,10 @@ impl AgentSession {
         let open = convert::with_extra(convert::open(&config, start, nonce), extra);
         let dial =
             AgentConnection::new(socket.clone(), open, config.token_file.clone(), clock.clone());
-        let (stream, opened) = match (dial.first(config.lock_wait), extra.disk_replicas) {
+        // The agent's pod may be replaced at this moment, which can include pulling an image.
+        let for_pod = config.token_file.as_ref().map_or(Duration::ZERO, |_| config.attempt_wait);
+        let wait = config.lock_wait.max(for_pod);
+        let (stream, opened) = match (dial.first(wait), extra.disk_replicas) {
             (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
                 return Self::open(config, ExtraConfig::default(), socket); // That agent makes none anyway.
             }
@@ -272,6 +276,7 @@ impl AgentSession {
             signal: Arc::new(Notifier::default()),
             closed: AtomicBool::new(false),
             is_awaited: Arc::default(),
+            has_agent_now: OnceLock::new(),
             start,
             nonce,
             pid: std::process::id(),

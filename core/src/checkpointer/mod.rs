@@ -33,7 +33,7 @@ use std::{
 };
 
 use crate::{
-    agent::client::{Agent, AgentSession, find_agent},
+    agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::AttemptRecord,
     checkpointer::device::Bring,
     config::{Config, extra::ExtraConfig},
@@ -184,7 +184,8 @@ impl Checkpointer {
     }
 
     /// The same as [`open`](Self::open), with the node's agent if there is one (`find_agent`). A handle
-    /// without an agent reports that once.
+    /// without an agent reports that once. A process with a token waits for its agent, and never runs
+    /// without one.
     ///
     /// # Errors
     /// As [`open`](Self::open), or the agent that `wish` names does not answer.
@@ -198,11 +199,14 @@ impl Checkpointer {
     /// As [`find`](Self::find).
     #[doc(hidden)]
     pub fn find_with(mut config: Config, extra: ExtraConfig, wish: Option<&OsStr>) -> Result<Self> {
-        let found = find_agent(wish)?;
+        let found = wait_for_agent_of(&config, wish)?;
         if let Agent::At { socket, .. } = &found {
             config.agent = Some(socket.clone());
         }
         let handle = Self::open_with(config, extra)?;
+        if matches!(found, Agent::None { .. }) {
+            handle.inner.context().has_agent_now.get_or_init(|| has_default_agent);
+        }
         found.report(handle.observer());
         Ok(handle)
     }

@@ -5,7 +5,7 @@ use std::{
     ops::Deref,
     path::PathBuf,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -36,6 +36,8 @@ pub(crate) struct SessionContext {
     /// True while somebody waits until this session has ended or is recovered. It then asks no agent again
     /// that does not answer.
     pub(crate) is_awaited: Arc<AtomicBool>,
+    /// Set if this process looked for an agent and found none. Tells whether one has started since.
+    pub(crate) has_agent_now: OnceLock<fn() -> bool>,
     /// Identifies this start of the process. The leader's id becomes the attempt's id.
     pub(crate) start: Id,
     /// Identifies this writer. The id is part of its payloads' names.

@@ -157,7 +157,7 @@ impl LocalSession {
             );
             observer.warn("disk_unusable", None, text);
         }
-        let (closed, is_awaited) = Default::default();
+        let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
         let context = Arc::new(SessionContext {
             config,
@@ -166,6 +166,7 @@ impl LocalSession {
             signal,
             closed,
             is_awaited,
+            has_agent_now,
             start,
             nonce,
             pid,

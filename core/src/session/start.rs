@@ -55,7 +55,7 @@ use crate::{
     tier::{Tier, TierKind, disk::DiskTier, fallback::FALLBACK},
     util::{
         clock::Deadline,
-        lock::{is_held, start_lock_path},
+        lock::{is_held, rank_lock, start_lock_path},
         sys::host,
     },
 };
@@ -166,6 +166,9 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
             let error = refused.unwrap_or_else(|| no_record(storage, &deadline));
             return Err(if decision == 0 { other_job::explain(storage, error) } else { error });
         }
+        if decision == 0 {
+            check_late_agent(storage)?;
+        }
         if silence.take_if(|silence| silence.left(&*storage.clock).is_none()).is_some() {
             report_absent_leader(storage);
         }
@@ -252,6 +255,19 @@ fn report_absent_leader(storage: &RankStorage) {
         if_alone(config)
     );
     storage.observer.warn("waiting", None, text);
+}
+
+/// Ends the wait of a rank without an agent if one has started since, and no leader uses this directory.
+/// The leader is then on another node, and only the agent can find it.
+fn check_late_agent(storage: &RankStorage) -> Result<()> {
+    let config = &storage.config;
+    let has_agent = storage.has_agent_now.get().is_some_and(|has_agent| has_agent());
+    if !has_agent || is_held(&rank_lock(&config.home(), Rank(config.leader())))? {
+        return Ok(());
+    }
+    let why = "this node's agent started after the Checkpointer was opened: open it again";
+    let source = std::io::Error::new(std::io::ErrorKind::NotConnected, why);
+    Err(Error::Io { what: format!("find rank {}", config.leader()), source })
 }
 
 fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {

@@ -28,6 +28,7 @@ use tierkeep_proto::trainer::{
     Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer, request::Call,
 };
 
+use super::NO_AGENT_ON_KUBERNETES;
 use crate::{
     agent::protocol::{PROTOCOLS, convert, program, receive, send},
     cluster::convert::FRAME_BYTES_MAX,
@@ -124,10 +125,18 @@ impl AgentConnection {
                     ));
                 }
                 Err(Error::Io { what, source }) if is_away(&source) => {
-                    let what = format!(
-                        "{what}, which agent= or TIERKEEP_AGENT names (start it with `tierkeep \
-                         agent`, or give \"off\" to run without an agent)"
-                    );
+                    let what = match self.token {
+                        Some(_) => format!(
+                            "{what} within {} s, and a pod with a token needs its agent \
+                             ({NO_AGENT_ON_KUBERNETES}. Set TIERKEEP_AGENT=off to save to the pod's \
+                             own volumes)",
+                            wait.as_secs()
+                        ),
+                        None => format!(
+                            "{what}, which agent= or TIERKEEP_AGENT names (start it with `tierkeep \
+                             agent`, or give \"off\" to run without an agent)"
+                        ),
+                    };
                     // Whatever the system's error is, it means that there is no agent.
                     let source = io::Error::new(io::ErrorKind::NotConnected, source.to_string());
                     return Err(Error::Io { what, source });

@@ -1,4 +1,11 @@
 //! Finds the agent of this node, if there is one.
+//!
+//! # Invariants
+//!
+//! - A process with a token never runs without an agent, unless it is told to. Its run's directory exists
+//!   only behind the agent, so it would start at step 0 and save into its container.
+//! - A process whose run last used agents that gossip waits for a late agent, because other nodes may have
+//!   the newest step.
 
 use std::{
     ffi::OsStr,
@@ -10,8 +17,10 @@ use std::{
 use tierkeep_proto::trainer::Opened;
 
 use crate::{
-    config::{default_ram_root, token_file},
+    catalog::{attempt, nodes::Roster},
+    config::{Config, default_ram_root, token_file},
     error::{Context, Error, Result},
+    tier::disk::DiskTier,
     util::{
         clock::{Clock, Deadline, SystemClock},
         events::EventLog,
@@ -55,14 +64,6 @@ impl Agent {
     /// Reports that there is no agent, unless the user wants none.
     pub(crate) fn report(&self, observer: &EventLog) {
         match self {
-            // A token shows that the pod's author expects an agent.
-            Self::None { .. } if token_file().is_some() => {
-                let text = format!(
-                    "no agent listens at {SYSTEM_SOCKET}, so the steps in RAM end with this pod: \
-                     {NO_AGENT_ON_KUBERNETES}"
-                );
-                observer.warn("embedded", None, text);
-            }
             Self::None { gone: Some(socket), .. } => {
                 let text = format!(
                     "the agent at {} does not answer: this process keeps its RAM tier itself, and \
@@ -132,6 +133,46 @@ pub fn find_agent(wish: Option<&OsStr>) -> Result<Agent> {
         }
         gone => Ok(Agent::None { looked, gone }),
     }
+}
+
+/// The agent that a rank with this configuration uses: as [`find_agent`], but a process with a token always
+/// has one. Opening the rank then waits for that agent.
+///
+/// # Errors
+/// As [`find_agent`].
+#[doc(hidden)]
+pub fn agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
+    Ok(match find_agent(wish)? {
+        Agent::None { .. } if config.token_file.is_some() => {
+            Agent::At { socket: SYSTEM_SOCKET.into(), named: false }
+        }
+        found => found,
+    })
+}
+
+/// The same, but waits for an agent if the run's last attempt on this node had one that gossips.
+pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
+    let found = agent_of(config, wish)?;
+    if !matches!(found, Agent::None { .. }) || !has_used_peers(config).unwrap_or(false) {
+        return Ok(found);
+    }
+    // The other ranks wait for this one for all of `attempt_wait`.
+    let deadline = Deadline::after(&SystemClock, config.attempt_wait / 2);
+    while !has_default_agent() && deadline.left(&SystemClock).is_some() {
+        SystemClock.pause(Duration::from_millis(100));
+    }
+    agent_of(config, wish)
+}
+
+fn has_used_peers(config: &Config) -> Result<bool> {
+    let disk = DiskTier::reader(&config.home());
+    let last = attempt::stored_in(&[&disk])?.pop_last();
+    Ok(Roster::newest(&[&disk])?.zip(last).is_some_and(|(roster, last)| roster.is_of(last)))
+}
+
+/// Whether an agent listens at a default socket now.
+pub(crate) fn has_default_agent() -> bool {
+    default_sockets().iter().any(|socket| is_trusted(socket))
 }
 
 /// Succeeds if somebody listens at the socket, now or within `wait`.
