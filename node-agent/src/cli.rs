@@ -121,6 +121,10 @@ pub(crate) struct Doctor {
     /// Also try to reach these agents, as in gpu-1:9178; a name with many addresses stands for all of them
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) seeds: Vec<String>,
+    /// Check whether an agent can start here: a disk or a bucket that fails is a warning, because the agent
+    /// serves the other tiers
+    #[arg(long)]
+    pub(crate) for_agent: bool,
 }
 
 /// Which agent.

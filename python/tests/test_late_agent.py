@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -89,3 +90,14 @@ def test_ranks_use_an_agent_that_starts_after_them(nodes: Lab) -> None:
     first.start_agent()
     for trainer in ranks:
         read_until(trainer, "resumed from 1 with an agent")
+
+
+@pytest.mark.parametrize("options", ["size=1m", "ro"])
+def test_a_full_or_read_only_disk_does_not_keep_the_agent_from_starting(
+    nodes: Lab, options: str
+) -> None:
+    node, disk = nodes.nodes[0], f"{nodes.here}/disk"
+    node.run("mount", "-t", "tmpfs", "-o", options, "disk", disk)
+    doctor = (node.program, "doctor", "--ram-dir", f"{nodes.here}/ram/doctor", f"{disk}/.doctor")
+    assert subprocess.run(node.command(*doctor), capture_output=True, check=False).returncode == 1
+    assert re.search(r"^warning +disk +could not", node.run(*doctor, "--for-agent"), re.MULTILINE)

@@ -41,7 +41,8 @@ for dir in "$RAM_DIR" "$DISK_DIR" "$SOCKET_DIR"; do
         refuse "root may not write to $dir: $why" \
             "if the node has SELinux, set seLinuxOptions.type to spc_t (on OpenShift openshift.enabled does); else look whether the disk is full or read-only"
     fi
-    chown -h "$AGENT_UID:$AGENT_UID" "$mark"
+    # Change only what differs, here and below: the agent has to start on a disk that has turned read-only.
+    [ "$(stat -c %u:%g "$mark")" = "$AGENT_UID:$AGENT_UID" ] || chown -h "$AGENT_UID:$AGENT_UID" "$mark"
     other=$(cat "$mark")
     if [ "$other" != "$RELEASE" ]; then
         refuse "$dir is in use by the release $other on this node, and this is $RELEASE" \
@@ -54,5 +55,6 @@ for dir in "$RAM_DIR" "$DISK_DIR" "$SOCKET_DIR"; do
 done
 
 # Trainers get descriptors from the agent and look into neither; they only have to find the socket.
-chmod 0700 "$RAM_DIR" "$DISK_DIR"
+chmod 0700 "$RAM_DIR"
+[ "$(stat -c %a "$DISK_DIR")" = 700 ] || chmod 0700 "$DISK_DIR"
 chmod 0755 "$SOCKET_DIR"

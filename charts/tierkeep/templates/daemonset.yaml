@@ -115,7 +115,7 @@ spec:
             {{- include "tierkeep.hostMounts" . | nindent 12 }}
         {{- if .Values.doctor.enabled }}
         # As the agent, where the agent will be: what it finds wrong is in its log, and the agent does not
-        # start on this node.
+        # start on this node. A disk or a bucket that is full or down is only a warning.
         {{- $dests := list (printf "%s/.doctor" .Values.disk.hostPath) }}
         {{- with .Values.doctor.bucket }}{{ $dests = append $dests . }}{{ end }}
         {{- range $index, $dest := $dests }}
@@ -125,6 +125,7 @@ spec:
           command:
             - tierkeep
             - doctor
+            - --for-agent
             - --ram-dir={{ $.Values.ram.hostPath }}
             {{- if and $.Values.peers.enabled (eq $index 0) }}
             - --gossip={{ $.Values.agent.listen }}:9178

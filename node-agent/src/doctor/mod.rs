@@ -89,8 +89,8 @@ pub(crate) fn run(
         dest.map(|dest| dest.strip_prefix("file:").map_or(dest.into(), |p| Path::new("/").join(p)));
     match dest {
         Some(dest) => match dest.to_str().filter(|dest| is_url(dest)) {
-            Some(url) => findings.extend(tiers::bucket(url, options)),
-            None => findings.extend(tiers::disk(&dest)),
+            Some(url) => findings.extend(tiers::bucket(url, options, args.for_agent)),
+            None => findings.extend(tiers::disk(&dest, args.for_agent)),
         },
         None => {
             let found = "not checked: give the run's directory or its place in a bucket, as in \

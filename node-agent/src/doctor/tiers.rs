@@ -2,14 +2,14 @@
 
 use std::{
     fs::File,
-    io::{Read, Seek, SeekFrom, Write},
+    io::{ErrorKind::ReadOnlyFilesystem, Read, Seek, SeekFrom, Write},
     os::{fd::AsFd, unix::net::UnixStream},
     path::Path,
 };
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use tierkeep::{
-    Error,
+    Error, ErrorKind,
     restore::probe::{self, DISK_BYTES, bucket::BUCKET_BYTES},
     tier::object::address::Options,
     util::fds,
@@ -68,8 +68,16 @@ pub(super) fn memory(root: &Path, bytes_max: Option<u64>, need: Option<u64>) -> 
     all
 }
 
+/// The level of a tier's failure. An agent serves the other tiers while one is full, read-only or down.
+fn level_of(error: &Error, for_agent: bool) -> Level {
+    let is_read_only =
+        matches!(error, Error::Io { source, .. } if source.kind() == ReadOnlyFilesystem);
+    let may_pass = is_read_only || error.kind() == ErrorKind::Unavailable;
+    if for_agent && may_pass { Level::Warning } else { Level::Error }
+}
+
 /// Checks the disk tier in a run's directory.
-pub(super) fn disk(dest: &Path) -> Vec<Finding> {
+pub(super) fn disk(dest: &Path, for_agent: bool) -> Vec<Finding> {
     let topic = "disk";
     let found = match probe::disk(dest) {
         Ok(found) => found,
@@ -78,7 +86,7 @@ pub(super) fn disk(dest: &Path) -> Vec<Finding> {
                 "give a directory that this user may write, with {} free or more",
                 bytes(DISK_BYTES)
             );
-            return vec![Finding::new(Level::Error, topic, e.chain()).fix(fix)];
+            return vec![Finding::new(level_of(&e, for_agent), topic, e.chain()).fix(fix)];
         }
     };
     #[allow(clippy::cast_precision_loss)] // Only for display.
@@ -135,7 +143,7 @@ pub(super) fn disk(dest: &Path) -> Vec<Finding> {
 }
 
 /// Checks the bucket that a run is in.
-pub(super) fn bucket(url: &str, options: &Options) -> Vec<Finding> {
+pub(super) fn bucket(url: &str, options: &Options, for_agent: bool) -> Vec<Finding> {
     let topic = "bucket";
     let found = match probe::bucket::bucket(url, options) {
         Ok(Some(found)) => found,
@@ -149,7 +157,7 @@ pub(super) fn bucket(url: &str, options: &Options) -> Vec<Finding> {
             return vec![Finding::new(Level::Warning, topic, text).fix(fix)];
         }
         // The error itself says what to do.
-        Err(e) => return vec![Finding::new(Level::Error, topic, e.chain())],
+        Err(e) => return vec![Finding::new(level_of(&e, for_agent), topic, e.chain())],
     };
     #[allow(clippy::cast_precision_loss)] // Only for display.
     let rate = |seconds: f64| BUCKET_BYTES as f64 / seconds / 1e9;
@@ -248,7 +256,7 @@ mod tests {
         assert_eq!(found[0].level, Level::Warning, "{:?}", said(&found));
         assert!(found[0].found.contains("not memory"));
         let ram = tempfile::tempdir_in("/dev/shm").unwrap();
-        let found = disk(&ram.path().join("run"));
+        let found = disk(&ram.path().join("run"), false);
         assert_eq!(found[0].level, Level::Ok, "{:?}", said(&found));
         assert!(found.iter().any(|f| f.found.contains("survives a reboot")), "{:?}", said(&found));
     }
