@@ -38,8 +38,12 @@ use crate::{
         clock::{Deadline, SystemClock},
         events::EventLog,
         notify::{Notifier, locked},
+        parallel::parallel_map,
     },
 };
+
+/// The ranks of a node write their shards at the same time, and their holder has to keep up with them.
+const SHARDS_AT_ONCE: usize = 8;
 
 /// The writes that are running, and those whose senders have not asked for the result yet.
 #[derive(Debug, Default)]
@@ -157,22 +161,17 @@ fn write_all(
     }
     // The marks come first, or retention would take an older step for one that never became complete.
     run.folder.copy_marks(theirs, key)?;
-    let mut result = Ok(());
-    for rank in missing.into_iter().map(Rank) {
-        let copy = |source: Arc<dyn Tier>| write_shard(run, source, (key, rank), bytes);
-        let copied = copy(Arc::new(run.folder.ram())).or_else(|e| match is_bad_source(&e) {
+    let written = parallel_map(SHARDS_AT_ONCE, &missing, |rank| {
+        let copy = |source: Arc<dyn Tier>| write_shard(run, source, (key, Rank(*rank)), bytes);
+        copy(Arc::new(run.folder.ram())).or_else(|e| match is_bad_source(&e) {
             true => {
                 copy(Arc::new(PeerTier::list_files(&run.peers, from, TierKind::Disk, Some(key))?))
             }
             false => Err(e),
-        });
-        match copied {
-            Ok(()) => {}
-            Err(e) if is_bad_source(&e) => result = Err(e),
-            Err(e) => return Err(e),
-        }
-    }
-    result?;
+        })
+    });
+    // If this disk has failed, the sender asks another node. That does not help with a damaged source.
+    written.into_iter().filter_map(Result::err).min_by_key(is_bad_source).map_or(Ok(()), Err)?;
     if store.purpose == Purpose::Rescue {
         for rank in &store.ranks {
             let tensors = read_manifest(disk, key, Rank(*rank), None)?.0.non_finite;

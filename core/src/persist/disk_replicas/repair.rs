@@ -341,6 +341,12 @@ impl<'a> Check<'a> {
                 continue;
             }
             run.check_running()?;
+            let now = run.peers.members();
+            let is_back =
+                |node: &String| now.staying.contains(node) && !self.members.staying.contains(node);
+            if self.record.peers.keys().any(is_back) {
+                break; // It was only late, and may have the rest. Its return starts the next check.
+            }
             let shards = format!("{key}, {}", ranks(&Vec::from_iter(lacking.iter().copied())));
             match run.client.store(run, (key, &lacking), None, None) {
                 Outcome::Failed(why) => {
