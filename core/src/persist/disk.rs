@@ -96,6 +96,8 @@ struct DiskState {
     metas: Metas,
     /// The same for the disks of other nodes, once the leader has asked them.
     elsewhere: Option<Arc<elsewhere::Elsewhere>>,
+    /// The newest step that the leader's decision covered, if retention has found newer ones.
+    decided_upto: Option<Step>,
     /// Why the last turn failed, if it did; most often the disk does not answer. While this is set, no slot
     /// is kept for the disk.
     trouble: Option<String>,

@@ -308,6 +308,7 @@ impl Persister {
             self.disk.retry(),
             self.disk.join(),
             self.disk.watch(),
+            self.disk.retain_after_decision(),
             self.disk.watch_skipped(),
             self.disk.choose(),
             self.disk.write_own_shard(),

@@ -109,23 +109,9 @@ fn steps_on(world: &World, node: &str, rank: u32) -> BTreeSet<u64> {
 /// Checks that each shard of these steps is on exactly two disks, and that no disk has another step.
 #[track_caller]
 fn assert_two_copies(world: &World, ranks: u32, steps: &[u64]) {
-    assert_two_copies_but(world, ranks, steps, None);
-}
-
-/// The same for three ranks with `keep_best`. A node that has applied retention before the leader's decision
-/// still has the step before the newest.
-#[track_caller]
-fn assert_kept(world: &World, steps: &[u64]) {
-    let late = steps.last().map(|newest| newest - 1).filter(|step| !steps.contains(step));
-    assert_two_copies_but(world, 3, steps, late);
-}
-
-#[track_caller]
-fn assert_two_copies_but(world: &World, ranks: u32, steps: &[u64], ignored: Option<u64>) {
     for rank in 0..ranks {
         let mut found: Vec<u64> =
             alive(world).iter().flat_map(|node| steps_on(world, node, rank)).collect();
-        found.retain(|step| Some(*step) != ignored);
         found.sort_unstable();
         assert_eq!(
             found,
@@ -176,13 +162,13 @@ fn kept_steps_survive_the_loss_of_the_leaders_disk_and_the_next_retention() {
     job.each(|ckpt| ckpt.pin(3, true).unwrap());
     train(&job, 4..=7, Level::Disk);
     settle();
-    assert_kept(&world, &[2, 3, 5, 7]);
+    assert_two_copies(&world, 3, &[2, 3, 5, 7]);
     cut_power(&world, Some(job), &["a"]);
     world.begin("spare");
     let job = start(&world, &["spare", "b", "c"], 7, keep_some);
     train(&job, 8..=9, Level::Disk);
     std::thread::sleep(REPAIRED_WITHIN);
-    assert_kept(&world, &[2, 3, 5, 9]);
+    assert_two_copies(&world, 3, &[2, 3, 5, 9]);
     cut_power(&world, Some(job), &["b"]);
     let mut how = StartOptions { rollback: true, ..StartOptions::default() };
     how.wish.step = Some(Step(3));
@@ -268,12 +254,12 @@ fn lost_copies_are_replaced_after_a_power_cut_without_a_job() {
     settle();
     cut_power(&world, Some(job), &["b"]);
     std::thread::sleep(REPAIRED_WITHIN);
-    assert_kept(&world, &[2, 5, 6]);
+    assert_two_copies(&world, 3, &[2, 5, 6]);
     // A node whose disk is new gets its copies back too.
     world.lose("a");
     world.begin("a");
     std::thread::sleep(4 * REPAIRED_WITHIN);
-    assert_kept(&world, &[2, 5, 6]);
+    assert_two_copies(&world, 3, &[2, 5, 6]);
     cut_power(&world, None, &["c"]);
     start(&world, &["a"], 6, keep_some);
 }
@@ -307,6 +293,18 @@ fn a_step_without_a_replica_in_ram_is_fetched_from_the_senders_disk() {
     train(&job, [1], Level::Disk);
     cut_power(&world, Some(job), &["a"]);
     start(&world, &["b"], 1, |_| ());
+}
+
+#[test]
+fn a_step_gets_its_disk_replica_although_the_holder_has_no_room_in_ram() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a"]);
+    world.begin_with("b", Some(1));
+    let job = start(&world, &["a"], 0, |_| ());
+    train(&job, 1..=2, Level::Disk);
+    assert_eq!(world.holders(2), ["a"]);
+    cut_power(&world, Some(job), &["a"]);
+    start(&world, &["b"], 2, |_| ());
 }
 
 #[test]

@@ -205,9 +205,14 @@ impl DiskReplica {
         }
     }
 
-    /// A step is sealed or has failed, and retention has run.
-    pub(super) fn step_ended(&self) {
-        locked(&self.state).wait = None;
-        self.joined.get().into_iter().flatten().for_each(|(rank, _)| rank.step_ended());
+    /// Retention has run. `current` is the step that the lane is copying now.
+    pub(super) fn was_retained(&self, current: Option<u64>) {
+        locked(&self.state).wait.take_if(|wait| Some(wait.step) != current);
+        let current = current.map(|step| self.context.key_of(step));
+        self.joined
+            .get()
+            .into_iter()
+            .flatten()
+            .for_each(|(rank, _)| rank.was_retained(current.as_ref()));
     }
 }

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{DiskLane, DiskReplica, elsewhere::Elsewhere};
+use super::{DiskLane, elsewhere::Elsewhere};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
@@ -72,8 +72,19 @@ impl DiskLane {
     /// Deletes the checkpoints that the policy does not keep.
     pub(super) fn retain(&self) -> Result<()> {
         let retained = self.retain_here();
-        self.replica.iter().for_each(DiskReplica::step_ended);
+        self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
         retained
+    }
+
+    /// Applies retention again if it has run before the leader's decision about the best checkpoints.
+    /// Otherwise this disk would keep a checkpoint whose other copy is deleted.
+    pub(in crate::persist) fn retain_after_decision(&self) -> Result<bool> {
+        let Some(upto) = locked(&self.state).decided_upto else { return Ok(false) };
+        if self.context.decisions.kept()?.is_none_or(|(newest, _)| newest <= upto) {
+            return Ok(false);
+        }
+        locked(&self.state).decided_upto = None;
+        self.retain().map(|()| true)
     }
 
     fn retain_here(&self) -> Result<()> {
@@ -125,6 +136,9 @@ impl DiskLane {
         let complete = |key: &CheckpointKey| found.iter().any(|f| f.key == *key && f.sealed());
         victims.retain(|victim| victim.key.step <= upto || !complete(&victim.key));
         self.spare_protected(&mut victims);
+        let is_newer =
+            |f: &CheckpointListing| f.sealed() && f.key.step > upto && lineage.contains(&f.key);
+        locked(&self.state).decided_upto = found.iter().any(is_newer).then_some(upto);
         retention::collect(disk, &victims, newest, retention::Grace::default())?;
         notes::forget(disk, &found)
     }

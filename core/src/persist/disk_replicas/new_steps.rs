@@ -171,16 +171,18 @@ impl SavingRank {
         None
     }
 
-    /// A step is sealed or has failed, and this rank has applied retention. After the node's last rank, the
-    /// peers learn of it.
-    pub(in crate::persist) fn step_ended(&self) {
+    /// This rank has applied retention, and has finished with all steps but `current`. After the node's last
+    /// rank, the peers learn of it.
+    pub(in crate::persist) fn was_retained(&self, current: Option<&CheckpointKey>) {
         let is_last = {
             let mut ranks = locked(&self.run.new_steps.0);
-            let is_open = |step: &(CheckpointKey, Stage)| !matches!(step.1, Stage::Asked);
-            ranks.get_mut(&self.id).and_then(|rank| rank.step.take_if(|step| is_open(step)));
+            let is_over = |(key, stage): &(CheckpointKey, Stage)| {
+                Some(key) != current && !matches!(stage, Stage::Asked)
+            };
+            ranks.get_mut(&self.id).and_then(|rank| rank.step.take_if(|step| is_over(step)));
             !ranks
                 .iter()
-                .any(|(id, rank)| id.0 == self.id.0 && rank.step.as_ref().is_some_and(is_open))
+                .any(|(id, rank)| id.0 == self.id.0 && rank.step.as_ref().is_some_and(is_over))
         };
         self.run.repair.was_active(false);
         if is_last {
