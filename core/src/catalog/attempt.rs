@@ -186,6 +186,11 @@ impl Attempts {
         }
     }
 
+    /// Whether no tier has a record, so that these were rebuilt from shard manifests.
+    pub(crate) fn are_copied(&self) -> bool {
+        self.are_copied
+    }
+
     /// Attempts that have the mark of a complete checkpoint, unless a summary replaces the mark.
     pub(crate) fn joined(&self) -> &[u32] {
         &self.joined
@@ -441,6 +446,13 @@ pub(crate) fn keep(tier: &dyn Tier, record: &AttemptRecord, bytes: &[u8]) -> Res
     }
     prune(tier, record);
     Ok(())
+}
+
+/// Deletes a record and its mark. The mark goes first, because it would count for the next record with this
+/// number.
+pub(crate) fn delete(tier: &dyn Tier, number: u32) -> Result<()> {
+    let names = [format!("{ATTEMPTS}/{number:08}.joined"), copy_file(number), attempt_file(number)];
+    names.iter().try_for_each(|name| tier.delete(name))
 }
 
 /// Records that `attempt` had a complete checkpoint. From then on the attempt leads the lineage, even if the

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - As many nodes may be lost as each shard has replicas. If more nodes are silent, they may hold a step
-//!   that was reported as durable; `session::start::silent` then decides whether the resume must wait.
+//!   that was reported as durable; `session::start::doubt` then decides whether the resume must wait.
 //! - A node writes the mark before it reports to any of its ranks that the step has its replicas.
 
 use std::collections::BTreeSet;
@@ -72,6 +72,11 @@ impl Roster {
             }
         }
         Ok(())
+    }
+
+    /// Deletes the roster of the attempt with this number, if the tier has it.
+    pub(crate) fn delete(tier: &dyn Tier, attempt: u32) -> Result<()> {
+        tier.delete(&format!("{ROSTER}/{attempt:08}.json"))
     }
 
     /// Reads the newest good roster that any tier has. Damaged ones are logged and skipped.

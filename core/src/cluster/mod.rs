@@ -27,6 +27,7 @@ mod double;
 pub(crate) mod fetch;
 pub(crate) mod inventory;
 pub(crate) mod members;
+pub(crate) mod notice;
 pub(crate) mod parity;
 pub mod placement;
 pub(crate) mod relay;
@@ -35,6 +36,7 @@ pub(crate) mod replica;
 pub(crate) mod replica_owner;
 pub(crate) mod send;
 pub(crate) mod shared;
+pub(crate) mod start_news;
 mod transfer;
 mod tree;
 
@@ -199,6 +201,11 @@ impl Peers {
         let mut nodes = self.network.nodes();
         nodes.retain(|node| node.name != me);
         nodes
+    }
+
+    /// Their names.
+    pub(crate) fn other_names(&self) -> Vec<String> {
+        self.others().into_iter().map(|node| node.name).collect()
     }
 
     /// The live nodes. In a large cluster the list may be some seconds old.

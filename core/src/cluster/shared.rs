@@ -15,6 +15,7 @@ use super::{
     batch::Batcher,
     members::{Members, MembersCache},
     parity::build::Group,
+    start_news::StartNews,
     tree::Tree,
     unexpected_answer,
 };
@@ -53,6 +54,8 @@ pub(crate) struct ClusterState {
     boards: Mutex<HashMap<PathBuf, Weak<LocalDecisions>>>,
     lines: Mutex<HashMap<FeedKey, Weak<DecisionFeed>>>,
     leads: Mutex<HashMap<Run, Arc<LeaderInfo>>>,
+    /// What leaders have reported that have no attempt yet.
+    starts: Mutex<Recent<Run, Option<StartNews>, 64>>,
     members: MembersCache,
     savers: Mutex<HashMap<(Run, String), Weak<LocalSavers>>>,
     /// By attempt. If one that is in use is forgotten, some requests travel alone.
@@ -154,6 +157,16 @@ impl ClusterState {
     pub(super) fn local_savers(&self, site: &RunLocation, attempt: &str) -> usize {
         let key = (run(site), attempt.into());
         locked(&self.savers).get(&key).map_or(0, Weak::strong_count)
+    }
+
+    /// Reads or replaces the last notice of the run's starting leader.
+    pub(crate) fn with_start_news<T>(
+        &self,
+        site: &RunLocation,
+        work: impl FnOnce(&mut Option<StartNews>) -> T,
+    ) -> T {
+        let run = run(site);
+        work(locked(&self.starts).entry(run))
     }
 
     pub(crate) fn led(&self, site: &RunLocation) -> Option<Arc<LeaderInfo>> {

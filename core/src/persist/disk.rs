@@ -10,6 +10,7 @@
 //! - A step goes to disk on all ranks, or fails or is skipped on all.
 //! - After the record of a newer start was seen, nothing is published or sealed.
 
+mod before_seal;
 mod checksum;
 mod choose;
 mod elsewhere;
@@ -36,7 +37,6 @@ use crate::{
     catalog::{
         attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
-        nodes::mark_on_disks,
         retention::{drop_shard, merit::Metas},
     },
     cluster::decisions::{Lane, RankProgress},
@@ -69,6 +69,8 @@ struct DiskTransfer {
     /// This rank has reported to the leader that its shard is on disk. Used only if the ranks run on several
     /// nodes.
     reported: bool,
+    /// When the leader saw that all shards are written.
+    written_at: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -167,7 +169,14 @@ impl DiskLane {
 
     fn transfer(&self, step: u64) -> DiskTransfer {
         let deadline = Deadline::after(&*self.context.clock, self.context.config.disk_wait);
-        DiskTransfer { step, deadline, own_done: false, has_non_finite: false, reported: false }
+        DiskTransfer {
+            step,
+            deadline,
+            own_done: false,
+            has_non_finite: false,
+            reported: false,
+            written_at: None,
+        }
     }
 
     /// The step that is being copied to disk.
@@ -183,24 +192,6 @@ impl DiskLane {
     /// The newest step that this rank knows to be sealed on disk.
     pub(super) fn sealed(&self) -> Option<u64> {
         locked(&self.state).sealed
-    }
-
-    /// Stores the roster before a step counts as sealed, so that a later start can name the nodes that have
-    /// its shards. A job without replicas stores it nowhere else.
-    fn keep_roster(&self) {
-        self.peers.iter().for_each(|peers| peers.keep_roster());
-    }
-
-    /// Notes that another rank's step is sealed on disk. With agents, also marks that on this node's disk.
-    pub(super) fn saw_sealed(&self, step: u64) {
-        if self.context.decisions.is_spread() {
-            self.keep_roster();
-            if let Err(e) = mark_on_disks(&*self.context.disk, &self.context.key_of(step)) {
-                tracing::warn!("could not record that step {step} is on disk: {}", e.chain());
-            }
-        }
-        let mut state = locked(&self.state);
-        state.sealed = state.sealed.max(Some(step));
     }
 
     /// True if the checkpoint that this start resumed from still has to go to disk.
@@ -405,9 +396,11 @@ impl DiskLane {
         let others = self.context.other_savers(step)?;
         let savers = others.as_deref().unwrap_or(&self.context.config.savers);
         match gather(&*self.context.disk, &key, savers)? {
+            Gathered::Complete(_) if self.waits_for_replicas(step) => Ok(false),
             Gathered::Complete(complete) => {
                 self.check_fence()?;
                 if !self.context.lifecycle.is_fenced() {
+                    self.record_complete(&key)?;
                     complete.seal(&*self.context.disk)?;
                     self.was_sealed(step, &key)?;
                 }
@@ -453,8 +446,12 @@ impl DiskLane {
         if !missing.is_empty() {
             return self.wait_for(step, &missing, deadline);
         }
+        if self.waits_for_replicas(step) {
+            return Ok(false);
+        }
         self.check_fence()?;
         if !self.context.lifecycle.is_fenced() {
+            self.record_complete(key)?;
             decisions.seal(step)?;
             self.was_sealed(step, key)?;
         }

@@ -23,6 +23,7 @@ mod for_disk;
 mod holders;
 mod last_copy;
 mod parity;
+mod pointers;
 mod repair;
 mod retain;
 mod source;
@@ -124,6 +125,7 @@ pub(super) struct PeerLane {
     fallback: Option<CheckpointKey>,
     state: Mutex<ReplicaProgress>,
     failures: Failures,
+    pointers: Arc<Mutex<pointers::Outbox>>,
 }
 
 impl PeerLane {
@@ -149,6 +151,7 @@ impl PeerLane {
             fallback,
             state,
             failures: Failures::default(),
+            pointers: Arc::default(),
         }
     }
 
@@ -190,6 +193,14 @@ impl PeerLane {
     /// The newest step of which all ranks have their replicas.
     pub(super) fn complete(&self) -> Option<CheckpointKey> {
         locked(&self.state).whole.clone()
+    }
+
+    /// Whether `step` or a newer one is about to get its replicas.
+    pub(super) fn will_send(&self, step: u64) -> bool {
+        let has_holders = self.peers.members().staying.len() >= self.replicas;
+        let may_work = self.replicas > 0 && has_holders && self.lost_node().is_none();
+        let state = locked(&self.state);
+        may_work && !state.trouble && (state.now.is_some() || state.chosen < Some(step))
     }
 
     pub(super) fn replicas(&self) -> usize {

@@ -9,31 +9,35 @@
 //!   retention has deleted it, the leader records a new attempt.
 //! - The leader claims its rank only after this check, and the other ranks wait for that claim. So no
 //!   rank follows a record that will be replaced.
+//! - If the leader's start fails, ranks on other nodes raise its error. They wait as long as it does.
 //! - If the answer to a resume decision was lost, asking again gives the same decision.
 //! - `fresh` and `rollback` are part of the record. The checkpoints that they leave behind count as
 //!   abandoned at once.
 
-mod at_risk;
+mod around;
 pub(crate) mod backlog;
+mod choice;
+mod doubt;
+mod evidence;
 pub(crate) mod fetch;
 mod follower;
+mod histories;
 mod leader;
 pub(crate) mod locate;
 mod other_job;
 pub(crate) mod other_ranks;
 mod rescue;
-mod silent;
 mod waiting;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use self::{
     fetch::KnownLocations,
-    follower::{Asking, join_elsewhere},
+    follower::{Asking, join_elsewhere, leader_waits, leaders_error},
     leader::{own_record, record_decision, withdraw, withdraw_dead},
     locate::{locate_shard, savers_of},
     rescue::{Responder, record_other_node},
-    waiting::AGAIN,
+    waiting::{AGAIN, notify_ranks},
 };
 use crate::{
     catalog::{
@@ -42,7 +46,7 @@ use crate::{
         resume_point::ResumeRequest,
         survey::{InBucket, in_bucket},
     },
-    cluster::inventory::Inventory,
+    cluster::{inventory::Inventory, notice::Notice},
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::{Rank, Step},
@@ -135,8 +139,13 @@ const POLL_TOLD: Duration = Duration::from_millis(50);
 pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) -> Result<Started> {
     let mut deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return lead(storage, how, decision, &deadline);
+        return lead(storage, how, decision, &deadline).inspect_err(|e| {
+            if storage.check_closed().is_ok() {
+                notify_ranks(storage, Notice::failed(storage.start, e));
+            }
+        });
     }
+    let begun = storage.clock.monotonic();
     let (mut refused, mut asking) = (None, Asking::default());
     let mut responder = Responder::default();
     let mut silence = Some(Deadline::after(&*storage.clock, REPORT_AFTER));
@@ -162,7 +171,13 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
                 other => return other,
             }
         }
-        if deadline.left(&*storage.clock).is_none() {
+        if let Some(e) = leaders_error(storage, begun) {
+            return Err(e);
+        }
+        if deadline.left(&*storage.clock).is_none() && !leader_waits(storage) {
+            // The leader may have failed before this rank began.
+            let earlier = leaders_error(storage, begun.saturating_sub(storage.config.attempt_wait));
+            let refused = earlier.or(refused);
             let error = refused.unwrap_or_else(|| no_record(storage, &deadline));
             return Err(if decision == 0 { other_job::explain(storage, error) } else { error });
         }

@@ -103,7 +103,7 @@ fn wait_for_replicas(world: &World, job: &Job, step: u64) {
 
 #[test]
 fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() {
-    let world = World::new(&["a", "b"]);
+    let world = World::without_disk_replicas(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
     job.train([1], Level::Peer);

@@ -18,11 +18,11 @@ use crate::{
     },
 };
 
-const NODES: [&str; 3] = ["a", "b", "c"];
-const ALL: [&str; 4] = ["a", "b", "c", "spare"];
+pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
+pub(super) const ALL: [&str; 4] = ["a", "b", "c", "spare"];
 
 /// A cluster whose job on [`NODES`] has saved steps 1 and 2 to disk and has ended.
-fn trained(replicas: u32) -> Arc<World> {
+pub(super) fn trained(replicas: u32) -> Arc<World> {
     let world = World::without_disk_replicas(&ALL);
     let job = Job::start(&world, &NODES, 3, replicas);
     assert_eq!(job.resume(), 0);
@@ -31,7 +31,7 @@ fn trained(replicas: u32) -> Arc<World> {
 }
 
 /// All nodes reboot and keep only their disks.
-fn cut_power(world: &Arc<World>) {
+pub(super) fn cut_power(world: &Arc<World>) {
     disconnect(world, &ALL); // No replica is repaired in between.
     for node in ALL {
         world.restart(node, |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
@@ -39,21 +39,21 @@ fn cut_power(world: &Arc<World>) {
     world.cut.lock().unwrap().clear();
 }
 
-fn disconnect(world: &World, nodes: &[&str]) {
+pub(super) fn disconnect(world: &World, nodes: &[&str]) {
     let pairs = nodes.iter().flat_map(|node| ALL.map(|other| ((*node).to_owned(), other.into())));
     world.cut.lock().unwrap().extend(pairs.filter(|(node, other)| node != other));
 }
 
 /// The configuration of rank 0, which waits only briefly for other nodes.
-fn leader(world: &World, node: &str, ranks: u32, replicas: u32) -> Config {
+pub(super) fn leader(world: &World, node: &str, ranks: u32, replicas: u32) -> Config {
     Config { attempt_wait: Duration::from_millis(300), ..world.config(node, 0, ranks, replicas) }
 }
 
-fn begin(config: Config, how: &StartOptions) -> Result<Option<u64>, Error> {
+pub(super) fn begin(config: Config, how: &StartOptions) -> Result<Option<u64>, Error> {
     Ok(Checkpointer::open(config).unwrap().begin(how)?.map(|found| found.step().0))
 }
 
-fn accept_older() -> StartOptions {
+pub(super) fn accept_older() -> StartOptions {
     let mut how = StartOptions::default();
     how.wish.accept_older = true;
     how
@@ -61,7 +61,7 @@ fn accept_older() -> StartOptions {
 
 /// Checks that the start fails with or without `accept_older`, for this reason.
 #[track_caller]
-fn assert_needs_fresh(config: &Config, why: &str) {
+pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
     for how in [StartOptions::default(), accept_older()] {
         let error = begin(config.clone(), &how).unwrap_err().chain();
         assert!(error.contains(why) && error.contains("step 2"), "{error}");
@@ -195,8 +195,8 @@ fn ranks_that_do_not_save_know_of_the_step_on_the_missing_node() {
 }
 
 #[test]
-fn a_lost_node_with_replicas_stops_the_start_only_if_they_lag_by_more_than_a_step() {
-    for lag in 0..=2 {
+fn a_lost_node_with_replicas_stops_the_start_only_if_a_sealed_step_has_none() {
+    for lag in 0..=1 {
         let world = World::new(&ALL);
         let job = Job::start(&world, &NODES, 3, 1);
         assert_eq!(job.resume(), 0);
@@ -215,8 +215,8 @@ fn a_lost_node_with_replicas_stops_the_start_only_if_they_lag_by_more_than_a_ste
             std::fs::write(dir.join("_whole"), b"").unwrap();
         }
         match begin(leader(&world, "a", 3, 1), &StartOptions::default()) {
-            Ok(step) => assert!(step == Some(1) && lag < 2, "{step:?} with a lag of {lag}"),
-            Err(e) => assert!(lag == 2 && e.hint() == Some(Hint::AcceptOlder), "{}", e.chain()),
+            Ok(step) => assert!(step == Some(1) && lag == 0, "{step:?} with a lag of {lag}"),
+            Err(e) => assert!(lag > 0 && e.hint() == Some(Hint::AcceptOlder), "{}", e.chain()),
         }
     }
 }
@@ -225,6 +225,8 @@ fn a_lost_node_with_replicas_stops_the_start_only_if_they_lag_by_more_than_a_ste
 fn a_late_node_does_not_join_a_leader_that_took_the_run_for_a_new_one() {
     let world = trained(1);
     cut_power(&world);
+    world.lose("spare");
+    world.begin("spare");
     disconnect(&world, &["spare"]);
     let config = |node, rank| Config {
         attempt_id: Some(tierkeep::ids::Id([7; 16])),
@@ -234,13 +236,11 @@ fn a_late_node_does_not_join_a_leader_that_took_the_run_for_a_new_one() {
     assert!(leader.begin(&StartOptions::default()).unwrap().is_none(), "it knows of no other node");
     world.cut.lock().unwrap().clear();
     let error = begin(config("a", 1), &StartOptions::default()).unwrap_err().chain();
-    assert!(error.contains("this node has step 2") && error.contains("aside on spare"), "{error}");
+    assert!(error.contains("this node has step 2") && error.contains("the job again"), "{error}");
 
-    // As the error advises.
+    // The other history has no checkpoint, so it gives way, also on the node of rank 0.
     drop(leader);
-    world.restart("spare", |machine| {
-        std::fs::remove_dir_all(machine.destination()).unwrap();
-        std::fs::remove_dir_all(machine.ram.path()).unwrap();
-    });
-    assert_eq!(Job::start(&world, &NODES, 3, 1).resume(), 2);
+    let job = Job::start(&world, &["spare", "b", "c"], 3, 1);
+    assert_eq!(job.resume(), 2);
+    job.train([3], Level::Disk);
 }

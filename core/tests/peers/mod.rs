@@ -17,6 +17,7 @@ mod off_schedule;
 mod older;
 mod prefetch;
 mod resumed;
+mod start_over;
 mod silent;
 mod kept;
 mod killed;

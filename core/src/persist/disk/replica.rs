@@ -68,11 +68,17 @@ impl DiskLane {
     }
 
     /// The step whose slot this lane needs. A shard that is written needs none while it waits for the disk
-    /// replicas of all ranks.
+    /// replicas of all ranks, or for their replicas in RAM.
     pub(in crate::persist) fn slot_in_use(&self) -> Option<u64> {
-        let has_replicas = self.replica.as_ref().is_some_and(|replica| replica.active().is_some());
+        let in_ram = self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0);
+        let has_replicas = in_ram || self.has_disk_replicas();
         let state = locked(&self.state);
         state.now.as_ref().filter(|now| !(now.own_done && has_replicas)).map(|now| now.step)
+    }
+
+    /// Whether new steps get disk replicas.
+    pub(super) fn has_disk_replicas(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.active().is_some())
     }
 
     /// The pins of this disk have changed.

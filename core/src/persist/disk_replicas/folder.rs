@@ -23,6 +23,7 @@ use crate::{
         attempt::{self, Attempts},
         commit::{TierListing, mark_non_finite, mark_whole},
         disk_replicas::{self, DISK_REPLICAS, RECORD, ReplicaRecord},
+        nodes::ROSTER,
         notes,
         retention::{self, Grace, Known, Policy, Victim, merit},
         survey::{CheckpointListing, survey},
@@ -365,7 +366,7 @@ impl Folder {
     pub(super) fn delete_run(&self) -> Result<()> {
         let _changing = locked(&self.changing);
         let steps = survey(&[&self.disk])?.into_iter().map(|found| step_dir(found.key.step));
-        let others = [ATTEMPTS, notes::NOTES, retention::PINS, STAGING, DISK_REPLICAS];
+        let others = [ATTEMPTS, notes::NOTES, retention::PINS, ROSTER, STAGING, DISK_REPLICAS];
         for dir in steps.chain(others.map(String::from)).map(|name| self.root.join(name)) {
             match std::fs::remove_dir_all(&dir) {
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}

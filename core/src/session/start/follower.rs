@@ -1,7 +1,7 @@
 //! The start on a rank whose leader is on another node. The rank finds the leader's agent, claims its
 //! place there, and copies the run's attempt records to this node.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -11,12 +11,17 @@ use super::{
     locate_shard,
 };
 use crate::{
-    catalog::{attempt, survey::survey},
+    catalog::{
+        attempt::{self, Attempts},
+        history::History,
+        survey::survey,
+    },
     cluster::{
-        Peers, convert,
+        ANSWER_WITHIN, Peers, convert,
         inventory::numbers_text,
         key_of,
         shared::{LeaderInfo, ask_who_leads},
+        start_news::StartNews,
         unexpected_answer,
     },
     error::{Error, ErrorKind, Result},
@@ -80,16 +85,27 @@ pub(super) fn join_elsewhere(
 }
 
 fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option<Started>> {
-    check_same(storage, &led.record)?;
     let rank = Rank(storage.config.rank);
     let own = [&*storage.disk, &*storage.ram];
+    let history = History::of(&led.record, &Attempts::default());
+    let mut foreign = history.foreign_in(own[0])?;
+    foreign.extend(history.foreign_in(own[1])?);
+    let fits =
+        check_same(storage, &led.record).and_then(|()| check_history(storage, led, &foreign));
+    // The record may be that of a dead start, which says nothing about this one.
+    if (fits.is_err() || !foreign.is_empty()) && !is_alive(peers, led) {
+        return Ok(None);
+    }
+    fits?;
+    if !foreign.is_empty() {
+        own.iter().try_for_each(|tier| history.set_others_aside(*tier))?;
+    }
     let known = attempt::stored_in(&own)?;
-    check_history(storage, led)?;
     let (mut joined, knows_places) =
         match ask_to_join(storage, peers, led, numbers_text(known.iter().copied())) {
             Ok(answer) => answer,
-            // The leader's node or agent is gone. The next leader will send its own record.
-            Err(e) if e.kind() == ErrorKind::Unavailable => {
+            // The leader's node, agent or trainer is gone. The next leader will send its own record.
+            Err(e) if e.kind() == ErrorKind::Unavailable || e.is_not_found() => {
                 tracing::debug!("{} does not answer: {}", led.node, e.chain());
                 return Ok(None);
             }
@@ -127,30 +143,54 @@ fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option
     Ok(Some(Started { record: led.record.clone(), restorable, elsewhere, stands }))
 }
 
-/// Refuses to join if this node's disk has checkpoints of another history under the run's path. A leader
-/// that reaches no node of the run takes it for a new one. Both histories would then use the same attempt
-/// numbers, and a later start could resume from either.
-fn check_history(storage: &RankStorage, led: &LeaderInfo) -> Result<()> {
-    let disk = [&*storage.disk];
-    let numbers = attempt::stored_in(&disk)?.into_iter();
-    // A damaged record proves nothing.
-    let records = numbers.filter_map(|number| Some(attempt::read(&disk, number).ok()?.0));
-    let others: Vec<_> = records.filter(|record| record.run_id != led.record.run_id).collect();
-    if others.is_empty() {
+/// Refuses to join if this node's disk has checkpoints of `foreign` attempts, which belong to another history
+/// of the run. The leader has not seen them, or it would have refused itself (`histories`).
+fn check_history(
+    storage: &RankStorage,
+    led: &LeaderInfo,
+    foreign: &BTreeSet<AttemptRef>,
+) -> Result<()> {
+    if foreign.is_empty() {
         return Ok(());
     }
-    let is_other = |key: &CheckpointKey| others.iter().any(|other| key.attempt.is(&other.attempt));
-    let found = survey(&disk)?.into_iter().filter(|found| found.sealed() && !found.deleted());
+    let is_other = |key: &CheckpointKey| foreign.iter().any(|other| key.attempt.is(other));
+    let found = survey(&[&*storage.disk])?.into_iter().filter(|f| f.sealed() && !f.deleted());
     let Some(newest) = found.map(|found| found.key).filter(is_other).max() else { return Ok(()) };
     Err(Error::invalid(format!(
-        "this node has {newest} in {path}, but the leader on {node} started from another history of \
-         this run, probably because it could not reach this node. To resume from {step}, end the job \
-         and move {path} aside on {node}. To give it up, move {path} aside on this node. Then reboot \
-         the node where you moved it, because its memory has the same history",
-        path = storage.config.home().display(),
-        node = led.node,
-        step = newest.step,
+        "this node has {newest} in {}, but the leader on {} started another history of this run \
+         while it could not reach this node: start the job again, now that it can",
+        storage.config.home().display(),
+        led.node,
     )))
+}
+
+/// Whether the trainer that recorded this attempt still runs. A request to join without ranks shows that.
+fn is_alive(peers: &Peers, led: &LeaderInfo) -> bool {
+    let (attempt, known) = (led.record.attempt.dir(), String::new());
+    let answer = peers.ask(&led.node, Ask::Joins(wire::Joins { attempt, known, claims: vec![] }));
+    // An agent of release 0.1 does not know the request.
+    answer.err().is_none_or(|e| e.kind() == ErrorKind::Invalid)
+}
+
+/// The error of this start's leader, if it has failed. `since`: see [`StartNews::take_error`].
+pub(super) fn leaders_error(storage: &RankStorage, since: Duration) -> Option<Error> {
+    let config = &storage.config;
+    with_news(storage, |news| news.take_error(config.rank, config.attempt_id, since))
+}
+
+/// Whether the leader has reported that it waits for nodes, and its result is still to come.
+pub(super) fn leader_waits(storage: &RankStorage) -> bool {
+    // Its last round begins at its deadline, and takes time too.
+    let until = with_news(storage, |news| news.waits_until());
+    until.is_some_and(|until| storage.clock.monotonic() < until.saturating_add(3 * ANSWER_WITHIN))
+}
+
+fn with_news<T>(
+    storage: &RankStorage,
+    read: impl FnOnce(&mut StartNews) -> Option<T>,
+) -> Option<T> {
+    let peers = storage.peers.as_ref()?;
+    peers.cluster.with_start_news(&peers.site, |news| news.as_mut().and_then(read))
 }
 
 /// Claims the rank at the leader's agent. Returns also whether the answer says where the rank's shard is.

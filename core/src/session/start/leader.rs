@@ -1,44 +1,30 @@
-//! How the leader chooses the checkpoint that an attempt resumes from, and records the attempt.
+//! How the leader records an attempt, after it has chosen the checkpoint to resume from (`choice`).
 //!
 //! # Invariants
 //!
-//! - Every tier and every live agent was asked. The leader waits for nodes that do not answer, unless
-//!   the others prove that nothing newer was reported as durable (`silent`).
-//! - It also waits for nodes that may have shards of a newer complete checkpoint (`at_risk`).
-//! - Only a rollback resumes from a checkpoint that is not the newest. Without a rollback the newer
-//!   ones would not be abandoned, and still the first save would reuse their slots.
 //! - If retention deletes the target of a rollback at the same moment, the rollback is withdrawn and
 //!   abandons nothing.
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
 };
 
 use super::{
     KnownReplicas, StartOptions,
-    at_risk::{AtRisk, Attendance},
-    other_job, rescue,
-    silent::Answering,
-    waiting::Waiting,
+    around::Around,
+    choice::{Choice, choose},
 };
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
-        nodes::{Roster, marked_on_peers},
-        resume_point::{
-            ResumePoint, ResumeRequest, Wholes, answering, decide, decide_before, decide_once,
-            lineage_of, whole_before,
-        },
+        nodes::marked_on_peers,
+        resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
         survey::{InBucket, in_bucket, survey},
     },
-    cluster::{
-        ANSWER_WITHIN, Peers,
-        inventory::{Inventory, PeersTier},
-    },
-    error::{Error, Hint, Result},
+    cluster::{ANSWER_WITHIN, inventory::Inventory},
+    error::Result,
     format::{
         paths::{CheckpointKey, ranks},
         record,
@@ -48,102 +34,6 @@ use crate::{
     tier::{Tier, TierKind},
     util::sys::host,
 };
-
-/// How long a node may take at first to say what it has. Most often the others prove that a slower one is
-/// not needed. If they do not, it is asked again and gets more time.
-const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
-
-/// All tiers that a resume decision reads.
-struct Around<'a> {
-    storage: &'a RankStorage,
-    /// RAM and disks of the other nodes, if there are any.
-    remotes: Vec<PeersTier>,
-    inventory: Option<Arc<Inventory>>,
-    bucket: Option<&'a dyn Tier>,
-    /// Tiers and nodes that do not answer, if the caller goes on without them.
-    silent: Vec<String>,
-    /// Checkpoints that are known to be complete, because [`suffice`] has checked them.
-    wholes: Wholes,
-    nodes: Attendance,
-}
-
-impl<'a> Around<'a> {
-    fn find(
-        storage: &'a RankStorage,
-        wish: &ResumeRequest,
-        waiting: &mut Waiting<'_>,
-    ) -> Result<Self> {
-        let mut silent = Vec::new();
-        let (mut remotes, mut inventory, mut wholes, mut nodes) = Default::default();
-        if let Some(peers) = &storage.peers {
-            let found;
-            (found, wholes, nodes) = elsewhere(storage, peers, wish, waiting, &mut silent)?;
-            (remotes, inventory) = (PeersTier::both(&found).into(), Some(found));
-        }
-        let bucket = answering_bucket(storage, wish, &mut silent)?;
-        Ok(Self { storage, remotes, inventory, bucket, silent, wholes, nodes })
-    }
-
-    /// The newest complete checkpoint that `decided` skips because its shards are on nodes that are away.
-    fn at_risk(
-        &self,
-        wish: &ResumeRequest,
-        attempts: &Attempts,
-        decided: &ResumePoint,
-    ) -> Result<Option<AtRisk>> {
-        // Without other nodes, the only evidence is a sealed checkpoint, which the decision names.
-        if self.remotes.is_empty() && decided.passed_over.is_empty() {
-            return Ok(None);
-        }
-        let others = match &self.remotes[..] {
-            [rams, disks] => Some([rams as &dyn Tier, disks]),
-            _ => None,
-        };
-        let chosen = decided.parent.map(|parent| parent.key());
-        let own = self.own();
-        AtRisk::find(
-            &answering(&own, wish, &mut Vec::new())?,
-            others,
-            attempts,
-            &self.nodes,
-            chosen.as_ref(),
-        )
-    }
-
-    fn own(&self) -> [&dyn Tier; 2] {
-        [&*self.storage.disk, &*self.storage.ram]
-    }
-
-    fn then_far<'b>(&'b self, near: [&'b dyn Tier; 2]) -> Vec<&'b dyn Tier> {
-        let far = self.remotes.iter().map(|remote| remote as &dyn Tier);
-        near.into_iter().chain(far).chain(self.bucket).collect()
-    }
-
-    fn nearest_first(&self) -> Vec<&dyn Tier> {
-        self.then_far([&*self.storage.ram, &*self.storage.disk])
-    }
-
-    fn durable_first(&self) -> Vec<&dyn Tier> {
-        self.then_far(self.own())
-    }
-
-    /// The tiers in which attempt records are created. The first one decides. If there is a bucket, it
-    /// decides for all clusters that write to it.
-    fn deciding(&self) -> Vec<&dyn Tier> {
-        self.bucket.into_iter().chain(self.own()).collect()
-    }
-
-    /// How much of the chosen checkpoint the bucket has, if there are both.
-    fn in_bucket(&self, decided: &ResumePoint) -> Option<InBucket> {
-        let key = self.storage.bucket.as_ref().and(decided.parent)?.key();
-        let seen = self.bucket.and_then(|bucket| in_bucket(bucket, &key, &decided.savers).ok());
-        Some(seen.unwrap_or(InBucket::Incomplete))
-    }
-
-    fn attempts(&self, wish: &ResumeRequest) -> Result<Attempts> {
-        Attempts::load(&answering(&self.durable_first(), wish, &mut Vec::new())?)
-    }
-}
 
 /// The record that the leader already made for this resume decision, if the answer was lost together
 /// with the agent that made it. If a tier does not answer, returns `None`: the decision that follows
@@ -157,52 +47,6 @@ pub(super) fn own_record(storage: &RankStorage, decision: u32) -> Option<Attempt
     (ours && claimed.is_ok_and(|ours| ours)).then(|| newest.clone())
 }
 
-/// A resume point, and what it was chosen from.
-struct Choice<'a> {
-    around: Around<'a>,
-    attempts: Attempts,
-    decided: ResumePoint,
-    wholes: Wholes,
-}
-
-/// Chooses the resume point from the tiers and nodes that answer.
-fn choose<'a>(
-    storage: &'a RankStorage,
-    how: &StartOptions,
-    decision: u32,
-    waiting: &mut Waiting<'_>,
-) -> Result<Choice<'a>> {
-    let mut around = Around::find(storage, &how.wish, waiting)?;
-    let mut silent = std::mem::take(&mut around.silent);
-    let mut wholes = std::mem::take(&mut around.wholes);
-    let mut tiers = around.nearest_first();
-    let attempts = around.attempts(&how.wish)?;
-    attempts.keep_copied(&around.deciding())?;
-    keep_records(&attempts, &around.durable_first(), &around.own())?;
-    if rescue::lead(storage, how, decision, &attempts, &mut silent)? {
-        tiers.retain(|tier| tier.kind() != TierKind::Ram); // Ranks on other nodes cannot read it.
-    }
-    let mut decided = match how.replaces() {
-        Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut wholes)?,
-        None => decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?,
-    };
-    decided.passed_over.splice(0..0, silent);
-    let replaces = how.replaces().is_some();
-    if how.only_new && !replaces && decided.has_history {
-        return Err(Error::invalid(format!(
-            "{} already has checkpoints or attempts: a save without a restore before it would \
-             start the run over",
-            storage.config.destination.display()
-        ))
-        .with_hint(Hint::RestoreFirst));
-    }
-    let chosen = how.wish.step.is_some() || how.wish.attempt.is_some();
-    if chosen && !how.rollback && !replaces {
-        check_newest(storage, &tiers, &attempts, &decided)?;
-    }
-    Ok(Choice { around, attempts, decided, wholes })
-}
-
 /// The leader chooses the resume point and records the attempt. Returns also what it saw on other
 /// nodes.
 pub(super) fn record_decision(
@@ -210,35 +54,15 @@ pub(super) fn record_decision(
     how: &StartOptions,
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
-    let mut waiting = Waiting::new(storage, how.wish.accept_older || how.fresh);
-    let Choice { around, attempts, decided, mut wholes } = loop {
-        let mut choice = choose(storage, how, decision, &mut waiting)?;
-        // These starts say themselves which checkpoints they leave behind.
-        if how.fresh || how.rollback || how.only_new {
-            break choice;
-        }
-        let Some(risk) = choice.around.at_risk(&how.wish, &choice.attempts, &choice.decided)?
-        else {
-            break choice;
-        };
-        let who = risk.who();
-        if waiting.may_skip && risk.has_older() && (waiting.is_late() || !risk.may_appear()) {
-            choice.decided.passed_over.insert(0, format!("nodes that do not answer: {who}"));
-            break choice;
-        }
-        if !risk.may_appear() {
-            return Err(risk.refusal());
-        }
-        if waiting.is_over() {
-            return Err(risk.advise(&who, |who| waiting.timed_out(who)));
-        }
-        waiting.pause(&who)?;
-    };
+    let (around, choice) = choose(storage, how, decision)?;
+    let Choice { attempts, decided, mut wholes, absent_run, numbers_used } = choice;
+    attempts.keep_copied(&around.deciding())?;
+    keep_records(&attempts, &around.durable_first(), &around.own())?;
     let (tiers, replaces) = (around.nearest_first(), how.replaces().is_some());
     let parent = decided.parent.map(|parent| parent.key());
-    let seen = match &around.inventory {
-        Some(inventory) => {
-            let rams = [&*storage.ram, &around.remotes[0] as &dyn Tier];
+    let seen = match around.inventory.as_ref().zip(around.remotes.as_ref()) {
+        Some((inventory, [other_rams, _])) => {
+            let rams = [&*storage.ram, other_rams as &dyn Tier];
             let on_peers = marked_on_peers(&rams)?;
             // Replicas may have failed for several steps.
             let mut before = parent.clone().filter(|parent| !on_peers.contains(parent));
@@ -271,14 +95,14 @@ pub(super) fn record_decision(
     let mut draft = AttemptRecord {
         format: record::FORMAT,
         required_features: AttemptRecord::features(&storage.config.savers),
-        run_id: newest.map_or_else(Id::random, |r| Ok(r.run_id))?,
+        run_id: newest.map(|r| r.run_id).or(absent_run).map_or_else(Id::random, Ok)?,
         attempt: AttemptRef {
-            number: newest.map_or(0, |r| r.attempt.number) + 1,
+            number: newest.map_or(0, |r| r.attempt.number).max(numbers_used) + 1,
             id: storage.start,
         },
         decision,
         parent: decided.parent,
-        parent_in_bucket: around.in_bucket(&decided),
+        parent_in_bucket: parent_in_bucket(&around, &decided),
         rollback: how.rollback || (how.fresh && decided.has_history),
         withdraws: None,
         replaces,
@@ -311,7 +135,7 @@ pub(super) fn withdraw(
     wish: &ResumeRequest,
     record: &AttemptRecord,
 ) -> Result<()> {
-    let around = Around::find(storage, wish, &mut Waiting::new(storage, wish.accept_older))?;
+    let around = Around::find(storage, wish, ANSWER_WITHIN)?;
     let attempts = around.attempts(wish)?;
     let before = attempts.records().iter().rev().find(|r| r.attempt.number < record.attempt.number);
     let number = record.attempt.number + 1;
@@ -366,14 +190,11 @@ pub(super) fn withdraw_dead(storage: &RankStorage, wish: &ResumeRequest) -> Resu
     Ok(())
 }
 
-/// The bucket, if there is one and it answers.
-fn answering_bucket<'a>(
-    storage: &'a RankStorage,
-    wish: &ResumeRequest,
-    passed_over: &mut Vec<String>,
-) -> Result<Option<&'a dyn Tier>> {
-    let Some(bucket) = &storage.bucket else { return Ok(None) };
-    Ok(answering(&[&**bucket], wish, passed_over)?.first().copied())
+/// How much of the chosen checkpoint the bucket has, if there are both.
+fn parent_in_bucket(around: &Around<'_>, decided: &ResumePoint) -> Option<InBucket> {
+    let key = around.storage.bucket.as_ref().and(decided.parent)?.key();
+    let seen = around.bucket.and_then(|bucket| in_bucket(bucket, &key, &decided.savers).ok());
+    Some(seen.unwrap_or(InBucket::Incomplete))
 }
 
 /// For each rank, where its shard of `key` is, on this node and on others.
@@ -396,102 +217,6 @@ fn places(
     Ok(places)
 }
 
-/// What all live agents have, and the checkpoints that were found complete there. Waits for live
-/// agents that do not answer and for missing nodes of the last attempt, because they may have a newer
-/// checkpoint.
-fn elsewhere(
-    storage: &RankStorage,
-    peers: &Peers,
-    wish: &ResumeRequest,
-    waiting: &mut Waiting<'_>,
-    passed_over: &mut Vec<String>,
-) -> Result<(Arc<Inventory>, Wholes, Attendance)> {
-    let begun = storage.clock.monotonic();
-    let mut within = FIRST_ANSWER_WITHIN;
-    loop {
-        let settled = peers.network.is_settled();
-        let others: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
-        let (found, silent) = other_job::take_inventory(storage, peers, &others, within)?;
-        if storage.clock.monotonic() >= begun + within {
-            within = ANSWER_WITHIN.min(2 * within);
-        }
-        let remotes = PeersTier::both(&found);
-        let roster = newest_roster(storage, &remotes)?;
-        let seen = found.nodes().iter().cloned().chain([peers.network.me()]);
-        let missing =
-            roster.as_ref().map(|roster| roster.missing(&seen.collect())).unwrap_or_default();
-        let nodes = Attendance { roster, missing };
-        let roster = nodes.roster.as_ref();
-        let answering = || answering_nodes(storage, (&remotes, found.nodes().len() + 1), roster);
-        let mut wholes = Wholes::default();
-        let who = match silent.first() {
-            Some((node, e)) => format!("{node}: {}", e.chain()),
-            None if roster.is_some_and(|roster| roster.may_hide_replicas(nodes.missing.len())) => {
-                format!("{} (part of the last start)", nodes.missing.join(", "))
-            }
-            None if !settled => "agents that gossip has not found yet".into(),
-            None => return Ok((found, wholes, nodes)),
-        };
-        storage.check_closed()?;
-        if settled {
-            match answering().and_then(|all| all.suffice(wish, waiting.is_late(), &mut wholes)) {
-                Ok(None) => {}
-                Ok(Some(why)) => {
-                    passed_over.push(format!("nodes that do not answer ({who}): {why}"));
-                    return Ok((found, wholes, nodes));
-                }
-                // An agent that answered is gone, or the requested checkpoint is not complete. The
-                // others may have it.
-                Err(e) => tracing::debug!("the restore needs {who}: {}", e.chain()),
-            }
-        }
-        if waiting.may_skip && waiting.is_late() {
-            passed_over.push(format!("nodes that do not answer: {who}"));
-            return Ok((found, Wholes::default(), nodes));
-        }
-        if waiting.is_over() {
-            // Only for the message, so a failure here does not replace the error.
-            let risk = answering().and_then(|all| {
-                let (attempts, newest) = (Attempts::load(&all.tiers)?, ResumeRequest::default());
-                let decided = decide_once(&all.tiers, all.marks, &attempts, &newest, &mut wholes)?;
-                let chosen = decided.parent.map(|parent| parent.key());
-                let others = Some([&remotes[0] as &dyn Tier, &remotes[1]]);
-                AtRisk::find(
-                    &[&*storage.disk, &*storage.ram],
-                    others,
-                    &attempts,
-                    &nodes,
-                    chosen.as_ref(),
-                )
-            });
-            return Err(match risk {
-                Ok(Some(risk)) => risk.advise(&who, |who| waiting.timed_out(who)),
-                _ => waiting.timed_out(who).with_hint(Hint::AcceptOlder),
-            });
-        }
-        waiting.pause(&who)?;
-    }
-}
-
-/// The tiers that answer.
-fn answering_nodes<'a>(
-    storage: &'a RankStorage,
-    (remotes, nodes): (&'a [PeersTier; 2], usize),
-    roster: Option<&'a Roster>,
-) -> Result<Answering<'a>> {
-    let bucket = answering_bucket(storage, &ResumeRequest::default(), &mut Vec::new())?;
-    let [other_rams, other_disks] = remotes;
-    let near: [&dyn Tier; 4] = [&*storage.ram, &*storage.disk, other_rams, other_disks];
-    let tiers = near.into_iter().chain(bucket).collect();
-    let rams = [&*storage.ram, other_rams as &dyn Tier];
-    Ok(Answering { nodes, rams, tiers, marks: &*storage.disk, roster })
-}
-
-/// The nodes of the last attempt, as far as the tiers that answer know them.
-fn newest_roster(storage: &RankStorage, [rams, disks]: &[PeersTier; 2]) -> Result<Option<Roster>> {
-    Roster::newest(&[&*storage.ram, &*storage.disk, rams, disks])
-}
-
 /// Copies what other nodes know about the run's attempts to the tiers of this node.
 fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Result<()> {
     if all.len() == own.len() {
@@ -503,25 +228,6 @@ fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Re
     }
     let joined = attempts.joined().iter();
     joined.copied().try_for_each(|number| attempt::join_number(own[0], number))
-}
-
-/// Fails if the chosen checkpoint is not the newest, because only a rollback may go back.
-fn check_newest(
-    storage: &RankStorage,
-    tiers: &[&dyn Tier],
-    attempts: &Attempts,
-    decided: &ResumePoint,
-) -> Result<()> {
-    let newest = decide(tiers, &*storage.disk, attempts, &ResumeRequest::default())?.parent;
-    match (newest, decided.parent) {
-        (Some(newest), Some(chosen)) if newest != chosen => Err(Error::invalid(format!(
-            "{} is not the resume point of this run: that is {}",
-            chosen.key(),
-            newest.key()
-        ))
-        .with_hint(Hint::Rollback)),
-        _ => Ok(()),
-    }
 }
 
 /// Warns about a start that the user may not want: a fresh start of a run that has checkpoints, or a

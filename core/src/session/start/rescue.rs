@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{POLL, StartOptions, silent::LATE_PART};
+use super::{POLL, StartOptions, waiting::LATE_PART};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},

@@ -19,6 +19,7 @@ use crate::{
         RunLocation,
         decisions::local::{Heard, LocalDecisions, as_report},
         inventory::{LiveLeader, numbers},
+        notice::Notice,
         shared::LeaderInfo,
     },
     error::{Error, Result},
@@ -34,14 +35,18 @@ const NAME_BYTES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 4000;
 
 impl PeerService {
-    /// Another agent has sent the attempt record of a run's leader. The run may have ranks on this
-    /// node.
+    /// Another agent has sent the attempt record of a run's leader, or a notice. The run may have ranks
+    /// on this node.
     pub(in crate::agent::server) fn is_led(
         &self,
         site: &RunLocation,
         from: String,
         lead: wire::Lead,
     ) -> Result<Answer> {
+        if let Some(notice) = Notice::of(&lead) {
+            notice.receive(&self.cluster, site, (&self.ram_dir(site), &self.home(site)))?;
+            return Ok(Answer::Done(wire::Done {}));
+        }
         let record = convert::record_of(&lead.record)?;
         record.check_itself()?;
         self.check_same_run(site, &record)?;

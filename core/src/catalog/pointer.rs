@@ -1,0 +1,105 @@
+//! Pointers: small files on nodes outside a job that name its newest sealed checkpoint and its nodes.
+//!
+//! If all nodes of a job are away, a start on other nodes finds nothing of the run. A pointer is what tells
+//! that start apart from the first one of a new run.
+//!
+//! # Invariants
+//!
+//! - A pointer counts only while a node that it names does not answer. If they all answer and have nothing,
+//!   the run was deleted.
+//! - A node has one pointer for a path. A late one never replaces a newer one of the same run.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    catalog::{attempt::Parent, nodes::ROSTER},
+    error::{Error, Result},
+    format::{
+        paths::{AttemptDir, CheckpointKey},
+        record,
+    },
+    ids::{Id, Step},
+    tier::{Tier, label, read_record},
+};
+
+/// Prefix of the file name. The rest is the checkpoint's step and attempt.
+const SEALED: &str = "sealed-";
+
+/// How many nodes a pointer names. Any node of the job that answers has better evidence than the pointer.
+const NODES_MAX: usize = 16;
+
+/// A sealed checkpoint, and nodes whose disks have its shards.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Pointer {
+    format: u32,
+    pub(crate) run_id: Id,
+    pub(crate) checkpoint: Parent,
+    pub(crate) nodes: Vec<String>,
+}
+
+impl Pointer {
+    pub(crate) fn new(run_id: Id, checkpoint: Parent, nodes: impl Iterator<Item = String>) -> Self {
+        Self { format: record::FORMAT, run_id, checkpoint, nodes: nodes.take(NODES_MAX).collect() }
+    }
+
+    /// Whether this points to a later checkpoint of the same run.
+    fn supersedes(&self, other: &Self) -> bool {
+        self.run_id == other.run_id && self.age() > other.age()
+    }
+
+    /// Orders the pointers of one run, oldest first.
+    pub(crate) fn age(&self) -> (u32, u64) {
+        (self.checkpoint.attempt.number, self.checkpoint.step)
+    }
+
+    /// Stores the pointer on this node's disk, and deletes the one before it.
+    ///
+    /// # Errors
+    /// The tier did not answer.
+    pub(crate) fn keep(&self, disk: &dyn Tier) -> Result<()> {
+        let key = self.checkpoint.key();
+        // A directory that is shared with the job has the claims of its ranks, and needs no pointer.
+        let is_shared = !disk.list(&format!("_claims/{}", key.attempt))?.is_empty();
+        if is_shared || Self::newest(&[disk], |_| true)?.iter().any(|old| old.supersedes(self)) {
+            return Ok(());
+        }
+        let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("pointer: {e}")))?;
+        let name = format!("{SEALED}{:020}-{}.json", key.step.0, key.attempt);
+        disk.create(&format!("{ROSTER}/{name}"), &record::seal(&body))?;
+        let mut others = disk.list(ROSTER)?;
+        others.retain(|entry| entry.name != name && key_of(&entry.name).is_some());
+        others.iter().try_for_each(|entry| disk.delete(&format!("{ROSTER}/{}", entry.name)))
+    }
+
+    /// The newest pointer of each run among those whose checkpoint is `wanted`. Damaged ones are skipped.
+    ///
+    /// # Errors
+    /// A tier did not answer.
+    pub(crate) fn newest(
+        disks: &[&dyn Tier],
+        wanted: impl Fn(&CheckpointKey) -> bool,
+    ) -> Result<Vec<Self>> {
+        let mut found: Vec<Self> = Vec::new();
+        for disk in disks {
+            let entries = disk.list(ROSTER)?.into_iter();
+            for entry in entries.filter(|entry| key_of(&entry.name).is_some_and(|key| wanted(&key)))
+            {
+                let name = format!("{ROSTER}/{}", entry.name);
+                match read_record(*disk, &name).and_then(|b| record::open(&b, &label(*disk, &name)))
+                {
+                    Ok(pointer) => found.push(pointer),
+                    Err(e @ Error::Damaged { .. }) => tracing::warn!("{}", e.chain()),
+                    Err(e) if e.is_not_found() => {} // A newer one has just replaced it.
+                    Err(e) => return Err(e),
+                }
+            }
+        }
+        let is_newest = |pointer: &&Self| !found.iter().any(|other| other.supersedes(pointer));
+        Ok(found.iter().filter(is_newest).cloned().collect())
+    }
+}
+
+fn key_of(name: &str) -> Option<CheckpointKey> {
+    let (step, attempt) = name.strip_prefix(SEALED)?.strip_suffix(".json")?.split_once('-')?;
+    Some(CheckpointKey { step: Step(step.parse().ok()?), attempt: AttemptDir::parse(attempt)? })
+}

@@ -1,0 +1,104 @@
+//! Short messages from a run's leader to other agents, other than the record of its attempt.
+//!
+//! A notice travels in a `Lead` request in place of the record, because relays of all releases pass that
+//! request on. An older agent refuses it as a record that it cannot read.
+//!
+//! # Invariants
+//!
+//! - A notice may be lost. The sender checks the result itself if it depends on one.
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use tierkeep_proto::{
+    peer::{self as wire, request::Ask},
+    trainer::Failure,
+};
+
+use super::{Peers, RunLocation, convert, shared::ClusterState, start_news::StartNews};
+use crate::{
+    catalog::{history::History, pointer::Pointer},
+    error::{Error, Result},
+    format::record,
+    ids::Id,
+    tier::{disk::DiskTier, memory::MemoryTier},
+    util::clock::{Clock, SystemClock},
+};
+
+/// How long an agent may take to confirm a notice.
+const NOTICE_WITHIN: Duration = Duration::from_secs(2);
+
+/// What a leader can report.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Notice {
+    /// The start waits for nodes, for at most `left` from now.
+    Waiting { left: Duration },
+    /// The start with this id has failed. `failure` is the encoded error.
+    Failed { start: Id, failure: Vec<u8> },
+    /// The receiver is to store this pointer on its disk.
+    Sealed(Pointer),
+    /// The run goes on with this history. The receiver is to set aside the records of others.
+    Chosen(History),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    format: u32,
+    notice: Notice,
+}
+
+impl Notice {
+    pub(crate) fn failed(start: Id, error: &Error) -> Self {
+        Self::Failed { start, failure: convert::failure(error).encode_to_vec() }
+    }
+
+    /// The notice in a request. `None`: it has an attempt record.
+    pub(crate) fn of(lead: &wire::Lead) -> Option<Self> {
+        record::open::<Envelope>(&lead.record, "a notice").ok().map(|envelope| envelope.notice)
+    }
+
+    /// Sends the notice to `nodes`, and waits for their answers. Failures are only logged.
+    pub(crate) fn send(self, peers: &Peers, nodes: &[String]) {
+        let Ok(body) = serde_json::to_vec(&Envelope { format: record::FORMAT, notice: self })
+        else {
+            return;
+        };
+        let lead = Ask::Lead(wire::Lead { record: record::seal(&body), relay: None });
+        for (node, answer) in nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN)) {
+            if let Err(e) = answer {
+                tracing::debug!("{node} did not accept a notice: {}", e.chain());
+            }
+        }
+    }
+
+    /// Acts on a notice. `ram` and `disk` are the run's directories on this node.
+    ///
+    /// # Errors
+    /// A tier did not answer.
+    pub(crate) fn receive(
+        self,
+        cluster: &ClusterState,
+        site: &RunLocation,
+        (ram, disk): (&Path, &Path),
+    ) -> Result<()> {
+        let now = SystemClock.monotonic();
+        let news = match self {
+            Self::Sealed(pointer) => return pointer.keep(&DiskTier::reader(disk)),
+            Self::Chosen(history) => {
+                history.set_others_aside(&MemoryTier::reader(ram))?;
+                return history.set_others_aside(&DiskTier::reader(disk));
+            }
+            Self::Waiting { left } => StartNews::Waiting { until: now.saturating_add(left) },
+            Self::Failed { start, failure } => {
+                let failure = Failure::decode(&failure[..])
+                    .map_err(|e| Error::invalid(format!("cannot read the leader's error: {e}")))?;
+                let (failure, raised_by) = (failure.into(), BTreeSet::new());
+                StartNews::Failed { start, failure, received: now, raised_by }
+            }
+        };
+        cluster.with_start_news(site, |last| *last = Some(news));
+        Ok(())
+    }
+}

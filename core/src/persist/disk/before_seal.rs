@@ -1,0 +1,72 @@
+//! What the ranks wait for and record before a step counts as sealed, so that the next start judges the seal
+//! correctly whichever nodes it misses.
+//!
+//! # Invariants
+//!
+//! - While replicas keep up, a step is sealed only after they are complete. No start goes back behind a seal
+//!   by itself, so a node that is lost between the two would stop the job.
+//! - Replicas that are slow or fail delay one seal, by [`REPLICAS_WITHIN`] at most.
+//! - The leader's disk has the mark of a step before any other rank learns that it is sealed.
+
+use std::time::Duration;
+
+use super::DiskLane;
+use crate::{
+    catalog::nodes::mark_on_disks, error::Result, format::paths::CheckpointKey,
+    util::notify::locked,
+};
+
+/// How long a step that is on disk waits for its replicas.
+const REPLICAS_WITHIN: Duration = Duration::from_secs(30);
+
+impl DiskLane {
+    /// Whether the leader delays the seal of `step`, because its replicas are on their way.
+    pub(super) fn waits_for_replicas(&self, step: u64) -> bool {
+        let context = &self.context;
+        // Disk replicas have a wait of their own (`replica`), and make the step restorable too.
+        let is_due = context.config.leads() && !self.has_disk_replicas();
+        let Some(peers) = self.peers.as_ref().filter(|_| is_due) else {
+            return false;
+        };
+        let protected = peers.complete().map(|key| key.step.0);
+        let keeps_up = self.sealed().filter(|last| !context.is_earlier(*last)) <= protected;
+        if context.is_earlier(step)
+            || protected >= Some(step)
+            || !keeps_up
+            || !peers.will_send(step)
+        {
+            return false;
+        }
+        let now = context.clock.monotonic();
+        let mut state = locked(&self.state);
+        let since = state.now.as_mut().map(|transfer| *transfer.written_at.get_or_insert(now));
+        since.is_some_and(|since| now < since + REPLICAS_WITHIN.min(context.config.disk_wait / 2))
+    }
+
+    /// Stores the roster before a step counts as sealed, so that a later start can name the nodes that have
+    /// its shards. A job without replicas stores it nowhere else.
+    pub(super) fn keep_roster(&self) {
+        self.peers.iter().for_each(|peers| peers.keep_roster());
+    }
+
+    /// Notes that another rank's step is sealed on disk. With agents, also marks that on this node's disk.
+    pub(in crate::persist) fn saw_sealed(&self, step: u64) {
+        if self.context.decisions.is_spread() {
+            self.keep_roster();
+            if let Err(e) = mark_on_disks(&*self.context.disk, &self.context.key_of(step)) {
+                tracing::warn!("could not record that step {step} is on disk: {}", e.chain());
+            }
+        }
+        let mut state = locked(&self.state);
+        state.sealed = state.sealed.max(Some(step));
+    }
+
+    /// Leaves the evidence that all shards of `key` are on disk: on this node, and on nodes outside the job.
+    pub(super) fn record_complete(&self, key: &CheckpointKey) -> Result<()> {
+        if self.context.decisions.is_spread() {
+            self.mark_complete(key)?;
+        }
+        self.peers.iter().for_each(|peers| peers.point_to(key.step.0));
+        Ok(())
+    }
+}

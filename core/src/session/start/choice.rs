@@ -1,0 +1,210 @@
+//! The leader chooses a resume point: it asks all tiers and nodes, in rounds, until nothing speaks against
+//! the choice (`doubt`, `histories`) or the wait is over.
+//!
+//! # Invariants
+//!
+//! - A start that is refused writes nothing.
+//! - Only a rollback resumes from a checkpoint that is not the newest. Without a rollback the newer
+//!   ones would not be abandoned, and still the first save would reuse their slots.
+
+use super::{
+    StartOptions,
+    around::Around,
+    doubt::{Doubt, Situation},
+    evidence::Evidence,
+    histories::Conflict,
+    rescue,
+    waiting::Waiting,
+};
+use crate::{
+    catalog::{
+        attempt::Attempts,
+        resume_point::{ResumePoint, ResumeRequest, Wholes, decide, decide_before, decide_once},
+    },
+    error::{Error, ErrorKind, Hint, Result},
+    ids::Id,
+    session::context::RankStorage,
+    tier::{Tier, TierKind},
+};
+
+/// A resume point, and what it was chosen from.
+pub(super) struct Choice {
+    pub(super) attempts: Attempts,
+    pub(super) decided: ResumePoint,
+    pub(super) wholes: Wholes,
+    /// The id of a run that only nodes which do not answer have.
+    pub(super) absent_run: Option<Id>,
+    /// The highest attempt number of those nodes, and of histories that were set aside.
+    pub(super) numbers_used: u32,
+}
+
+/// What one round has found.
+enum Round {
+    Chosen(Box<Choice>, Option<Doubt>),
+    Conflict(Conflict, u32),
+}
+
+/// Chooses the resume point.
+///
+/// # Errors
+/// A tier did not answer, the request cannot be met, or the start might leave a complete checkpoint behind.
+pub(super) fn choose<'a>(
+    storage: &'a RankStorage,
+    how: &StartOptions,
+    decision: u32,
+) -> Result<(Around<'a>, Choice)> {
+    let (mut waiting, mut set_aside) = (Waiting::new(storage), None);
+    loop {
+        // Read the clock first, so that the last round asks the nodes after the whole wait.
+        let (is_late, is_over) = (waiting.is_late(), waiting.is_over());
+        let around = Around::find(storage, &how.wish, waiting.within)?;
+        let (mut choice, doubt) = match round(&around, how, decision) {
+            Ok(Round::Chosen(choice, doubt)) => (*choice, doubt),
+            Ok(Round::Conflict(..)) if around.nodes.is_unsettled && !is_over => {
+                waiting.pause()?;
+                continue;
+            }
+            Ok(Round::Conflict(conflict, _)) if set_aside.is_some() => {
+                return Err(conflict.unresolved(&around));
+            }
+            Ok(Round::Conflict(conflict, numbers_used)) => {
+                set_aside = Some(numbers_used);
+                conflict.resolve(&around)?;
+                continue;
+            }
+            // A node that does not answer may have the requested checkpoint.
+            Err(e) if e.kind() != ErrorKind::Invalid && around.nodes.may_grow() && !is_over => {
+                tracing::debug!("the restore needs more nodes: {}", e.chain());
+                waiting.pause_for(&around.nodes.who())?;
+                continue;
+            }
+            Err(e) if e.is_not_found() && e.hint().is_none() && around.nodes.may_grow() => {
+                let message = format!("{}; no answer from {}", e.chain(), around.nodes.who());
+                return Err(Error::Shared { kind: e.kind(), message });
+            }
+            Err(e) => return Err(e),
+        };
+        let skipped = match doubt {
+            None => None,
+            Some(Doubt::Minor { why, waits }) if is_late || !waits => Some(why),
+            Some(Doubt::Serious(risk)) if how.fresh && is_late => {
+                Some(format!("nodes that do not answer: {}", risk.who))
+            }
+            Some(Doubt::Serious(risk)) if !how.fresh && (is_over || !risk.may_appear) => {
+                match risk.older.as_ref().filter(|_| how.wish.accept_older) {
+                    Some(older) => Some(risk.accepted(older)),
+                    None if risk.may_appear => {
+                        return Err(risk.advise(|who| waiting.timed_out(who)));
+                    }
+                    None => return Err(risk.advise(Error::invalid)),
+                }
+            }
+            Some(Doubt::Serious(risk)) if !how.fresh => {
+                waiting.pause_for(&risk.who)?;
+                continue;
+            }
+            Some(_) => {
+                waiting.pause()?;
+                continue;
+            }
+        };
+        choice.decided.passed_over.splice(0..0, skipped);
+        choice.numbers_used = choice.numbers_used.max(set_aside.unwrap_or(0));
+        return Ok((around, choice));
+    }
+}
+
+/// Chooses from the tiers and nodes that answer now.
+fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round> {
+    let storage = around.storage;
+    let attempts = around.attempts(&how.wish)?;
+    let replaces = how.replaces().is_some();
+    let is_first_save = how.only_new && !replaces;
+    let mut evidence = None;
+    if storage.peers.is_some() {
+        let evidence = evidence.insert(Evidence::gather(around, &how.wish)?);
+        if !is_first_save && let Some(found) = Conflict::find(around, evidence, &attempts, how)? {
+            return Ok(Round::Conflict(found, attempts.newest().map_or(0, |r| r.attempt.number)));
+        }
+    }
+    let (mut tiers, mut skipped) = (around.nearest_first(), around.skipped.clone());
+    if rescue::lead(storage, how, decision, &attempts, &mut skipped)? {
+        tiers.retain(|tier| tier.kind() != TierKind::Ram); // Ranks on other nodes cannot read it.
+    }
+    let mut wholes = Wholes::default();
+    let mut decided = match how.replaces() {
+        Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut wholes)?,
+        None => decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?,
+    };
+    decided.passed_over.splice(0..0, skipped);
+    if is_first_save && decided.has_history {
+        return Err(Error::invalid(format!(
+            "{} already has checkpoints or attempts: a save without a restore before it would \
+             start the run over",
+            storage.config.destination.display()
+        ))
+        .with_hint(Hint::RestoreFirst));
+    }
+    let had_checkpoint = || {
+        attempts.newest().is_some_and(|last| {
+            last.parent.is_some() || attempts.joined().contains(&last.attempt.number)
+        })
+    };
+    if let Some(bucket) = around.skipped.first()
+        && decided.parent.is_none()
+        && !(how.fresh || replaces)
+        && had_checkpoint()
+    {
+        let message = format!(
+            "this run had checkpoints, and they can only be in {bucket}. accept_older=True does not \
+             start a run over: that takes fresh=True"
+        );
+        return Err(Error::Shared { kind: ErrorKind::Unavailable, message });
+    }
+    if (how.wish.step.is_some() || how.wish.attempt.is_some()) && !how.rollback && !replaces {
+        check_newest(storage, &tiers, &attempts, &decided)?;
+    }
+    let evidence = match evidence {
+        Some(evidence) => evidence,
+        // Without other nodes, a sealed checkpoint that cannot be restored is named by the decision.
+        None if decided.parent.is_some() && decided.passed_over.is_empty() => Evidence::default(),
+        None => Evidence::gather(around, &how.wish)?,
+    };
+    let chosen = decided.parent.map(|parent| parent.key());
+    let situation = Situation {
+        nodes: &around.nodes,
+        evidence: &evidence,
+        attempts: &attempts,
+        chosen: chosen.as_ref(),
+    };
+    let doubt = match how.fresh || how.rollback || replaces {
+        true => situation.doubt_of_nodes(),
+        false => situation.doubt(),
+    };
+    // The attempt continues the numbers of absent nodes, so that there is one history when they return.
+    let pointer = evidence.pointers.iter().max_by_key(|pointer| pointer.age());
+    let absent_run = pointer.map(|pointer| pointer.run_id);
+    let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
+    decided.has_history |= pointer.is_some();
+    let choice = Choice { attempts, decided, wholes, absent_run, numbers_used };
+    Ok(Round::Chosen(choice.into(), doubt))
+}
+
+/// Fails if the chosen checkpoint is not the newest, because only a rollback may go back.
+fn check_newest(
+    storage: &RankStorage,
+    tiers: &[&dyn Tier],
+    attempts: &Attempts,
+    decided: &ResumePoint,
+) -> Result<()> {
+    let newest = decide(tiers, &*storage.disk, attempts, &ResumeRequest::default())?.parent;
+    match (newest, decided.parent) {
+        (Some(newest), Some(chosen)) if newest != chosen => Err(Error::invalid(format!(
+            "{} is not the resume point of this run: that is {}",
+            chosen.key(),
+            newest.key()
+        ))
+        .with_hint(Hint::Rollback)),
+        _ => Ok(()),
+    }
+}

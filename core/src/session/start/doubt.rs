@@ -1,0 +1,301 @@
+//! Whether the leader may start from the newest checkpoint that the tiers and nodes that answer can restore.
+//!
+//! The first save of a start abandons all newer checkpoints. So there is one rule: **a start that may leave a
+//! complete checkpoint behind waits for the missing nodes, and then fails.** It may do so if
+//!
+//! - there is evidence of a newer checkpoint (`evidence`), or
+//! - so many nodes are missing that the others would not have that evidence.
+//!
+//! # Invariants
+//!
+//! - Such a start resumes from an older checkpoint only with `accept_older`, and begins at step 0 only with
+//!   `fresh`.
+//! - Any other node that does not answer costs a short wait and one warning, and no wait if a node of the
+//!   last attempt shows that no newer step was saved. A lost node whose replicas are there costs no wait.
+//! - A step that was only in RAM is not missed if all nodes answer and an older one is left: that is what a
+//!   power cut costs.
+
+use super::{
+    around::{Attendance, names},
+    evidence::{Evidence, has_shards},
+};
+use crate::{
+    catalog::{attempt::Attempts, pointer::Pointer, survey::InBucket},
+    error::{Error, Hint},
+    format::paths::{CheckpointKey, ranks},
+};
+
+/// Why a start cannot simply go on.
+pub(super) enum Doubt {
+    /// Some nodes do not answer, and nothing that was reported as durable depends on them. `waits`: they may
+    /// still have a newer step, so they get a short time.
+    Minor {
+        why: String,
+        waits: bool,
+    },
+    Serious(Risk),
+}
+
+/// A complete checkpoint may be left behind.
+pub(super) struct Risk {
+    /// For messages: the missing nodes, or why no wait helps.
+    pub(super) who: String,
+    /// Whether the shards may appear if the start waits.
+    pub(super) may_appear: bool,
+    /// The checkpoint at stake, if it is known.
+    key: Option<CheckpointKey>,
+    /// The newest checkpoint that can be restored now.
+    pub(super) older: Option<CheckpointKey>,
+}
+
+impl Risk {
+    /// Makes an error of the risk and of what the user can do.
+    pub(super) fn advise(&self, error: impl FnOnce(String) -> Error) -> Error {
+        let who = &self.who;
+        match (&self.older, &self.key) {
+            (Some(older), _) => error(format!(
+                "{who}. The newest checkpoint that can be restored now is {older}, and a resume \
+                 from it abandons {}",
+                self.at_stake()
+            ))
+            .with_hint(Hint::AcceptOlder),
+            (None, Some(key)) => error(format!(
+                "{who}. No older checkpoint can be restored either, so accept_older=True does not \
+                 help. If {} is lost for good, start over at step 0 with fresh=True",
+                key.step
+            )),
+            (None, None) => error(format!(
+                "{who}. The nodes that answer have no checkpoint, so accept_older=True does not \
+                 help. If the others have none either, or are lost for good, start at step 0 with \
+                 fresh=True"
+            )),
+        }
+    }
+
+    /// For the warning of a start that takes the risk.
+    pub(super) fn accepted(&self, older: &CheckpointKey) -> String {
+        let (at_stake, who) = (self.at_stake(), &self.who);
+        format!("{at_stake} and goes back to {older}, because accept_older is set. Missing: {who}")
+    }
+
+    fn at_stake(&self) -> String {
+        self.key.as_ref().map_or("any newer step on those nodes".into(), |key| key.step.to_string())
+    }
+}
+
+/// What a start is judged by.
+pub(super) struct Situation<'a> {
+    pub(super) nodes: &'a Attendance,
+    pub(super) evidence: &'a Evidence,
+    pub(super) attempts: &'a Attempts,
+    /// The checkpoint that the start would resume from.
+    pub(super) chosen: Option<&'a CheckpointKey>,
+}
+
+impl Situation<'_> {
+    /// The doubt about a start that wants the newest checkpoint.
+    pub(super) fn doubt(&self) -> Option<Doubt> {
+        let complete = self.complete_ahead().into_iter().filter_map(|key| self.risk_of(&key));
+        let pointed = self.evidence.pointers.iter().filter_map(|pointer| self.risk_at(pointer));
+        let newest = pointed.chain(complete).max_by_key(|risk| risk.key.clone());
+        newest.map(Doubt::Serious).or_else(|| self.doubt_of_nodes())
+    }
+
+    /// The doubt about a start that says itself which checkpoints it leaves behind.
+    pub(super) fn doubt_of_nodes(&self) -> Option<Doubt> {
+        let Self { nodes, evidence, attempts, chosen } = *self;
+        let roster = nodes.roster.as_ref();
+        let exceeds = roster.is_some_and(|roster| roster.may_hide_replicas(nodes.missing.len()));
+        let is_of_last =
+            roster.zip(attempts.newest()).is_some_and(|(r, n)| r.is_of(n.attempt.number));
+        let newer = evidence.found.iter().find(|found| self.is_ahead(&found.key));
+        let is_proven = evidence.has_roster_in_ram && is_of_last && newer.is_none();
+        let is_blind = match roster {
+            // If less than half of the nodes answer, the others may be training.
+            Some(roster) if exceeds => {
+                let has_marks = chosen.is_some() && !evidence.on_peers.is_empty();
+                !roster.has_half(nodes.answering.len()) || !(is_proven || has_marks)
+            }
+            // A missing node may have a step in RAM, of which the others have lost their marks.
+            Some(_) => {
+                let head = attempts.lineage([]).head();
+                let had_step = head.is_some_and(|head| attempts.joined().contains(&head.number));
+                chosen.is_none()
+                    && had_step
+                    && !nodes.missing.is_empty()
+                    && !evidence.has_roster_in_ram
+            }
+            // Pointers are spread over the cluster, so most nodes must answer. A silent node may also have
+            // the replicas of a lost one.
+            None => {
+                let unheard = nodes.silent.len() + usize::from(!nodes.lost.is_empty());
+                unheard > nodes.answering.len()
+            }
+        };
+        let who = nodes.who();
+        if is_blind || nodes.is_unsettled {
+            let older = chosen.cloned();
+            return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
+        }
+        if !exceeds && nodes.silent.is_empty() {
+            return None;
+        }
+        let outcome = match (chosen, newer) {
+            (None, _) => "the other nodes know of no checkpoint of this run".into(),
+            (Some(chosen), None) if is_proven => format!("nothing newer than {chosen} was saved"),
+            (Some(chosen), None) => format!("the other nodes know of nothing newer than {chosen}"),
+            (Some(chosen), Some(first)) => format!(
+                "the run loses the steps after {chosen}, from {} on, because they were neither on \
+                 all disks nor on other nodes",
+                first.key.step
+            ),
+        };
+        let why = format!("nodes that do not answer ({who}): {outcome}");
+        Some(Doubt::Minor { why, waits: !is_proven })
+    }
+
+    /// The checkpoints that were complete, or may have been, and that the start would leave behind.
+    fn complete_ahead(&self) -> Vec<CheckpointKey> {
+        let Self { nodes, evidence, .. } = *self;
+        let unmarked = evidence.begun_on_disks.iter().filter(|key| self.may_hide_mark(key));
+        let marked = evidence.sealed.iter().chain(&evidence.on_peers);
+        let mut all: Vec<_> =
+            marked.chain(unmarked).filter(|key| self.is_ahead(key)).cloned().collect();
+        // The last attempt may have resumed from RAM, which a power cut takes with it.
+        let may_be_missed = self.chosen.is_none() || !nodes.missing.is_empty();
+        let is_lacking = |key: &CheckpointKey| {
+            evidence.lacking(self.attempts, key).is_some_and(|lacking| !lacking.is_empty())
+        };
+        let parent =
+            self.parent_on_nodes().filter(|_| may_be_missed && !nodes.answering.is_empty());
+        all.extend(parent.filter(|key| self.is_ahead(key) && is_lacking(key)));
+        all
+    }
+
+    /// Whether the only mark of `key` may be on a missing node. The leader's node gets the first one. If the
+    /// shards of missing nodes get to other nodes too, they are there before the seal.
+    fn may_hide_mark(&self, key: &CheckpointKey) -> bool {
+        let Self { nodes, evidence, attempts, chosen } = *self;
+        let Some(roster) = nodes.roster.as_ref().filter(|_| !nodes.missing.is_empty()) else {
+            return false;
+        };
+        let is_on_nodes = |chosen: &CheckpointKey| {
+            let lacking = || evidence.lacking(attempts, chosen);
+            chosen.attempt == key.attempt && lacking().is_some_and(|lacking| lacking.is_empty())
+        };
+        let has_replicas = evidence.has_roster_in_ram && roster.may_lose(nodes.missing.len());
+        let lacks_leader = || {
+            let leader = attempts.find_or_rebuild(&key.attempt)?.savers.first().copied();
+            Some(evidence.lacking(attempts, key)?.first().copied() == leader)
+        };
+        !has_replicas && !chosen.is_some_and(is_on_nodes) && lacks_leader() == Some(true)
+    }
+
+    /// The risk of leaving a complete checkpoint behind, if it is one.
+    fn risk_of(&self, key: &CheckpointKey) -> Option<Risk> {
+        let Self { nodes, evidence, attempts, chosen } = *self;
+        if nodes.roster.as_ref().is_some_and(|all| all.may_hide_replicas(nodes.missing.len())) {
+            return Some(self.risk(key, format!("{}, needed for {key}", nodes.who()), true));
+        }
+        if !nodes.missing.is_empty() {
+            return Some(self.needs(key, &nodes.missing));
+        }
+        // If no shard is lacking, the checkpoint is damaged, which the decision reports.
+        let lacking = evidence.lacking(attempts, key).filter(|lacking| !lacking.is_empty())?;
+        let savers = format!("the nodes that saved {} (needed for {key})", ranks(&lacking));
+        let risk = |who, may_appear| Some(self.risk(key, who, may_appear));
+        if nodes.answering.is_empty() {
+            return risk(not_asked(&savers), false);
+        }
+        let is_sealed = evidence.sealed.contains(key);
+        let is_named = nodes.roster.as_ref().is_some_and(|all| all.is_of(key.attempt.number));
+        let is_any_away = !nodes.silent.is_empty() || !nodes.lost.is_empty();
+        // A roster does not name the nodes that only hold replicas.
+        if is_any_away && (!is_named || !is_sealed) {
+            return risk(format!("{savers} or hold their replicas, among {}", nodes.who()), true);
+        }
+        if !is_named && (is_sealed || self.parent_on_nodes().as_ref() == Some(key)) {
+            return risk(savers, true);
+        }
+        let is_last = chosen.is_none()
+            && evidence.has_records_on_disk
+            && evidence.listing(key).is_some_and(has_shards);
+        let why = format!(
+            "{key} was complete, but no node has the shards of {} now: check that the disks of \
+             all nodes are mounted",
+            ranks(&lacking)
+        );
+        risk(why, false).filter(|_| is_sealed || is_last)
+    }
+
+    /// The same for a checkpoint of which only a pointer is known.
+    fn risk_at(&self, pointer: &Pointer) -> Option<Risk> {
+        let (attempts, key) = (self.attempts, pointer.checkpoint.key());
+        let head = attempts.lineage(self.chosen).head();
+        let is_ahead = match attempts.newest() {
+            _ if attempts.find_or_rebuild(&key.attempt).is_some() => self.is_ahead(&key),
+            Some(last) if last.run_id == pointer.run_id => {
+                head.is_none_or(|head| head.number < key.attempt.number) && !self.was_skipped(&key)
+            }
+            // A run that has steps of its own, or was started over, is not held up by an earlier one.
+            _ => head.is_none(),
+        };
+        let mut away = pointer.nodes.clone();
+        away.retain(|node| !self.nodes.answering.contains(node));
+        let risk = Some(self.needs(&key, &away)).filter(|_| is_ahead)?;
+        Some(match self.nodes.answering.is_empty() {
+            true => self.risk(&key, not_asked(&risk.who), false),
+            false => risk,
+        })
+    }
+
+    fn needs(&self, key: &CheckpointKey, away: &[String]) -> Risk {
+        let silent = self.nodes.silent.iter().find(|(node, _)| away.contains(node));
+        let reason = silent.map(|(node, why)| format!("; {node}: {why}")).unwrap_or_default();
+        self.risk(key, format!("{} (needed for {key}){reason}", names(away)), true)
+    }
+
+    fn risk(&self, key: &CheckpointKey, who: String, may_appear: bool) -> Risk {
+        Risk { who, may_appear, key: Some(key.clone()), older: self.chosen.cloned() }
+    }
+
+    /// Whether the start would resume from `key` if it were restorable.
+    fn is_ahead(&self, key: &CheckpointKey) -> bool {
+        let attempts = self.attempts;
+        match self.chosen {
+            _ if self.evidence.deleted.contains(key) => false,
+            None => attempts.lineage([key]).contains(key),
+            Some(chosen) if key <= chosen && key.attempt.number <= chosen.attempt.number => false,
+            Some(chosen) => {
+                let lineage = attempts.lineage([key, chosen]);
+                let is_newer = lineage.contains(key) && (key > chosen || !lineage.contains(chosen));
+                is_newer && !self.was_skipped(key)
+            }
+        }
+    }
+
+    /// Whether the last attempt already resumed from an older checkpoint than `key`. Then the next one does
+    /// not wait for `key` again.
+    fn was_skipped(&self, key: &CheckpointKey) -> bool {
+        self.attempts.newest().is_some_and(|last| {
+            let is_resume = !last.replaces && last.withdraws.is_none();
+            let is_older = last.parent.is_some_and(|parent| parent.step < key.step.0);
+            is_resume && is_older && last.attempt.number > key.attempt.number
+        })
+    }
+
+    /// The checkpoint that the last attempt resumed from, unless the bucket had it.
+    fn parent_on_nodes(&self) -> Option<CheckpointKey> {
+        let last = self.attempts.newest()?;
+        let in_bucket =
+            matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
+        last.parent.filter(|_| !in_bucket).map(|parent| parent.key())
+    }
+}
+
+fn not_asked(who: &str) -> String {
+    format!(
+        "{who} cannot be asked, because this job has no agent that gossips: start the agents before \
+         the job"
+    )
+}

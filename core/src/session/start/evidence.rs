@@ -1,0 +1,100 @@
+//! What the nodes that answer know about checkpoints that they may not be able to restore by themselves.
+//!
+//! The evidence of a complete checkpoint is a seal or a mark beside its shards, a mark beside the roster, a
+//! pointer on a node outside the job, or the record of an attempt that resumed from it. The bucket has no
+//! such evidence: its seals come with all shards. What follows for the start is decided in `doubt`.
+
+use std::collections::BTreeSet;
+
+use super::around::Around;
+use crate::{
+    catalog::{
+        attempt::Attempts,
+        nodes::{marked_on_disks, marked_on_peers},
+        pointer::Pointer,
+        resume_point::ResumeRequest,
+        survey::{CheckpointListing, survey},
+    },
+    error::Result,
+    format::paths::{ATTEMPTS, CheckpointKey, WHOLE},
+    tier::find_record,
+};
+
+/// See the module's documentation.
+#[derive(Default)]
+pub(super) struct Evidence {
+    /// Checkpoints of which the nodes have a part, oldest first. Those that are being deleted are left out.
+    pub(super) found: Vec<CheckpointListing>,
+    pub(super) deleted: BTreeSet<CheckpointKey>,
+    /// Checkpoints of which some disk has a shard.
+    pub(super) begun_on_disks: BTreeSet<CheckpointKey>,
+    /// Checkpoints that were complete on the disks of the job's nodes.
+    pub(super) sealed: BTreeSet<CheckpointKey>,
+    /// Checkpoints that had all their replicas.
+    pub(super) on_peers: BTreeSet<CheckpointKey>,
+    /// Pointers to checkpoints of nodes that do not answer.
+    pub(super) pointers: Vec<Pointer>,
+    /// A node has the newest roster in RAM. RAM loses its roster, its marks and its shards together, so that
+    /// node knows of every step that was complete since.
+    pub(super) has_roster_in_ram: bool,
+    /// Some disk has attempt records, so the run was not deleted.
+    pub(super) has_records_on_disk: bool,
+}
+
+impl Evidence {
+    /// # Errors
+    /// A tier did not answer.
+    pub(super) fn gather(around: &Around<'_>, wish: &ResumeRequest) -> Result<Self> {
+        let ([rams, disks], nodes) = (around.on_nodes(wish)?, &around.nodes);
+        let mut all = Self::default();
+        for found in survey(&[&disks[..], &rams[..]].concat())? {
+            if found.deleted() {
+                all.deleted.insert(found.key);
+                continue;
+            }
+            if found.listings[..disks.len()].iter().any(|listing| !listing.manifests.is_empty()) {
+                all.begun_on_disks.insert(found.key.clone());
+            }
+            // Without agents, only the mark of a node-local disk shows that other nodes have shards.
+            let mark =
+                || disks.first().map_or(Ok(None), |d| find_record(*d, &found.key.file(WHOLE)));
+            if found.sealed()
+                && has_shards(&found)
+                && (around.remotes.is_some() || mark()?.is_some())
+            {
+                all.sealed.insert(found.key.clone());
+            }
+            all.found.push(found);
+        }
+        // Only pointers beyond what the nodes know themselves are read, so an ordinary restart reads none.
+        let age = |key: &CheckpointKey| Some((key.attempt.number, key.step));
+        let known = all.sealed.iter().filter_map(age).max();
+        all.pointers = Pointer::newest(&disks, |key| age(key) > known)?;
+        all.pointers.retain(|pointer| !pointer.nodes.iter().all(|at| nodes.answering.contains(at)));
+        if around.remotes.is_some() {
+            all.sealed.extend(marked_on_disks(&disks)?);
+            all.on_peers = marked_on_peers(&rams)?;
+            all.has_roster_in_ram =
+                nodes.roster.as_ref().map_or(Ok(false), |r| r.is_in_any(&rams))?;
+        }
+        for disk in disks {
+            all.has_records_on_disk |= !disk.list(ATTEMPTS)?.is_empty();
+        }
+        Ok(all)
+    }
+
+    pub(super) fn listing(&self, key: &CheckpointKey) -> Option<&CheckpointListing> {
+        self.found.binary_search_by(|found| found.key.cmp(key)).ok().map(|at| &self.found[at])
+    }
+
+    /// The saving ranks of which no node has a shard of `key`. `None`: its attempt is unknown.
+    pub(super) fn lacking(&self, attempts: &Attempts, key: &CheckpointKey) -> Option<Vec<u32>> {
+        let savers = attempts.find_or_rebuild(&key.attempt)?.savers;
+        let listings = self.listing(key).into_iter().flat_map(|found| &found.listings);
+        Some(listings.fold(savers, |lacking, listing| listing.missing(&lacking)))
+    }
+}
+
+pub(super) fn has_shards(found: &CheckpointListing) -> bool {
+    found.listings.iter().any(|listing| !listing.manifests.is_empty())
+}
