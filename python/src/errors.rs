@@ -52,7 +52,10 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
 fn in_words(error: &Error) -> String {
     let hint = match error.hint() {
         None => return error.chain(),
-        Some(Hint::AcceptOlder) => "restore(accept_older=True) goes on without it".into(),
+        Some(Hint::AcceptOlder) => {
+            "restore(accept_older=True) goes on without it, and so does TIERKEEP_ACCEPT_OLDER=1"
+                .into()
+        }
         Some(Hint::NameAttempt(number)) => format!("attempt={number} takes it anyway"),
         Some(Hint::RestoreFirst) => {
             "call restore(state) before the first save, or start over at step 0 with fresh=True"

@@ -25,7 +25,7 @@ use pyo3::{
 };
 use tierkeep::{
     StartOptions,
-    catalog::resume_point::ResumeRequest,
+    catalog::resume_point::{ResumeRequest, SILENT_TIER},
     checkpointer::{Checkpointer, SaveRequest, device::Bring},
     config::{extra::ExtraConfig, nearest_saver},
     each_counter,
@@ -171,6 +171,15 @@ impl Handle {
         self.check_pid(py)?;
         let core = self.core();
         Ok(py.detach(move || core.attempt()).map(|record| record.attempt.number))
+    }
+
+    /// A tier that the leader of this attempt has skipped because it did not answer, with the reason.
+    fn skipped_tier(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.check_pid(py)?;
+        let core = self.core();
+        let skipped =
+            py.detach(move || core.attempt()).into_iter().flat_map(|r| r.passed_over.clone());
+        Ok(skipped.into_iter().find(|why| why.contains(SILENT_TIER)))
     }
 
     /// Decides which checkpoint this attempt starts from, and records the decision. Returns the shard to

@@ -19,6 +19,14 @@ def setting(name: str, given: int | str | None, default: int | str) -> int | str
     return os.environ.get(f"TIERKEEP_{name.upper()}") or default
 
 
+def switch(variable: str) -> bool:
+    """Whether an environment variable is on. It is off if it is not set."""
+    value = os.environ.get(variable, "")
+    if value.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
+        raise InvalidError(f"{variable} = {value!r}: must be 1 or 0")
+    return value.lower() in ("1", "true", "yes", "on")
+
+
 def at_least_one(name: str, value: int | str) -> int:
     try:
         number = operator.index(int(value) if isinstance(value, str) else value)

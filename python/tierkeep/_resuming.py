@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from tierkeep import _early, _fsdp1
 from tierkeep._beginning import begins_new
+from tierkeep._checks import switch
 from tierkeep._copy_plan import Strict
 from tierkeep._facts import Restored
 from tierkeep._inference import outside_inference_mode
@@ -131,8 +132,8 @@ class Resuming(RunView):
             attempt: the start of the job that saved the step, by number, if two starts saved it.
             rollback: abandon the checkpoints that are newer than `step`.
             read_only: only look, even beside a live job: take no lock and write nothing.
-            accept_older: restore an older checkpoint if a tier that may have a newer one does not
-                answer.
+            accept_older: restore an older checkpoint if a tier or a node that may have a newer one
+                does not answer. `TIERKEEP_ACCEPT_OLDER=1` does the same for every start.
             strict: False: leave alone names that only one side has, and cast floats of another
                 dtype; both are logged. `"state"`: leave alone names that only the checkpoint has
                 (the default if other ranks saved the checkpoint than save now).
@@ -277,7 +278,8 @@ class Resuming(RunView):
             return reader.choose_for(self.rank, step, attempt)
         if rollback and step is None:
             raise InvalidError("rollback=True needs the step to go back to: add step=")
-        how = "rollback" if rollback else "older" if accept_older else "newest"
+        by_variable = not accept_older and switch("TIERKEEP_ACCEPT_OLDER")
+        how = "rollback" if rollback else "older" if accept_older or by_variable else "newest"
         if self._fresh:
             if step is not None or attempt is not None:
                 raise InvalidError(
@@ -285,6 +287,11 @@ class Resuming(RunView):
                 )
             how = "fresh"
         found = self._session.begin(how, step, attempt)
+        if found is None and by_variable and (tier := self._handle.skipped_tier()):
+            raise UnavailableError(
+                f"no checkpoint was found, but the restore skipped {tier}. TIERKEEP_ACCEPT_OLDER "
+                "does not start at step 0 without that tier: restore(accept_older=True) does"
+            )
         self._begun, self._fresh = True, False
         self._newest = found.step if found else 0
         return found

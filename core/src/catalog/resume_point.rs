@@ -23,6 +23,10 @@ use super::{
     survey::{CheckpointListing, bad_marks, survey},
 };
 
+/// Part of the entry of [`ResumePoint::passed_over`] for a tier that was skipped.
+#[doc(hidden)]
+pub const SILENT_TIER: &str = "tier, which does not answer";
+
 /// What the caller asks for.
 #[derive(Clone, Debug, Default)]
 pub struct ResumeRequest {
@@ -206,11 +210,9 @@ pub(crate) fn answering<'a>(
             Err(e) if tier.kind() == TierKind::Object && e.kind() == ErrorKind::Invalid => {
                 return Err(e);
             }
-            Err(e) if wish.accept_older => passed_over.push(format!(
-                "the {} tier, which does not answer: {}",
-                tier.kind(),
-                e.chain()
-            )),
+            Err(e) if wish.accept_older => {
+                passed_over.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()))
+            }
             Err(e) => {
                 let silent = Error::Io {
                     what: format!(
