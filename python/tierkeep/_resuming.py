@@ -34,13 +34,9 @@ from tierkeep._script import Script
 from tierkeep._session import Session
 from tierkeep._tierkeep import Found
 from tierkeep._view import RunView
-from tierkeep.errors import CorruptError, DeadlineError, InvalidError
+from tierkeep.errors import CorruptError, DeadlineError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
-
-
-#: The tiers that may still have a run whose directory a person has deleted.
-_MEMORIES = {"ram": "this machine's memory", "peer": "another node's memory"}
 
 
 class Beginning(NamedTuple):
@@ -203,7 +199,7 @@ class Resuming(RunView):
             plan.tell()
         if not read_only:
             self._lost = None
-            self._tell_beginning(found, None if found is None else tier)
+            self._tell_beginning(found)
             if is_whole:
                 self._prepare_behind(state)
                 self._left_out.look(state, bool(strict))
@@ -214,24 +210,11 @@ class Resuming(RunView):
             return None
         return Restored(found.step, found.attempt, tier, new, found.meta, tuple(damaged))
 
-    def _tell_beginning(self, found: Found | None, tier: str | None) -> None:
-        """Logs what a person may not expect: that the run is new, or that it goes on although its
-        directory held nothing.
-        """
-        run, was_without = os.fsdecode(self.settings["destination"]), self._session.was_without
-        self._session.was_without = None
+    def _tell_beginning(self, found: Found | None) -> None:
+        """Logs that the run is new, which a person may not expect."""
         if found is None and self.rank == 0 and not self._fresh_was_said:
-            is_new_folder = self._session.is_new_folder
-            begins_new(run, self._session.storage_options, is_new_folder=is_new_folder)
-        elif found is not None and was_without and tier in _MEMORIES:
-            logger.warning(
-                "%s %s, but %s still has the run: it goes on from step %s. To start over at step "
-                "0, use Checkpointer(..., fresh=True)",
-                run,
-                was_without,
-                _MEMORIES[tier],
-                found.step,
-            )
+            run, is_new_folder = self.settings["destination"], self._session.is_new_folder
+            begins_new(os.fsdecode(run), self._session.storage_options, is_new_folder=is_new_folder)
 
     def _prepare_behind(self, state: Any) -> None:
         """Reserves memory for the first save in the background. Raises now

@@ -58,10 +58,7 @@ class Session:
         self.stager = Stager()
         #: The handle, after its first use.
         self.opened: Handle | None = None
-        #: How the run's directory was when the rank was taken, if it held nothing: "did not exist"
-        #: or "was empty".
-        self.was_without: str | None = None
-        #: Whether the parent of that directory did not exist either.
+        #: Whether the parent of the run's directory did not exist when the rank was taken.
         self.is_new_folder = False
         self.closed = False
         self._has_begun = False
@@ -98,7 +95,6 @@ class Session:
                 raise InvalidError("this Checkpointer is closed: create a new one")
             if self.opened is None:
                 if not is_url(self._path):
-                    self.was_without = _without(self._path)
                     self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
                 lies_on_disk = os.path.isdir(self._on_disk) and self._may_lie_on_disk()
                 if lies_on_disk:
@@ -255,16 +251,6 @@ def _listens(path: str) -> bool:
             return probe.connect_ex(path) == 0
         except OSError:  # The path is too long, which opening the rank reports.
             return False
-
-
-def _without(run: str) -> str | None:
-    """How the directory `run` is, if it holds nothing."""
-    if not os.path.isdir(run):
-        return "did not exist"
-    try:
-        return None if os.listdir(run) else "was empty"
-    except OSError:
-        return None  # The tier reports the error.
 
 
 def _give_back(ram_dir: str | bytes) -> None:

@@ -26,7 +26,7 @@ use crate::{
     cluster::{ANSWER_WITHIN, inventory::Inventory},
     error::Result,
     format::{
-        paths::{CheckpointKey, ranks},
+        paths::{ATTEMPTS, CheckpointKey, ranks},
         record,
     },
     ids::{AttemptRef, Id, Rank},
@@ -56,6 +56,7 @@ pub(super) fn record_decision(
 ) -> Result<(AttemptRecord, KnownReplicas)> {
     let (around, choice) = choose(storage, how, decision)?;
     let Choice { attempts, decided, mut wholes, absent_run, numbers_used } = choice;
+    report_deleted(&around, how, &decided);
     attempts.keep_copied(&around.deciding())?;
     keep_records(&attempts, &around.durable_first(), &around.own())?;
     let (tiers, replaces) = (around.nearest_first(), how.replaces().is_some());
@@ -228,6 +229,28 @@ fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Re
     }
     let joined = attempts.joined().iter();
     joined.copied().try_for_each(|number| attempt::join_number(own[0], number))
+}
+
+/// Warns if only this machine's memory has the run, because a person has deleted its directory. With other
+/// nodes an empty directory is normal: every replacement node has one.
+fn report_deleted(around: &Around<'_>, how: &StartOptions, decided: &ResumePoint) {
+    let storage = around.storage;
+    let Some(parent) = decided.parent.filter(|_| storage.peers.is_none() && !how.fresh) else {
+        return;
+    };
+    let is_empty = |tier: &Arc<dyn Tier>| {
+        tier.list(ATTEMPTS).is_ok_and(|names| names.is_empty())
+            && TierListing::of(&**tier, &parent.key()).is_ok_and(|found| found.manifests.is_empty())
+    };
+    if is_empty(&storage.disk) && storage.bucket.iter().all(is_empty) {
+        let text = format!(
+            "{} did not exist or was empty, but this machine's memory still has the run: it resumes \
+             from step {}. To start over at step 0, use Checkpointer(..., fresh=True)",
+            storage.config.destination.display(),
+            parent.step
+        );
+        storage.observer.warn("only_in_memory", Some(parent.step), text);
+    }
 }
 
 /// Warns about a start that the user may not want: a fresh start of a run that has checkpoints, or a
