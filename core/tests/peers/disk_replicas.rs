@@ -351,6 +351,21 @@ fn one_line_says_why_a_run_has_no_disk_replicas() {
 }
 
 #[test]
+fn replicas_leave_the_room_that_a_nodes_own_steps_need() {
+    let Some(_time) = simulated_time() else { return };
+    let (nodes, mut shares) = (["a", "b"], Shares::default());
+    shares.run_disk_bytes_max = Some(23 << 20); // Five shards.
+    let world = World::new(&nodes);
+    nodes.iter().for_each(|node| world.machine(node).host.limit(shares));
+    let job = start(&world, &nodes, 0, |config| config.keep_last = 4);
+    for step in 1..=5 {
+        job.train([step], Level::Disk);
+        settle();
+    }
+    assert!(steps_on(&world, "a", 1).is_empty());
+}
+
+#[test]
 fn nodes_that_share_the_folder_make_no_disk_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);

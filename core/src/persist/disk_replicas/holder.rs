@@ -188,19 +188,25 @@ fn write_all(
 fn room_for(run: &RunReplicas, store: &Store) -> Result<u64> {
     let own = run.folder.summary()?;
     let rules = &own.rules;
-    let has_ranks = own.saved_in >= rules.attempt;
-    let steps = if rules.is_forced {
-        1
-    } else if store.purpose == Purpose::Repair {
-        2 + usize::from(has_ranks)
-    } else {
-        let best = rules.best.as_ref().map_or(0, |best| best.count);
-        let most = rules.keep_last.saturating_add(best).saturating_add(1);
-        let copies = own.shards.values().filter(|ranks| store.ranks.is_subset(ranks)).count();
-        let others = own.shards.values().filter(|ranks| !ranks.is_subset(&store.ranks)).count();
-        let for_own = if has_ranks { most.saturating_sub(others) } else { 0 };
-        most.saturating_sub(copies).max(1).saturating_add(for_own).min(STEPS_AHEAD_MAX)
+    if rules.is_forced {
+        return Ok(store.bytes);
+    }
+    let best = rules.best.as_ref().map_or(0, |best| best.count);
+    let most = rules.keep_last.saturating_add(best).saturating_add(1);
+    // A step that stays for ever makes no room for a later one.
+    let pinned = own.pins.pinned();
+    let stays = |key: &CheckpointKey| {
+        pinned.contains(key)
+            || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
     };
+    let rotating = || own.shards.iter().filter(|(key, _)| !stays(key)).map(|(_, ranks)| ranks);
+    let copies = rotating().filter(|ranks| store.ranks.is_subset(ranks)).count();
+    let others = rotating().filter(|ranks| !ranks.is_subset(&store.ranks)).count();
+    let for_own = if own.saved_in >= rules.attempt { most.saturating_sub(others) } else { 0 };
+    // A repair takes whatever room is left for replicas, because it writes the newest step first.
+    let for_copies =
+        if store.purpose == Purpose::Repair { 1 } else { most.saturating_sub(copies).max(1) };
+    let steps = for_copies.saturating_add(for_own).min(STEPS_AHEAD_MAX);
     Ok(store.bytes.saturating_mul(steps as u64))
 }
 

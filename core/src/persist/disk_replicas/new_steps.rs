@@ -210,6 +210,9 @@ fn set_outcome(
     (key, ranks): (&CheckpointKey, &BTreeSet<u32>),
     outcome: &Outcome,
 ) {
+    if matches!(outcome, Outcome::Failed(_)) {
+        run.repair.was_logged();
+    }
     for (id, rank) in locked(&run.new_steps.0).iter_mut() {
         let is_asked = matches!(&rank.step, Some((step, Stage::Asked)) if step == key);
         if id.0 == attempt && ranks.contains(&id.1) && is_asked {

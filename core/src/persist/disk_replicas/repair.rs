@@ -78,8 +78,8 @@ struct State {
     rescued: BTreeSet<String>,
     /// On the leader's node: the pins, and the nodes of the job that have them.
     spread: (Pins, BTreeSet<String>),
-    /// The failure that was logged last.
-    logged: Option<String>,
+    /// A failure was logged, and no check has succeeded since.
+    is_logged: bool,
 }
 
 impl Repair {
@@ -105,6 +105,11 @@ impl Repair {
     /// A check is due whenever `node` comes or goes.
     pub(super) fn watch(&self, node: &str) {
         locked(&self.0).watched.entry(node.into()).or_insert((true, true));
+    }
+
+    /// A rank reports that no node takes its shard, so the checks need not.
+    pub(super) fn was_logged(&self) {
+        locked(&self.0).is_logged = true;
     }
 
     /// A new attempt has a rank on this node.
@@ -159,8 +164,8 @@ pub(super) fn check(run: &Arc<RunReplicas>) {
         let checked =
             Check::begin(run, greets).and_then(|check| check.map_or(Ok(()), |c| c.finish(is_idle)));
         let failure = checked.err().filter(|_| run.check_running().is_ok()).map(|e| e.chain());
-        let logged = std::mem::replace(&mut locked(&run.repair.0).logged, failure.clone());
-        if let (Some(why), None) = (failure, logged) {
+        let was_logged = std::mem::replace(&mut locked(&run.repair.0).is_logged, failure.is_some());
+        if let Some(why) = failure.filter(|_| !was_logged) {
             tracing::warn!("{}: {why}", run.peers.site.destination.display());
         }
     }
