@@ -262,7 +262,7 @@ impl<'a> Check<'a> {
             folder.learn_steps(&run.peers, node, theirs)?;
         }
         let unwanted = folder.collect(&Vec::from_iter(self.answers.values()))?;
-        if is_idle && self.record.saved_in < self.record.rules.attempt {
+        if is_idle && run.new_steps.running().is_none() {
             folder.drop_leftovers()?;
         }
         let own = folder.summary()?;
