@@ -47,7 +47,10 @@ const SHARDS_AT_ONCE: usize = 8;
 
 /// The writes that are running, and those whose senders have not asked for the result yet.
 #[derive(Debug, Default)]
-pub(super) struct Holder(Mutex<BTreeMap<(CheckpointKey, BTreeSet<u32>), Arc<Write>>>);
+pub(super) struct Holder(Mutex<BTreeMap<WriteId, Arc<Write>>>);
+
+/// A checkpoint, and the ranks whose shards are written.
+type WriteId = (CheckpointKey, BTreeSet<u32>);
 
 #[derive(Debug, Default)]
 struct Write {
