@@ -34,7 +34,7 @@ use crate::{
 const HOME: &str = "_home";
 
 /// The minimum number of slots for a rank that has no disk.
-const SLOTS_TO_BUCKET: usize = 3;
+pub(crate) const SLOTS_TO_BUCKET: usize = 3;
 
 /// The settings of one rank's handle on a run.
 #[derive(Clone, Debug)]

@@ -1,8 +1,9 @@
 //! Uploads this rank's shards to the bucket, in the background: one step at a time, the same step on every
 //! rank. It has its own thread.
 //!
-//! The leader records which step goes next: one that is sealed on disk (`bucket::queue`). Every rank
-//! uploads its shard of that step and reports it. After all ranks have reported, the leader seals the
+//! The leader records which step goes next: one that is sealed on disk (`bucket::queue`), or has failed there
+//! (`bucket::without_disk`). Every rank uploads its shard of that step and reports it.
+//! After all ranks have reported, the leader seals the
 //! checkpoint in the bucket. While the bucket does not answer, only the upload waits, until its
 //! deadline; saves and copies to disk go on.
 //!
@@ -23,6 +24,7 @@ mod progress;
 mod queue;
 mod scrub;
 mod upload;
+mod without_disk;
 
 use std::sync::{Arc, Mutex};
 
@@ -41,7 +43,7 @@ use crate::{
     format::paths::{CheckpointKey, ranks},
     ids::Step,
     tier::Tier,
-    util::{clock::Deadline, events::add, notify::locked},
+    util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
 /// The bucket and its settings, and what it has already.
@@ -62,6 +64,8 @@ pub(super) struct BucketLane {
     settings: Bucket,
     /// Locked for moments only, and last: only the marks of kept steps are read while it is held.
     state: Mutex<BucketProgress>,
+    /// Of uploads that take the place of the disk.
+    failures: Failures,
 }
 
 impl BucketLane {
@@ -73,7 +77,7 @@ impl BucketLane {
         let BucketTarget { tier, settings, first, sealed } = target;
         let offered = first.into_iter().collect();
         let state = Mutex::new(BucketProgress { offered, sealed, ..BucketProgress::default() });
-        Self { context, shards, tier, settings, state }
+        Self { context, shards, tier, settings, state, failures: Failures::default() }
     }
 
     /// Continues with the upload that an earlier owner of this start was at.
@@ -227,7 +231,7 @@ impl BucketLane {
     /// Whether this rank must keep its slot of `key`, because it is being uploaded from there.
     pub(super) fn needs_slot(&self, key: &CheckpointKey) -> bool {
         let now = locked(&self.state).now.as_ref().map(|now| now.step);
-        self.context.is_bucket_only() && now.is_some_and(|step| self.context.key_of(step) == *key)
+        now.is_some_and(|step| self.context.key_of(step) == *key && self.holds_slot_of(step))
     }
 
     /// Whether the leader may still choose `step` for an upload from RAM. While another step is being
@@ -456,6 +460,7 @@ impl BucketLane {
         match outcome {
             StepOutcome::Whole => {
                 add(&counters.object_sealed, 1);
+                self.failures.end(&self.context.observer, step, "in the bucket");
                 tracing::info!("{} is sealed in the bucket", self.context.key_of(step));
                 if let Some(save) = save {
                     save.reach(Level::Object, false);
@@ -465,7 +470,7 @@ impl BucketLane {
                 add(&counters.object_failed, 1);
                 let why = format!("the copy to the bucket failed: {why}");
                 let error = Error::Skipped { step: Step(step), why };
-                self.context.observer.error("object_failed", Some(step), error.to_string());
+                self.report_failure(step, &error);
                 if let Some(save) = save {
                     save.fail(Level::Object, &error);
                 }

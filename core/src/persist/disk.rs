@@ -14,6 +14,7 @@ mod before_seal;
 mod checksum;
 mod choose;
 mod elsewhere;
+mod failed;
 mod protected;
 mod replica;
 mod retention;
@@ -54,9 +55,6 @@ use crate::{
 /// How long a restore has the bandwidth of memory and disk to itself: the checkpoint that the trainer reads
 /// is not copied to disk before that.
 const READ_WITHIN: Duration = Duration::from_secs(60);
-
-/// The decisions about so many failed steps stay, for ranks that are behind.
-const FAILED_KEPT: usize = 64;
 
 /// The step that is being copied to disk.
 #[derive(Debug)]
@@ -114,7 +112,7 @@ pub(super) struct DiskLane {
     bucket: Option<Arc<BucketLane>>,
     replica: Option<DiskReplica>,
     state: Mutex<DiskState>,
-    /// Used if other nodes take the place of the disk. Otherwise each failed step is an error.
+    /// Used if other tiers take the place of the disk. Otherwise each failed step is an error.
     failures: Failures,
 }
 
@@ -545,52 +543,5 @@ impl DiskLane {
             clear_moved(&self.context);
         }
         Ok(())
-    }
-
-    /// Fails the copy of `step` on this rank, and deletes what older failed steps left on disk. What this
-    /// step left stays while the step is the newest one in RAM: another try goes on from there.
-    pub(super) fn fail(&self, step: u64, why: &str) {
-        self.fail_save(step, why);
-        let mut state = locked(&self.state);
-        state.now.take_if(|now| now.step == step);
-        state.failed.insert(step);
-        state.has_leftovers = true;
-        let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
-        drop(state);
-        self.context.settle_backlog(|other| other == step);
-        self.context.signal.notify();
-        // Else only a seal deletes decisions, and a job may run for days without one.
-        if let Some(old) = old.filter(|_| self.context.config.leads())
-            && self.context.decisions.is_spread()
-            && let Err(e) = self.context.decisions.forget_saves_before(old)
-        {
-            tracing::debug!("could not delete older decisions: {}", e.chain());
-        }
-        let collects = self.context.config.leads() || self.context.decisions.is_spread();
-        if collects && let Err(e) = self.retain() {
-            self.report_cleanup(&format!("old checkpoints after step {step} failed"), &e);
-        }
-    }
-
-    fn fail_save(&self, step: u64, why: &str) {
-        let why = format!("the copy to disk failed: {why}");
-        let error = Error::Skipped { step: Step(step), why };
-        let (log, text) = (&self.context.observer, error.to_string());
-        match self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0) {
-            true => self.failures.report(log, "disk_failed", step, &text),
-            false => log.error("disk_failed", Some(step), text),
-        }
-        add(&self.context.observer.counters.saves_failed, 1);
-        if let Some(save) = self.shards.lock().take_for_disk(step) {
-            save.fail(Level::Disk, &error);
-        }
-    }
-
-    /// Why the copy of `step` failed: as recorded for all ranks or, if that was not possible, as known to
-    /// this rank.
-    pub(super) fn why_failed(&self, step: u64) -> Result<Option<String>> {
-        let recorded = self.context.decisions.gave_up(step)?;
-        let here = locked(&self.state).failed.contains(&step);
-        Ok(recorded.or_else(|| here.then(|| "the disk did not answer".into())))
     }
 }

@@ -134,7 +134,11 @@ impl Persister {
         }
         if let Some(why) = self.context.decisions.gave_up(step)? {
             let why = format!("the copy to disk failed: {why}");
-            save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
+            let error = Error::Skipped { step: Step(step), why };
+            match save.is_due(Level::Object) {
+                true => save.fail_on_disk_only(&error),
+                false => save.fail(Level::Disk, &error),
+            }
             return Ok(true);
         }
         if self.context.decisions.was_passed_over(Lane::Disk, step)? {

@@ -369,6 +369,11 @@ impl Save {
         self.fail_levels(from, error);
     }
 
+    /// Fails the disk, and leaves the bucket open: the step goes there from RAM.
+    pub(crate) fn fail_on_disk_only(&self, error: &Error) {
+        self.fail_levels(&[Level::Disk], error);
+    }
+
     /// Fails the levels that are not reached, but leaves the bucket open if the step is due there.
     pub(crate) fn fail_but_in_bucket(&self, error: &Error) {
         self.fail_levels(&[Level::Ram, Level::Peer, Level::Disk], error);

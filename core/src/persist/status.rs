@@ -82,7 +82,7 @@ impl Persister {
         self.peers.as_ref().map_or((0, 0), |peers| (peers.replicas(), peers.copies(alive)))
     }
 
-    /// True if the newest step in RAM is sealed on disk or, without a disk tier, in the bucket; also true if
+    /// True if the newest step in RAM is sealed on disk or in the bucket; also true if
     /// there is none. False while a slot has this node's only copy of an older step that is still needed.
     pub(crate) fn is_durable(&self) -> bool {
         if !self.context.config.saves() {
@@ -102,6 +102,7 @@ impl Persister {
             Some(step) if self.context.is_bucket_only() => self.in_bucket() == Some(step),
             Some(step) => {
                 self.sealed() == Some(step)
+                    || self.in_bucket() == Some(step)
                     || (self.context.is_parent(step) && !self.disk.parent_waits())
             }
             None => true,

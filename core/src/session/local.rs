@@ -151,8 +151,8 @@ impl LocalSession {
         let observer = EventLog::notifying(signal.clone());
         if let Some(e) = fault {
             let text = format!(
-                "this node's disk cannot be written, so checkpoints go only to RAM and to other \
-                 nodes until it can: {}",
+                "this node's disk cannot be written, so checkpoints go only to the other tiers \
+                 until it can: {}",
                 e.chain()
             );
             observer.warn("disk_unusable", None, text);

@@ -84,6 +84,24 @@ fn a_disk_that_works_again_gets_the_records_before_the_next_checkpoint() {
 }
 
 #[test]
+fn steps_reach_the_bucket_from_ram_while_a_disk_is_read_only() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
+    *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
+    let job = start(&world, &["a", "b"]);
+    assert_eq!(job.resume(), 0);
+    break_disk(&world, "a", Health::ReadOnly);
+    job.train(1..=3, Level::Object);
+    drop(job);
+    for (lost, new) in [("a", "c"), ("b", "d")] {
+        world.lose(lost);
+        world.begin(new);
+    }
+    world.lost.lock().unwrap().clear();
+    assert_eq!(start(&world, &["c", "d"]).resume(), 3);
+}
+
+#[test]
 fn without_replicas_a_broken_disk_is_an_error_at_the_start() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);

@@ -57,7 +57,8 @@ impl BucketLane {
                 Ok(false)
             }
             Err(e) => {
-                let why = format!("{}: {}", Rank(self.context.config.rank), e.chain());
+                let cause = self.why_overtaken(step).unwrap_or_else(|| e.chain());
+                let why = format!("{}: {cause}", Rank(self.context.config.rank));
                 let outcome = self.context.decisions.in_bucket(step, StepOutcome::GivenUp(why))?;
                 self.end_upload(step, &outcome);
                 Ok(true)

@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - If other nodes hold replicas of the rank's shards, a disk that is full, read-only or failing does not
-//!   keep the rank from starting. Its agent then is the only process that can own the rank, and the lock is
-//!   beside the slots.
+//! - If the rank's agent gossips, and its shards go to other nodes or to a bucket, a disk that is full,
+//!   read-only or failing does not keep the rank from starting. The agent then is the only process that can
+//!   own the rank, and the lock is beside the slots.
 //! - A wrong path or a missing permission is always an error.
 
 use std::{fs, sync::Arc};
@@ -41,7 +41,7 @@ impl Home {
     pub(super) fn open(config: &Config, has_peers: bool, quotas: Arc<[Quota]>) -> Result<Self> {
         let root = config.home();
         let has_fallback = has_peers && !config.is_bucket_only();
-        let is_optional = has_fallback && config.replicas != Some(0);
+        let is_optional = has_fallback && (config.replicas != Some(0) || config.bucket.is_some());
         let mut home =
             Self { disk: DiskTier::reader(&root), has_fallback, is_optional, fault: None };
         home.tolerate(DiskTier::open(&root))?;

@@ -1,0 +1,57 @@
+//! Uploads a step from RAM after its copy to disk has failed, so that a broken disk does not also cost the
+//! bucket.
+//!
+//! # Invariants
+//!
+//! - No save waits for such an upload. It keeps its slot only if the rank has one to spare, and otherwise
+//!   fails if a later save overtakes it. The check of each chunk notices that.
+
+use super::BucketLane;
+use crate::{config::SLOTS_TO_BUCKET, error::Error, util::notify::locked};
+
+impl BucketLane {
+    /// Called after the copy of `step` to disk has failed. Returns whether the step goes to the bucket.
+    pub(in crate::persist) fn offer_without_disk(&self, step: u64) -> bool {
+        let is_in_ram = self.shards.get(step).is_some_and(|shard| shard.complete);
+        if !is_in_ram || !self.is_due(step) || self.context.lifecycle.has_ended() {
+            return false;
+        }
+        self.enqueue(step);
+        let mut state = locked(&self.state);
+        let mut steps = std::mem::take(&mut state.not_on_disk);
+        let is_taken = |step| state.chosen == Some(step) || state.choosing == Some(step);
+        steps.retain(|step| state.offered.contains(step) || is_taken(*step));
+        steps.insert(step);
+        state.not_on_disk = steps;
+        true
+    }
+
+    fn is_not_on_disk(&self, step: u64) -> bool {
+        locked(&self.state).not_on_disk.contains(&step)
+    }
+
+    /// Whether the upload of `step` keeps its slot.
+    pub(super) fn holds_slot_of(&self, step: u64) -> bool {
+        let has_spare = self.context.config.slots >= SLOTS_TO_BUCKET;
+        self.context.is_bucket_only() || (has_spare && self.is_not_on_disk(step))
+    }
+
+    /// The reason for a failed upload of `step`, if it had only a slot to read from and has lost that.
+    pub(super) fn why_overtaken(&self, step: u64) -> Option<String> {
+        (self.is_not_on_disk(step) && self.shards.get(step).is_none()).then(|| {
+            format!(
+                "it is not on disk, and a newer step took its slot (with slots={SLOTS_TO_BUCKET} an \
+                 upload keeps its slot)"
+            )
+        })
+    }
+
+    /// Reports a failed upload. While the disk fails too, each cause is logged once.
+    pub(super) fn report_failure(&self, step: u64, error: &Error) {
+        let (log, text) = (&self.context.observer, error.to_string());
+        match self.is_not_on_disk(step) {
+            true => self.failures.report(log, "object_failed", step, &text),
+            false => log.error("object_failed", Some(step), text),
+        }
+    }
+}

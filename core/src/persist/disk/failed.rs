@@ -1,0 +1,70 @@
+//! What becomes of a step whose copy to disk has failed.
+//!
+//! # Invariants
+//!
+//! - The step still goes to other nodes and to the bucket.
+//! - While one of those takes the place of the disk, each cause of a failure is logged once.
+
+use super::DiskLane;
+use crate::{
+    error::{Error, Result},
+    ids::Step,
+    persist::save::Level,
+    util::{events::add, notify::locked},
+};
+
+/// The decisions about so many failed steps stay, for ranks that are behind.
+const FAILED_KEPT: usize = 64;
+
+impl DiskLane {
+    /// Fails the copy of `step` on this rank, and deletes what older failed steps left on disk. What this
+    /// step left stays while the step is the newest one in RAM: another try goes on from there.
+    pub(in crate::persist) fn fail(&self, step: u64, why: &str) {
+        self.fail_save(step, why);
+        let mut state = locked(&self.state);
+        state.now.take_if(|now| now.step == step);
+        state.failed.insert(step);
+        state.has_leftovers = true;
+        let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
+        drop(state);
+        self.context.settle_backlog(|other| other == step);
+        self.context.signal.notify();
+        // Else only a seal deletes decisions, and a job may run for days without one.
+        if let Some(old) = old.filter(|_| self.context.config.leads())
+            && self.context.decisions.is_spread()
+            && let Err(e) = self.context.decisions.forget_saves_before(old)
+        {
+            tracing::debug!("could not delete older decisions: {}", e.chain());
+        }
+        let collects = self.context.config.leads() || self.context.decisions.is_spread();
+        if collects && let Err(e) = self.retain() {
+            self.report_cleanup(&format!("old checkpoints after step {step} failed"), &e);
+        }
+    }
+
+    pub(super) fn fail_save(&self, step: u64, why: &str) {
+        let why = format!("the copy to disk failed: {why}");
+        let error = Error::Skipped { step: Step(step), why };
+        let (log, text) = (&self.context.observer, error.to_string());
+        match self.bucket.is_some() || self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)
+        {
+            true => self.failures.report(log, "disk_failed", step, &text),
+            false => log.error("disk_failed", Some(step), text),
+        }
+        add(&self.context.observer.counters.saves_failed, 1);
+        let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
+        match self.shards.lock().take_for_disk(step) {
+            Some(save) if goes_on => save.fail_on_disk_only(&error),
+            Some(save) => save.fail(Level::Disk, &error),
+            None => {}
+        }
+    }
+
+    /// Why the copy of `step` failed: as recorded for all ranks or, if that was not possible, as known to
+    /// this rank.
+    pub(in crate::persist) fn why_failed(&self, step: u64) -> Result<Option<String>> {
+        let recorded = self.context.decisions.gave_up(step)?;
+        let here = locked(&self.state).failed.contains(&step);
+        Ok(recorded.or_else(|| here.then(|| "the disk did not answer".into())))
+    }
+}
