@@ -135,6 +135,12 @@ class Session:
         handle = self.handle
         try:
             found = handle.begin(how, step, attempt)
+        except FencedError:
+            if not self._has_begun and handle.settings["agent"] is not None:
+                # While the rank is taken, this node holds no replicas of the other job's rank.
+                handle.close(_HURRY_SECONDS, True)
+                self.opened = None
+            raise
         except UnavailableError:
             if self._has_begun or handle.settings["agent"] is not None:
                 raise
