@@ -28,7 +28,7 @@ use self::report::checked_of;
 pub(crate) use self::{
     peers_tier::PeersTier,
     report::{check_reply, numbers, numbers_text, ranks_of, tier_report},
-    signs::LiveLeader,
+    signs::{LiveLeader, deleted_after_name},
 };
 use super::{
     ANSWER_WITHIN, Peers, convert, key_of, parity::PARITY, remote_tier::PeerTier,

@@ -17,6 +17,7 @@
 mod around;
 pub(crate) mod backlog;
 mod choice;
+pub(crate) mod deleted;
 mod doubt;
 mod evidence;
 pub(crate) mod fetch;
@@ -87,6 +88,12 @@ impl StartOptions {
         // No field of its own: an agent of release 0.1 would ignore that, and it refuses this.
         let wish = ResumeRequest { step: Some(step), ..ResumeRequest::default() };
         Self { wish, only_new: true, ..Self::default() }
+    }
+
+    /// These options, or those of a fresh start.
+    fn fresh_if(&self, is_fresh: bool) -> Self {
+        let fresh = || Self { wish: self.wish.clone(), fresh: true, ..Self::default() };
+        if is_fresh { fresh() } else { self.clone() }
     }
 
     /// The step of [`replacing`](Self::replacing).

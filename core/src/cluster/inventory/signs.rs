@@ -6,6 +6,12 @@
 use super::Inventory;
 
 const LEADS: &str = "_roster/leads-";
+const DELETED_AFTER: &str = "_roster/deleted-after-";
+
+/// The name that says that the run's records were deleted on a node, after it took part in this attempt.
+pub(crate) fn deleted_after_name(attempt: &str) -> String {
+    format!("{DELETED_AFTER}{attempt}")
+}
 
 /// A leader whose trainer is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +35,11 @@ impl LiveLeader {
 impl Inventory {
     /// The leaders with a live trainer, each with its node.
     pub(crate) fn live_leaders(&self) -> Vec<(LiveLeader, &str)> {
-        let leader = |(number, node)| match number {
-            0 => (LiveLeader::Starting, node),
-            number => (LiveLeader::Running(number), node),
+        let leader = |number: &str| match number.parse().ok()? {
+            0 => Some(LiveLeader::Starting),
+            number => Some(LiveLeader::Running(number)),
         };
-        self.numbered(LEADS).map(leader).collect()
+        self.named(LEADS).filter_map(|(number, node)| Some((leader(number)?, node))).collect()
     }
 
     /// The highest number of an attempt record on any node.
@@ -41,13 +47,18 @@ impl Inventory {
         self.ram.records.keys().chain(self.disk.records.keys()).flatten().copied().max()
     }
 
-    /// The numbers that follow `prefix` in the names of files in RAM, once for each node that has the name.
-    fn numbered(&self, prefix: &'static str) -> impl Iterator<Item = (u32, &str)> {
-        let named = self.ram.files.iter().filter_map(move |(name, nodes)| {
-            Some((name.strip_prefix(prefix)?.parse::<u32>().ok()?, nodes))
-        });
-        named.flat_map(move |(number, nodes)| {
-            nodes.iter().map(move |node| (number, self.nodes[*node].as_str()))
+    /// The nodes that have seen the deletion of the run's records, each after its last attempt.
+    pub(crate) fn deletions(&self) -> Vec<(&str, &str)> {
+        self.named(DELETED_AFTER).collect()
+    }
+
+    /// What follows `prefix` in the names of files in RAM, once for each node that has the name.
+    fn named(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &str)> {
+        let files = self.ram.files.iter();
+        let named =
+            files.filter_map(move |(name, nodes)| Some((name.strip_prefix(prefix)?, nodes)));
+        named.flat_map(move |(rest, nodes)| {
+            nodes.iter().map(move |node| (rest, self.nodes[*node].as_str()))
         })
     }
 }

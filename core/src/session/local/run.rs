@@ -23,7 +23,10 @@ use crate::{
         shards::Shard,
     },
     restore::priority::Resuming,
-    session::{context::RankStorage, start::KnownReplicas},
+    session::{
+        context::RankStorage,
+        start::{KnownReplicas, deleted},
+    },
     util::notify::locked,
 };
 
@@ -93,6 +96,9 @@ impl LocalSession {
         let saver = storage.peers.as_ref().filter(|_| storage.config.saves());
         let node = saver.map(|peers| peers.cluster.add_saver(&peers.site, record.attempt.dir()));
         let decisions = self.decisions(&record)?;
+        if storage.peers.is_some() {
+            deleted::note_records(&storage.config, &record.attempt);
+        }
         let context = PersistContext {
             config: storage.config.clone(),
             record: record.clone(),

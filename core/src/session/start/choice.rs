@@ -10,6 +10,7 @@
 use super::{
     StartOptions,
     around::Around,
+    deleted::is_deleted,
     doubt::{Doubt, Situation},
     evidence::Evidence,
     histories::Conflict,
@@ -36,6 +37,8 @@ pub(super) struct Choice {
     pub(super) absent_run: Option<Id>,
     /// The highest attempt number of those nodes, and of histories that were set aside.
     pub(super) numbers_used: u32,
+    /// The run was deleted, so the start is a fresh one.
+    pub(super) is_deleted: bool,
 }
 
 /// What one round has found.
@@ -58,7 +61,10 @@ pub(super) fn choose<'a>(
         // Read the clock first, so that the last round asks the nodes after the whole wait.
         let (is_late, is_over) = (waiting.is_late(), waiting.is_over());
         let around = Around::find(storage, &how.wish, waiting.within)?;
-        let (mut choice, doubt) = match round(&around, how, decision) {
+        let deleted = is_deleted(&around, how);
+        let is_deleted = matches!(deleted, Ok(true));
+        let how = &how.fresh_if(is_deleted);
+        let (mut choice, doubt) = match deleted.and_then(|_| round(&around, how, decision)) {
             Ok(Round::Chosen(choice, doubt)) => (*choice, doubt),
             Ok(Round::Conflict(..)) if around.nodes.is_unsettled && !is_over => {
                 waiting.pause()?;
@@ -110,7 +116,7 @@ pub(super) fn choose<'a>(
         };
         choice.decided.passed_over.splice(0..0, skipped);
         choice.numbers_used = choice.numbers_used.max(set_aside.unwrap_or(0));
-        return Ok((around, choice));
+        return Ok((around, Choice { is_deleted, ..choice }));
     }
 }
 
@@ -186,7 +192,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let absent_run = pointer.map(|pointer| pointer.run_id);
     let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
     decided.has_history |= pointer.is_some();
-    let choice = Choice { attempts, decided, wholes, absent_run, numbers_used };
+    let choice = Choice { attempts, decided, wholes, absent_run, numbers_used, is_deleted: false };
     Ok(Round::Chosen(choice.into(), doubt))
 }
 

@@ -55,7 +55,13 @@ pub(super) fn record_decision(
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
     let (around, choice) = choose(storage, how, decision)?;
-    let Choice { attempts, decided, mut wholes, absent_run, numbers_used } = choice;
+    let Choice { attempts, decided, mut wholes, absent_run, numbers_used, is_deleted } = choice;
+    let how = &how.fresh_if(is_deleted);
+    if is_deleted && decided.parent.is_some() {
+        let path = storage.config.destination.display();
+        let text = format!("{path} was deleted: this job does not resume from what is left in RAM");
+        storage.observer.warn("deleted", None, text);
+    }
     report_deleted(&around, how, &decided);
     attempts.keep_copied(&around.deciding())?;
     keep_records(&attempts, &around.durable_first(), &around.own())?;

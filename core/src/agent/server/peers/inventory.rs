@@ -9,13 +9,14 @@ use crate::{
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
-        inventory::{DELETED, LiveLeader, check_reply, ranks_of, tier_report},
+        inventory::{DELETED, LiveLeader, check_reply, deleted_after_name, ranks_of, tier_report},
         key_of,
         relay::{RELAYED_MAX, may_relay},
         reply_of,
     },
     error::{Error, Result},
     restore::origin::Origin,
+    session::start::deleted::deleted_after,
     tier::TierKind,
 };
 
@@ -23,6 +24,8 @@ impl PeerService {
     pub(super) fn take_inventory(&self, site: &RunLocation) -> Result<Answer> {
         // First, so that the answer has all that a leader has saved if it is not reported any more.
         let mut signs: Vec<String> = self.live_leaders(site).map(LiveLeader::name).collect();
+        let deleted = deleted_after(&self.ram_dir(site), &self.home(site));
+        signs.extend(deleted.as_deref().map(deleted_after_name));
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(site, kind) else { continue };

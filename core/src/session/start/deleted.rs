@@ -1,0 +1,115 @@
+//! Recognises a run that was deleted while other tiers still have its checkpoints, so that a new job with its
+//! path does not resume from them.
+//!
+//! A missing directory proves nothing, because the node may be new or its disk may have failed. So each node
+//! of an attempt notes in RAM on which file system it has stored the attempt's record. A node has seen the
+//! deletion if that file system is still mounted, and has no record any more.
+//!
+//! # Invariants
+//!
+//! - A run counts as deleted only if a node of its newest attempt has seen that, all nodes of the attempt
+//!   answer, and no disk and no bucket has a record or a sealed checkpoint.
+//! - The new job abandons the old steps as `fresh` does, so a rollback can bring them back while they last.
+//! - If the deletion may be incomplete, the start fails and the user chooses.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::{MetadataExt, symlink},
+    path::Path,
+};
+
+use super::{
+    StartOptions,
+    around::{Around, names},
+};
+use crate::{
+    catalog::{attempt::number_of, survey::survey},
+    config::Config,
+    error::{Error, ErrorKind, Result},
+    format::paths::ATTEMPTS,
+    ids::AttemptRef,
+    tier::{Tier, disk::DiskTier},
+};
+
+/// A symbolic link in the run's RAM directory, whose text is `<attempt> <file system>`.
+const NOTE: &str = "_disk";
+
+/// Notes that this node's disk has the record of an attempt. Without the note, a deletion goes unnoticed.
+pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) {
+    let (home, link) = (config.home(), config.ram_dir().join(NOTE));
+    if config.is_bucket_only() {
+        return;
+    }
+    let _ = fs::remove_file(&link);
+    if let Some(file_system) = file_system(&home)
+        && has_records(&DiskTier::reader(&home)).unwrap_or(false)
+    {
+        let _ = symlink(format!("{} {file_system}", attempt.dir()), link);
+    }
+}
+
+/// If this node has seen the deletion of the run: the last attempt that ran here.
+pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
+    let note = fs::read_link(ram_dir.join(NOTE)).ok()?;
+    let (attempt, noted) = note.to_str()?.split_once(' ')?;
+    let is_deleted = file_system(home)? == noted && !has_records(&DiskTier::reader(home)).ok()?;
+    is_deleted.then(|| attempt.into())
+}
+
+/// Whether the run was deleted, and the caller has not said where it is to start.
+///
+/// # Errors
+/// A tier did not answer, or the run may have been deleted only in part.
+pub(super) fn is_deleted(around: &Around<'_>, how: &StartOptions) -> Result<bool> {
+    let (storage, nodes) = (around.storage, &around.nodes);
+    let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref()) else {
+        return Ok(false);
+    };
+    let is_chosen = how.fresh || how.wish.step.is_some() || how.wish.attempt.is_some();
+    let (me, config) = (peers.network.me(), &storage.config);
+    let own = deleted_after(&config.ram_dir(), &config.home());
+    let mut seen = inventory.deletions();
+    seen.extend(own.as_deref().map(|attempt| (attempt, me.as_str())));
+    if is_chosen || seen.is_empty() || !around.skipped.is_empty() {
+        return Ok(false);
+    }
+    let Some(last) = around.attempts(&how.wish)?.newest().cloned() else { return Ok(false) };
+    seen.retain(|(attempt, _)| *attempt == last.attempt.dir());
+    let seen: BTreeSet<String> = seen.into_iter().map(|(_, node)| node.into()).collect();
+    if seen.is_empty() || around.bucket.map_or(Ok(false), has_records)? {
+        return Ok(false);
+    }
+    let [_, disks] = around.on_nodes(&how.wish)?;
+    let mut is_on_disk = survey(&disks)?.iter().any(|found| found.sealed() && !found.deleted());
+    for disk in disks {
+        is_on_disk |= has_records(disk)?;
+    }
+    let roster = nodes.roster.as_ref().filter(|roster| roster.is_of(last.attempt.number));
+    let have_all_seen = roster.map_or(last.savers.len() == 1, |all| all.missing(&seen).is_empty());
+    let (kind, doubt) = match (is_on_disk, have_all_seen) {
+        (true, false) => return Ok(false), // Some nodes have lost their copies.
+        (true, true) => (ErrorKind::Invalid, "other disks still have it".into()),
+        (false, false) if nodes.may_grow() => {
+            (ErrorKind::Unavailable, format!("there is no answer from {}", nodes.who()))
+        }
+        (false, _) => return Ok(true),
+    };
+    let message = format!(
+        "{} was deleted on {}, but {doubt}. To start at step 0, use fresh=True. To resume the old run, \
+         name its newest step: restore(state, step=N)",
+        config.destination.display(),
+        names(&seen),
+    );
+    Err(Error::Shared { kind, message })
+}
+
+fn has_records(tier: &dyn Tier) -> Result<bool> {
+    Ok(tier.list(ATTEMPTS)?.iter().any(|entry| number_of(&entry.name).is_some()))
+}
+
+/// Identifies the file system on which `dir` is, or would be. A new one on the same device has another id.
+fn file_system(dir: &Path) -> Option<String> {
+    let (dir, meta) = dir.ancestors().find_map(|dir| Some((dir, fs::metadata(dir).ok()?)))?;
+    Some(format!("{}:{}", meta.dev(), rustix::fs::statvfs(dir).ok()?.f_fsid))
+}

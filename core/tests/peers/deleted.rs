@@ -1,0 +1,92 @@
+//! A new job gets the path of a run whose directories were deleted while RAM still has its checkpoints.
+
+use std::sync::Arc;
+
+use tierkeep::{Hint, StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
+
+use crate::{
+    common::{self, SIZES, time::simulated_time},
+    peers::world::{Job, World},
+};
+
+const NODES: [&str; 4] = ["a", "b", "c", "d"];
+
+fn start(world: &World, nodes: &[&str]) -> Job {
+    Job::start(world, nodes, u32::try_from(nodes.len()).unwrap(), 1)
+}
+
+/// Trains from `step` to the next one, and ends after all its copies are written.
+fn train(world: &World, nodes: &[&str], step: u64) {
+    let job = start(world, nodes);
+    assert_eq!(job.resume(), step);
+    job.train([step + 1], Level::Peer);
+    job.each(common::close);
+    std::thread::sleep(std::time::Duration::from_secs(2));
+}
+
+fn delete(world: &World, nodes: &[&str]) {
+    for node in nodes {
+        let _ = std::fs::remove_dir_all(world.machine(node).destination()); // Not all nodes have it.
+    }
+}
+
+fn deleted(nodes: &[&str]) -> Arc<World> {
+    let world = World::new(&NODES);
+    train(&world, nodes, 0);
+    train(&world, nodes, 1);
+    delete(&world, &NODES);
+    world
+}
+
+#[test]
+fn a_job_with_the_path_of_a_deleted_run_starts_at_step_0_and_then_resumes_its_own_steps() {
+    let Some(_time) = simulated_time() else { return };
+    for (old, new) in [(&["a"][..], &["a"][..]), (&["a", "b"], &["b", "a"]), (&["a"], &["c", "d"])]
+    {
+        let world = deleted(old);
+        train(&world, new, 0);
+        train(&world, old, 1);
+    }
+}
+
+#[test]
+fn the_step_of_a_deleted_run_can_be_restored_by_name() {
+    let Some(_time) = simulated_time() else { return };
+    let world = deleted(&["a"]);
+    let mut how = StartOptions::default();
+    how.wish.step = Some(Step(2));
+    let ckpt = world.open("a", 1);
+    common::read_whole(&ckpt.begin(&how).unwrap().unwrap(), &SIZES).unwrap();
+}
+
+#[test]
+fn a_directory_that_was_deleted_on_a_former_node_does_not_end_the_run() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    train(&world, &["a"], 0);
+    train(&world, &["c"], 1);
+    delete(&world, &["a", "b", "d"]);
+    world.lose("c");
+    assert_eq!(start(&world, &["a"]).resume(), 2);
+}
+
+#[test]
+fn a_deleted_run_with_a_missing_node_is_neither_resumed_nor_replaced() {
+    let Some(_time) = simulated_time() else { return };
+    let world = deleted(&["a", "b"]);
+    world.lose("b");
+    let ckpt = Checkpointer::open(world.config("a", 0, 1, 1)).unwrap();
+    let error = ckpt.begin(&StartOptions::default()).unwrap_err();
+    assert!(error.chain().contains("fresh=True"), "{}", error.chain());
+    assert_ne!(error.hint(), Some(Hint::AcceptOlder));
+}
+
+#[test]
+fn a_run_that_is_left_only_in_disk_replicas_is_neither_resumed_nor_replaced() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    train(&world, &["a"], 0);
+    delete(&world, &["a"]);
+    let error = world.open("a", 1).begin(&StartOptions::default()).unwrap_err().chain();
+    assert!(error.contains("was deleted on a, but other disks still have it"), "{error}");
+}
