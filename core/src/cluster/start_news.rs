@@ -32,16 +32,18 @@ impl StartNews {
     }
 
     /// The leader's error, if `rank` is to raise it. A rank that knows the id of its start goes by that. Any
-    /// other rank takes an error that has arrived after `since`, unless that leader gave way to another one.
+    /// other rank takes an error that has arrived after `since`, unless that leader gave way to another one
+    /// that the rank may still join. `is_shut_out`: it has tried that in vain.
     pub(crate) fn take_error(
         &mut self,
         rank: u32,
         id: Option<Id>,
         since: Duration,
+        is_shut_out: bool,
     ) -> Option<Error> {
         let Self::Failed { start, failure, received, raised_by } = self else { return None };
         let error = convert::error(Failure::clone(failure));
-        let may_be_ours = *received >= since && error.kind() != ErrorKind::Fenced;
+        let may_be_ours = *received >= since && (is_shut_out || error.kind() != ErrorKind::Fenced);
         let is_ours = id.map_or(may_be_ours, |id| id == *start);
         (is_ours && raised_by.insert(rank)).then_some(error)
     }

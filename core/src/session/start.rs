@@ -178,12 +178,14 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
                 other => return other,
             }
         }
-        if let Some(e) = leaders_error(storage, begun) {
+        let is_shut_out = refused.is_some() || asking.has_differed();
+        if let Some(e) = leaders_error(storage, begun, is_shut_out) {
             return Err(e);
         }
         if deadline.left(&*storage.clock).is_none() && !leader_waits(storage) {
             // The leader may have failed before this rank began.
-            let earlier = leaders_error(storage, begun.saturating_sub(storage.config.attempt_wait));
+            let since = begun.saturating_sub(storage.config.attempt_wait);
+            let earlier = leaders_error(storage, since, is_shut_out);
             let refused = earlier.or(refused);
             let error = refused.unwrap_or_else(|| no_record(storage, &deadline));
             return Err(if decision == 0 { other_job::explain(storage, error) } else { error });

@@ -51,8 +51,12 @@ fn cut_off(world: &World, node: &str) {
 fn a_second_job_is_refused_on_every_rank_and_the_first_goes_on() {
     let Some(_time) = simulated_time() else { return };
     // The last job meets the replicas of its own ranks on its nodes.
-    let placements =
-        [(&["a"][..], &["c"][..]), (&["a", "b"], &["c", "d"]), (&["a", "b"], &["b", "a"])];
+    let placements = [
+        (&["a"][..], &["c", "d"][..]),
+        (&["a"], &["c"]),
+        (&["a", "b"], &["c", "d"]),
+        (&["a", "b"], &["b", "a"]),
+    ];
     for (nodes, others) in placements {
         let world = World::new(&NODES);
         let first = trained(&world, nodes);

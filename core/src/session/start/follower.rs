@@ -8,7 +8,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{
     KnownReplicas, ParentDurability, Started, check_same,
     fetch::{KnownLocations, places_of},
-    locate_shard,
+    locate_shard, other_job,
 };
 use crate::{
     catalog::{
@@ -45,6 +45,8 @@ pub(super) struct Asking {
     /// An attempt that this rank could not join, and when it tries again.
     refused: Option<(AttemptRef, Duration)>,
     refused_pause: Duration,
+    /// When this rank first found a leader with other settings.
+    differs_since: Option<Duration>,
 }
 
 /// Pause between two tries to join an attempt, at first and at most.
@@ -52,6 +54,11 @@ const JOIN_PAUSE: Duration = Duration::from_millis(20);
 const JOIN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Asking {
+    /// True if a leader had other settings than this rank.
+    pub(super) fn has_differed(&self) -> bool {
+        self.differs_since.is_some()
+    }
+
     /// True if the last try to join this attempt was a moment ago.
     fn is_early(&self, attempt: &AttemptRef, now: Duration) -> bool {
         self.refused.is_some_and(|(refused, next)| refused == *attempt && now < next)
@@ -77,7 +84,20 @@ pub(super) fn join_elsewhere(
     if asking.is_early(&led.record.attempt, storage.clock.monotonic()) {
         return Ok(None);
     }
-    let joined = join(storage, peers, &led);
+    // Without the id of its start, a rank cannot tell its own leader from that of another job. Its own one
+    // refuses the start, or replaces a job that is exiting.
+    let may_be_other =
+        storage.config.attempt_id.is_none() && check_same(storage, &led.record).is_err();
+    if may_be_other {
+        let now = storage.clock.monotonic();
+        if now < *asking.differs_since.get_or_insert(now) + other_job::decided_within(storage) {
+            return Ok(None);
+        }
+    }
+    let joined = join(storage, peers, &led).map_err(|e| match may_be_other {
+        true => other_job::may_be_cause(&e, &led.node),
+        false => e,
+    });
     if !matches!(joined, Ok(Some(_))) {
         asking.refuse(led.record.attempt, storage.clock.monotonic());
     }
@@ -172,10 +192,14 @@ fn is_alive(peers: &Peers, led: &LeaderInfo) -> bool {
     answer.err().is_none_or(|e| e.kind() == ErrorKind::Invalid)
 }
 
-/// The error of this start's leader, if it has failed. `since`: see [`StartNews::take_error`].
-pub(super) fn leaders_error(storage: &RankStorage, since: Duration) -> Option<Error> {
+/// The error of this start's leader, if it has failed. For the arguments, see [`StartNews::take_error`].
+pub(super) fn leaders_error(
+    storage: &RankStorage,
+    since: Duration,
+    is_shut_out: bool,
+) -> Option<Error> {
     let config = &storage.config;
-    with_news(storage, |news| news.take_error(config.rank, config.attempt_id, since))
+    with_news(storage, |news| news.take_error(config.rank, config.attempt_id, since, is_shut_out))
 }
 
 /// Whether the leader has reported that it waits for nodes, and its result is still to come.

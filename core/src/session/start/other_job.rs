@@ -72,6 +72,21 @@ pub(super) fn take_inventory(
     }
 }
 
+/// How long a leader takes to refuse its start, or to see the other job end.
+pub(super) fn decided_within(storage: &RankStorage) -> Duration {
+    let config = &storage.config;
+    (config.lock_wait + REASON_WITHIN).min(config.attempt_wait * 3 / 4)
+}
+
+/// Adds to the error of a rank that the leader on `node` may be that of another job.
+pub(super) fn may_be_cause(error: &Error, node: &str) -> Error {
+    let message = format!(
+        "{}. If the leader on node {node} belongs to another job, give this job a path of its own",
+        error.chain()
+    );
+    Error::Shared { kind: error.kind(), message }
+}
+
 /// The node of another job's leader, the first by name.
 fn other_leader(storage: &RankStorage, peers: &Peers, found: &Inventory) -> Option<String> {
     let leaders = found.live_leaders();
