@@ -262,7 +262,7 @@ impl Persister {
 
     /// The main thread's loop. It returns after this `Persister` was stopped.
     pub(crate) fn run(&self) {
-        let report = |text| self.context.observer.error("disk_failed", None, text);
+        let report = |text| self.disk.report_failure(None, text);
         self.context.run(report, || {
             self.shards.record_failed();
             Ok(match self.turn()? {

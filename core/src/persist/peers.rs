@@ -569,7 +569,12 @@ impl PeerLane {
         }
         let error = not_on_peers(step, why);
         add(&self.context.observer.counters.peer_failed, 1);
-        self.failures.report(&self.context.observer, "peers_failed", step, &error.to_string());
+        self.failures.report(
+            &self.context.observer,
+            "peers_failed",
+            Some(step),
+            &error.to_string(),
+        );
         if let Some(shard) = self.shards.get(step) {
             shard.save.fail(Level::Peer, &error);
         }

@@ -126,15 +126,14 @@ impl LocalSession {
                 (budget, disk_quotas, start, nonce, false, peers)
             }
         };
-        let mut home = Home::open(&config, peers.is_some(), disk_quotas)?;
+        let home = Home::open(&config, peers.is_some(), disk_quotas)?;
         let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
         let ownership = home.lock(&config, &clock)?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;
         home.sweep(&config)?;
-        let (disk, fault) = home.into_tier(&config, &clock);
-        let disk = wrap(disk);
+        let disk = wrap(home.into_tier(&config, &clock));
         let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
         let signal = Arc::new(Notifier::default());
@@ -149,14 +148,6 @@ impl LocalSession {
         );
         pool.adopt()?;
         let observer = EventLog::notifying(signal.clone());
-        if let Some(e) = fault {
-            let text = format!(
-                "this node's disk cannot be written, so checkpoints go only to the other tiers \
-                 until it can: {}",
-                e.chain()
-            );
-            observer.warn("disk_unusable", None, text);
-        }
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
         let context = Arc::new(SessionContext {

@@ -9,16 +9,16 @@ use super::{events::EventLog, notify::locked};
 pub(crate) struct Failures(Mutex<BTreeSet<String>>);
 
 impl Failures {
-    /// Reports that `step` has failed. Only the first failure for a cause is an error in the log. Each later
+    /// Reports a failure. Only the first failure for a cause is an error in the log. Each later
     /// one is still an event, for programs that count them.
-    pub(crate) fn report(&self, log: &EventLog, kind: &'static str, step: u64, text: &str) {
+    pub(crate) fn report(&self, log: &EventLog, kind: &'static str, step: Option<u64>, text: &str) {
         // Errors end with their cause. Numbers in it differ from step to step.
         let cause = text.rsplit(": ").next().unwrap_or(text).replace(char::is_numeric, "");
         if locked(&self.0).insert(cause) {
             let text = format!("{text} (later steps that fail for this reason are not logged)");
-            log.error(kind, Some(step), text);
+            log.error(kind, step, text);
         } else {
-            log.info(kind, Some(step), text);
+            log.info(kind, step, text);
         }
     }
 

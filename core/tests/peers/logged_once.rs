@@ -53,3 +53,22 @@ fn a_broken_disk_is_logged_once_on_each_rank() {
     }
     job.ckpts.iter().for_each(|(_, ckpt)| assert_logged_once(&events(ckpt), "disk_failed"));
 }
+
+#[test]
+fn a_disk_that_is_broken_at_a_restart_is_logged_once() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    disk::set_health(disk::add_common(world.machine("a").disk.path()), Health::ReadOnly);
+    for step in [0, 1] {
+        let job = Job::start(&world, &["a", "b"], 2, 1);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Peer);
+        std::thread::sleep(Duration::from_secs(1));
+        let log = job.ckpts[0].1.observer();
+        let events = std::iter::from_fn(|| log.next(Duration::ZERO).ok()?);
+        let logged =
+            events.filter(|e| e.severity != Severity::Info && e.text.contains("Read-only"));
+        let logged: Vec<_> = logged.map(|event| event.text).collect();
+        assert_eq!(logged.len(), 1, "{logged:?}");
+    }
+}

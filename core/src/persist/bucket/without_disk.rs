@@ -50,7 +50,7 @@ impl BucketLane {
     pub(super) fn report_failure(&self, step: u64, error: &Error) {
         let (log, text) = (&self.context.observer, error.to_string());
         match self.is_not_on_disk(step) {
-            true => self.failures.report(log, "object_failed", step, &text),
+            true => self.failures.report(log, "object_failed", Some(step), &text),
             false => log.error("object_failed", Some(step), text),
         }
     }

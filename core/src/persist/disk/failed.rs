@@ -45,18 +45,22 @@ impl DiskLane {
     pub(super) fn fail_save(&self, step: u64, why: &str) {
         let why = format!("the copy to disk failed: {why}");
         let error = Error::Skipped { step: Step(step), why };
-        let (log, text) = (&self.context.observer, error.to_string());
-        match self.bucket.is_some() || self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)
-        {
-            true => self.failures.report(log, "disk_failed", step, &text),
-            false => log.error("disk_failed", Some(step), text),
-        }
+        self.report_failure(Some(step), error.to_string());
         add(&self.context.observer.counters.saves_failed, 1);
         let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
         match self.shards.lock().take_for_disk(step) {
             Some(save) if goes_on => save.fail_on_disk_only(&error),
             Some(save) => save.fail(Level::Disk, &error),
             None => {}
+        }
+    }
+
+    /// Reports a failure of the disk.
+    pub(in crate::persist) fn report_failure(&self, step: Option<u64>, text: String) {
+        let has_replicas = self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0);
+        match has_replicas || self.bucket.is_some() {
+            true => self.failures.report(&self.context.observer, "disk_failed", step, &text),
+            false => self.context.observer.error("disk_failed", step, text),
         }
     }
 

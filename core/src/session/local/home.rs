@@ -11,7 +11,7 @@ use std::{fs, sync::Arc};
 
 use crate::{
     config::{Config, node_disk::bytes_to_leave},
-    error::{Context, Error, Result},
+    error::{Context, Result},
     ids::Rank,
     tier::{
         Tier,
@@ -32,8 +32,6 @@ pub(super) struct Home {
     has_fallback: bool,
     /// The job can do without this disk.
     is_optional: bool,
-    /// Why the disk cannot be written, if it cannot.
-    fault: Option<Error>,
 }
 
 impl Home {
@@ -42,10 +40,8 @@ impl Home {
         let root = config.home();
         let has_fallback = has_peers && !config.is_bucket_only();
         let is_optional = has_fallback && (config.replicas != Some(0) || config.bucket.is_some());
-        let mut home =
-            Self { disk: DiskTier::reader(&root), has_fallback, is_optional, fault: None };
-        home.tolerate(DiskTier::open(&root))?;
-        if home.fault.is_some() {
+        let home = Self { disk: DiskTier::reader(&root), has_fallback, is_optional };
+        if home.tolerate(DiskTier::open(&root))?.is_none() {
             // A read-only disk gives the same error to a user who may not enter the directory.
             match fs::read_dir(&root) {
                 Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -57,19 +53,16 @@ impl Home {
         Ok(Self { disk: home.disk.leaving(bytes_to_leave(&root)?).within(quotas), ..home })
     }
 
-    /// `None` in place of an error that the job can live with.
-    fn tolerate<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+    /// `None` in place of an error that the job can live with. The first step that fails on disk logs it.
+    fn tolerate<T>(&self, result: Result<T>) -> Result<Option<T>> {
         match result {
-            Err(e) if self.is_optional && is_broken(&e) => {
-                self.fault.get_or_insert(e);
-                Ok(None)
-            }
+            Err(e) if self.is_optional && is_broken(&e) => Ok(None),
             other => other.map(Some),
         }
     }
 
     /// Takes the rank's lock.
-    pub(super) fn lock(&mut self, config: &Config, clock: &SharedClock) -> Result<Ownership> {
+    pub(super) fn lock(&self, config: &Config, clock: &SharedClock) -> Result<Ownership> {
         let (rank, wait) = (Rank(config.rank), config.lock_wait);
         let what = format!("{rank} of {}", config.destination.display());
         let on_disk = Ownership::take_over(&rank_lock(&config.home(), rank), &what, wait, &**clock);
@@ -79,20 +72,16 @@ impl Home {
     }
 
     /// Deletes what earlier processes of the rank have left half written. The caller has the rank's lock.
-    pub(super) fn sweep(&mut self, config: &Config) -> Result<()> {
+    pub(super) fn sweep(&self, config: &Config) -> Result<()> {
         self.tolerate(self.disk.sweep(Rank(config.rank), true)).map(drop)
     }
 
-    /// The disk tier, and why it cannot be written now, if it cannot.
-    pub(super) fn into_tier(
-        self,
-        config: &Config,
-        clock: &SharedClock,
-    ) -> (Arc<dyn Tier>, Option<Error>) {
+    /// The disk tier.
+    pub(super) fn into_tier(self, config: &Config, clock: &SharedClock) -> Arc<dyn Tier> {
         let disk = RetryTier::new(self.disk, clock.clone());
         match self.has_fallback {
-            true => (Arc::new(FallbackTier::new(disk, &config.ram_dir())), self.fault),
-            false => (Arc::new(disk), self.fault),
+            true => Arc::new(FallbackTier::new(disk, &config.ram_dir())),
+            false => Arc::new(disk),
         }
     }
 }
