@@ -106,6 +106,20 @@ def test_trainable_only_model_is_not_skipped(run: Path) -> None:
     assert caught.value.differences == [f"{path}: not in the source" for path in HEAD]
 
 
+@pytest.mark.parametrize("kind", ["file", "run"])
+def test_frozen_base_that_the_script_has_not_loaded_is_an_error(run, kind):
+    source = written(run, net(1, 4).state_dict())
+    if kind == "run":
+        save(source := run.with_name("base"), {"model": net(1, 4)})
+    model = net(2, 4)
+    model["body"].bfloat16().requires_grad_(False)
+    with pytest.raises(tierkeep.MismatchError, match="model/body.weight, model/body.bias: frozen"):
+        begin(run, training_state(model, trainable_only=True), source)
+    model["body"].load_state_dict(net(1, 4)["body"].state_dict())
+    begin(run, training_state(model, trainable_only=True), source)
+    assert torch.equal(model["head"].weight, net(1, 4)["head"].weight)
+
+
 class Average:
     def __init__(self, seed):
         self.model = net(seed)

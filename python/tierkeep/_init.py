@@ -77,10 +77,14 @@ class Origin:
             if not wanted and not plan.casts:
                 raise _nothing(source, weights)
             missing = plan.missing(state)
-            if skipped := plan.skipped_objects(state):
-                if strict:
-                    raise _unsupported(skipped)
-                logger.warning("%s", _unsupported(skipped))
+            for paths, error_for in (
+                (plan.skipped_objects(state), _unsupported),
+                (_unloaded_frozen(source, state, rename, plan.include.patterns), _frozen),
+            ):
+                if paths and strict:
+                    raise error_for(paths)
+                if paths:
+                    logger.warning("%s", error_for(paths))
             if missing and strict:
                 raise _incomplete(missing, plan.unused())
             if isinstance(source, _Shards | Weights):
@@ -265,6 +269,39 @@ def _weights(state: Any) -> Iterator[tuple[Keys, Any]]:
                 yield (*keys, name), value
 
 
+def _unloaded_frozen(
+    source: Source, state: Any, rename: _rename.Rename | None, patterns: list[str] | None
+) -> list[str]:
+    """The paths of the frozen tensors that `trainable_only` leaves out, and that have other values
+    in the source. Filling them would not help, because a resumed run does not read the source.
+    """
+    include = Include(patterns)
+    frozen = {
+        join_path((*keys, name)): value
+        for keys, live in _places(state, ())
+        if isinstance(live, Trained)
+        for name, value in _torch.module_state(live.model).items()
+        if name in live.frozen and any(include((*keys, name)[:end]) for end in range(len(keys) + 2))
+    }
+    if not frozen:
+        return []
+    names, differ = _names(source, frozen, state, rename), []
+    for path, live in frozen.items():
+        name = names.get(path)
+        if name is None or name not in source.tensors:
+            continue
+        dtype, shape = source.tensors[name]
+        # Quantized weights have another shape or dtype, and cannot be compared.
+        if shape != tuple(live.shape) or 0 in shape or not live.is_floating_point():
+            continue
+        saved = empty("torch", dtype, shape, (name,))
+        source.read([[(key_of(_markers.Tensor(name, "torch", False), shape), saved)]])
+        whole = live.full_tensor() if hasattr(live, "full_tensor") else live
+        if not saved.to(live.dtype).float().equal(whole.detach().cpu().float()):
+            differ.append(path)
+    return differ
+
+
 def _identity(live: Any, keys: Keys) -> Hashable:
     """A value that is equal for tied tensors, also if `state_dict` has detached them."""
     if not _torch.is_lazy(live):
@@ -350,6 +387,16 @@ def _unsupported(paths: Sequence[str]) -> MismatchError:
         "initial weights. Load such an object yourself if restore() returns None, as from "
         "tierkeep.load(source), and pass restore(state, strict=False)",
         [f"{path}: not filled by init_from" for path in paths],
+    )
+
+
+def _frozen(paths: Sequence[str]) -> MismatchError:
+    return MismatchError(
+        f"{_some(paths)}: frozen, and the source has other values. With trainable_only=True, "
+        "init_from does not fill frozen parameters, because checkpoints leave them out. Load the "
+        "base model in the script at every start. If it differs on purpose, pass "
+        "restore(state, strict=False)",
+        [f"{path}: frozen, and not the source's values" for path in paths],
     )
 
 
