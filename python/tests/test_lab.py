@@ -27,7 +27,7 @@ KILLS = int(os.environ.get("TIERKEEP_NODE_KILLS", "4"))
 # Fewer by default where a node hangs, because the leader may wait 10 s for it.
 HANGS = int(os.environ.get("TIERKEEP_NODE_KILLS", "2"))
 PARTITION_SECONDS = float(os.environ.get("TIERKEEP_PARTITION_SECONDS", "5"))
-SEED = int(os.environ.get("TIERKEEP_KILL_SEED") or seeds.SEED)
+SEED = seeds.SEED
 SMALL = 150_000  # Numbers of a rank in trials that run often: 1.2 MB.
 
 
@@ -40,7 +40,7 @@ class Kills:
     """Strikes the nodes of a job at random moments, and checks each start after that."""
 
     def __init__(self, job: Job) -> None:
-        print(f"TIERKEEP_KILL_SEED={SEED}")
+        print(f"TIERKEEP_TEST_SEED={SEED}")
         self.job = job
         self.rng = random.Random(SEED)
         self.truth = Truth(job.world, SMALL)
