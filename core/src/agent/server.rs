@@ -26,6 +26,7 @@ mod notify;
 mod other_ranks;
 mod peers;
 mod process;
+mod ram;
 mod rank;
 mod rank_slot;
 mod recover;
@@ -52,6 +53,7 @@ use self::{
     connection::Connection,
     peers::PeerService,
     process::{Peer, Who},
+    ram::RamManager,
     rank::HostedRank,
     rank_slot::RankEntry,
     shares::RunsInRam,
@@ -111,7 +113,7 @@ pub struct Settings {
     pub trainers_max: usize,
     /// When a trainer has been gone for this long, its rank's newest checkpoint goes to disk, whatever
     /// the schedule says. After that the memory is freed, and so are replicas and parity of
-    /// checkpoints that are on disk.
+    /// checkpoints that are on disk. A request that does not fit the budget does not wait for this.
     pub idle: Duration,
 }
 
@@ -128,6 +130,7 @@ pub struct AgentServer {
     ending: AtomicBool,
     /// Why this node is about to go away, if it is.
     leaving: Mutex<Option<String>>,
+    without_leader: Mutex<Vec<recover::WithoutLeader>>,
 }
 
 /// What the service for trainers and the service for peers share.
@@ -140,8 +143,9 @@ struct NodeState {
     clock: SystemClock,
     rank_entries: Mutex<HashMap<(PathBuf, u32), Arc<RankEntry>>>,
     changed: Notifier,
-    /// The runs whose replicas and parity are freed after their jobs.
-    tracked_runs: self::peers::expiry::TrackedRuns,
+    ram: RamManager,
+    /// Set once live trainers have had time to reconnect, and the other ranks are being recovered.
+    has_recovered: AtomicBool,
     cluster: Arc<ClusterState>,
     disk_replicas: DiskReplicas,
     /// The agents of other nodes, if there are any.
@@ -198,7 +202,8 @@ impl AgentServer {
             clock: SystemClock,
             rank_entries: Mutex::default(),
             changed: Notifier::default(),
-            tracked_runs: Mutex::default(),
+            ram: RamManager::default(),
+            has_recovered: AtomicBool::new(false),
             cluster: Arc::default(),
             disk_replicas: DiskReplicas::default(),
             network: OnceLock::new(),
@@ -213,7 +218,9 @@ impl AgentServer {
             open: Mutex::default(),
             ending: AtomicBool::new(false),
             leaving: Mutex::default(),
+            without_leader: Mutex::default(),
         };
+        host.node.ram.attach(&host.peer_service);
         Ok((Arc::new(host), listener))
     }
 
@@ -299,7 +306,8 @@ impl AgentServer {
         }
         let Who { uid, gid, groups } = who.clone();
         let site = RunLocation { destination: config.destination.clone(), uid, gid, groups };
-        let (budget, disk_quotas) = (self.node.budget(&site)?, self.node.disk_quotas(&site));
+        self.node.ram.touch(&self.node, &site);
+        let (budget, disk_quotas) = (self.node.budget(&site, true)?, self.node.disk_quotas(&site));
         let disk_replicas = self.node.disk_replicas_of(&site);
         let peers = self.node.network.get().map(|network| Peers {
             network: network.clone(),
@@ -419,6 +427,10 @@ impl NodeState {
     fn rank_entry(&self, config: &Config) -> Arc<RankEntry> {
         let real = crate::config::real(&config.destination);
         locked(&self.rank_entries).entry((real, config.rank)).or_default().clone()
+    }
+
+    fn entry_at(&self, place: &(PathBuf, u32)) -> Option<Arc<RankEntry>> {
+        locked(&self.rank_entries).get(place).cloned()
     }
 
     /// All ranks. While another thread opens or closes a rank, this returns the rank as it was before.

@@ -35,9 +35,9 @@ use super::{
     unexpected_answer, wire_key,
 };
 use crate::{
-    catalog::availability::check_in,
+    catalog::{availability::check_in, nodes::ROSTER},
     error::{Error, ErrorKind, Result},
-    format::paths::CheckpointKey,
+    format::paths::{AttemptDir, CheckpointKey},
     ids::Rank,
     tier::{CheckedShards, TierKind},
 };
@@ -49,6 +49,9 @@ const HOLDERS_MAX: usize = 16;
 /// An agent lists this name among the files of its RAM if the run's directory was deleted on its node. There
 /// is no such file, and older agents ignore the name.
 pub(crate) const DELETED: &str = "_roster/deleted";
+
+/// The same if no rank of the run has a live trainer on its node.
+pub(crate) const NO_TRAINER: &str = "_roster/no-trainer";
 
 /// What other nodes have of a run.
 #[derive(Debug)]
@@ -199,10 +202,44 @@ impl Inventory {
         &self.nodes
     }
 
-    /// Whether no node has the run's directory, and one has seen that it was deleted. The absence proves
+    /// Whether no disk has the run's records, and a node has seen that it was deleted. The absence proves
     /// nothing by itself: a disk may have failed, or a node may have been replaced.
     pub(crate) fn is_deleted(&self) -> bool {
-        self.disk.records.is_empty() && self.ram.files.contains_key(DELETED)
+        let has_none = self.disk.records.keys().all(Vec::is_empty);
+        self.ram.files.contains_key(DELETED) && (has_none || self.has_only_leftovers())
+    }
+
+    /// Whether the newest attempt was deleted on all its nodes, and no disk has a shard. A holder of disk
+    /// replicas may have written the records again while the run was deleted.
+    fn has_only_leftovers(&self) -> bool {
+        let Some(newest) = self.newest_attempt() else { return false };
+        let is_newest = |dir: &str| AttemptDir::parse(dir).is_some_and(|dir| dir.number == newest);
+        self.deletions().iter().any(|(attempt, _)| is_newest(attempt))
+            && !self.disk.files.contains_key(&format!("{ROSTER}/{newest:08}.json"))
+            && self.disk.checkpoints.values().all(|found| found.shards.is_empty())
+    }
+
+    /// Whether `node` has listed this small file in its RAM.
+    pub(crate) fn has_file(&self, node: &str, name: &str) -> bool {
+        self.ram.files.get(name).is_some_and(|all| all.iter().any(|at| self.nodes[*at] == node))
+    }
+
+    /// Whether `node` has any shard of `rank` in RAM.
+    pub(crate) fn has_in_ram(&self, node: &str, rank: Rank) -> bool {
+        let holders = self.ram.checkpoints.values().filter_map(|found| found.shards.get(&rank));
+        holders.flatten().any(|at| self.nodes[*at] == node)
+    }
+
+    /// The nodes that have this shard in RAM, or on a disk where its checkpoint is sealed and not deleted.
+    pub(crate) fn copies_of(&self, key: &CheckpointKey, rank: Rank) -> Vec<(&str, TierKind)> {
+        let mut copies = Vec::new();
+        for kind in [TierKind::Ram, TierKind::Disk] {
+            let found = self.contents(kind).checkpoints.get(key);
+            let found = found.filter(|at| kind == TierKind::Ram || (at.sealed && !at.deleted));
+            let nodes = found.and_then(|found| found.shards.get(&rank)).into_iter().flatten();
+            copies.extend(nodes.map(|at| (self.nodes[*at].as_str(), kind)));
+        }
+        copies
     }
 
     /// For each rank, the nodes that have a shard of it in RAM.

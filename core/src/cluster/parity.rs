@@ -22,7 +22,7 @@
 pub(crate) mod build;
 pub(crate) mod rebuild;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -143,6 +143,25 @@ pub(crate) fn held(ram: &dyn Tier) -> Result<Vec<CheckpointKey>> {
     let mut keys: Vec<_> = ram.list(PARITY)?.iter().filter_map(|file| key_of(&file.name)).collect();
     keys.dedup();
     Ok(keys)
+}
+
+/// Each parity that this node has in `ram`, whose directory is `dir`, in the order in which they were made.
+pub(crate) fn stems(ram: &dyn Tier, dir: &Path) -> Result<Vec<(CheckpointKey, Stem)>> {
+    let layout = |name: &str| {
+        let stem = Stem(format!("{PARITY}/{}", name.strip_suffix(".json")?));
+        let made = std::fs::symlink_metadata(dir.join(stem.layout())).ok()?.modified().ok()?;
+        Some((made, key_of(name)?, stem))
+    };
+    let mut all: Vec<_> = ram.list(PARITY)?.iter().filter_map(|file| layout(&file.name)).collect();
+    all.sort();
+    Ok(all.into_iter().map(|(_, key, stem)| (key, stem)).collect())
+}
+
+/// Deletes the files of one parity, its layout last.
+pub(crate) fn free_stem(ram: &dyn Tier, stem: &Stem) -> Result<()> {
+    let names = ram.list(PARITY)?.into_iter().map(|file| format!("{PARITY}/{}", file.name));
+    let rest = names.filter(|name| name.starts_with(&stem.0) && *name != stem.layout());
+    rest.chain([stem.layout()]).try_for_each(|name| ram.delete(&name))
 }
 
 /// Deletes this node's parity of the checkpoints that `may_go` names.

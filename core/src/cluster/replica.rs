@@ -7,8 +7,7 @@
 //! # Invariants
 //!
 //! - An acknowledged replica is deleted only after its owner has said that it is not needed any more, or
-//!   after its job has ended and left a checkpoint that makes it unnecessary
-//!   (`agent::server::peers::expiry`).
+//!   after its job has ended or restarted, by the eviction order (`agent::server::ram`).
 //! - This node holds no replicas for a rank that it runs itself. Either the rank's session or a
 //!   [`ReplicaStore`] has the slots, never both.
 
@@ -62,6 +61,8 @@ pub(crate) struct ReplicaStore {
     arriving: Mutex<Vec<Weak<IncomingShard>>>,
     /// The owner that the note beside the slots names.
     noted: Mutex<Option<ReplicaOwner>>,
+    /// The node from which a shard was prefetched.
+    fetched_from: Mutex<Option<String>>,
 }
 
 /// The answer to an offer.
@@ -86,8 +87,8 @@ impl ReplicaStore {
         let pool = SlotPool::new(ram.clone(), ram_dir, rank, SLOTS, budget, signal, false);
         pool.adopt()?;
         let (over, owner, noted) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let arriving = Mutex::default();
-        Ok(Self { pool, ram, destination, rank, store, over, owner, noted, arriving })
+        let (arriving, fetched_from) = Default::default();
+        Ok(Self { pool, ram, destination, rank, store, over, owner, noted, arriving, fetched_from })
     }
 
     /// Called when the rank itself starts on this node. From then on, nothing here touches its slots.
@@ -114,6 +115,16 @@ impl ReplicaStore {
     /// The owner of the replicas, if it is known.
     pub(crate) fn owner(&self) -> Option<ReplicaOwner> {
         locked(&self.owner).clone()
+    }
+
+    /// The node that the shards came from, if it is known.
+    pub(crate) fn source(&self) -> Option<String> {
+        self.owner().map(|owner| owner.node).or_else(|| locked(&self.fetched_from).clone())
+    }
+
+    /// Notes where a prefetched shard came from.
+    pub(crate) fn fetched_from(&self, node: &str) {
+        *locked(&self.fetched_from) = Some(node.into());
     }
 
     /// Sets the owner that an earlier agent has noted, unless an offer has already named one.
@@ -250,13 +261,31 @@ impl ReplicaStore {
         Ok(self.pool.holds().is_empty())
     }
 
-    /// Frees all memory, unless there is a replica that `unneeded` does not name, or the rank runs here now.
-    pub(crate) fn free(&self, unneeded: &[CheckpointKey]) -> Result<()> {
-        let Ok(_changing) = self.changing() else { return Ok(()) };
-        if self.pool.holds().iter().all(|key| unneeded.contains(key)) {
+    /// Locks the slots, unless that means waiting: the offer that has them may itself wait for memory.
+    fn try_changing(&self) -> Option<MutexGuard<'_, bool>> {
+        self.over.try_lock().ok().filter(|over| !**over)
+    }
+
+    /// Frees the slot of `key`, or the empty slots. Does nothing if the store is in use, or if an offer has
+    /// named another owner than `owner`. True if memory was freed.
+    pub(crate) fn evict(
+        &self,
+        key: Option<&CheckpointKey>,
+        owner: Option<&ReplicaOwner>,
+    ) -> Result<bool> {
+        let Some(_changing) = self.try_changing().filter(|_| self.owner().as_ref() == owner) else {
+            return Ok(false);
+        };
+        let is_freed = self.pool.give_back_if(|held| held == key)?;
+        if self.pool.holds().is_empty() {
             self.give_back()?;
         }
-        Ok(())
+        Ok(is_freed)
+    }
+
+    /// Takes over shards of the rank that were written beside the slots.
+    pub(crate) fn adopt_again(&self) -> Result<()> {
+        self.try_changing().map_or(Ok(()), |_changing| self.pool.adopt_again())
     }
 
     fn give_back(&self) -> Result<()> {

@@ -205,6 +205,11 @@ pub struct IncomingShard {
 }
 
 impl IncomingShard {
+    /// The slot's file.
+    pub(crate) fn file(&self) -> &std::fs::File {
+        self.slot.file()
+    }
+
     /// Receives into `filling`, whose file has the payload's length. If the slot is filled `often`, it is
     /// mapped. For a single use, mapping costs as much as it saves.
     pub(crate) fn new(

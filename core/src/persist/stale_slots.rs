@@ -130,7 +130,7 @@ fn strangers(ram: &dyn Tier, config: &Config) -> Result<BTreeSet<Rank>> {
 }
 
 /// Ranks that have files in this node's RAM.
-fn ranks_in(ram: &dyn Tier) -> Result<BTreeSet<Rank>> {
+pub(crate) fn ranks_in(ram: &dyn Tier) -> Result<BTreeSet<Rank>> {
     let mut ranks = BTreeSet::new();
     for found in survey(&[ram])? {
         for listing in &found.listings {

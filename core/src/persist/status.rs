@@ -30,6 +30,11 @@ impl Persister {
             || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
     }
 
+    /// True until the trainer has read the checkpoint that it resumes from.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.context.resuming.is_reading()
+    }
+
     /// The trainer has read the checkpoint that it resumes from, or will not read it.
     pub(crate) fn was_read(&self) {
         if self.context.resuming.end() {

@@ -58,6 +58,30 @@ impl Origin {
         above.is_some_and(|dir| fs::metadata(dir).is_ok_and(|meta| meta.dev() == self.parent.0))
     }
 
+    /// Whether the run of the RAM directory `dir` was deleted on this node since its last rank started. A
+    /// copy to disk that was still running may have created its directory again.
+    pub(crate) fn was_deleted(dir: &Path) -> bool {
+        Self::read(dir).is_some_and(|origin| origin.is_deleted() || origin.was_replaced(dir))
+    }
+
+    /// True if the run's directory is younger than the record in `dir`, on the same file system.
+    fn was_replaced(&self, dir: &Path) -> bool {
+        let created = fs::metadata(&self.destination).ok().filter(|at| at.dev() == self.parent.0);
+        let recorded = fs::symlink_metadata(dir.join(ORIGIN)).and_then(|link| link.modified());
+        let times = created.and_then(|at| at.created().ok()).zip(recorded.ok());
+        times.is_some_and(|(created, recorded)| created > recorded)
+    }
+
+    /// Names the run of `dir` on a node where no rank has started, unless there is a record.
+    pub(crate) fn name(dir: &Path, destination: &Path) -> Result<()> {
+        let (mut text, link) = (OsString::from("0:0:"), dir.join(ORIGIN));
+        text.push(destination);
+        match symlink(text, &link) {
+            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+            other => other.at("create", &link),
+        }
+    }
+
     /// Writes the record. Called when a rank starts.
     pub(crate) fn write(config: &Config) -> Result<()> {
         let (dir, destination) = (config.ram_dir(), config.destination.clone());
@@ -69,7 +93,7 @@ impl Origin {
             _ => (0, 0),
         };
         let origin = Self { parent, destination };
-        if Self::read(&dir).as_ref() == Some(&origin) {
+        if Self::read(&dir).as_ref() == Some(&origin) && !origin.was_replaced(&dir) {
             return Ok(());
         }
         let mut text = OsString::from(format!("{}:{}:", origin.parent.0, origin.parent.1));

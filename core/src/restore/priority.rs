@@ -68,6 +68,10 @@ impl Resuming {
             && clock.monotonic().saturating_sub(self.begun) < limit
     }
 
+    pub(crate) fn is_reading(&self) -> bool {
+        self.is_reading.load(Ordering::Acquire)
+    }
+
     /// The trainer has read the checkpoint, or will not read it. False if that was known.
     pub(crate) fn end(&self) -> bool {
         self.is_reading.swap(false, Ordering::AcqRel)

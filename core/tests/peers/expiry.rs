@@ -23,7 +23,7 @@ const THREE: [&str; 3] = ["a", "b", "c"];
 /// Room for five shards. A job needs four, and has its own two slots before its second replica is refused.
 const ONE_JOB: u64 = 22 << 20;
 
-fn until(what: &str, mut is_true: impl FnMut() -> bool) {
+pub(super) fn until(what: &str, mut is_true: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_true() {
         assert!(begun.elapsed() < Duration::from_secs(60), "timed out waiting until {what}");

@@ -6,6 +6,7 @@ mod broken_disk;
 mod bucket;
 mod deleted;
 mod disk_replicas;
+mod eviction;
 mod expiry;
 mod failing;
 mod found_by_seeds;

@@ -1,5 +1,5 @@
-//! Maintains ranks without a trainer. The trainer died unnoticed, or has been gone for so long that the
-//! memory is freed.
+//! The agent's periodic work. It also ends the sessions of ranks without a trainer, once they have nothing
+//! left to do. When their memory is freed before that, `ram` decides.
 //!
 //! # Invariants
 //!
@@ -8,9 +8,14 @@
 //! - If a new trainer takes a rank and starts no attempt, the rank goes back to the trainer before it,
 //!   whose attempt continues.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
 
-use super::{AgentServer, LEFT_AFTER, ROUND, rank::HostedRank, rank_slot::RankEntry};
+use super::{
+    AgentServer, LEFT_AFTER, ROUND, ram::RamManager, rank::HostedRank, rank_slot::RankEntry,
+};
 use crate::{
     session::CloseMode,
     util::clock::{Clock, Deadline},
@@ -20,21 +25,23 @@ impl AgentServer {
     /// Maintains all ranks until the agent stops.
     pub(super) fn maintain(self: &Arc<Self>) {
         self.peer_service.recover_replicas();
-        self.peer_service.recover_parity();
+        RamManager::recover(&self.peer_service);
         let mut worked = true;
         let mut grace = Some(Deadline::after(&self.clock, LEFT_AFTER));
         while !self.is_ending() {
             let seen = self.node.changed.seen();
+            if grace.is_none() {
+                self.node.has_recovered.store(true, Ordering::Release);
+                self.node.ram.check_idle_runs(&self.peer_service);
+            }
             if grace.take_if(|grace| grace.left(&self.clock).is_none()).is_some() {
                 self.recover_ranks();
             }
+            self.recover_led_ranks();
             self.peer_service.end_transfers();
             self.peer_service.repair_ranks();
             self.node.check_disk_replicas();
             self.take_leave();
-            if grace.is_none() {
-                self.peer_service.expire_runs();
-            }
             // Sealing reads the manifests of all ranks. Return the memory for that to the system.
             let works = self.node.hosted_ranks().iter().any(|hosted| hosted.is_busy());
             let due = works || worked;
@@ -42,9 +49,9 @@ impl AgentServer {
             worked = works || (due && !done);
             for (place, rank_entry) in self.node.rank_entries() {
                 let Some(hosted) = rank_entry.seen() else { continue };
-                let idle = self.node.settings.idle;
-                let cares = hosted.is_done(&self.clock, idle) || hosted.may_rest(&self.clock, idle);
-                if hosted.has_lost_trainer(&self.clock) || cares {
+                if hosted.has_lost_trainer(&self.clock)
+                    || hosted.is_done(&self.clock, self.node.settings.idle)
+                {
                     let host = self.clone();
                     let care = move || host.retire_or_recover(&place, &rank_entry, &hosted);
                     let thread = std::thread::Builder::new().name("tierkeep-care".into());
@@ -57,7 +64,7 @@ impl AgentServer {
         }
     }
 
-    /// Frees the memory of a rank without a trainer, or recovers its earlier attempt. Needs a thread of
+    /// Ends the session of a rank without a trainer, or recovers its earlier attempt. Needs a thread of
     /// its own, because it acts as the rank's user, and the disk may hang.
     fn retire_or_recover(
         self: &Arc<Self>,
@@ -75,9 +82,6 @@ impl AgentServer {
             return;
         }
         hosted.check_trainer(&self.clock);
-        if hosted.may_rest(&self.clock, self.node.settings.idle) {
-            hosted.rest();
-        }
         if !hosted.is_done(&self.clock, self.node.settings.idle) {
             return;
         }

@@ -8,7 +8,6 @@
 //! - A request that is repeated, because its answer was lost, has its effect only once.
 
 mod disk_replicas;
-pub(crate) mod expiry;
 mod inventory;
 mod joins;
 pub(crate) mod leader;
@@ -21,6 +20,7 @@ pub(crate) mod replicas;
 use std::{
     collections::{HashMap, HashSet},
     ops::Deref,
+    os::unix::fs::MetadataExt,
     path::PathBuf,
     sync::{Arc, Mutex, atomic::AtomicU64},
     time::Duration,
@@ -54,6 +54,9 @@ use crate::{
 
 /// A transfer ends after nobody has continued it for this long.
 const TICKET_FOR: Duration = Duration::from_secs(60);
+
+/// The same for a shard that arrives for a job that has ended or restarted, if its memory is needed.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// How many transfers may be open. A transfer into this node also needs a slot.
 const TICKETS_MAX: usize = 1024;
@@ -299,6 +302,26 @@ impl PeerService {
         drop(old);
     }
 
+    /// Ends transfers into the store at `place` that nobody continues.
+    pub(super) fn end_stalled_arrivals(&self, place: &(PathBuf, u32)) {
+        let now = self.clock.monotonic();
+        locked(&self.transfers).open.retain(|_, (transfer, used)| {
+            let is_arrival = matches!(transfer, Transfer::In { place: at, .. } if at == place);
+            !is_arrival || now.saturating_sub(*used) < STALLED_AFTER
+        });
+    }
+
+    /// Closes evicted files, because their memory is free only then. A reader goes on with another copy.
+    pub(super) fn end_transfers_of_deleted_files(&self) {
+        locked(&self.transfers).open.retain(|_, (transfer, _)| {
+            let file = match transfer {
+                Transfer::In { incoming, .. } => Some(incoming.file()),
+                Transfer::Out(outgoing) => outgoing.in_memory(),
+            };
+            !file.is_some_and(|file| file.metadata().is_ok_and(|meta| meta.nlink() == 0))
+        });
+    }
+
     fn offer(&self, site: &RunLocation, from: String, offer: wire::Offer) -> Result<Answer> {
         let (key, rank) = (key_of(offer.key.as_ref())?, Rank(offer.rank));
         let keep: Vec<CheckpointKey> =
@@ -442,7 +465,8 @@ impl PeerService {
     /// find out the run's lineage.
     fn keep_records(&self, site: &RunLocation, records: wire::Records) -> Result<Answer> {
         let ram_dir = self.ram_dir(site);
-        let budget = self.budget(site)?;
+        self.ram.touch(self, site);
+        let budget = self.budget(site, false)?;
         let ram = MemoryTier::open(&ram_dir, budget)?;
         for bytes in &records.records {
             let record = convert::record_of(bytes)?;

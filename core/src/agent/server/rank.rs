@@ -318,32 +318,21 @@ impl HostedRank {
     pub(super) fn is_done(&self, clock: &dyn Clock, idle: Duration) -> bool {
         let Some(gone) = self.gone_for(clock) else { return false };
         let Some((_, persister)) = self.session.running() else { return true };
-        if gone < idle && !self.is_left() {
+        if self.is_left() {
+            persister.flush_now(); // The last step may not have been due for disk.
+        } else if gone < idle {
             return false;
         }
-        // Some steps were never due for disk. Nobody will save a newer one, so the newest goes there
-        // now.
-        persister.flush_now();
         let carried = !persister.is_carrying() && (persister.is_durable() || persister.is_fenced());
         carried && (persister.is_fenced() || !persister.is_sending())
     }
 
-    /// True if only an upload to the bucket keeps the session from its end. The upload reads from disk,
-    /// so the memory can be freed in the meantime.
-    pub(super) fn may_rest(&self, clock: &dyn Clock, idle: Duration) -> bool {
-        let Some(gone) = self.gone_for(clock) else { return false };
+    /// True if the newest step is durable, and nothing is copied from the slots to disk. An upload to the
+    /// bucket may go on, because it reads from disk.
+    pub(super) fn may_free_slots(&self) -> bool {
         let Some((_, persister)) = self.session.running() else { return false };
-        let has_memory = self.session.storage.pool.bytes() > 0;
-        let carried = !persister.is_carrying() && persister.is_durable();
-        gone >= idle && has_memory && carried && persister.is_sending()
-    }
-
-    /// Frees the memory. The caller has locked the `RankEntry`, so nobody takes the rank at the same
-    /// time.
-    pub(super) fn rest(&self) {
-        if let Err(e) = self.session.storage.pool.give_back() {
-            tracing::warn!("{}: could not free the memory: {}", self.name(), e.chain());
-        }
+        let reads_slots = self.session.storage.config.is_bucket_only() && persister.is_sending();
+        !persister.is_carrying() && persister.is_durable() && !reads_slots
     }
 
     /// True while a checkpoint is being written to disk, or is about to be.

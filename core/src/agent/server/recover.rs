@@ -15,7 +15,7 @@ use std::{
     io::{self, Read},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -31,9 +31,10 @@ use super::{
 use crate::{
     agent::protocol::convert,
     catalog::attempt::{self, Attempts},
+    cluster::RunLocation,
     error::{Context, Error, Result},
-    ids::Rank,
-    util::files::write_note,
+    ids::{AttemptRef, Rank},
+    util::{files::write_note, notify::locked},
 };
 
 const DIR: &str = "_agent";
@@ -43,6 +44,16 @@ const BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn name(rank: u32) -> String {
     format!("{DIR}/{rank:06}")
+}
+
+/// A rank that could not be recovered, because the agent of its leader was not back yet.
+#[derive(Debug)]
+pub(super) struct WithoutLeader {
+    file: PathBuf,
+    /// The run's real directory.
+    dir: PathBuf,
+    uid: u32,
+    attempt: AttemptRef,
 }
 
 impl HostedRank {
@@ -76,6 +87,26 @@ impl HostedRank {
 }
 
 impl NodeState {
+    /// Whether a trainer of an earlier agent may still come back for this rank.
+    pub(super) fn may_reconnect(&self, site: &RunLocation, rank: Rank) -> bool {
+        let Ok(bytes) = read_words(&self.ram_dir(site).join(name(rank.0))) else { return false };
+        let is_alive =
+            |kept: wire::Kept| Peer::still_there(kept.pid, kept.started, Who::own()).is_some();
+        !self.has_recovered.load(Ordering::Acquire)
+            || wire::Kept::decode(&*bytes).is_ok_and(is_alive)
+    }
+
+    /// Whether some rank of the run has a trainer on this node, or may have one that reconnects.
+    pub(super) fn may_have_trainer(&self, site: &RunLocation) -> bool {
+        let dir = crate::config::real(&site.destination);
+        let hosted = |rank: u32| self.entry_at(&(dir.clone(), rank))?.seen();
+        let files = std::fs::read_dir(self.ram_dir(site).join(DIR)).into_iter().flatten().flatten();
+        let mut noted = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
+        let has_trainer = |rank: u32| hosted(rank).is_some_and(|hosted| hosted.trainer().is_some());
+        self.rank_entries().iter().any(|(place, _)| place.0 == dir && has_trainer(place.1))
+            || noted.any(|rank| hosted(rank).is_none() && self.may_reconnect(site, Rank(rank)))
+    }
+
     /// Reads a file that an earlier agent left in a user's ram tier. From now on this thread acts as
     /// that user, because the user may replace the file by a link at any moment.
     pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(Who, Vec<u8>)> {
@@ -93,17 +124,30 @@ impl AgentServer {
     /// Recovers the ranks of earlier agents, each on a thread of its own.
     pub(super) fn recover_ranks(self: &Arc<Self>) {
         for file in self.node.users.roots().iter().flat_map(|root| kept_below(root, DIR)) {
-            let host = self.clone();
-            let own = move || {
-                if let Err(e) = host.recover_rank(&file) {
-                    tracing::warn!("could not recover {}: {}", file.display(), e.chain());
-                }
-            };
-            if let Err(e) = std::thread::Builder::new().name("tierkeep-left".into()).spawn(own) {
-                tracing::error!(
-                    "could not start a thread to recover the ranks of the last agent: {e}"
-                );
+            self.start_recovery(file);
+        }
+    }
+
+    /// Tries again for the ranks whose leader has announced itself since. Touches no disk.
+    pub(super) fn recover_led_ranks(self: &Arc<Self>) {
+        locked(&self.without_leader).retain(|rank| {
+            let Some(led) = self.node.cluster.led_at(&rank.dir, rank.uid) else { return true };
+            if led.record.attempt == rank.attempt {
+                self.start_recovery(rank.file.clone());
             }
+            false
+        });
+    }
+
+    fn start_recovery(self: &Arc<Self>, file: PathBuf) {
+        let host = self.clone();
+        let own = move || {
+            if let Err(e) = host.recover_rank(&file) {
+                tracing::warn!("could not recover {}: {}", file.display(), e.chain());
+            }
+        };
+        if let Err(e) = std::thread::Builder::new().name("tierkeep-left".into()).spawn(own) {
+            tracing::error!("could not start a thread to recover the ranks of the last agent: {e}");
         }
     }
 
@@ -141,7 +185,14 @@ impl AgentServer {
         // Each record of this start stands for one resume decision, counted from 0.
         {
             let _recovering = rank_entry.recovers(&session.storage.is_awaited);
-            session.go_on(record, record.decision + 1)?;
+            let dir = crate::config::real(&session.storage.config.destination);
+            let had_leader = self.node.cluster.led_at(&dir, uid).is_some();
+            session.go_on(record, record.decision + 1).inspect_err(|_| {
+                if !had_leader {
+                    let (file, attempt) = (file.into(), record.attempt);
+                    locked(&self.without_leader).push(WithoutLeader { file, dir, uid, attempt });
+                }
+            })?;
         }
         let peer = Peer::still_there(pid, started, who.clone());
         let hosted = HostedRank::left(session, who, open, peer, &self.clock);

@@ -87,8 +87,8 @@ impl AgentServer {
 }
 
 impl NodeState {
-    /// The memory budget of a run. Asking for it counts as activity of the run.
-    pub(super) fn budget(&self, site: &RunLocation) -> Result<Budget> {
+    /// The memory budget of a run: for a rank of this node if `is_session`, else for replicas.
+    pub(super) fn budget(&self, site: &RunLocation, is_session: bool) -> Result<Budget> {
         if self.settings.tenancy.is_some() {
             let ram_dir = self.ram_dir(site); // This may wait for a disk. So do not lock before.
             let mut runs = locked(&self.runs_in_ram);
@@ -99,7 +99,9 @@ impl NodeState {
         }
         let quotas = self.quotas(site).into_iter().filter(|quota| quota.tier == TierKind::Ram);
         let budget = self.users.budget(site.uid, &self.settings)?;
-        Ok(budget.with_quotas(quotas.collect()).reporting_to(self.track(site)))
+        Ok(budget
+            .with_quotas(quotas.collect())
+            .evicting_by(Arc::new(self.ram.requester(site, is_session))))
     }
 
     /// The limits for a run's files on disk.

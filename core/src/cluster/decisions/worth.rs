@@ -49,7 +49,12 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_backlog(&self, step: u64, text: &str) -> Result<()> {
-        self.record(&format!("{BACKLOG}{step:020}"), text).map(drop)
+        self.record(&Self::backlog_name(step), text).map(drop)
+    }
+
+    /// The name of that decision.
+    pub(crate) fn backlog_name(step: u64) -> String {
+        format!("{BACKLOG}{step:020}")
     }
 
     /// The steps and texts that [`record_backlog`](Self::record_backlog) has recorded.
@@ -57,7 +62,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn backlog(&self) -> Result<Vec<(u64, String)>> {
-        let read = |step| Ok(self.get(&format!("{BACKLOG}{step:020}"))?.map(|text| (step, text)));
+        let read = |step| Ok(self.get(&Self::backlog_name(step))?.map(|text| (step, text)));
         self.steps(BACKLOG)?.into_iter().filter_map(|step| read(step).transpose()).collect()
     }
 

@@ -15,10 +15,7 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -55,8 +52,30 @@ pub struct Budget {
     among: Option<Counted>,
     /// Further limits, for files of one run or one user.
     quotas: Arc<[Quota]>,
-    /// Set after a request was refused.
-    was_refused: Arc<AtomicBool>,
+    /// Makes room for a request that does not fit.
+    evictor: Option<Arc<dyn Evictor>>,
+}
+
+/// Frees memory for requests that do not fit.
+pub(crate) trait Evictor: std::fmt::Debug + Send + Sync {
+    /// Frees memory until `retry` reports no shortage, or nothing more may go. In that case it may return a
+    /// sentence about what stays. No lock of the budget is held.
+    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String>;
+}
+
+/// By how much a request exceeds a limit.
+#[derive(Debug)]
+pub(crate) struct Shortage {
+    pub(crate) bytes: u64,
+    /// The directories that the limit counts. `None`: all.
+    dirs: Option<Vec<PathBuf>>,
+}
+
+impl Shortage {
+    /// Whether it helps to free memory below `dir`.
+    pub(crate) fn counts(&self, dir: &Path) -> bool {
+        self.dirs.as_ref().is_none_or(|dirs| dirs.iter().any(|counted| dir.starts_with(counted)))
+    }
 }
 
 /// The directories that share one limit.
@@ -71,8 +90,13 @@ impl Budget {
     /// The directory cannot be created.
     pub fn open(root: &Path, bytes_max: Option<u64>) -> Result<Self> {
         make_root(root)?;
-        let (quotas, was_refused) = (Arc::default(), Arc::default());
-        Ok(Self { root: root.into(), bytes_max, among: None, quotas, was_refused })
+        Ok(Self {
+            root: root.into(),
+            bytes_max,
+            among: None,
+            quotas: Arc::default(),
+            evictor: None,
+        })
     }
 
     /// Shares the limit with other roots, including those of other users.
@@ -85,9 +109,9 @@ impl Budget {
         Self { quotas, ..self }
     }
 
-    /// Sets `was_refused` whenever a request does not fit.
-    pub(crate) fn reporting_to(self, was_refused: Arc<AtomicBool>) -> Self {
-        Self { was_refused, ..self }
+    /// Lets `evictor` make room for requests that do not fit.
+    pub(crate) fn evicting_by(self, evictor: Arc<dyn Evictor>) -> Self {
+        Self { evictor: Some(evictor), ..self }
     }
 
     /// The directory whose files count.
@@ -157,11 +181,45 @@ impl Budget {
     /// # Errors
     /// [`Error::Budget`] with the sum.
     pub fn check(&self, more: u64, what: &str) -> Result<()> {
-        let checked = self.check_limits(more, what);
-        if matches!(checked, Err(Error::Budget { .. })) {
-            self.was_refused.store(true, Ordering::Release);
+        self.with_room(more, &|| self.check_limits(more, what))
+    }
+
+    /// Runs `request`, which needs `more` bytes. If they do not fit, runs it again while room is made.
+    fn with_room(&self, more: u64, request: &dyn Fn() -> Result<()>) -> Result<()> {
+        let is_refused = |result: &Result<()>| matches!(result, Err(Error::Budget { .. }));
+        let mut result = request();
+        let Some(evictor) = self.evictor.as_ref().filter(|_| is_refused(&result)) else {
+            return result;
+        };
+        let stays = evictor.make_room(&mut || {
+            result = request();
+            is_refused(&result).then(|| self.shortage(more).ok()?)?
+        });
+        match (result, stays) {
+            (Err(Error::Budget { sum }), Some(stays)) => {
+                Err(Error::Budget { sum: format!("{stays}; {sum}") })
+            }
+            (result, _) => result,
         }
-        checked
+    }
+
+    /// What `more` bytes lack. `None`: they would not fit even if everything else were freed.
+    fn shortage(&self, more: u64) -> Result<Option<Shortage>> {
+        let Usage { used, reserved } = self.usage()?;
+        let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;
+        let limit = self.limit(used)?.0.min(used.saturating_add(free.saturating_sub(reserved)));
+        if more > self.quotas.iter().map(|quota| quota.bytes_max).fold(limit, u64::min) {
+            return Ok(None);
+        }
+        let excess = |used: u64, limit: u64| used.saturating_add(more).saturating_sub(limit);
+        for quota in &*self.quotas {
+            let bytes =
+                excess(quota.used().at("count the files below", &self.root)?, quota.bytes_max);
+            if bytes > 0 {
+                return Ok(Some(Shortage { bytes, dirs: Some((quota.dirs)()) }));
+            }
+        }
+        Ok(Some(Shortage { bytes: excess(used, limit), dirs: None }))
     }
 
     fn check_limits(&self, more: u64, what: &str) -> Result<()> {
@@ -288,12 +346,14 @@ impl Budget {
     pub(crate) fn reserve(&self, file: &File, path: &Path, len: u64) -> Result<()> {
         let before = file.metadata().at("stat", path)?;
         let more = len.saturating_sub(before.len().min(before.blocks() * 512));
-        let _guard = self.lock()?;
-        self.check(more, &format!("{} for {}", human(more), path.display()))?;
-        if before.len() < len {
-            file.set_len(len).at("set the length of", path)?;
-        }
-        Ok(())
+        self.with_room(more, &|| {
+            let _guard = self.lock()?;
+            self.check_limits(more, &format!("{} for {}", human(more), path.display()))?;
+            if before.len() < len {
+                file.set_len(len).at("set the length of", path)?;
+            }
+            Ok(())
+        })
     }
 
     /// Takes a POSIX lock against other processes, and a mutex against this process's threads.

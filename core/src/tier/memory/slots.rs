@@ -191,6 +191,17 @@ impl SlotPool {
         Ok(())
     }
 
+    /// Adopts the rank's files again, unless a slot is busy. Nobody may acquire a slot meanwhile.
+    pub(crate) fn adopt_again(&self) -> Result<()> {
+        let mut held = locked(&self.held);
+        if held.iter().any(|h| h.used == SlotState::Busy) {
+            return Ok(());
+        }
+        held.clear();
+        drop(held);
+        self.adopt()
+    }
+
     /// Deletes slots until `slots_max` are left: free ones first, then those with the oldest
     /// checkpoints, but never `keep`.
     ///
@@ -553,13 +564,26 @@ impl SlotPool {
     /// # Errors
     /// tmpfs did not answer.
     pub fn give_back_but(&self, keep: Option<&CheckpointKey>) -> Result<()> {
-        let kept = |used: &SlotState| matches!(used, SlotState::Holds(key) if Some(key) == keep);
-        let mut held = locked(&self.held);
-        for place in held.iter_mut().filter(|h| h.used != SlotState::Busy && !kept(&h.used)) {
+        self.give_back_if(|held| held.is_none() || held != keep).map(drop)
+    }
+
+    /// Deletes the slots that are not busy and for whose checkpoint `may_go` is true. True if there was one.
+    pub(crate) fn give_back_if(
+        &self,
+        may_go: impl Fn(Option<&CheckpointKey>) -> bool,
+    ) -> Result<bool> {
+        let goes = |entry: &&mut SlotEntry| match &entry.used {
+            SlotState::Free => entry.slot.is_some() && may_go(None),
+            SlotState::Busy => false,
+            SlotState::Holds(key) => may_go(Some(key)),
+        };
+        let (mut held, mut is_freed) = (locked(&self.held), false);
+        for place in held.iter_mut().filter(goes) {
             let empty = SlotEntry { slot: None, used: SlotState::Free, populated: false };
             self.remove(&std::mem::replace(place, empty))?;
+            is_freed = true;
         }
-        Ok(())
+        Ok(is_freed)
     }
 }
 
@@ -568,23 +592,4 @@ fn slot_path(root: &Path, rank: Rank) -> PathBuf {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{ids::Step, tier::memory::MemoryTier};
-
-    #[test]
-    fn a_shard_that_is_fetched_again_takes_the_place_of_the_first_one() {
-        let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
-        let budget = Budget::open(dir.path(), Some(1 << 30)).expect("a budget");
-        let tier = Arc::new(MemoryTier::open(dir.path(), budget.clone()).expect("a tier"));
-        let root = dir.path().to_owned();
-        let pool = SlotPool::new(tier, root, Rank(0), 2, budget, Arc::default(), false);
-        let attempt = AttemptDir::parse("00000001-0a0a0a0a").expect("an attempt");
-        let key = CheckpointKey { step: Step(5), attempt };
-        for _ in 0..3 {
-            let slot = pool.acquire(4096, Memory::AsWritten, &|held| *held != key);
-            pool.hold(slot.expect("memory").expect("a slot that is free"), key.clone());
-        }
-        assert_eq!(pool.holds(), [key]);
-    }
-}
+mod tests;

@@ -9,7 +9,9 @@ use crate::{
     catalog::availability::check_in,
     cluster::{
         Peers, RunLocation,
-        inventory::{DELETED, LiveLeader, check_reply, deleted_after_name, ranks_of, tier_report},
+        inventory::{
+            DELETED, LiveLeader, NO_TRAINER, check_reply, deleted_after_name, ranks_of, tier_report,
+        },
         key_of,
         relay::{RELAYED_MAX, may_relay},
         reply_of,
@@ -26,13 +28,13 @@ impl PeerService {
         let mut signs: Vec<String> = self.live_leaders(site).map(LiveLeader::name).collect();
         let deleted = deleted_after(&self.ram_dir(site), &self.home(site));
         signs.extend(deleted.as_deref().map(deleted_after_name));
+        signs.extend((!self.may_have_trainer(site)).then(|| NO_TRAINER.into()));
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(site, kind) else { continue };
             let mut tier =
                 wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&*tier)? };
-            let is_deleted = || Origin::read(&self.ram_dir(site)).is_some_and(|at| at.is_deleted());
-            if kind == TierKind::Ram && is_deleted() {
+            if kind == TierKind::Ram && Origin::was_deleted(&self.ram_dir(site)) {
                 tier.files.push(DELETED.into());
             }
             if kind == TierKind::Ram {

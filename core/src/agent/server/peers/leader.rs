@@ -12,7 +12,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use crate::{
     agent::{
         protocol::convert,
-        server::{peers::PeerService, rank::HostedRank},
+        server::{peers::PeerService, ram::FLUSH, rank::HostedRank},
     },
     catalog::attempt::{self, AttemptRecord},
     cluster::{
@@ -151,6 +151,9 @@ impl PeerService {
     ) -> Result<Answer> {
         let name = &decide.name;
         check_decision(name, decide.text.as_deref())?;
+        if name == FLUSH {
+            return self.flush(site, &decide.attempt);
+        }
         // An agent of release 0.1 sends each report as a decision.
         if let Some(((topic, rank), text)) = as_report(name).zip(decide.text.clone()) {
             let entries =
@@ -168,6 +171,17 @@ impl PeerService {
             (None, false) => board.get(name)?,
         };
         Ok(Answer::Decided(wire::Decided { text }))
+    }
+
+    /// Another node needs the memory of a job that has ended, so its newest step goes to disk now.
+    fn flush(&self, site: &RunLocation, attempt: &str) -> Result<Answer> {
+        let (hosted, _) = self.leader(site, attempt)?;
+        // A flush would create the directory of a deleted run again.
+        let has_ended = hosted.trainer().is_none() && self.home(site).exists();
+        let running = hosted.session.running().filter(|_| has_ended);
+        let (_, persister) = running.ok_or_else(|| Error::invalid("this job is not flushed"))?;
+        persister.flush_now();
+        Ok(Answer::Decided(wire::Decided { text: None }))
     }
 
     pub(super) fn report(&self, site: &RunLocation, report: &wire::Report) -> Result<Answer> {

@@ -5,7 +5,7 @@
 //!
 //! - A prefetch decides nothing. It only adds a copy of a shard. The checkpoint that an attempt resumes
 //!   from is chosen and recorded as always.
-//! - No replica on this node is deleted to make room.
+//! - No replica of a live job, and no shard of this step, is deleted to make room.
 //! - If a rank comes during its prefetch, it waits for the rest, but no longer than for a lock. After
 //!   that, the prefetch writes nothing to the rank's slots any more.
 
@@ -33,6 +33,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{Id, Rank},
+    restore::origin::Origin,
     tier::{Tier, disk::DiskTier, memory::MemoryTier},
     util::{
         clock::{Clock, Deadline},
@@ -131,7 +132,8 @@ impl PeerService {
         let (remotes, silent) = list_all(peers);
         let silent = silent.into_iter().map(|(node, e)| format!("{node}: {}", e.chain())).collect();
         let dir = self.ram_dir(&peers.site);
-        let budget = self.budget(&peers.site)?;
+        self.ram.touch(self, &peers.site);
+        let budget = self.budget(&peers.site, false)?;
         let ram = MemoryTier::open(&dir, budget)?;
         let disk = DiskTier::reader(&self.home(&peers.site));
         let own: [&dyn Tier; 2] = [&ram, &disk];
@@ -143,6 +145,7 @@ impl PeerService {
             return Ok((None, silent));
         };
         let run_id = newest.run_id;
+        Origin::name(&dir, &peers.site.destination)?;
         for record in attempts.records() {
             let (_, bytes) = attempt::read(&tiers, record.attempt.number)?;
             attempt::keep(&ram, record, &bytes)?;
@@ -179,6 +182,7 @@ impl PeerService {
             tracing::warn!("{key}, {rank}: {why}; used another copy");
         }
         replica_store.publish(&incoming)?;
+        replica_store.fetched_from(&holders[0].node);
         Ok(first.manifest.payload.length)
     }
 

@@ -8,7 +8,7 @@
 //!   the newer attempt decide what can go.
 //! - The newest step goes first, one shard at a time. These bytes count towards the rate limit of
 //!   everything that this agent sends.
-//! - No replica is deleted to make room, neither here nor on the node that receives one.
+//! - No replica of the rank is deleted to make room, neither here nor on the node that receives one.
 //! - The search for such ranks touches no disk. The repair does, on a thread of its own.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};

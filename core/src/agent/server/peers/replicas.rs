@@ -5,7 +5,7 @@
 //! - A rank that this agent owns has no `ReplicaStore` here. After a restart, the agent also creates
 //!   none for a rank that a live process on this node owns without an agent.
 //! - If a trainer on this node is dead and a newer attempt has its rank on another node, its shards
-//!   become replicas. None is deleted for that. The rank itself says which of them it still needs.
+//!   become replicas. None is deleted for that: the rank or the manager of the RAM frees them later.
 //! - Replicas are repaired only for a known owner. After a restart, the agent reads the owner from a
 //!   file beside the slots. If this file is damaged or in the wrong place, the agent logs that once,
 //!   and repairs nothing for it.
@@ -22,7 +22,8 @@ use tierkeep_proto::peer as wire;
 
 use super::Transfer;
 use crate::{
-    agent::server::{peers::PeerService, recover},
+    agent::server::{peers::PeerService, rank::HostedRank, recover},
+    catalog::survey::{CheckpointListing, survey},
     cluster::{
         RunLocation,
         replica::ReplicaStore,
@@ -30,6 +31,7 @@ use crate::{
     },
     error::{Error, Result},
     ids::Rank,
+    persist::stale_slots::ranks_in,
     session::CloseMode,
     tier::memory::MemoryTier,
     util::{lock, notify::locked},
@@ -38,7 +40,7 @@ use crate::{
 impl PeerService {
     /// Whether this agent owns the rank.
     fn owns(&self, place: &(PathBuf, u32)) -> bool {
-        let rank_entry = locked(&self.rank_entries).get(place).cloned();
+        let rank_entry = self.entry_at(place);
         // A rank that another thread is opening or closing counts as owned.
         rank_entry
             .is_some_and(|rank_entry| rank_entry.try_lock().is_none_or(|taken| taken.is_some()))
@@ -51,9 +53,19 @@ impl PeerService {
         rank: Rank,
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
         let place = (crate::config::real(&site.destination), rank.0);
-        let ram_dir = self.ram_dir(site);
-        let budget = self.budget(site)?;
-        self.leave_to_replicas(site, &place);
+        self.ram.touch(self, site);
+        let newest = self.cluster.led(site).map(|led| led.record.attempt.number);
+        self.leave_to_replicas(site, &place, &|attempt| Some(attempt) < newest);
+        self.open_store(site, place)
+    }
+
+    fn open_store(
+        &self,
+        site: &RunLocation,
+        place: (PathBuf, u32),
+    ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
+        let (rank, ram_dir, budget) =
+            (Rank(place.1), self.ram_dir(site), self.budget(site, false)?);
         let mut replica_stores = locked(&self.replica_stores);
         if self.owns(&place) {
             return Err(Error::Fenced { why: format!("{rank} runs on this node now") });
@@ -67,20 +79,83 @@ impl PeerService {
         Ok((place, replica_store))
     }
 
-    /// Turns a rank's shards into replicas, if its trainer on this node is dead and a newer attempt has
-    /// the rank elsewhere.
-    fn leave_to_replicas(&self, site: &RunLocation, place: &(PathBuf, u32)) {
-        let Some(rank_entry) = locked(&self.rank_entries).get(place).cloned() else { return };
-        // If another thread is opening or closing the rank, it has a trainer.
-        let Some(mut taken) = rank_entry.try_lock() else { return };
-        let Some(hosted) = taken.clone().filter(|hosted| hosted.who.uid == site.uid) else {
-            return;
+    /// All stores of a run, with their ranks. First gives a store to the files that nobody owns. With
+    /// `has_trainer`, a payload without a manifest may be one that a restore is writing.
+    pub(in crate::agent::server) fn adopt_stores(
+        &self,
+        site: &RunLocation,
+        has_trainer: bool,
+    ) -> Result<Vec<(u32, Arc<ReplicaStore>)>> {
+        let (dir, ram_dir) = (crate::config::real(&site.destination), self.ram_dir(site));
+        let ram = MemoryTier::reader(&ram_dir);
+        let found = survey(&[&ram])?;
+        self.drop_empty_stores();
+        for rank in ranks_in(&ram)? {
+            let place = (dir.clone(), rank.0);
+            let mut listings = found.iter().flat_map(|found| &found.listings);
+            let is_written = has_trainer
+                && listings
+                    .any(|at| at.payloads.contains_key(&rank) && !at.manifests.contains(&rank));
+            let is_hosted = self.entry_at(&place).is_some_and(|entry| entry.seen().is_some());
+            if is_hosted || is_written || self.may_reconnect(site, rank) {
+                continue;
+            }
+            let known = locked(&self.replica_stores).get(&place).map(|(_, store)| store.clone());
+            if let Some(store) = known {
+                // A restore may have fetched this rank's shard for another rank.
+                let has = |at: &&CheckpointListing| at.listings[0].manifests.contains(&rank);
+                if !found.iter().filter(has).all(|at| store.holds(&at.key)) {
+                    store.adopt_again()?;
+                }
+            } else if !lock::live_lock(&ram_dir, rank).exists()
+                && !lock::is_held(&lock::rank_lock(&self.home(site), rank))?
+            {
+                match self.open_store(site, place) {
+                    Ok(_) | Err(Error::Fenced { .. }) => {} // The rank may have come meanwhile.
+                    Err(e) => return Err(e),
+                }
+            }
+        }
+        let stores = locked(&self.replica_stores);
+        let of_run = stores.iter().filter(|(place, (of, _))| place.0 == dir && of.uid == site.uid);
+        Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
+    }
+
+    /// Forgets the stores that have no memory, unless a request is using them.
+    pub(in crate::agent::server) fn drop_empty_stores(&self) {
+        let is_used = |store: &Arc<ReplicaStore>| Arc::strong_count(store) > 1 || store.bytes() > 0;
+        locked(&self.replica_stores).retain(|_, (_, store)| is_used(store));
+    }
+
+    /// Whether the run has a session, a store or a shard on this node.
+    pub(in crate::agent::server) fn has_ranks_of(&self, site: &RunLocation) -> Result<bool> {
+        let dir = crate::config::real(&site.destination);
+        let has_store = locked(&self.replica_stores).keys().any(|place| place.0 == dir);
+        Ok(has_store
+            || self.rank_entries().iter().any(|(place, _)| place.0 == dir && self.owns(place))
+            || !ranks_in(&MemoryTier::reader(&self.ram_dir(site)))?.is_empty())
+    }
+
+    /// Ends the session of a rank whose trainer is dead, if its attempt `is_over`. Its shards stay, and
+    /// become replicas.
+    pub(in crate::agent::server) fn leave_to_replicas(
+        &self,
+        site: &RunLocation,
+        place: &(PathBuf, u32),
+        is_over: &dyn Fn(u32) -> bool,
+    ) {
+        let Some(rank_entry) = self.entry_at(place) else { return };
+        let has_ended = |hosted: &HostedRank| {
+            let running = hosted.session.running();
+            hosted.who.uid == site.uid
+                && running.is_some_and(|(own, _)| is_over(own.attempt.number))
         };
-        let newest = self.cluster.led(site).map(|led| led.record.attempt.number);
-        let own = hosted.session.running().map(|(record, _)| record.attempt.number);
-        if own.is_none() || newest <= own {
+        if !rank_entry.seen().is_some_and(|hosted| has_ended(&hosted)) {
             return;
         }
+        // If another thread is opening or closing the rank, it has a trainer.
+        let Some(mut taken) = rank_entry.try_lock() else { return };
+        let Some(hosted) = taken.clone().filter(|hosted| has_ended(hosted)) else { return };
         hosted.check_trainer(&self.clock);
         if hosted.trainer().is_some() {
             return; // The trainer finds out about the newer attempt itself.
@@ -90,7 +165,7 @@ impl PeerService {
             tracing::warn!("{}: {}", hosted.name(), e.chain());
         }
         tracing::info!(
-            "{} has moved to another node: this node keeps its shards as replicas",
+            "{} does not run on this node any more: this node keeps its shards as replicas",
             hosted.name()
         );
         *taken = None;

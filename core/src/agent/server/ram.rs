@@ -1,0 +1,410 @@
+//! The manager of the agent's RAM. It frees memory when a run has been idle, and when a request does not fit
+//! the budget.
+//!
+//! Everything in RAM belongs to a run, and has one place in the eviction order ([`order`]). Within one place,
+//! the run that has been idle longest goes first, and its oldest step. [`run`] finds what a run holds and
+//! frees it, and [`evidence`] finds out what other tiers and nodes have.
+//!
+//! # Invariants
+//!
+//! - The slots of a live trainer, and the replicas and parity that protect them, are never evicted.
+//! - Time decides only when a run is checked. A shard is freed only on evidence. A clean close frees no
+//!   replica at once, because a preempted job closes just before its node goes away.
+//! - A request evicts no more than it needs, and only what counts against the limit that it has hit.
+//! - A refusal names the last copies that stay.
+//! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes
+//!   only if that has not made room.
+//! - A run's files are accessed as its user, on a separate thread. So a disk that hangs blocks no other run.
+
+mod evidence;
+mod order;
+mod run;
+
+use std::{
+    collections::HashMap,
+    fmt,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, OnceLock, Weak, mpsc},
+    time::Duration,
+};
+
+pub(super) use self::evidence::FLUSH;
+use self::{
+    evidence::Scope,
+    order::Reason,
+    run::{Assessment, Holding},
+};
+use super::{NodeState, peers::PeerService};
+use crate::{
+    cluster::{Peers, RunLocation},
+    error::{Context, Result},
+    restore::origin::Origin,
+    tier::memory::budget::{Evictor, Shortage},
+    util::{
+        clock::{Clock, Deadline},
+        notify::locked,
+    },
+};
+
+/// The shortest and the longest pause between two checks of an idle run.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// A check asks all nodes, and all holders become idle together. So they take turns, this far apart.
+const TURN: Duration = Duration::from_millis(100);
+
+/// How long a request waits for memory that is about to be free. Its sender waits 30 s for the answer if it
+/// is a trainer, and 10 s if it is another agent.
+const SESSION_WAIT: Duration = Duration::from_secs(20);
+const PEER_WAIT: Duration = Duration::from_secs(5);
+
+/// Pause between two tries of such a request, at first and at most.
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// How long a request waits for the thread that accesses a run's files.
+const THREAD_WAIT: Duration = Duration::from_secs(5);
+
+/// A run that has been active this recently keeps its records, because a replica may be about to follow.
+const RECORDS_FOR: Duration = Duration::from_secs(10);
+
+/// A run's real directory, and its user.
+type RunKey = (PathBuf, u32);
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct RamManager {
+    runs: Mutex<HashMap<RunKey, TrackedRun>>,
+    /// Locked while a request evicts, so that two requests do not both evict for the same shortage.
+    evicting: Mutex<()>,
+    service: OnceLock<Weak<PeerService>>,
+}
+
+/// A run that has a directory in the RAM tier.
+#[derive(Debug)]
+struct TrackedRun {
+    site: RunLocation,
+    ram_dir: PathBuf,
+    /// When the run last had a trainer on this node, or a request about its replicas.
+    active: Duration,
+    /// When the last check of the idle run started.
+    checked: Option<Duration>,
+    /// When a request for memory last asked all nodes about the run.
+    asked_all: Option<Duration>,
+    /// Since when requests have waited for memory of the attempt with this number.
+    awaited: Option<(u32, Duration)>,
+    /// Set if the run has only small records left here: their bytes.
+    records: Option<u64>,
+    /// The thread that checks the idle run has a clone of the first, that of a request one of the second.
+    threads: [Arc<()>; 2],
+}
+
+impl TrackedRun {
+    /// When the next check is due. Pauses double up to `idle`, and none is shorter than `pause_min`.
+    fn due(&self, idle: Duration, turn: Duration, pause_min: Duration) -> Duration {
+        let idle_from = self.active.saturating_add(idle);
+        match self.checked.filter(|checked| *checked >= idle_from) {
+            Some(checked) => {
+                checked + (checked - idle_from).min(idle).min(PAUSE_MAX).max(pause_min) + turn
+            }
+            None => idle_from.saturating_add(turn),
+        }
+    }
+}
+
+/// One run, as the manager knew it at one moment.
+#[derive(Clone, Debug)]
+struct RunMemory {
+    service: Arc<PeerService>,
+    key: RunKey,
+    site: RunLocation,
+    ram_dir: PathBuf,
+    active: Duration,
+}
+
+impl fmt::Display for RunMemory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.site.destination.display().fmt(f)
+    }
+}
+
+impl RunMemory {
+    fn new(service: &Arc<PeerService>, key: &RunKey, run: &TrackedRun) -> Self {
+        let (site, ram_dir) = (run.site.clone(), run.ram_dir.clone());
+        Self { service: service.clone(), key: key.clone(), site, ram_dir, active: run.active }
+    }
+
+    fn act_as_user(&self) -> Result<()> {
+        self.service.act_as(&self.site)
+    }
+
+    fn peers(&self) -> Option<Peers> {
+        let network = self.service.network.get()?.clone();
+        Some(Peers { network, site: self.site.clone(), cluster: self.service.cluster.clone() })
+    }
+}
+
+/// Who asks for memory.
+#[derive(Clone, Debug)]
+pub(super) struct Requester {
+    service: Weak<PeerService>,
+    run: RunKey,
+    /// True for a rank of this node, false for replicas and prefetched shards.
+    is_session: bool,
+}
+
+impl Evictor for Requester {
+    fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String> {
+        let service = self.service.upgrade()?;
+        let wait = if self.is_session { SESSION_WAIT } else { PEER_WAIT };
+        let (deadline, mut pause) = (Deadline::after(&service.clock, wait), RETRY_MIN);
+        let mut scope = Scope::Near;
+        loop {
+            let left = service.ram.evict_for(&service, self, scope, retry)?;
+            match deadline.left(&service.clock) {
+                Some(time) if left.is_pending => service.clock.pause(pause.min(time)),
+                Some(_) if scope == Scope::Near && !left.last_copies.is_empty() => {
+                    scope = Scope::All;
+                }
+                _ => return left.last_copies.into_iter().next(),
+            }
+            pause = (2 * pause).min(RETRY_MAX);
+        }
+    }
+}
+
+/// What stays in RAM after a request has evicted all that it may.
+#[derive(Default)]
+struct Remainder {
+    /// Some of it is about to be on disk or on another node.
+    is_pending: bool,
+    /// One sentence for each run that has last copies here.
+    last_copies: Vec<String>,
+}
+
+impl RamManager {
+    /// Lets the manager reach the replicas.
+    pub(super) fn attach(&self, service: &Arc<PeerService>) {
+        let _ = self.service.set(Arc::downgrade(service));
+    }
+
+    pub(super) fn requester(&self, site: &RunLocation, is_session: bool) -> Requester {
+        let service = self.service.get().cloned().unwrap_or_default();
+        Requester { service, run: key_of(site), is_session }
+    }
+
+    /// Records that a run is active on this node.
+    pub(super) fn touch(&self, node: &NodeState, site: &RunLocation) {
+        let (key, ram_dir, now) = (key_of(site), node.ram_dir(site), node.clock.monotonic());
+        let mut runs = locked(&self.runs);
+        let run = runs.entry(key).or_insert_with(|| TrackedRun {
+            site: site.clone(),
+            ram_dir,
+            active: now,
+            checked: None,
+            asked_all: None,
+            awaited: None,
+            records: None,
+            threads: Default::default(),
+        });
+        (run.active, run.records) = (now, None);
+    }
+
+    /// Finds the runs that earlier agents have left in RAM.
+    pub(super) fn recover(service: &Arc<PeerService>) {
+        let roots = service.users.roots().into_iter();
+        for entry in roots.flat_map(|root| std::fs::read_dir(root).into_iter().flatten().flatten())
+        {
+            let (service, dir) = (service.clone(), entry.path());
+            spawn(move || {
+                if let Err(e) = service.ram.track_dir(&service, &dir) {
+                    tracing::warn!("could not find the run of {}: {}", dir.display(), e.chain());
+                }
+            });
+        }
+    }
+
+    /// Tracks the run of a RAM directory, for the user who owns the directory.
+    fn track_dir(&self, node: &NodeState, dir: &Path) -> Result<()> {
+        let Some(origin) = Origin::read(dir) else { return Ok(()) };
+        let meta = std::fs::symlink_metadata(dir).at("stat", dir)?;
+        let site = RunLocation::new(origin.destination, meta.uid(), meta.gid(), vec![meta.gid()])?;
+        node.act_as(&site)?;
+        if node.ram_dir(&site) == dir && !locked(&self.runs).contains_key(&key_of(&site)) {
+            self.touch(node, &site);
+        }
+        Ok(())
+    }
+
+    /// Starts the checks of idle runs that are due, each on a thread of its own. Touches no disk.
+    pub(super) fn check_idle_runs(&self, service: &Arc<PeerService>) {
+        let (turn, pause_min) = turns(service);
+        let (now, entries) = (service.clock.monotonic(), service.rank_entries());
+        let hosted: Vec<_> =
+            entries.iter().filter_map(|((dir, _), entry)| Some((dir, entry.seen()?))).collect();
+        for (key, run) in locked(&self.runs).iter_mut() {
+            let ranks = || hosted.iter().filter(|(dir, _)| **dir == key.0);
+            if ranks().any(|(_, rank)| rank.trainer().is_some()) {
+                run.active = now;
+                continue;
+            }
+            // Ranks of this node write their newest step first, and need no other node for that.
+            let is_first = run.checked.is_none_or(|checked| checked < run.active);
+            let (scope, turn) = match ranks().next() {
+                Some(_) if is_first => (Scope::Local, Duration::ZERO),
+                _ => (Scope::All, turn),
+            };
+            let is_due = now >= run.due(service.settings.idle, turn, pause_min);
+            if !is_due || run.records.is_some() || Arc::strong_count(&run.threads[0]) > 1 {
+                continue;
+            }
+            run.checked = Some(now);
+            let (memory, thread) = (RunMemory::new(service, key, run), run.threads[0].clone());
+            spawn(move || {
+                let _thread = thread;
+                if let Err(e) = memory.free_idle(scope) {
+                    tracing::warn!("{memory}: could not free its memory: {}", e.chain());
+                }
+            });
+        }
+    }
+
+    /// Evicts in order, until `retry` reports no shortage. Then returns `None`.
+    fn evict_for(
+        &self,
+        service: &Arc<PeerService>,
+        requester: &Requester,
+        scope: Scope,
+        retry: &mut dyn FnMut() -> Option<Shortage>,
+    ) -> Option<Remainder> {
+        let _evicting = locked(&self.evicting);
+        let mut shortage = retry()?;
+        let (mut left, mut holdings) = (Remainder::default(), Vec::new());
+        for (memory, found) in self.assess(service, requester, scope, &shortage) {
+            left.is_pending |= found.is_writing || self.may_await(&memory, found.awaits);
+            left.last_copies.extend(found.last_copies(&memory));
+            holdings.extend(found.holdings.into_iter().map(|holding| (memory.clone(), holding)));
+        }
+        holdings.extend(self.records(service, &shortage));
+        // Before anything goes that exists nowhere else, wait for what is about to.
+        let may_go = |reason: Reason| {
+            reason != Reason::LastCopy && (!left.is_pending || reason < Reason::Fallback)
+        };
+        holdings.retain(|(_, holding)| may_go(holding.reason));
+        holdings.sort_by_key(|(memory, holding)| (holding.reason, memory.active, holding.age()));
+        for (memory, holding) in holdings {
+            if !shortage.counts(&memory.ram_dir) {
+                continue;
+            }
+            let (done, evicted) = mpsc::channel();
+            spawn(move || {
+                let evicted = memory.act_as_user().and_then(|()| memory.evict(&holding));
+                if let Err(e) = evicted {
+                    tracing::warn!("{memory}: could not free its memory: {}", e.chain());
+                }
+                let _ = done.send(()); // The request may have gone on.
+            });
+            let _ = evicted.recv_timeout(THREAD_WAIT);
+            shortage = retry()?;
+        }
+        Some(left)
+    }
+
+    /// What each run holds that counts for `shortage`. Leaves out runs that do not answer in time.
+    fn assess(
+        &self,
+        service: &Arc<PeerService>,
+        requester: &Requester,
+        scope: Scope,
+        shortage: &Shortage,
+    ) -> Vec<(RunMemory, Assessment)> {
+        let (done, assessed) = mpsc::channel();
+        let (now, pause_min) = (service.clock.monotonic(), turns(service).1);
+        for (key, run) in locked(&self.runs).iter_mut() {
+            let hangs = Arc::strong_count(&run.threads[1]) > 1;
+            if hangs || run.records.is_some() || !shortage.counts(&run.ram_dir) {
+                continue;
+            }
+            let is_early = run.asked_all.is_some_and(|asked| now < asked + pause_min);
+            let scope = if is_early { Scope::Near } else { scope };
+            if scope == Scope::All {
+                run.asked_all = Some(now);
+            }
+            let (memory, thread) = (RunMemory::new(service, key, run), run.threads[1].clone());
+            let (done, requester) = (done.clone(), requester.clone());
+            spawn(move || {
+                let found = memory.assess(scope, Some(&requester));
+                drop(thread);
+                match found {
+                    Ok(found) => drop(done.send((memory, found))), // The request may have gone on.
+                    Err(e) => tracing::warn!("{memory}: could not check its memory: {}", e.chain()),
+                }
+            });
+        }
+        drop(done);
+        let deadline = Deadline::after(&service.clock, THREAD_WAIT);
+        std::iter::from_fn(|| assessed.recv_timeout(deadline.left(&service.clock)?).ok()).collect()
+    }
+
+    /// Whether a request may wait for an attempt of this run to copy its shards. An attempt that has not
+    /// done so in time makes no later request wait.
+    fn may_await(&self, memory: &RunMemory, attempt: Option<u32>) -> bool {
+        let (mut runs, now) = (locked(&self.runs), memory.service.clock.monotonic());
+        let Some((run, attempt)) = runs.get_mut(&memory.key).zip(attempt) else { return false };
+        run.awaited.take_if(|(awaited, _)| *awaited != attempt);
+        now < run.awaited.get_or_insert((attempt, now)).1 + SESSION_WAIT / 2
+    }
+
+    /// The records of runs that have nothing else here, if they are enough to end the shortage.
+    fn records(
+        &self,
+        service: &Arc<PeerService>,
+        shortage: &Shortage,
+    ) -> Vec<(RunMemory, Holding)> {
+        let (runs, now) = (locked(&self.runs), service.clock.monotonic());
+        let may_go = |run: &TrackedRun| {
+            run.records.is_some()
+                && now >= run.active + RECORDS_FOR
+                && shortage.counts(&run.ram_dir)
+        };
+        let found = || runs.iter().filter(|(_, run)| may_go(run));
+        if found().filter_map(|(_, run)| run.records).sum::<u64>() < shortage.bytes {
+            return Vec::new();
+        }
+        found().map(|(key, run)| (RunMemory::new(service, key, run), Holding::RECORDS)).collect()
+    }
+
+    /// Runs `change`, unless the run has been active since `memory` was made. The run cannot become active
+    /// meanwhile.
+    fn if_unchanged<T>(
+        &self,
+        memory: &RunMemory,
+        change: impl FnOnce(&mut HashMap<RunKey, TrackedRun>) -> T,
+    ) -> Option<T> {
+        let mut runs = locked(&self.runs);
+        let is_unchanged = runs.get(&memory.key).is_some_and(|run| run.active == memory.active);
+        is_unchanged.then(|| change(&mut runs))
+    }
+}
+
+fn key_of(site: &RunLocation) -> RunKey {
+    (crate::config::real(&site.destination), site.uid)
+}
+
+/// How long this node waits for its turn to ask all nodes, and how long the turns of all nodes take.
+fn turns(node: &NodeState) -> (Duration, Duration) {
+    let (position, nodes) = node.network.get().map_or((0, 0), |network| {
+        let (members, me) = (node.cluster.members(&**network), network.me());
+        (members.nodes.partition_point(|node| node.name < me), members.nodes.len())
+    });
+    let turns = |count: usize| TURN.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+    (turns(position), turns(nodes).max(PAUSE_MIN))
+}
+
+/// Runs `work` on a thread of its own, because it acts as a run's user, and a disk may hang.
+fn spawn(work: impl FnOnce() + Send + 'static) {
+    if let Err(e) = std::thread::Builder::new().name("tierkeep-ram".into()).spawn(work) {
+        tracing::error!("could not start a thread to free memory: {e}");
+    }
+}

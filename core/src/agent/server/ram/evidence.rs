@@ -1,0 +1,292 @@
+//! What other tiers and nodes have of a run, and what follows from that for the eviction order.
+//!
+//! # Invariants
+//!
+//! - A node that does not answer provides no evidence, and its ranks count as alive.
+//! - The disk and the RAM of a node that is being drained do not count.
+//! - A run counts as deleted, and a step as complete on the disks, only after all live nodes were asked.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+
+use super::{
+    RunMemory,
+    order::{History, Reason, age},
+};
+use crate::{
+    catalog::{
+        attempt::{Attempts, stored_in},
+        commit::TierListing,
+        nodes::marked_on_peers,
+        resume_point::{ResumeRequest, decide},
+    },
+    cluster::{
+        ANSWER_WITHIN, Peers, convert,
+        decisions::Decisions,
+        inventory::{Inventory, NO_TRAINER, PeersTier, numbers},
+        replica::ReplicaStore,
+    },
+    error::Result,
+    format::paths::CheckpointKey,
+    ids::Rank,
+    restore::origin::Origin,
+    tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier, object::address::is_url},
+};
+
+/// The name of a decision that is not recorded: it asks the leader of a job whose trainers are gone to write
+/// its newest step to disk. Older agents record it, without effect.
+pub(in crate::agent::server) const FLUSH: &str = "flush";
+
+/// A request for memory waits for the answers, so a silent node gets less time than other requests give it.
+const REQUEST_WITHIN: Duration = Duration::from_secs(1);
+
+/// Which nodes are asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// None.
+    Local,
+    /// This node, its partner, the leader's node, and the nodes that have or had the ranks in question.
+    Near,
+    /// All live nodes.
+    All,
+}
+
+/// A shard in this node's RAM.
+pub(super) struct Shard<'a> {
+    pub(super) key: &'a CheckpointKey,
+    pub(super) rank: u32,
+    /// The node that sent it.
+    pub(super) source: Option<&'a str>,
+}
+
+/// See the module's documentation.
+pub(super) struct Evidence {
+    pub(super) history: History,
+    pub(super) is_deleted: bool,
+    /// The disks have all shards of this checkpoint.
+    on_disks: Option<CheckpointKey>,
+    /// The nodes that run ranks in the newest attempt, if they are needed and known.
+    runs_on: BTreeMap<u32, String>,
+    /// Kept steps of earlier attempts that the newest one has taken over (`persist::earlier`).
+    kept: BTreeSet<u64>,
+    disk: DiskTier,
+    is_bucket_only: bool,
+    others: Option<(Peers, Arc<Inventory>)>,
+}
+
+impl Evidence {
+    /// Asks the nodes of `scope`. `stores` have the shards in question.
+    pub(super) fn gather(
+        run: &RunMemory,
+        mut history: History,
+        (scope, is_awaited): (Scope, bool),
+        stores: &[(u32, Arc<ReplicaStore>)],
+    ) -> Result<Self> {
+        let ram = MemoryTier::reader(&run.ram_dir);
+        history.protected = marked_on_peers(&[&ram])?;
+        let mut all = Self {
+            history,
+            is_deleted: false,
+            on_disks: None,
+            runs_on: BTreeMap::new(),
+            kept: BTreeSet::new(),
+            disk: DiskTier::reader(&run.service.home(&run.site)),
+            is_bucket_only: run.site.destination.to_str().is_some_and(is_url),
+            others: None,
+        };
+        let Some(peers) = run.peers() else {
+            all.is_deleted = Origin::was_deleted(&run.ram_dir)
+                && stored_in(&[&all.disk]).is_ok_and(|records| records.is_empty());
+            if let Some(newest) = &all.history.newest {
+                let decisions =
+                    Decisions::new(&run.service.home(&run.site), &newest.attempt, false);
+                all.kept.extend(decisions.backlog().into_iter().flatten().map(|(step, _)| step));
+            }
+            all.on_disks = newest_complete(&all.disk, &ram);
+            return Ok(all);
+        };
+        if scope == Scope::Local || !peers.network.is_settled() {
+            return Ok(all);
+        }
+        let members = peers.members();
+        let mut nodes: BTreeSet<_> =
+            stores.iter().filter_map(|(_, store)| store.source()).collect();
+        if is_awaited {
+            let ranks: Vec<u32> = stores.iter().map(|(rank, _)| *rank).collect();
+            all.runs_on = all.nodes_of(&peers, &ranks).unwrap_or_default();
+            let keys: BTreeSet<_> = stores.iter().flat_map(|(_, store)| store.held()).collect();
+            all.kept =
+                keys.iter().filter(|key| all.is_kept(&peers, key)).map(|key| key.step.0).collect();
+        }
+        nodes.extend(all.runs_on.values().cloned().chain([peers.network.me()]));
+        nodes.extend(members.partners(1, &BTreeSet::new()));
+        nodes.extend(peers.cluster.led(&peers.site).map(|led| led.node.clone()));
+        let is_asked = |node: &&String| scope == Scope::All || nodes.contains(*node);
+        let nodes: Vec<String> = members.alive.iter().filter(is_asked).cloned().collect();
+        let within = if is_awaited { REQUEST_WITHIN } else { ANSWER_WITHIN };
+        let (inventory, silent) = Inventory::take_within(&peers, &nodes, within);
+        all.history.protected.extend(marked_on_peers(&[&PeersTier::both(&inventory)[0]])?);
+        if scope == Scope::All && !all.is_bucket_only {
+            all.is_deleted = silent.is_empty() && inventory.is_deleted();
+            let staying: Vec<_> = members.alive.difference(&members.leaving).cloned().collect();
+            let [rams, disks] = if members.leaving.is_empty() {
+                PeersTier::both(&inventory)
+            } else {
+                PeersTier::both(&Inventory::take_within(&peers, &staying, within).0)
+            };
+            all.on_disks = newest_complete(&disks, &rams);
+        }
+        all.others = Some((peers, inventory));
+        Ok(all)
+    }
+
+    /// Asks the leader of the newest attempt where these ranks run, if that attempt has resumed.
+    fn nodes_of(&self, peers: &Peers, ranks: &[u32]) -> Option<BTreeMap<u32, String>> {
+        let newest = self.history.newest.as_ref().filter(|newest| newest.parent.is_some())?;
+        let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == newest.attempt);
+        let leader = led.filter(|_| !ranks.is_empty())?.node.clone();
+        let mut nodes = BTreeMap::from([(*newest.savers.first()?, leader.clone())]);
+        let ask = Ask::Roster(wire::Roster { attempt: newest.attempt.dir(), by_node: true });
+        if newest.savers.len() > 1
+            && let Ok(Answer::Ranks(roster)) = peers.ask_within(&leader, ask, REQUEST_WITHIN)
+        {
+            for at in convert::nodes_of(&roster.nodes).ok()? {
+                let here = numbers(&at.ranks).ok()?.into_iter().filter(|rank| ranks.contains(rank));
+                nodes.extend(here.map(|rank| (rank, at.node.clone())));
+            }
+        }
+        Some(nodes)
+    }
+
+    /// Asks the leader of the newest attempt whether it has taken over `key` as a kept step.
+    fn is_kept(&self, peers: &Peers, key: &CheckpointKey) -> bool {
+        let is_earlier = self.history.parent().is_some_and(|parent| age(key) < age(&parent));
+        let ask = || ask_leader(peers, Decisions::backlog_name(key.step.0));
+        is_earlier && ask().is_some_and(|decided| decided.text.is_some())
+    }
+
+    /// Asks the leader of the newest attempt to write its newest step to disk. False if it cannot be asked.
+    pub(super) fn ask_to_flush(&self) -> bool {
+        self.others.as_ref().is_some_and(|(peers, _)| ask_leader(peers, FLUSH.into()).is_some())
+    }
+
+    /// Whether `rank` may have a live trainer on `node`.
+    pub(super) fn may_be_alive(&self, node: &str, rank: u32) -> bool {
+        let Some((peers, inventory)) = &self.others else { return true };
+        let has_answered = inventory.nodes().iter().any(|other| other == node);
+        // Older agents do not report their trainers. A live rank always has a shard in RAM.
+        let may_train = !inventory.has_file(node, NO_TRAINER) && self.has_in_ram(node, rank);
+        peers.members().alive.contains(node) && (!has_answered || may_train)
+    }
+
+    /// Whether the leader of the newest attempt may have a live trainer.
+    pub(super) fn may_be_led(&self) -> bool {
+        let Some((peers, inventory)) = &self.others else { return false };
+        peers.cluster.led(&peers.site).is_some_and(|led| {
+            inventory.nodes().contains(&led.node) && !inventory.has_file(&led.node, NO_TRAINER)
+        })
+    }
+
+    fn has_in_ram(&self, node: &str, rank: u32) -> bool {
+        self.others.as_ref().is_some_and(|(_, inventory)| inventory.has_in_ram(node, Rank(rank)))
+    }
+
+    /// The place of a shard in the eviction order.
+    pub(super) fn place_of_shard(&self, shard: &Shard<'_>) -> Result<Reason> {
+        let Shard { key, rank, source } = *shard;
+        let mut reason = self.place_of_step(key);
+        let Some((peers, inventory)) = &self.others else {
+            let here = TierListing::of(&self.disk, key)?;
+            let is_on_disk = here.sealed && !here.deleted && here.manifests.contains(&Rank(rank));
+            return Ok(if is_on_disk { reason.min(Reason::OnDisk) } else { reason });
+        };
+        let (members, me) = (peers.members(), peers.network.me());
+        let keepers = [source, self.runs_on.get(&rank).map(String::as_str)];
+        for (node, tier) in inventory.copies_of(key, Rank(rank)) {
+            if members.leaving.contains(node) {
+                continue;
+            }
+            if tier == TierKind::Disk {
+                reason = reason.min(Reason::OnDisk);
+            } else if node != me && keepers.contains(&Some(node)) {
+                reason = reason.min(Reason::Duplicate);
+            }
+        }
+        if self.is_bucket_only && reason > Reason::Durable {
+            let leader = peers.cluster.led(&peers.site);
+            let leader =
+                leader.as_ref().and_then(|led| Some((&*led.node, *led.record.savers.first()?)));
+            for (node, rank) in source.map(|node| (node, rank)).into_iter().chain(leader) {
+                if !self.has_in_ram(node, rank) && self.has_uploaded(node, key)? {
+                    return Ok(Reason::Durable);
+                }
+            }
+        }
+        Ok(reason)
+    }
+
+    /// The place of this node's parity of `key`. `has_slots`: this node still has shards of the run.
+    pub(super) fn place_of_parity(&self, key: &CheckpointKey, has_slots: bool) -> Result<Reason> {
+        match self.others.as_ref().filter(|_| self.is_bucket_only && !has_slots) {
+            Some((peers, _)) if self.has_uploaded(&peers.network.me(), key)? => Ok(Reason::Durable),
+            _ => Ok(self.place_of_step(key)),
+        }
+    }
+
+    /// What holds for all shards of a checkpoint.
+    fn place_of_step(&self, key: &CheckpointKey) -> Reason {
+        let covers = |newest: &CheckpointKey| {
+            age(key) <= age(newest)
+                && (key.attempt == newest.attempt || key.attempt.number < newest.attempt.number)
+        };
+        if self.is_deleted {
+            Reason::Deleted
+        } else if self.kept.contains(&key.step.0) && key.attempt.number < self.history.number() {
+            Reason::Kept
+        } else if self.on_disks.as_ref().is_some_and(covers) {
+            Reason::Durable
+        } else {
+            self.history.replaces(key).unwrap_or(Reason::LastCopy)
+        }
+    }
+
+    /// Whether `node`, which has freed its slots, took part in the attempt of `key` or in a later one.
+    /// Without a disk tier, it frees them only after its newest step is complete in the bucket. A node that
+    /// has lost its RAM has no marks either.
+    fn has_uploaded(&self, node: &str, key: &CheckpointKey) -> Result<bool> {
+        let Some((peers, inventory)) = &self.others else { return Ok(false) };
+        if !inventory.nodes().iter().any(|other| other == node) {
+            return Ok(false);
+        }
+        let [ram, _] =
+            PeersTier::both(&Inventory::take_within(peers, &[node.into()], REQUEST_WITHIN).0);
+        // If a newer attempt has resumed from `key`, the node may have freed it for that attempt's memory.
+        let is_parent = self.history.parent().as_ref() == Some(key);
+        let first = if is_parent { self.history.number() } else { key.attempt.number };
+        Ok(marked_on_peers(&[&ram])?.iter().any(|mark| mark.attempt.number >= first))
+    }
+}
+
+/// Asks the leader for the decision `name`. `None`: no leader answers.
+fn ask_leader(peers: &Peers, name: String) -> Option<wire::Decided> {
+    let led =
+        peers.cluster.led(&peers.site).filter(|led| peers.members().alive.contains(&led.node))?;
+    let ask = wire::Decide { attempt: led.record.attempt.dir(), name, text: None, remove: false };
+    match peers.ask_within(&led.node, Ask::Decide(ask), REQUEST_WITHIN) {
+        Ok(Answer::Decided(decided)) => Some(decided),
+        _ => None,
+    }
+}
+
+/// The newest checkpoint of which `disks` have all shards. A disk that fails is no evidence.
+fn newest_complete(disks: &dyn Tier, rams: &dyn Tier) -> Option<CheckpointKey> {
+    let decided = Attempts::load(&[disks, rams])
+        .and_then(|attempts| decide(&[disks], rams, &attempts, &ResumeRequest::default()));
+    let decided = decided.inspect_err(|e| tracing::debug!("{}", e.chain())).ok()?;
+    Some(decided.parent?.key())
+}

@@ -1,0 +1,338 @@
+//! What one run holds in this node's RAM, and how it is freed.
+//!
+//! # Invariants
+//!
+//! - The files of a rank belong to its session or to a `ReplicaStore`. Those of a rank that has moved, and
+//!   those that nobody owns, are given to a store first. Those of a trainer without an agent are left alone.
+//! - A session whose trainer is gone keeps its newest step until that is on disk, and writes it there now.
+//! - While a rank of this node restores, the shards that it may read stay.
+
+use std::{fmt, sync::Arc};
+
+use super::{
+    Requester, RunMemory,
+    evidence::{Evidence, Scope, Shard},
+    order::{History, Reason, age},
+};
+use crate::{
+    agent::server::rank::HostedRank,
+    catalog::attempt::Attempts,
+    cluster::{parity, replica::ReplicaStore, replica_owner::ReplicaOwner},
+    error::{Context, Result},
+    format::paths::CheckpointKey,
+    restore::origin::Origin,
+    tier::{memory::MemoryTier, quota::bytes_below},
+    util::lock::LIVE,
+};
+
+/// Something that takes memory.
+#[derive(Clone, Debug)]
+pub(super) struct Holding {
+    pub(super) reason: Reason,
+    /// `None` for empty slots and for records.
+    key: Option<CheckpointKey>,
+    holder: Holder,
+}
+
+#[derive(Clone, Debug)]
+enum Holder {
+    /// A rank of this node whose trainer is gone.
+    Session(u32),
+    /// Replicas, prefetched shards, or the slots of a rank that has left, with their owner at that time.
+    Store(u32, Arc<ReplicaStore>, Option<ReplicaOwner>),
+    Parity(parity::Stem),
+    Records,
+}
+
+impl Holding {
+    pub(super) const RECORDS: Self =
+        Self { reason: Reason::Records, key: None, holder: Holder::Records };
+
+    /// Older steps go first. Of one step, a node's own shard goes before a replica: its partner does the
+    /// same, so one of the two copies is left.
+    pub(super) fn age(&self) -> (Option<(u32, u64)>, bool) {
+        (self.key.as_ref().map(age), matches!(self.holder, Holder::Store(_, _, Some(_))))
+    }
+}
+
+impl fmt::Display for Holding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.holder, &self.key) {
+            (Holder::Session(rank) | Holder::Store(rank, ..), Some(key)) => {
+                write!(f, "rank {rank}'s shard of {}", key.step)
+            }
+            (Holder::Session(rank) | Holder::Store(rank, ..), None) => {
+                write!(f, "a slot of rank {rank}")
+            }
+            (_, Some(key)) => write!(f, "the parity of {}", key.step),
+            (_, None) => write!(f, "the records"),
+        }
+    }
+}
+
+/// What a run holds and no live job needs.
+#[derive(Debug, Default)]
+pub(super) struct Assessment {
+    pub(super) holdings: Vec<Holding>,
+    /// A last copy is being written to this node's disk.
+    pub(super) is_writing: bool,
+    /// The attempt with this number is expected to make another copy of a last one.
+    pub(super) awaits: Option<u32>,
+}
+
+impl Assessment {
+    /// For messages: the newest of the last copies.
+    pub(super) fn last_copies(&self, run: &RunMemory) -> Option<String> {
+        let last = self.holdings.iter().filter(|holding| holding.reason == Reason::LastCopy);
+        Some(format!(
+            "the agent keeps {} of {run}, because {}: resume that run, or delete its directory on all \
+             nodes",
+            last.max_by_key(|holding| holding.age())?,
+            Reason::LastCopy.text()
+        ))
+    }
+}
+
+impl RunMemory {
+    fn ram(&self) -> MemoryTier {
+        MemoryTier::reader(&self.ram_dir)
+    }
+
+    /// The ranks of this node, with or without a trainer.
+    fn sessions(&self) -> Vec<Arc<HostedRank>> {
+        let entries = self.service.rank_entries().into_iter();
+        let of_run = entries.filter(|((dir, _), _)| *dir == self.key.0);
+        of_run.filter_map(|(_, entry)| entry.seen()).filter(|at| at.who.uid == self.key.1).collect()
+    }
+
+    /// Frees what an idle run gives up.
+    pub(super) fn free_idle(&self, scope: Scope) -> Result<()> {
+        let holdings = self.assess(scope, None)?.holdings.into_iter();
+        for holding in holdings.filter(|holding| holding.reason.goes_when_idle()) {
+            // A new job may have started while the other nodes were asked.
+            if self.service.ram.if_unchanged(self, |_| ()).is_some() {
+                self.evict(&holding)?;
+            }
+        }
+        self.service.drop_empty_stores();
+        Ok(())
+    }
+
+    /// Finds what the run holds, with its places in the eviction order. Without `requester` the run is idle.
+    pub(super) fn assess(&self, scope: Scope, requester: Option<&Requester>) -> Result<Assessment> {
+        self.act_as_user()?;
+        let (service, history) = (&self.service, self.history());
+        let number = history.number();
+        self.hand_over(|attempt| attempt < number);
+        let (live, gone): (Vec<_>, Vec<_>) =
+            self.sessions().into_iter().partition(|hosted| hosted.trainer().is_some());
+        let mut stores = service.adopt_stores(&self.site, !live.is_empty())?;
+        // A live job's replicas are of its own attempt, and need no question to other nodes.
+        let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
+        stores.retain(|(_, store)| {
+            live.is_empty() || !store.owner().as_ref().is_some_and(is_current)
+        });
+        let mut parity = parity::stems(&self.ram(), &self.ram_dir)?;
+        parity.retain(|(key, _)| live.is_empty() || key.attempt.number < number);
+        if gone.is_empty() && stores.is_empty() && parity.is_empty() {
+            self.note_if_empty()?;
+            return Ok(Assessment::default());
+        }
+        let scope =
+            if live.is_empty() && Origin::was_deleted(&self.ram_dir) { Scope::All } else { scope };
+        let evidence = Evidence::gather(self, history, (scope, requester.is_some()), &stores)?;
+        if evidence.is_deleted && !gone.is_empty() {
+            self.hand_over(|_| true); // A flush would create the directory again.
+            stores = service.adopt_stores(&self.site, !live.is_empty())?;
+        }
+
+        let mut found = Assessment::default();
+        let is_own = requester.is_some_and(|requester| requester.run == self.key);
+        for hosted in gone.iter().filter(|_| !evidence.is_deleted && live.is_empty()) {
+            self.assess_session(hosted, &evidence, &mut found)?;
+        }
+        let parent = evidence.history.parent();
+        let is_read = self.may_read_others(&live, &evidence.history, requester.filter(|_| is_own));
+        for (rank, store) in stores {
+            let (owner, source) = (store.owner(), store.source());
+            let protects = |owner: &ReplicaOwner| {
+                is_current(owner) && evidence.may_be_alive(&owner.node, rank)
+            };
+            if owner.as_ref().is_some_and(protects) {
+                continue;
+            }
+            service.end_stalled_arrivals(&(self.key.0.clone(), rank));
+            let holder = Holder::Store(rank, store.clone(), owner);
+            found.holdings.push(Holding {
+                reason: Reason::Empty,
+                key: None,
+                holder: holder.clone(),
+            });
+            for key in store.held() {
+                let shard = Shard { key: &key, rank, source: source.as_deref() };
+                let reason = evidence.place_of_shard(&shard)?;
+                // A run does not make room at the cost of its own newest step, as in a prefetch.
+                let is_newest =
+                    key.attempt.number >= number && evidence.history.replaces(&key).is_none();
+                if (is_own && is_newest) || (is_read && parent.as_ref() == Some(&key)) {
+                    continue;
+                }
+                found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
+            }
+        }
+        let has_slots = !live.is_empty() || found.holdings.iter().any(|held| held.key.is_some());
+        for (index, (key, stem)) in parity.iter().enumerate() {
+            let mut reason = evidence.place_of_parity(key, has_slots)?;
+            if parity[index + 1..].iter().any(|(other, _)| other == key) {
+                reason = reason.min(Reason::Fallback); // Other groups have made parity of this step since.
+            } else if !live.is_empty() && parent.as_ref() == Some(key) && reason != Reason::Outdated
+            {
+                continue;
+            }
+            let holder = Holder::Parity(stem.clone());
+            found.holdings.push(Holding { reason, key: Some(key.clone()), holder });
+        }
+
+        // The ranks of a new start fetch their shards, and the leader of a dead one writes them to disk.
+        let has = |reason: Reason| found.holdings.iter().any(|held| held.reason == reason);
+        let (has_last, has_duplicate) = (has(Reason::LastCopy), has(Reason::Duplicate));
+        let is_flushed = live.is_empty() && (has_last || has_duplicate) && evidence.ask_to_flush();
+        let is_fetched = |held: &Holding| {
+            held.reason == Reason::Kept || (held.reason == Reason::LastCopy && held.key == parent)
+        };
+        let is_starting = evidence.may_be_led() && found.holdings.iter().any(is_fetched);
+        if (has_last && is_flushed) || is_starting {
+            found.awaits = Some(number);
+        }
+        Ok(found)
+    }
+
+    /// Starts to write the newest step of a rank without a trainer, and adds its slots to `found`.
+    fn assess_session(
+        &self,
+        hosted: &HostedRank,
+        evidence: &Evidence,
+        found: &mut Assessment,
+    ) -> Result<()> {
+        let Some((record, persister)) = hosted.session.running() else { return Ok(()) };
+        let (pool, rank) = (&hosted.session.storage.pool, hosted.session.storage.config.rank);
+        // Some steps were never due for disk. Nobody will save a newer one, so the newest goes there now.
+        persister.flush_now();
+        let is_durable = hosted.may_free_slots();
+        let holder = Holder::Session(rank);
+        found.holdings.push(Holding { reason: Reason::Empty, key: None, holder: holder.clone() });
+        for key in pool.holds() {
+            let shard = Shard { key: &key, rank, source: None };
+            let reason =
+                if is_durable { Reason::Durable } else { evidence.place_of_shard(&shard)? };
+            found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
+        }
+        if !is_durable && persister.trouble().is_none() {
+            found.is_writing |= persister.carrying().is_some();
+            found.awaits = Some(record.attempt.number);
+        }
+        Ok(())
+    }
+
+    /// The newest attempt, from the records in RAM and from the leader's announcement.
+    fn history(&self) -> History {
+        let stored = Attempts::load(&[&self.ram()]).ok().and_then(|all| all.newest().cloned());
+        let led = self.service.cluster.led(&self.site).map(|led| led.record.clone());
+        let newest = match (stored, led) {
+            (Some(stored), Some(led))
+                if led.run_id == stored.run_id && led.attempt.number > stored.attempt.number =>
+            {
+                Some(led)
+            }
+            (stored, _) => stored,
+        };
+        History { newest, ..History::default() }
+    }
+
+    /// Ends the sessions without a trainer whose attempt `is_over`. Their slots stay.
+    fn hand_over(&self, is_over: impl Fn(u32) -> bool) {
+        for hosted in self.sessions() {
+            let place = (self.key.0.clone(), hosted.session.storage.config.rank);
+            self.service.leave_to_replicas(&self.site, &place, &is_over);
+        }
+    }
+
+    /// Whether one of the `live` ranks may read other ranks' shards of the step that it resumes from. A rank
+    /// that needs its own slots first is trusted not to, if the same ranks save as before.
+    fn may_read_others(
+        &self,
+        live: &[Arc<HostedRank>],
+        history: &History,
+        requester: Option<&Requester>,
+    ) -> bool {
+        let is_restoring = |hosted: &Arc<HostedRank>| {
+            hosted.session.running().is_none_or(|(_, persister)| persister.is_restoring())
+        };
+        let reads_own_shard = || {
+            let (newest, parent) = (history.newest.as_ref()?, history.parent()?);
+            let before = Attempts::load(&[&self.ram()]).ok()?.find_or_rebuild(&parent.attempt)?;
+            let all_save = live.iter().all(|hosted| hosted.session.storage.config.saves());
+            Some(all_save && before.savers == newest.savers && !before.replicated)
+        };
+        live.iter().any(is_restoring)
+            && !(requester.is_some_and(|own| own.is_session) && reads_own_shard() == Some(true))
+    }
+
+    /// Notes if only records are left, so that the run is not checked any more.
+    fn note_if_empty(&self) -> Result<()> {
+        if self.service.has_ranks_of(&self.site)? || !parity::held(&self.ram())?.is_empty() {
+            return Ok(());
+        }
+        let bytes = bytes_below(&self.ram_dir).at("count the files below", &self.ram_dir)?;
+        // A trainer without an agent may use the directory at any time.
+        let is_ours = bytes > 0 && !self.ram_dir.join(LIVE).exists();
+        self.service.ram.if_unchanged(self, |runs| match runs.get_mut(&self.key) {
+            Some(run) if is_ours => run.records = Some(bytes),
+            _ => drop(runs.remove(&self.key)),
+        });
+        Ok(())
+    }
+
+    /// Frees `holding`, unless it has come into use since it was assessed.
+    pub(super) fn evict(&self, holding: &Holding) -> Result<()> {
+        let (service, key) = (&self.service, holding.key.as_ref());
+        let is_freed = match &holding.holder {
+            Holder::Session(rank) => self.evict_slot(*rank, key, holding.reason)?,
+            Holder::Store(_, store, owner) => store.evict(key, owner.as_ref())?,
+            Holder::Parity(stem) => parity::free_stem(&self.ram(), stem).map(|()| true)?,
+            Holder::Records => {
+                let remove = |runs: &mut std::collections::HashMap<_, _>| {
+                    runs.remove(&self.key);
+                    std::fs::remove_dir_all(&self.ram_dir).at("delete", &self.ram_dir)
+                };
+                service.ram.if_unchanged(self, remove).transpose()?.is_some()
+            }
+        };
+        service.end_transfers_of_deleted_files();
+        let why = holding.reason.text();
+        if is_freed && holding.reason.may_lose_step() {
+            tracing::warn!("{self}: freed {holding}, which may be its last copy, because {why}");
+        } else if is_freed && holding.reason != Reason::Empty {
+            tracing::info!("{self}: freed {holding}, because {why}");
+        }
+        Ok(())
+    }
+
+    fn evict_slot(&self, rank: u32, key: Option<&CheckpointKey>, reason: Reason) -> Result<bool> {
+        let Some(entry) = self.service.entry_at(&(self.key.0.clone(), rank)) else {
+            return Ok(false);
+        };
+        // No trainer takes the rank while the entry is locked.
+        let Some(taken) = entry.try_lock() else { return Ok(false) };
+        let Some(hosted) = taken.as_ref().filter(|hosted| hosted.trainer().is_none()) else {
+            return Ok(false);
+        };
+        let Some((_, persister)) = hosted.session.running() else { return Ok(false) };
+        // A rank whose leader is gone may never learn that its newest step is on disk.
+        let is_durable = reason <= Reason::Durable && !persister.is_carrying();
+        if key.is_some_and(|key| !is_durable && !persister.release(key)) {
+            return Ok(false);
+        }
+        hosted.session.storage.pool.give_back_if(|held| held == key)
+    }
+}
