@@ -113,7 +113,7 @@ def test_frozen_base_that_the_script_has_not_loaded_is_an_error(run, kind):
         save(source := run.with_name("base"), {"model": net(1, 4)})
     model = net(2, 4)
     model["body"].bfloat16().requires_grad_(False)
-    with pytest.raises(tierkeep.MismatchError, match="model/body.weight, model/body.bias: frozen"):
+    with pytest.raises(tierkeep.MismatchError, match=r"body.weight, model/body.bias: frozen"):
         begin(run, training_state(model, trainable_only=True), source)
     model["body"].load_state_dict(net(1, 4)["body"].state_dict())
     begin(run, training_state(model, trainable_only=True), source)

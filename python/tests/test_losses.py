@@ -85,7 +85,7 @@ class Launcher:
 
 
 def strike(made, loss):
-    """Returns the nodes of the next start. The dead node is rank 0's, and a spare takes its place."""
+    """Returns the nodes of the next start. A spare takes the place of rank 0's dead node."""
     dead, *others, spare = made.nodes
     if loss == "process":
         return [dead, *others]
