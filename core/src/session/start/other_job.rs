@@ -32,6 +32,9 @@ use crate::{
 /// How long a rank that has given up waits to learn the reason.
 const REASON_WITHIN: Duration = Duration::from_secs(2);
 
+/// The nodes that did not answer, each with the reason.
+type Silent = Vec<(String, Error)>;
+
 /// For the leader: [`Inventory::take_within`], at a moment when no other job is alive.
 ///
 /// # Errors
@@ -41,7 +44,7 @@ pub(super) fn take_inventory(
     peers: &Peers,
     nodes: &[String],
     within: Duration,
-) -> Result<(Arc<Inventory>, Vec<(String, Error)>)> {
+) -> Result<(Arc<Inventory>, Silent)> {
     let (clock, config) = (&*storage.clock, &storage.config);
     // The last start of this job may still be exiting. The other ranks wait for all of `attempt_wait`.
     let longest = Deadline::after(clock, config.attempt_wait / 2);
