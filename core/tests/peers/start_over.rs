@@ -184,10 +184,13 @@ fn a_rank_does_not_compare_itself_with_a_dead_start() {
     let mut how = StartOptions::default();
     how.wish.step = Some(Step(1));
     assert_eq!(begin(leader(&world, "a", 2, 0), &how).unwrap_err().hint(), Some(Hint::Rollback));
-    let wait = Duration::from_millis(100);
-    let config = Config { attempt_id: None, attempt_wait: wait, ..world.config("b", 1, 2, 0) };
-    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
-    assert!(!error.contains("the same list") && !error.contains("living leader"), "{error}");
+    for is_older in [false, true] {
+        world.older.lock().unwrap().extend(is_older.then(|| "a".into()));
+        let attempt_wait = Duration::from_millis(600);
+        let config = Config { attempt_id: None, attempt_wait, ..world.config("b", 1, 2, 0) };
+        let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+        assert!(!error.contains("the same list") && !error.contains("living leader"), "{error}");
+    }
 }
 
 #[test]

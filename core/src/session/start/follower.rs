@@ -184,12 +184,12 @@ fn check_history(
     )))
 }
 
-/// Whether the trainer that recorded this attempt still runs. A request to join without ranks shows that.
+/// Whether the trainer that recorded this attempt still runs. Agents of all releases check that first when a
+/// rank asks to join, and only then refuse a rank that no job has.
 fn is_alive(peers: &Peers, led: &LeaderInfo) -> bool {
-    let (attempt, known) = (led.record.attempt.dir(), String::new());
-    let answer = peers.ask(&led.node, Ask::Joins(wire::Joins { attempt, known, claims: vec![] }));
-    // An agent of release 0.1 does not know the request.
-    answer.err().is_none_or(|e| e.kind() == ErrorKind::Invalid)
+    let (attempt, nonce) = (led.record.attempt.dir(), vec![0; 16]);
+    let join = wire::Join { attempt, rank: u32::MAX, nonce, known: String::new() };
+    peers.ask(&led.node, Ask::Join(join)).is_err_and(|e| e.kind() == ErrorKind::Invalid)
 }
 
 /// The error of this start's leader, if it has failed. For the arguments, see [`StartNews::take_error`].
