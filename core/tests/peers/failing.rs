@@ -26,7 +26,10 @@ fn start(world: &World, nodes: &[&str], disk_every: u64) -> Job {
 
 /// Step 3 is the last one that gets replicas, in RAM or on disk.
 fn protected(disk_every: u64) -> (Arc<World>, Job) {
-    let world = World::without_disk_replicas(&["a"]);
+    protected_in(World::without_disk_replicas(&["a"]), disk_every)
+}
+
+fn protected_in(world: Arc<World>, disk_every: u64) -> (Arc<World>, Job) {
     world.begin_with("b", Some(1 << 20));
     let job = start(&world, &NODES, disk_every);
     assert_eq!(resume(&job), 0);
@@ -129,4 +132,13 @@ fn a_save_takes_no_slot_of_that_step_while_the_disk_refuses_it() {
     std::fs::remove_file(in_the_way).unwrap();
     train_grown(&job, [6]);
     assert_eq!(left_on_b(&world, job), 3);
+}
+
+#[test]
+fn disk_replicas_protect_newer_steps_while_the_holder_has_no_ram_for_them() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, job) = protected_in(World::new(&["a"]), 1);
+    train_grown(&job, [4]);
+    save_grown(&job, 5).iter().for_each(|save| common::wait(save, Level::Disk));
+    assert_eq!(left_on_b(&world, job), 5);
 }
