@@ -207,3 +207,20 @@ fn a_step_that_fewer_ranks_resume_from_the_bucket_gets_replicas_of_all_its_shard
     assert_protected(&world, &["d", "e"], 10);
     assert_eq!(holders_of(&world, 10, 2), ["e"]);
 }
+
+#[test]
+fn a_lost_shard_is_repaired_if_the_rank_in_charge_of_it_never_starts() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&["a", "b", "c", "d"]);
+    let job = start(&world, &["a", "b", "c", "d"], "copies");
+    assert_eq!(resume(&job), 0);
+    train(&job, [13], Level::Peer);
+    world.lose("d");
+    drop(job);
+    world.begin("e");
+    let job = start(&world, &["a", "b", "c", "e"], "copies");
+    assert_eq!(common::resume(&job.ckpts[0].1, &SMALL).unwrap(), 13);
+    assert_eq!(holders_of(&world, 13, 3).len(), 1);
+    std::thread::sleep(Duration::from_secs(20));
+    assert_eq!(holders_of(&world, 13, 3).len(), 2);
+}

@@ -5,13 +5,16 @@
 //!
 //! - A rank whose node is alive repairs its own replicas. Nobody else does it for that rank.
 //! - Replicas of an old attempt are not repaired if the leader of a newer one is alive. The ranks of
-//!   the newer attempt decide what can go.
+//!   the newer attempt decide what can go. The step that it resumes from is repaired until all of them
+//!   have joined, because the rank that is in charge of the shard may never start.
 //! - The newest step goes first, one shard at a time. These bytes count towards the rate limit of
 //!   everything that this agent sends.
 //! - No replica of the rank is deleted to make room, neither here nor on the node that receives one.
 //! - The search for such ranks touches no disk. The repair does, on a thread of its own.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
     agent::server::peers::PeerService,
@@ -75,7 +78,7 @@ impl PeerService {
         let work = move || {
             let _turn = turn;
             for patient in &patients {
-                if !host.is_led_elsewhere(patient, &members.alive) {
+                if !host.is_led_elsewhere(patient, &members.alive) || host.lacks_ranks(patient) {
                     host.repair_rank(patient);
                 }
             }
@@ -94,8 +97,9 @@ impl PeerService {
         for (place, (site, replica_store)) in locked(&self.replica_stores).iter() {
             let lost = |owner: &ReplicaOwner| owner.replicas > 0 && !alive.contains(&owner.node);
             let Some(owner) = replica_store.owner().filter(lost) else { continue };
-            let held = !replica_store.held().is_empty();
-            if !held || self.is_led_anew(place, site, &owner, alive) == Some(true) {
+            let is_replaced = self.is_led_anew(place, site, &owner, alive) == Some(true)
+                && !self.holds_resumed(place, site, replica_store);
+            if replica_store.held().is_empty() || is_replaced {
                 continue;
             }
             known.insert(place.clone());
@@ -157,6 +161,38 @@ impl PeerService {
             }
         }
         led() == Some(true)
+    }
+
+    /// Whether `store` has the step that the newest attempt resumes from.
+    fn holds_resumed(
+        &self,
+        place: &(PathBuf, u32),
+        site: &RunLocation,
+        store: &ReplicaStore,
+    ) -> bool {
+        let parent = self.cluster.led_at(&place.0, site.uid).and_then(|led| led.record.parent);
+        parent.is_some_and(|parent| store.held().contains(&parent.key()))
+    }
+
+    /// Whether the newest attempt resumes from a step that is held for `lost`, and still waits for ranks.
+    fn lacks_ranks(&self, lost: &LostRank) -> bool {
+        let LostRank { place, site, replica_store, .. } = lost;
+        let Some((network, led)) = self.network.get().zip(self.cluster.led_at(&place.0, site.uid))
+        else {
+            return false;
+        };
+        let savers = led.record.savers.len();
+        if savers == 1 || !self.holds_resumed(place, site, replica_store) {
+            return false;
+        }
+        let (network, cluster) = (network.clone(), self.cluster.clone());
+        let peers = Peers { network, site: site.clone(), cluster };
+        let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });
+        match peers.ask_leader(&led.node, ask) {
+            // An older agent names the node of each rank.
+            Ok(Answer::Ranks(joined)) => joined.nodes.is_empty() && joined.ranks.len() < savers,
+            _ => true, // The attempt has ended, or its leader does not answer.
+        }
     }
 
     fn repair_rank(&self, patient: &LostRank) {
