@@ -58,7 +58,7 @@ use crate::{
         memory::map::{Pin, SlotMap},
     },
     util::{
-        clock::{SharedClock, SystemClock},
+        clock::{Deadline, SharedClock, SystemClock},
         events::EventLog,
         notify::{Notifier, locked},
     },
@@ -73,6 +73,9 @@ const SHORT: Duration = Duration::from_secs(30);
 
 /// How long to wait for a shard that comes from other nodes: a hundred gigabytes over a slow network.
 const FETCH: Duration = Duration::from_secs(3600);
+
+/// An agent notifies its trainer of a change within a second.
+const NOTIFIED_WITHIN: Duration = Duration::from_secs(2);
 
 /// How many manifests of other ranks one request asks for. Some have megabytes, and the length of an
 /// answer is limited.
@@ -101,6 +104,9 @@ struct State {
     failed: BTreeMap<u64, bool>,
     /// The agent is still copying something of this rank.
     busy: bool,
+    /// Set while only the answer to `Begin` has reported that. A notification that the agent has written
+    /// before may be read after it, and must not let `close` return.
+    busy_until: Option<Deadline>,
     fenced: Option<String>,
 }
 
@@ -197,7 +203,10 @@ impl Shared {
 
     fn is_busy(&self) -> bool {
         let state = locked(&self.state);
-        state.fenced.is_none() && (state.busy || state.saves.values().any(Save::is_open))
+        let clock = &*self.context.clock;
+        let is_busy =
+            state.busy || state.busy_until.is_some_and(|until| until.left(clock).is_some());
+        state.fenced.is_none() && (is_busy || state.saves.values().any(Save::is_open))
     }
 
     fn check_fenced(&self) -> Result<()> {
@@ -373,6 +382,8 @@ impl Session for AgentSession {
         state.record = Some(record);
         state.decisions = begun.decisions;
         state.stop_after = None;
+        let until = Deadline::after(&*self.shared.context.clock, NOTIFIED_WITHIN);
+        state.busy_until = (begun.busy && !state.busy).then_some(until);
         state.busy = begun.busy;
         drop(state);
         self.shared.context.check_closed()?;

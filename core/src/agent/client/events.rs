@@ -227,6 +227,7 @@ fn learn(shared: &Shared, told: wire::Told) {
     told.events.into_iter().for_each(|event| observer.tell(convert::event_of(event)));
     let mut state = locked(&shared.state);
     state.busy = told.busy;
+    state.busy_until.take_if(|_| told.busy);
     let mut gone = Vec::new();
     for slot in &told.gone {
         if !state.filling.contains_key(slot) {

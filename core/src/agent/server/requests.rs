@@ -290,6 +290,7 @@ impl Connection {
             decisions: hosted.session.resume_decisions(),
         };
         hosted.set_shard(found);
+        hosted.session.storage.signal.notify(); // The rank may be busy now.
         Ok((Answer::Begun(begun), Vec::new()))
     }
 
