@@ -259,7 +259,8 @@ impl LocalSession {
         let step = keep.as_ref().map(|key| key.step.0);
         // A shard that is not durable goes to disk from its slot. Replicas are sent from the slot in
         // either case.
-        let is_own = |found: &&ShardReader| found.rank.0 == storage.config.rank;
+        let is_own =
+            |found: &&ShardReader| found.rank.0 == storage.config.rank && storage.config.saves();
         let resumed =
             restorable.as_ref().filter(is_own).filter(|_| in_ram || storage.replicas() > 0);
         let resumed = resumed.and_then(|found| resumed_shard(&storage.pool, found));

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{Config, persist::save::Level};
+use tierkeep::{Config, StartOptions, persist::save::Level};
 
 use crate::{
     common::{self, SMALL, time::simulated_time},
@@ -223,4 +223,28 @@ fn a_lost_shard_is_repaired_if_the_rank_in_charge_of_it_never_starts() {
     assert_eq!(holders_of(&world, 13, 3).len(), 1);
     std::thread::sleep(Duration::from_secs(20));
     assert_eq!(holders_of(&world, 13, 3).len(), 2);
+}
+
+#[test]
+fn a_rank_that_no_longer_saves_does_not_free_the_only_copy_of_its_shard_when_it_closes() {
+    let Some(_time) = simulated_time() else { return };
+    let (nodes, world) = (["a", "b"], World::new(&["a", "b"]));
+    let start = |savers: &[u32]| {
+        start_changed(&world, &nodes, "copies", |config| {
+            (config.replicas, config.savers) = (Some(0), savers.into());
+        })
+    };
+    let job = start(&[0, 1]);
+    assert_eq!(resume(&job), 0);
+    train(&job, [13], Level::Ram);
+    drop(job);
+    let job = start(&[0]);
+    // The leader copies nothing while it reads.
+    let reading = job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap());
+    common::close(&job.ckpts[1].1);
+    drop(reading);
+    common::close(&job.ckpts[0].1);
+    drop(job);
+    cut_power(&world, &nodes);
+    assert_eq!(resume(&start(&[0, 1])), 13);
 }

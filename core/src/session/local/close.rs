@@ -115,7 +115,8 @@ impl LocalSession {
                     persister.stop(fenced.as_ref());
                 }
             }
-            let stays = running.parent_stays_in_ram;
+            // A rank that no longer saves does not know whether another one has copied its shard yet.
+            let stays = running.parent_stays_in_ram || !self.storage.config.saves();
             let parent = running.record.parent.filter(|_| stays).map(|parent| parent.key());
             let has_time = ending == CloseMode::Done && !self.storage.is_hosted;
             let stopped = running.join(&self.storage, if has_time { DONE_WAIT } else { STOP_WAIT });

@@ -52,7 +52,8 @@ impl LocalSession {
             key.attempt.is(&record.attempt)
                 || (in_ram && record.parent.is_some_and(|parent| parent.key() == *key))
         };
-        let held = storage.pool.holds().into_iter().filter(ours);
+        let held =
+            storage.pool.holds().into_iter().filter(|key| storage.config.saves() && ours(key));
         let shards = held.filter_map(|key| self.shard_in_ram(key)).collect();
         let found = ResumeState {
             parent_waits: in_ram && !storage.config.is_bucket_only(),
