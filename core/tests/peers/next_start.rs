@@ -121,6 +121,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
 
 #[test]
 fn a_step_that_is_saved_again_follows_the_step_before_which_no_node_has_alone() {
+    let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

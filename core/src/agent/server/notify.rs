@@ -42,6 +42,7 @@ fn send_news(connection: &Connection, hosted: &HostedRank) {
     let mut told = Known::default();
     while !connection.is_over() {
         let seen = signal.seen();
+        told.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
         let progress = hosted.progress();
         if let Some(news) = told.news(hosted, &progress)
             && !connection.answer(0, Answer::Told(news), &[])
@@ -56,6 +57,8 @@ fn send_news(connection: &Connection, hosted: &HostedRank) {
 /// What was last sent through this connection.
 #[derive(Default)]
 struct Known {
+    /// The number of the attempt that `saves` belong to.
+    attempt: Option<u32>,
     saves: BTreeMap<u64, wire::SaveState>,
     busy: bool,
     fenced: bool,
@@ -64,6 +67,14 @@ struct Known {
 }
 
 impl Known {
+    /// A new attempt may save a step again, and reach the state that was last sent for the old save.
+    fn follow_attempt(&mut self, hosted: &HostedRank) {
+        let attempt = hosted.session.running().map(|(record, _)| record.attempt.number);
+        if attempt.is_some() && std::mem::replace(&mut self.attempt, attempt) != attempt {
+            self.saves.clear();
+        }
+    }
+
     fn news(&mut self, hosted: &HostedRank, progress: &BTreeMap<u64, Seen>) -> Option<wire::Told> {
         let mut news =
             wire::Told { busy: is_busy(hosted), gone: hosted.gone(), ..Default::default() };
