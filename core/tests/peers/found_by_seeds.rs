@@ -19,7 +19,7 @@ use crate::{
 #[test]
 fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
     let world = World::new(&["a", "b"]);
-    let job = Job::start(&world, &["a"], 1, 1);
+    let job = super::resumed::start(&world, &["a"], "copies"); // No step goes to disk.
     assert_eq!(job.resume(), 0);
     job.train(1..=2, Level::Peer);
     world.lose("a");

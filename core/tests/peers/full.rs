@@ -28,7 +28,7 @@ fn a_holder_without_room_says_the_sum_and_drops_nothing_it_is_to_keep() {
     let world = World::new(&["a"]);
     world.begin_with("b", Some(TWO_SHARDS));
     let mut config = world.config("a", 0, 1, 1);
-    config.peer_wait = Duration::from_secs(1);
+    (config.peer_wait, config.disk_every) = (Duration::from_secs(1), 1000);
     let ckpt = tierkeep::checkpointer::Checkpointer::open(config).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();
     let mut model = Model::new(0, &SIZES);

@@ -138,7 +138,8 @@ fn a_bit_that_flips_on_the_wire_is_found_and_sent_or_fetched_again() {
 
 #[test]
 fn a_bit_that_flips_in_one_holders_ram_is_fetched_from_another() {
-    let world = World::new(&["a", "b", "c"]);
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
     ckpt.begin(&StartOptions::default()).unwrap();
