@@ -125,14 +125,13 @@ impl Persister {
     /// With agents, the leader chooses the checkpoint that this start resumed from before other ranks can
     /// join, and they read that choice before their trainers can close. After an error the threads do it.
     fn choose_parent(&self) {
-        let Some(peers) = self.peers.as_ref().filter(|_| self.context.record.parent.is_some())
-        else {
+        let Some((peers, parent)) = self.peers.as_ref().zip(self.context.record.parent) else {
             return;
         };
         if self.shards.lock().shards.values().any(|shard| self.context.is_own(&shard.key)) {
             return; // This start continues under a new owner, and has saved since.
         }
-        if let Err(e) = self.disk.choose().and(peers.choose_parent()) {
+        if let Err(e) = self.disk.choose_parent(parent.step).and(peers.choose_parent()) {
             tracing::debug!("could not choose the resumed step for its copies: {}", e.chain());
         }
     }

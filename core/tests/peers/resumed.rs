@@ -248,3 +248,17 @@ fn a_rank_that_no_longer_saves_does_not_free_the_only_copy_of_its_shard_when_it_
     cut_power(&world, &nodes);
     assert_eq!(resume(&start(&[0, 1])), 13);
 }
+
+#[test]
+fn a_rank_that_resumes_from_the_disk_of_another_node_can_close() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b", "c"]);
+    let job = start(&world, &["a", "b", "c"], "copies");
+    assert_eq!(resume(&job), 0);
+    train(&job, [10], Level::Disk);
+    drop(job);
+    cut_power(&world, &["a", "b", "c"]);
+    let job = start(&world, &["a", "c", "b"], "copies");
+    assert_eq!(resume(&job), 10);
+    job.each(common::close);
+}

@@ -20,7 +20,25 @@ impl DiskLane {
     pub(in crate::persist) fn may_be_chosen(&self, step: u64) -> bool {
         self.context.is_due_for_disk(step)
             && self.chosen().is_none_or(|chosen| step > chosen)
+            && !(self.context.is_parent(step) && locked(&self.state).parent_is_stored)
             && !self.context.lifecycle.is_fenced()
+    }
+
+    /// Chooses the resumed `step`, or reads that choice. If the disks of other nodes or the bucket have all
+    /// its shards, the leader records that instead, so that a rank whose own disk lacks it does not wait.
+    pub(in crate::persist) fn choose_parent(&self, step: u64) -> Result<bool> {
+        let decisions = &self.context.decisions;
+        let is_stored = decisions.is_spread()
+            && match self.context.config.leads() {
+                true if self.parent_waits() || self.shards.get(step).is_some() => false,
+                true => decisions.pass_over(Lane::Disk, step)?,
+                false => decisions.was_passed_over(Lane::Disk, step)?,
+            };
+        if is_stored {
+            let mut state = locked(&self.state);
+            (state.parent_is_stored, state.parent_waits) = (true, false);
+        }
+        self.choose()
     }
 
     /// The next step for disk: the leader finds it, and the other ranks read its choice.
