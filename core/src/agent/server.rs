@@ -314,7 +314,7 @@ impl AgentServer {
             site,
             cluster: self.node.cluster.clone(),
         });
-        let ground = SessionMode::Agent { budget, disk_quotas, start, nonce, peers };
+        let ground = SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers };
         // Replicas that this node holds for the rank become the rank's own shards.
         let place = (crate::config::real(&config.destination), config.rank);
         self.peer_service.wait_for_prefetch(&place, config.lock_wait);

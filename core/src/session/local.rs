@@ -78,7 +78,13 @@ pub(crate) enum SessionMode {
     Trainer,
     /// An agent, with the limits that it sets for the run. `peers` are the agents of other nodes, if there
     /// are any. The trainer has drawn the ids.
-    Agent { budget: Budget, disk_quotas: Arc<[Quota]>, start: Id, nonce: Id, peers: Option<Peers> },
+    Agent {
+        budget: Box<Budget>,
+        disk_quotas: Arc<[Quota]>,
+        start: Id,
+        nonce: Id,
+        peers: Option<Peers>,
+    },
 }
 
 /// Owns one rank of a run. See the module's documentation.
@@ -123,7 +129,7 @@ impl LocalSession {
                 (budget, Arc::default(), start, Id::random()?, true, None)
             }
             SessionMode::Agent { budget, disk_quotas, start, nonce, peers } => {
-                (budget, disk_quotas, start, nonce, false, peers)
+                (*budget, disk_quotas, start, nonce, false, peers)
             }
         };
         let home = Home::open(&config, peers.is_some(), disk_quotas)?;
