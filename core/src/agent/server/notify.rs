@@ -44,6 +44,10 @@ fn send_news(connection: &Connection, hosted: &HostedRank) {
         let seen = signal.seen();
         told.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
         let progress = hosted.progress();
+        if hosted.trainer().is_none() {
+            // The trainer is closing. It must not learn that the agent has made its last step due for disk.
+            return;
+        }
         if let Some(news) = told.news(hosted, &progress)
             && !connection.answer(0, Answer::Told(news), &[])
         {
