@@ -165,3 +165,20 @@ fn a_rank_is_recovered_when_the_agent_of_its_leader_comes_back_later() {
     std::thread::sleep(Duration::from_secs(10));
     assert_eq!(world.machine("b").host.ranks().len(), 1);
 }
+
+#[test]
+fn a_replica_leaves_room_for_the_second_slot_of_the_nodes_own_rank() {
+    let world = cluster(&["a", "b"], 30);
+    let own = start(&world, "own", &["b"], |config| config.replicas = Some(0));
+    let other = start(&world, "other", &["a"], |config| config.peer_wait = Duration::from_secs(1));
+    let save = |job: &Job, step, level| {
+        let save = Model::at(0, &STATE, step).save(&job.ckpts[0].1, step).unwrap();
+        save.poll(level, false, PATIENCE)
+    };
+    for (job, level) in [(&own, Level::Ram), (&other, Level::Peer)] {
+        assert_eq!(common::resume(&job.ckpts[0].1, &STATE).unwrap(), 0);
+        assert!(save(job, 1, level).unwrap());
+    }
+    assert!(save(&other, 2, Level::Peer).is_err());
+    assert!(save(&own, 2, Level::Ram).unwrap());
+}

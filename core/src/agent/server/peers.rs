@@ -350,9 +350,17 @@ impl PeerService {
             locked(&self.transfers).open.remove(&ticket);
             drop(incoming.take());
         }
+        let bytes_before = replica_store.bytes();
         let ticket = match replica_store.offer(&key, offer.manifest, Some(owner), keep)? {
             OfferResult::Held => Vec::new(),
             OfferResult::Wanted(incoming) => {
+                if replica_store.bytes() > bytes_before
+                    && let Err(e) = self.check_room_for_own_slots(site)
+                {
+                    drop(incoming.take());
+                    replica_store.evict(None, replica_store.owner().as_ref())?;
+                    return Err(e);
+                }
                 self.ticket_for(Transfer::In { place, incoming })?.to_vec()
             }
         };

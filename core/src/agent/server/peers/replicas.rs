@@ -121,6 +121,25 @@ impl PeerService {
         Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
     }
 
+    /// Checks that the slots which live ranks of this node have yet to create still fit. A replica can go to
+    /// another node, and a slot cannot.
+    pub(super) fn check_room_for_own_slots(&self, site: &RunLocation) -> Result<()> {
+        let missing = |hosted: &Arc<HostedRank>| {
+            let storage = &hosted.session.storage;
+            let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);
+            let is_saving = storage.config.saves() && hosted.trainer().is_some();
+            let to_make = (storage.config.slots as u64).saturating_sub(made);
+            bytes.checked_div(made).filter(|_| is_saving).map_or(0, |size| size * to_make)
+        };
+        match self.hosted_ranks().iter().map(missing).sum() {
+            0 => Ok(()),
+            bytes => {
+                let budget = self.budget(site, false)?.with_quotas(Arc::default());
+                budget.check(bytes, "the remaining slots of this node's own ranks")
+            }
+        }
+    }
+
     /// Forgets the stores that have no memory, unless a request is using them.
     pub(in crate::agent::server) fn drop_empty_stores(&self) {
         let is_used = |store: &Arc<ReplicaStore>| Arc::strong_count(store) > 1 || store.bytes() > 0;

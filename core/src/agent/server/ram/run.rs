@@ -174,7 +174,11 @@ impl RunMemory {
                 // A run does not make room at the cost of its own newest step, as in a prefetch.
                 let is_newest =
                     key.attempt.number >= number && evidence.history.replaces(&key).is_none();
-                if (is_own && is_newest) || (is_read && parent.as_ref() == Some(&key)) {
+                let is_needed = is_read && parent.as_ref() == Some(&key);
+                if is_needed && requester.is_some_and(|requester| !requester.is_session) {
+                    found.awaits = Some(number); // A replica waits for the end of the restore.
+                }
+                if (is_own && is_newest) || is_needed {
                     continue;
                 }
                 found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
