@@ -12,6 +12,7 @@ use tierkeep::{
     cluster::placement::Node,
 };
 
+pub use crate::os::host_name as name;
 use crate::{
     common,
     network::{Link, Weather},
@@ -25,6 +26,9 @@ use crate::{
 /// How long gossip takes to find an agent, or to miss one (benches/RESULTS.md).
 pub const GOSSIP: Duration = Duration::from_millis(1500);
 
+/// Longer than any trial.
+pub const NEVER: Duration = Duration::from_secs(3600);
+
 pub type Agent = Process<Arc<AgentServer>>;
 
 #[derive(Default)]
@@ -36,6 +40,8 @@ pub struct Machine {
     /// It is off, so a connection is not even refused.
     pub is_off: bool,
     pub is_leaving: bool,
+    /// Gossip shows it as alive, but no connection to or from it works.
+    pub has_stale_certificate: bool,
     /// Its agent knows only the requests of release 0.1.
     pub is_older: bool,
     /// Until when its cores are busy with messages.
@@ -56,15 +62,14 @@ pub struct State {
     pub weather: Weather,
     /// With a small one, small clusters have relays too.
     pub fan_out: usize,
+    /// `ram_bytes_max` and `idle` of all agents.
+    pub ram_bytes_max: u64,
+    pub idle: Duration,
 }
 
 pub struct Cluster {
     root: PathBuf,
     state: Mutex<State>,
-}
-
-pub fn name(node: usize) -> String {
-    format!("n{node:05}")
 }
 
 pub fn number(name: &str) -> usize {
@@ -74,7 +79,8 @@ pub fn number(name: &str) -> usize {
 impl Cluster {
     /// A cluster without machines, whose files lie below `root`. It lives as long as the process.
     pub fn new(root: &Path) -> &'static Self {
-        Box::leak(Box::new(Self { root: root.into(), state: Mutex::default() }))
+        let state = State { ram_bytes_max: 1 << 30, idle: NEVER, ..State::default() };
+        Box::leak(Box::new(Self { root: root.into(), state: state.into() }))
     }
 
     /// The caller must not wait for anything while it has this.
@@ -90,9 +96,15 @@ impl Cluster {
         self.root.join(format!("disk{node}"))
     }
 
-    /// The run's directory. Real machines would all have the same path.
-    pub fn destination(&self, node: usize) -> PathBuf {
-        self.disk(node).join("run")
+    /// A run's directory. Real machines would all have the same path.
+    pub fn destination(&self, node: usize, run: impl AsRef<Path>) -> PathBuf {
+        self.disk(node).join(run)
+    }
+
+    /// The nodes whose agents run.
+    pub fn running(&self) -> Vec<usize> {
+        let machines = &self.state().machines;
+        (0..machines.len()).filter(|node| machines[*node].silent_since.is_none()).collect()
     }
 
     pub fn size(&self) -> usize {
@@ -114,10 +126,15 @@ impl Cluster {
         let ram = self.ram(node);
         fs::create_dir_all(&ram).unwrap();
         fs::create_dir_all(self.disk(node)).unwrap();
+        let settings = {
+            let State { ram_bytes_max, idle, .. } = *self.state();
+            Settings { ram_bytes_max: Some(ram_bytes_max), idle, ..common::settings(&ram) }
+        };
+        let state_dir = self.disk(node).join("agent");
         let agent = Process::spawn(node, move || {
-            let settings = Settings { ram_bytes_max: Some(1 << 30), ..common::settings(&ram) };
             let (agent, listener) = AgentServer::open(settings).unwrap();
             agent.meet(Arc::new(Link { cluster: self, node, since: os::now() }));
+            agent.list_runs_in(state_dir).unwrap();
             let serving = agent.clone();
             std::thread::spawn(move || serving.serve(&listener).unwrap());
             agent

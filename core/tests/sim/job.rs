@@ -1,8 +1,19 @@
-//! One start of a training job: a process for each rank, with a `Checkpointer` and the default settings.
+//! One start of a training job: a process for each rank, with a `Checkpointer`.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use tierkeep::{Config, StartOptions, checkpointer::Checkpointer, ids::Id, persist::save::Level};
+use tierkeep::{
+    Config, StartOptions,
+    checkpointer::Checkpointer,
+    error::Hint,
+    ids::{self, Id},
+    persist::save::{Level, Save},
+    restore::shard::ShardReader,
+    util::events::Event,
+};
 
 use crate::{
     cluster::Cluster,
@@ -13,8 +24,11 @@ use crate::{
     },
 };
 
-/// The tensors of a rank, in bytes.
-pub const SIZES: [usize; 2] = [3000, 13];
+/// The metric of `keep_best`.
+pub const METRIC: &str = "loss";
+
+/// The error of a rank that is dead or hangs.
+pub const NO_ANSWER: &str = "no answer";
 
 /// The result of a call on one rank. An error is its message.
 pub type Outcome<T> = Result<T, String>;
@@ -23,99 +37,172 @@ pub struct Rank {
     pub number: u32,
     pub node: usize,
     pub trainer: Process<Outcome<Checkpointer>>,
+    /// The size of its state.
+    pub bytes: usize,
+    last_save: Arc<Mutex<Option<Save>>>,
 }
 
 pub struct Job {
+    cluster: &'static Cluster,
+    /// The settings of all ranks.
+    pub config: Config,
+    shard_bytes: usize,
     pub ranks: Vec<Rank>,
 }
 
 /// A call that has begun on all ranks.
-pub struct Calls<T>(Vec<Pending<Outcome<T>>>);
+pub struct Calls<T>(pub Vec<Pending<Outcome<T>>>);
 
 impl<T> Calls<T> {
     pub fn within(self, time: Duration) -> Vec<Outcome<T>> {
         let deadline = os::now() + time;
-        let result = |call: Pending<_>| call.until(deadline).unwrap_or(Err("no answer".into()));
+        let result = |call: Pending<_>| call.until(deadline).unwrap_or(Err(NO_ANSWER.into()));
         self.0.into_iter().map(result).collect()
     }
 }
 
+/// An error as the user reads it: Python and the command add the option that its hint stands for.
+fn message(error: &tierkeep::Error) -> String {
+    match error.hint() {
+        Some(Hint::AcceptOlder) => error.chain() + " (accept_older)",
+        _ => error.chain(),
+    }
+}
+
+/// The tensors of a state with so many bytes.
+fn sizes(bytes: usize) -> [usize; 2] {
+    [bytes - 13, 13]
+}
+
+/// Reads a shard and checks every bit.
+fn read(shard: &ShardReader) -> tierkeep::Result<()> {
+    let bytes = shard.tensors().map(|tensor| tensor.shape[0] as usize).sum();
+    common::read_whole(shard, &sizes(bytes)).map(drop)
+}
+
+impl Rank {
+    fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Checkpointer) -> tierkeep::Result<T> + Send + 'static,
+    ) -> Pending<Outcome<T>> {
+        self.trainer.call(|ckpt| work(ckpt.as_ref()?).map_err(|e| message(&e)))
+    }
+
+    /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
+    pub fn begin(&self, how: StartOptions) -> Pending<Outcome<u64>> {
+        let bytes = self.bytes;
+        self.call(move |ckpt| {
+            let (&Config { rank, world, .. }, mut step) = (ckpt.config(), 0);
+            if let Some(found) = ckpt.begin(&how)? {
+                read(&found)?;
+                let saved = found.manifest().identity.savers.len() as u32;
+                for other in (rank + world..saved).step_by(world as usize) {
+                    found.find_rest(&[ids::Rank(other)])?.iter().try_for_each(read)?;
+                }
+                step = found.step().0;
+            }
+            ckpt.prepare(&Model::new(rank, &sizes(bytes)).state(0).tensors).map(|()| step)
+        })
+    }
+}
+
 impl Job {
-    /// Starts these ranks, each on its node, of a job that has `world` ranks.
-    pub fn launch(
-        cluster: &Cluster,
-        ranks: impl IntoIterator<Item = (u32, usize)>,
-        world: u32,
-        configure: impl Fn(&mut Config),
-    ) -> Self {
-        let attempt_id = Some(Id::random().unwrap());
-        let launch = |(number, node)| {
-            let mut config = Config {
-                agent: Some(cluster.ram(node).join("agent.sock")),
-                ram_root: cluster.ram(node),
-                rank: number,
-                world,
-                savers: (0..world).collect(),
-                attempt_id,
-                never_skips: true,
-                ..Config::new(&cluster.destination(node)).unwrap()
-            };
-            configure(&mut config);
-            let trainer =
-                Process::spawn(node, || Checkpointer::open(config).map_err(|e| e.chain()));
-            Rank { number, node, trainer }
+    /// A job of `world` ranks with the default settings. No rank runs yet.
+    pub fn new(cluster: &'static Cluster, run: &str, world: u32, shard_bytes: usize) -> Self {
+        let config = Config {
+            world,
+            savers: (0..world).collect(),
+            attempt_id: Some(Id::random().unwrap()),
+            never_skips: true,
+            ..Config::new(&cluster.destination(0, run)).unwrap()
         };
-        Self { ranks: ranks.into_iter().map(launch).collect() }
+        Self { cluster, config, shard_bytes, ranks: Vec::new() }
+    }
+
+    /// Starts a rank on a node.
+    pub fn add(&mut self, number: u32, node: usize) -> &Rank {
+        let run = self.config.destination.file_name().unwrap();
+        let config = Config {
+            destination: self.cluster.destination(node, run),
+            agent: Some(self.cluster.ram(node).join("agent.sock")),
+            ram_root: self.cluster.ram(node),
+            rank: number,
+            ..self.config.clone()
+        };
+        let trainer = Process::spawn(node, || Checkpointer::open(config).map_err(|e| e.chain()));
+        let (bytes, last_save) = (self.shard_bytes, Arc::default());
+        self.ranks.push(Rank { number, node, trainer, bytes, last_save });
+        self.ranks.last().unwrap()
     }
 
     fn each<T: Send + 'static>(
         &self,
         work: impl Fn(&Checkpointer) -> tierkeep::Result<T> + Copy + Send + 'static,
     ) -> Calls<T> {
-        let work = move |ckpt: &Outcome<Checkpointer>| work(ckpt.as_ref()?).map_err(|e| e.chain());
-        Calls(self.ranks.iter().map(|rank| rank.trainer.call(work)).collect())
+        Calls(self.ranks.iter().map(|rank| rank.call(work)).collect())
     }
 
-    /// Restores, and checks every bit. Each rank returns its step.
-    pub fn resume(&self, accept_older: bool) -> Calls<u64> {
-        self.begin(accept_older, false)
+    pub fn resume(&self) -> Calls<u64> {
+        Calls(self.ranks.iter().map(|rank| rank.begin(StartOptions::default())).collect())
     }
 
-    /// The same, or with `fresh` a start at step 0.
-    pub fn begin(&self, accept_older: bool, fresh: bool) -> Calls<u64> {
-        self.each(move |ckpt| {
-            let mut how = StartOptions { fresh, ..StartOptions::default() };
-            how.wish.accept_older = accept_older;
-            let Some(found) = ckpt.begin(&how)? else { return Ok(0) };
-            common::read_whole(&found, &SIZES).map(|_| found.step().0)
-        })
+    /// Saves a step. Each rank returns whether the step has reached `level` within `time`.
+    pub fn save(&self, step: u64, loss: Option<f64>, level: Level, time: Duration) -> Calls<bool> {
+        let save = |rank: &Rank| {
+            let (number, bytes, last_save) = (rank.number, rank.bytes, rank.last_save.clone());
+            rank.call(move |ckpt| {
+                os::sleep(Duration::from_micros(os::below(1000) as u64));
+                let model = Model::at(number, &sizes(bytes), step);
+                let mut request = model.request(step);
+                request.meta.metrics.extend(loss.map(|loss| (METRIC.into(), loss)));
+                // SAFETY: without `overlap`, the model is read only during the call.
+                let save = unsafe { ckpt.save(request) }?;
+                *last_save.lock().unwrap() = Some(save.clone());
+                save.poll(level, false, time)
+            })
+        };
+        Calls(self.ranks.iter().map(save).collect())
     }
 
-    /// Saves a step. Each rank returns whether it was told within `time` that the step has reached `level`.
-    pub fn save(&self, step: u64, level: Level, time: Duration) -> Calls<bool> {
-        self.each(move |ckpt| {
-            os::sleep(Duration::from_micros(os::below(1000) as u64));
-            Model::at(ckpt.config().rank, &SIZES, step).save(ckpt, step)?.poll(level, false, time)
-        })
+    /// Waits for another level of the last save.
+    pub fn wait(&self, level: Level, time: Duration) -> Calls<bool> {
+        let wait = |rank: &Rank| {
+            let save = rank.last_save.lock().unwrap().clone().expect("a save");
+            rank.call(move |_| save.poll(level, false, time))
+        };
+        Calls(self.ranks.iter().map(wait).collect())
     }
 
-    /// What the ranks have reported since the last call.
-    pub fn events(&self) -> Vec<String> {
-        let all = self.each(|ckpt| Ok(common::events(ckpt))).within(Duration::from_millis(1));
-        all.into_iter().flatten().flatten().collect()
+    pub fn pin(&self, step: u64) -> Calls<()> {
+        self.each(move |ckpt| ckpt.pin(step, true))
     }
 
-    pub fn is_whole(&self) -> bool {
-        self.ranks.iter().all(|rank| !process::is_dead(rank.trainer.pid))
+    /// Each rank returns whether it has closed within `time`.
+    pub fn close(&self, time: Duration) -> Calls<bool> {
+        self.each(move |ckpt| ckpt.close(time, false))
     }
 
-    /// SIGKILL for the ranks on these nodes.
-    pub fn kill_on(&self, is_reached: impl Fn(usize) -> bool) {
-        let reached = self.ranks.iter().filter(|rank| is_reached(rank.node));
+    /// What each rank has reported since the last call.
+    pub fn events(&self) -> Vec<Vec<Event>> {
+        let take = |ckpt: &Checkpointer| {
+            Ok(std::iter::from_fn(|| ckpt.observer().next(Duration::ZERO).ok()?).collect())
+        };
+        let all = self.each(take).within(Duration::from_millis(1));
+        all.into_iter().map(Result::unwrap_or_default).collect()
+    }
+
+    /// Whether it has ranks, and all are alive.
+    pub fn is_alive(&self) -> bool {
+        !self.ranks.is_empty() && self.ranks.iter().all(|rank| !process::is_dead(rank.trainer.pid))
+    }
+
+    /// SIGKILL for some ranks.
+    pub fn kill_if(&self, is_reached: impl Fn(&Rank) -> bool) {
+        let reached = self.ranks.iter().filter(|rank| is_reached(rank));
         process::kill(&reached.map(|rank| rank.trainer.pid).collect::<Vec<_>>());
     }
 
     pub fn kill(&self) {
-        self.kill_on(|_| true);
+        self.kill_if(|_| true);
     }
 }

@@ -18,7 +18,7 @@ use crate::{
         process::{self, Pending, Process},
     },
     seeds::number,
-    stand_in::StandIn,
+    stand_in::{RUN, StandIn},
 };
 
 /// How long a phase may take, in simulated time.
@@ -27,6 +27,8 @@ const WITHIN: Duration = Duration::from_secs(12);
 /// How many requests a node may send for a checkpoint, and how many the leader's agent may get from each
 /// of sqrt(N) relays.
 const REQUESTS_MAX: u64 = 16;
+
+const SHARD_BYTES: usize = 3000;
 
 struct Large {
     cluster: &'static Cluster,
@@ -123,8 +125,9 @@ impl Large {
             chosen.map(|(at, (node, _))| (at * each..(at + 1) * each, *node))
         };
         let ranks = nodes(true).flat_map(|(ranks, node)| ranks.map(move |rank| (rank, node)));
-        let job = Job::launch(cluster, ranks, self.nodes.len() as u32 * each, |_| ());
-        let resumed = job.resume(false);
+        let mut job = Job::new(cluster, RUN, self.nodes.len() as u32 * each, SHARD_BYTES);
+        ranks.for_each(|(rank, node)| _ = job.add(rank, node));
+        let resumed = job.resume();
         let decided = job.ranks[0].trainer.call(|leader| {
             let record = || leader.as_ref().unwrap().attempt();
             while record().is_none() {
@@ -160,7 +163,8 @@ impl Large {
         let meter = self.meter();
         let save = |mut node: StandIn| self.crowd.call(move |()| node.save(step).map(|()| node));
         let saving = stand_ins.into_iter().map(save).collect();
-        let outcomes = BTreeSet::from_iter(job.save(step, Level::Peer, WITHIN).within(WITHIN));
+        let outcomes =
+            BTreeSet::from_iter(job.save(step, None, Level::Peer, WITHIN).within(WITHIN));
         if outcomes != [Ok(true)].into() {
             return Err(format!("step {step} does not get to other nodes: {outcomes:?}"));
         }
@@ -178,7 +182,7 @@ impl Large {
 
     /// One relay's agent is killed while the next step is saved, and another one is replaced by an older one.
     fn fail_relays(&mut self) {
-        println!("fault: RelaysFail");
+        happens!("RelaysFail");
         let (cluster, relays) = (self.cluster, self.relays());
         let [killed, older] = [(); 2].map(|()| *self.dice.pick(&relays));
         cluster.state().machines[older].is_older_relay = true;
@@ -197,13 +201,13 @@ impl Large {
             (0..=self.dice.below(count.div_ceil(100))).map(|_| self.dice.below(count)).collect();
         for (fault, node) in [("LeaderLost", 0), ("RelayLost", *self.dice.pick(&self.relays()))] {
             if self.dice.once_in(2) {
-                println!("fault: {fault}");
+                happens!("{fault}");
                 gone.insert(node);
             }
         }
         for &node in &gone {
             let hangs = self.dice.once_in(4);
-            println!("fault: {}", if hangs { "NodeHangs" } else { "NodeLost" });
+            happens!("{}", if hangs { "NodeHangs" } else { "NodeLost" });
             if hangs {
                 self.cluster.freeze(node)
             } else {

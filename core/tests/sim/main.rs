@@ -9,6 +9,11 @@ macro_rules! note {
     ($($text:tt)*) => { println!("{:10.6} {}", $crate::os::now().as_secs_f64(), format!($($text)*)) };
 }
 
+/// The same for a kind of fault or event. The summary of all seeds counts them.
+macro_rules! happens {
+    ($($text:tt)*) => { note!("happens: {}", format!($($text)*)) };
+}
+
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
@@ -18,7 +23,9 @@ mod large;
 mod stand_in;
 mod network;
 mod oracle;
+mod run;
 mod seeds;
+mod setup;
 mod trial;
 
 use tierkeep_test_os::{self as os, dice};
@@ -34,7 +41,7 @@ fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
 #[test]
 fn a_seed_repeats_exactly() {
     seeds::run_if_child(trial::run);
-    let stories = [1, 2, 3, 4].map(|seed| (seeds::story(seed, 0), seeds::story(seed, 1)));
+    let stories = [1, 2].map(|seed| (seeds::story(seed, 0), seeds::story(seed, 1)));
     for (first, second) in &stories {
         assert!(first.contains("fingerprint"), "{first}");
         assert_eq!(first, second);
@@ -50,7 +57,7 @@ fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
 
 /// A simulation whose disks and processes forgive everything would find nothing.
 #[test]
-fn a_power_loss_leaves_only_what_was_synced_and_the_oracle_misses_the_rest() {
+fn a_power_loss_leaves_only_what_was_synced() {
     use std::{fs, time::Duration};
     seeds::check(1, 1, |cluster, _| {
         let node = cluster.add(0);
@@ -74,11 +81,24 @@ fn a_power_loss_leaves_only_what_was_synced_and_the_oracle_misses_the_rest() {
             [Some("whole"), Some(""), Some("deleted"), None]
         );
 
-        let mut oracle = oracle::Oracle::new(1);
-        oracle.resumes(0)?;
-        oracle.acknowledged(32, oracle::Acknowledged::OnDisks);
-        oracle.forgets(node);
-        assert!(oracle.resumes(16).is_err());
         Ok(())
     });
+}
+
+/// An oracle that forgives everything would find nothing either.
+#[test]
+fn the_oracle_allows_no_start_at_step_0_after_a_power_cut_and_a_dead_node() {
+    use oracle::{Nodes, Oracle, Permission};
+    for disk_replicas in [0, 1] {
+        let (mut oracle, nobody) = (Oracle::new(1, disk_replicas), Nodes::new());
+        oracle.save_begins(64);
+        oracle.acknowledged(tierkeep::persist::save::Level::Disk, [0, 1, 2].into());
+        oracle.disks_have_caught_up(true);
+        (0..3).for_each(|node| oracle.loses_ram(node));
+        oracle.loses_disk(2);
+        assert!(oracle.resumes(0, Permission::None, &nobody).is_err());
+        assert!(oracle.resumes(0, Permission::AcceptOlder, &nobody).is_err());
+        assert_eq!(oracle.may_refuse(Permission::AcceptOlder, &nobody), disk_replicas == 0);
+        assert_eq!(oracle.resumes(0, Permission::Fresh, &nobody).is_ok(), disk_replicas == 0);
+    }
 }

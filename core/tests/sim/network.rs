@@ -1,6 +1,13 @@
 //! The network between simulated agents. It stands for `node-agent/src/mesh` and for gossip.
 
-use std::{collections::BTreeSet, io::ErrorKind, os::unix::ffi::OsStringExt, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ffi::OsStr,
+    io::ErrorKind,
+    os::unix::ffi::{OsStrExt, OsStringExt},
+    path::Path,
+    time::Duration,
+};
 
 use prost::Message as _;
 use tierkeep::{
@@ -113,6 +120,10 @@ impl Link {
                 return Err(time_out(deadline));
             }
             self.travel([self.node, to], bytes, deadline)?;
+            let is_stale = |node: usize| self.cluster.state().machines[node].has_stale_certificate;
+            if to != self.node && (is_stale(to) || is_stale(self.node)) {
+                return Err(ErrorKind::InvalidData);
+            }
             let Some((result, bytes)) = answer(deadline) else {
                 let is_off = self.cluster.state().machines[to].is_off;
                 return Err(if is_off { time_out(deadline) } else { ErrorKind::ConnectionReset });
@@ -213,8 +224,10 @@ impl Network for Link {
             roster.by_node &= !is_older;
         }
         drop(state);
-        let destination = self.cluster.destination(to).into_os_string().into_vec();
-        request.site.as_mut().unwrap().destination = destination;
+        if let Some(site) = &mut request.site {
+            let run = Path::new(OsStr::from_bytes(&site.destination)).file_name().unwrap();
+            site.destination = self.cluster.destination(to, run).into_os_string().into_vec();
+        }
         let mut reply = self.exchange(to, &request, within)?;
         let machine = &mut self.cluster.state().machines[to];
         stand_in::add_shards(&machine.held, &ask, reply.answer.as_mut().unwrap());
@@ -286,9 +299,19 @@ fn get_chunk(agent: &AgentServer, ticket: &Ticket, chunk: usize) -> Result<Vec<u
 
 /// Whether release 0.1 did not know this request.
 fn is_new(ask: &Ask) -> bool {
-    use Ask::{Batch, CheckShards, Forward, Joins, Relay, Report, TakeInventory};
-    matches!(
+    use Ask::{Confirm, Decide, Finish, Holders, Join, Lead, Look, News, Offer, Open};
+    use Ask::{Records, Release, Roster, WhoLeads};
+    let is_for_shards = matches!(
         ask,
-        Batch(_) | CheckShards(_) | Forward(_) | Joins(_) | Relay(_) | Report(_) | TakeInventory(_)
-    )
+        Look(_)
+            | Offer(_)
+            | Finish(_)
+            | Open(_)
+            | Records(_)
+            | Confirm(_)
+            | Release(_)
+            | Holders(_)
+    );
+    !is_for_shards
+        && !matches!(ask, Lead(_) | WhoLeads(_) | Join(_) | Roster(_) | Decide(_) | News(_))
 }

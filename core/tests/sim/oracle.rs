@@ -1,186 +1,333 @@
-//! Knows what was acknowledged, which nodes were lost since, and so what a start of the job may resume from.
+//! Knows what was acknowledged to the jobs of one run and what was lost since, and so what a start may do.
 //!
-//! The last digit of a step says which start of the job has saved it ([`STARTS_MAX`]). So a step that an
-//! older start saves late is told from one of the start that goes on.
+//! # Invariants
+//!
+//! - It reads no file and asks no agent. So it cannot excuse a loss by what happens to be left.
+//! - An acknowledgement makes two promises. The step survives as many losses as the settings say. After more
+//!   losses than that, no start goes back behind it unasked while a node that got the acknowledgement
+//!   answers.
 
 use std::collections::BTreeSet;
 
-/// Steps count in units of this, and the rest is the number of the start.
-pub const STARTS_MAX: u64 = 16;
+use tierkeep::persist::save::Level;
 
-/// What survives what.
+use crate::job::Outcome;
+
+pub type Nodes = BTreeSet<usize>;
+
+/// What the user allows a start to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Acknowledged {
-    /// All ranks have their replicas on other nodes: any `replicas` nodes may be lost.
-    OnPeers,
-    /// All ranks have their shards on their own nodes' disks: all may lose their memory, none its disk.
-    OnDisks,
+pub enum Permission {
+    None,
+    AcceptOlder,
+    Fresh,
 }
 
-struct Promise {
-    step: u64,
-    what: Acknowledged,
-    /// Nodes that have lost their memory, or all they had, since the save began.
-    forgot: BTreeSet<usize>,
-    lost: BTreeSet<usize>,
-    /// The replicas of a later step have failed, and the ranks have saved again, perhaps into the slots of
-    /// this step. So it has one copy less (docs/limits.md, "While replicas fail").
-    has_no_slots: bool,
-}
-
-/// One start of the job.
+/// The copies of a step in the RAM of all nodes, or on their disks.
 #[derive(Default)]
-struct Start {
-    resumed: u64,
-    /// A checkpoint of it was acknowledged.
-    is_complete: bool,
+struct Copies {
+    /// How many nodes may lose theirs. `None`: nothing is promised.
+    may_lose: Option<usize>,
+    /// The nodes that have lost this tier since the save began, or since the copies were repaired.
+    lost: Nodes,
+    /// The nodes that got the acknowledgement and still have this tier.
+    witnesses: Nodes,
+}
+
+impl Copies {
+    fn losses(&self, away: &Nodes) -> usize {
+        self.lost.union(away).count()
+    }
+
+    fn survive(&self, away: &Nodes) -> bool {
+        self.may_lose.is_some_and(|may_lose| self.losses(away) <= may_lose)
+    }
+
+    fn renew(&mut self, may_lose: usize) {
+        self.may_lose = Some(may_lose);
+        self.lost.clear();
+    }
+
+    fn lose(&mut self, node: usize) {
+        self.lost.insert(node);
+        self.witnesses.remove(&node);
+    }
+}
+
+/// A step whose save has begun. No two starts of a trial use the same number.
+#[derive(Default)]
+struct Step {
+    number: u64,
+    /// The step before it in its history, as an index.
+    parent: Option<usize>,
+    ram: Copies,
+    disk: Copies,
+    is_kept: bool,
+    /// All ranks had it in RAM, and no disk has refused a write since its save began.
+    can_reach_disk: bool,
+    has_met_bad_disk: bool,
+    /// All nodes have lost their RAM since its save began.
+    has_left_ram: bool,
+}
+
+impl Step {
+    fn survives(&self, away: &Nodes) -> bool {
+        self.ram.survive(away) || self.disk.survive(away)
+    }
+
+    fn is_witnessed(&self, away: &Nodes) -> bool {
+        self.ram.witnesses.union(&self.disk.witnesses).any(|node| !away.contains(node))
+    }
 }
 
 #[derive(Default)]
 pub struct Oracle {
     replicas: usize,
-    /// How many files were damaged.
-    damaged: usize,
-    /// A damaged shard has made the replicas of a step fail, and no step was acknowledged since.
-    replicas_fail: bool,
-    starts: Vec<Start>,
-    promises: Vec<Promise>,
-    /// Nodes that were lost, or have lost their memory, since the last start.
-    gone: BTreeSet<usize>,
-    /// The same before that start, for as long as it has no checkpoint. Perhaps only its leader knows of it.
-    gone_before: BTreeSet<usize>,
-    /// Nodes that were lost while the save that is under way ran.
-    forgot: BTreeSet<usize>,
-    lost: BTreeSet<usize>,
-}
-
-fn start_of(step: u64) -> usize {
-    usize::try_from(step % STARTS_MAX).unwrap()
+    disk_replicas: usize,
+    /// In the order of their saves.
+    steps: Vec<Step>,
+    /// The step that the job has saved last, or resumed from.
+    head: Option<usize>,
+    /// The nodes that have lost their disks since the last save that was acknowledged began.
+    dead: Nodes,
+    /// Nodes outside the job that were well when a step got to disk, and still have their disks.
+    bystanders: Nodes,
+    /// A start has begun anew while all nodes that knew the run were away.
+    may_have_two_histories: bool,
 }
 
 impl Oracle {
-    pub fn new(replicas: usize) -> Self {
-        Self { replicas, ..Self::default() }
+    pub fn new(replicas: usize, disk_replicas: usize) -> Self {
+        Self { replicas, disk_replicas, ..Self::default() }
     }
 
-    pub fn save_begins(&mut self) {
-        self.forgot.clear();
-        self.lost.clear();
-        if self.replicas_fail {
-            self.promises.iter_mut().for_each(|promise| promise.has_no_slots = true);
+    /// The step that the job has saved last, or resumed from.
+    pub fn head(&self) -> u64 {
+        self.number(self.head)
+    }
+
+    fn number(&self, step: Option<usize>) -> u64 {
+        step.map_or(0, |step| self.steps[step].number)
+    }
+
+    fn last(&mut self) -> &mut Step {
+        &mut self.steps[self.head.expect("a step")]
+    }
+
+    /// `step` and the steps before it in its history.
+    fn history(&self, step: Option<usize>) -> Vec<usize> {
+        std::iter::successors(step, |step| self.steps[*step].parent).collect()
+    }
+
+    pub fn save_begins(&mut self, number: u64) {
+        self.steps.push(Step { number, parent: self.head, ..Step::default() });
+        self.head = Some(self.steps.len() - 1);
+    }
+
+    /// Ranks on these nodes were told that the last step has reached `level`.
+    pub fn acknowledged(&mut self, level: Level, nodes: Nodes) {
+        let (replicas, step) = (self.replicas, self.last());
+        step.can_reach_disk |= level != Level::Staged && !step.has_met_bad_disk;
+        let (copies, may_lose) = match level {
+            Level::Peer => (&mut step.ram, replicas),
+            Level::Disk => (&mut step.disk, 0),
+            _ => return,
+        };
+        copies.may_lose = Some(may_lose);
+        copies.witnesses = &nodes - &copies.lost;
+        self.dead = step.disk.lost.clone();
+    }
+
+    /// All ranks were told that the last step is on disk, and none has warned of a missing disk replica.
+    pub fn has_disk_replicas(&mut self) {
+        self.last().disk.may_lose = Some(self.disk_replicas);
+    }
+
+    /// The agents get time to write the newest step to disk. They must, if the job has lost only one node.
+    pub fn newest_step_is_rescued(&mut self) {
+        let nobody = Nodes::new();
+        let newest = self.floor(&nobody).map(|floor| &mut self.steps[floor]);
+        let newest = newest.filter(|step| step.ram.lost.len() == 1);
+        if let Some(step) =
+            newest.filter(|step| step.ram.survive(&nobody) && self.disk_replicas > 0)
+        {
+            step.disk.renew(self.disk_replicas);
         }
     }
 
-    /// A rank has found its own shard damaged while it sent it. Other failures excuse no loss: while a node
-    /// is out of reach, the ranks must keep their slots.
-    pub fn replicas_fail(&mut self) {
-        self.replicas_fail = true;
+    /// These nodes outside the job must know from now on that the run has steps.
+    pub fn is_known_to(&mut self, nodes: Nodes) {
+        self.bystanders = nodes;
     }
 
-    /// A rank was told so. `step` is the one whose save began last.
-    pub fn acknowledged(&mut self, step: u64, what: Acknowledged) {
-        let (forgot, lost) = (self.forgot.clone(), self.lost.clone());
-        self.promises.push(Promise { step, what, forgot, lost, has_no_slots: false });
-        self.replicas_fail &= what != Acknowledged::OnPeers;
-        self.starts[start_of(step)].is_complete = true;
-        self.gone_before.clear();
+    /// The last step must stay on disk whatever its age.
+    pub fn keep(&mut self) {
+        self.last().is_kept = true;
     }
 
-    pub fn loses(&mut self, node: usize) {
-        self.forgets(node);
-        self.lost.insert(node);
-        for promise in &mut self.promises {
-            promise.lost.insert(node);
+    /// The node has lost its RAM, or some of it.
+    pub fn loses_ram(&mut self, node: usize) {
+        self.steps.iter_mut().for_each(|step| step.ram.lose(node));
+    }
+
+    /// Each node has just lost its RAM.
+    pub fn power_is_cut(&mut self) {
+        self.steps.iter_mut().for_each(|step| step.has_left_ram = true);
+    }
+
+    pub fn loses_disk(&mut self, node: usize) {
+        self.dead.insert(node);
+        self.bystanders.remove(&node);
+        self.steps.iter_mut().for_each(|step| step.disk.lose(node));
+    }
+
+    /// A disk refuses writes now, so steps on their way there may fail.
+    pub fn disk_fails(&mut self) {
+        for step in &mut self.steps {
+            (step.can_reach_disk, step.has_met_bad_disk) = (false, true);
         }
     }
 
-    /// The node has lost its memory, or some of it.
-    pub fn forgets(&mut self, node: usize) {
-        self.forgot.insert(node);
-        self.gone.insert(node);
-        for promise in &mut self.promises {
-            promise.forgot.insert(node);
-        }
+    /// A start has failed with an error about a damaged shard. The next one may take an older step.
+    pub fn damage_was_reported(&mut self) {
+        self.steps.iter_mut().for_each(|step| step.ram.witnesses.clear());
     }
 
-    /// A file in the node's memory is damaged.
-    pub fn damages(&mut self, node: usize) {
-        self.damaged += 1;
-        self.forgets(node);
+    /// How many nodes have lost their RAM since the last save began.
+    pub fn losses(&mut self) -> usize {
+        self.last().ram.lost.len()
     }
 
-    pub fn damaged(&self) -> usize {
-        self.damaged
+    /// The job has had time to protect the step that it resumed from.
+    pub fn resumed_step_is_protected(&mut self) {
+        let replicas = self.replicas;
+        self.last().ram.renew(replicas);
+        self.last().has_left_ram = false;
     }
 
-    /// How many nodes have lost memory since the last save began.
-    pub fn losses(&self) -> usize {
-        self.forgot.len()
-    }
-
-    fn stands(&self, promise: &Promise) -> bool {
-        match promise.what {
-            Acknowledged::OnPeers => {
-                promise.forgot.len() + usize::from(promise.has_no_slots) <= self.replicas
+    /// The cluster has had time to write kept steps to disk, and to replicate disk steps. With
+    /// `only_unharmed`, that holds only for the steps since the last loss.
+    pub fn disks_have_caught_up(&mut self, only_unharmed: bool) {
+        let nobody = Nodes::new();
+        for step in self.history(self.head) {
+            let step = &mut self.steps[step];
+            let is_unharmed = step.ram.lost.is_empty() && step.can_reach_disk;
+            let is_repaired = !only_unharmed && step.disk.survive(&nobody);
+            if is_repaired || (is_unharmed && (step.is_kept || step.disk.may_lose.is_some())) {
+                step.disk.renew(self.disk_replicas);
             }
-            Acknowledged::OnDisks => promise.lost.is_empty(),
         }
     }
 
-    /// The newest step that must still be there.
-    pub fn floor(&self) -> u64 {
-        let stand = self.promises.iter().filter(|promise| self.stands(promise));
-        stand.map(|promise| promise.step).max().unwrap_or(0)
-    }
-
-    /// Whether a step that was acknowledged may be gone, because too many nodes are. Those that are left
-    /// cannot know what the others were told.
-    pub fn lacks_promised(&self) -> bool {
-        let floor = self.floor();
-        let is_void = |promise: &Promise| promise.step > floor;
-        let gone =
-            if self.gone.is_empty() { 0 } else { self.gone.union(&self.gone_before).count() };
-        gone > self.replicas || self.promises.iter().any(is_void)
-    }
-
-    /// Whether a step that was complete but not acknowledged may need a node that is gone. `sealed` is the
-    /// newest step that a disk has marked as sealed.
-    pub fn may_lack_complete(&self, sealed: Option<u64>) -> bool {
-        let floor = self.floor();
-        let is_any_gone = !self.gone.is_empty() || !self.gone_before.is_empty();
-        is_any_gone && (floor == 0 || sealed.is_some_and(|sealed| sealed > floor))
-    }
-
-    /// Whether a step is on the way from the first start to `head`.
-    fn leads_to(&self, step: u64, mut head: usize) -> bool {
-        loop {
-            if step == 0 || start_of(step) == head {
-                return true;
+    /// The cluster has had time to make the replicas of lost nodes again.
+    pub fn replicas_are_repaired(&mut self) {
+        for step in &mut self.steps {
+            if step.ram.survive(&Nodes::new()) {
+                step.ram.renew(self.replicas);
             }
-            let parent = self.starts[head].resumed;
-            if parent == 0 || step > parent {
-                return false;
-            }
-            head = start_of(parent);
         }
     }
 
-    /// A start of the job resumes from `step`. Returns what is wrong with that.
-    pub fn resumes(&mut self, step: u64) -> Result<(), String> {
-        let floor = self.floor();
-        let complete = self.starts.iter().rposition(|start| start.is_complete).unwrap_or(0);
-        let heads = complete..self.starts.len().max(1);
-        let is_known =
-            self.starts.is_empty() || heads.into_iter().any(|head| self.leads_to(step, head));
-        self.starts.push(Start { resumed: step, is_complete: false });
-        self.promises.retain(|promise| promise.step <= step);
-        self.gone_before.append(&mut self.gone);
-        self.replicas_fail = false;
-        if step < floor {
-            return Err(format!("it resumes from step {step}, and step {floor} was acknowledged"));
+    /// The job has ended, and its RAM may be freed once its steps are on disk. From then on they
+    /// survive only as many losses as steps on disk do.
+    pub fn ram_may_be_freed(&mut self) {
+        for step in &mut self.steps {
+            step.ram.may_lose = step.ram.may_lose.map(|count| count.min(self.disk_replicas));
         }
-        is_known
-            .then_some(())
-            .ok_or_else(|| format!("it resumes from step {step}, which was abandoned"))
+    }
+
+    /// The newest step that must be restorable without the nodes that are `away`.
+    fn floor(&self, away: &Nodes) -> Option<usize> {
+        self.steps.iter().rposition(|step| step.survives(away))
+    }
+
+    /// If a start may ask the user to choose between two histories: the step to choose, or 0 for none.
+    pub fn choice_of_history(&self, away: &Nodes) -> Option<u64> {
+        self.may_have_two_histories.then(|| self.number(self.floor(away)))
+    }
+
+    /// The kept steps that must be restorable, newest first.
+    pub fn kept(&self) -> Vec<u64> {
+        let steps = self.history(self.head).into_iter().map(|step| &self.steps[step]);
+        let kept = steps.filter(|step| step.is_kept && step.disk.survive(&Nodes::new()));
+        kept.map(|step| step.number).collect()
+    }
+
+    /// Whether a start may fail and ask the user for more than `permission`.
+    pub fn may_refuse(&self, permission: Permission, away: &Nodes) -> bool {
+        let floor = self.floor(away);
+        let newer = &self.steps[floor.map_or(0, |floor| floor + 1)..];
+        // The loss of a node in the middle of a save is what replicas are for.
+        let is_routine = floor.is_some_and(|floor| self.steps[floor].ram.survive(away))
+            && newer.len() <= 1
+            && newer.iter().all(|step| step.disk.may_lose.or(step.ram.may_lose).is_none());
+        // Nobody knows what the missing nodes have saved, if they are more than the job can lose.
+        let is_unknown = self.dead.union(away).count() > self.replicas;
+        let may_be_missed = |step: &Step| {
+            step.disk.losses(away) > 0 || (step.ram.losses(away) > 0 && !step.has_left_ram)
+        };
+        let is_in_doubt = is_unknown || (!is_routine && newer.iter().any(may_be_missed));
+        match permission {
+            Permission::None => is_in_doubt,
+            Permission::AcceptOlder => floor.is_none(),
+            Permission::Fresh => false,
+        }
+    }
+
+    /// A start resumes from the step `number`. The error says what is wrong with that.
+    pub fn resumes(&mut self, number: u64, permission: Permission, away: &Nodes) -> Outcome<()> {
+        let step = self.steps.iter().position(|step| step.number == number);
+        if step.is_none() && number != 0 {
+            return Err(format!("it resumes from step {number}, which another job has saved"));
+        }
+        let history = self.history(step);
+        let what = match step {
+            Some(_) => format!("it resumes from step {number}"),
+            None => "it starts over".into(),
+        };
+        if let Some(floor) = self.floor(away).filter(|floor| !history.contains(floor)) {
+            return Err(format!("{what}, and step {} had to survive", self.steps[floor].number));
+        }
+        let known = self.steps.iter().rposition(|step| step.is_witnessed(away));
+        if let Some(known) = known.filter(|known| !history.contains(known)) {
+            let is_allowed = match step {
+                Some(step) if !self.history(Some(known)).contains(&step) => {
+                    return Err(format!("{what}, which was abandoned"));
+                }
+                Some(_) => permission != Permission::None,
+                None => permission == Permission::Fresh,
+            };
+            if !is_allowed {
+                let known = self.steps[known].number;
+                return Err(format!("{what} unasked, and a node knows of step {known}"));
+            }
+        }
+        let is_noticed = !self.bystanders.is_subset(away) && !away.is_empty();
+        if step.is_none() && is_noticed && permission != Permission::Fresh {
+            return Err(format!("{what} unasked, and a node outside the job knows of the run"));
+        }
+        self.may_have_two_histories |= step.is_none()
+            && permission != Permission::Fresh
+            && self.head.is_some()
+            && !away.is_empty();
+        self.goes_back_to(step);
+        Ok(())
+    }
+
+    /// The user rolls the run back to the step `number`.
+    pub fn rolls_back(&mut self, number: u64) {
+        self.goes_back_to(self.steps.iter().position(|step| step.number == number));
+    }
+
+    /// Ends the promises for all steps that do not lead to `head`.
+    fn goes_back_to(&mut self, head: Option<usize>) {
+        self.head = head;
+        self.bystanders.retain(|_| head.is_some());
+        let history = self.history(head);
+        for (_, step) in self.steps.iter_mut().enumerate().filter(|(at, _)| !history.contains(at)) {
+            for copies in [&mut step.ram, &mut step.disk] {
+                (copies.may_lose, copies.witnesses) = (None, Nodes::new());
+            }
+        }
     }
 }

@@ -61,9 +61,10 @@ pub fn check(count: u64, at_once: usize, trial: Trial) {
         for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
             let story = story(seed, worker);
             for line in story.lines() {
-                if let Some(fault) = line.strip_prefix("fault: ") {
+                if let Some((_, fault)) = line.split_once(" happens: ") {
                     *faults.lock().unwrap().entry(fault.to_owned()).or_insert(0) += 1;
-                } else if count == 1 {
+                }
+                if count == 1 {
                     println!("{line}");
                 } else if let Some(figures) = line.strip_prefix("measured: ") {
                     println!("seed {seed}: {figures}");

@@ -14,6 +14,9 @@ use tierkeep_proto::{
 
 use crate::{cluster::name, job::Outcome, network::Link, os};
 
+/// The name of the run that stand-ins take part in.
+pub const RUN: &str = "run";
+
 /// Three round trips: the offer, the chunk and the receipt.
 const TRANSFER: Duration = Duration::from_millis(2);
 
@@ -188,8 +191,8 @@ impl StandIn {
 
     fn ask_leader(&mut self, ask: Ask) -> Outcome<Answer> {
         let send = |to: &str, ask| {
-            let site =
-                Some(wire::Site { uid: rustix::process::geteuid().as_raw(), ..Default::default() });
+            let (uid, destination) = (rustix::process::geteuid().as_raw(), RUN.into());
+            let site = Some(wire::Site { uid, destination, ..Default::default() });
             let request = wire::Request { from: self.link.me(), site, ask: Some(ask) };
             self.link.ask(to, request, WITHIN).map(|reply| reply.answer).map_err(|e| e.chain())
         };

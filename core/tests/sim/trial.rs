@@ -1,88 +1,78 @@
-//! One trial: a small cluster, a job that starts several times, and a fault in each start.
+//! One trial: the life of a small cluster. A job trains, is interrupted and starts again, several times.
+//! Then it ends, other jobs follow, and the memory must come back.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, mem, time::Duration};
 
-use tierkeep::{config::redundancy::Redundancy, persist::save::Level};
+use tierkeep::{StartOptions, persist::save::Level};
 
 use crate::{
-    cluster::{Cluster, GOSSIP},
+    cluster::{self, Cluster, GOSSIP, NEVER},
     common,
     dice::Dice,
     faults::{FAULTS, Fault},
-    job::{Calls, Job, Outcome},
-    oracle::{Acknowledged, Oracle, STARTS_MAX},
-    os,
+    job::{Job, Outcome},
+    oracle::Nodes,
+    os::{self, disk},
+    run::{Late, Run},
+    setup::{PEER_WAIT, SMALL_SHARD, Setup},
 };
 
-/// How long a start may take, in simulated time like all times here. The leader gives silent nodes 10 s.
-const START_WITHIN: Duration = Duration::from_secs(25);
-
-/// How long the job waits for a save: during a fault, and after it.
+/// How long the job waits for a save during a fault.
 const SAVE_WAIT: Duration = Duration::from_secs(1);
-const SAVE_WITHIN: Duration = Duration::from_secs(40);
 
 /// Longer than a request may take, and than a rank keeps a slot for nodes that do not answer.
 const LONG_FAULT: Duration = Duration::from_secs(12);
 
-/// How long survivors may take to replace the replicas of a lost node.
-const REPAIR_WITHIN: Duration = Duration::from_secs(15);
+/// How long a live job may take to protect the step that it resumed from, and to replicate its disk steps.
+const PROTECT_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long the agents may take to replace the copies of a lost node.
+const REPAIR_WITHIN: Duration = Duration::from_secs(30);
+
+/// How long they may take to free the memory of jobs that have ended, if `idle` is short.
+const FREE_WITHIN: Duration = Duration::from_secs(60);
 
 pub struct Trial {
     pub dice: Dice,
     pub cluster: &'static Cluster,
-    pub oracle: Oracle,
-    /// The nodes that the next start of the job uses.
-    pub nodes: Vec<usize>,
-    pub frozen: Option<usize>,
-    pub replicas: usize,
-    /// With one rack, no pair of nodes is in two failure domains.
-    racks: usize,
-    ranks_a_node: usize,
-    disk_every: u64,
-    redundancy: Redundancy,
-    /// The last step that the job has saved or resumed from, and how many starts there were before.
-    step: u64,
-    start: u64,
-    /// A fault has struck.
-    is_disturbed: bool,
+    pub setup: Setup,
+    /// The run that the story is about now, and the others that exist.
+    pub run: Run,
+    pub others: Vec<Run>,
+    /// The nodes that are frozen or off, and will be back.
+    pub away: Nodes,
+    /// One of them boots during the next start.
+    pub late: Option<Late>,
+    /// Ranks of an older start that are still alive, and the step that they save next.
+    zombies: Option<(Job, u64)>,
+    starts: u64,
 }
 
 /// Runs the trial of a seed. The error is the guarantee that did not hold.
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
-    let count = if dice.once_in(100) { 7 + dice.below(44) } else { 3 + dice.below(4) };
-    let replicas = if count > 3 && dice.once_in(3) { 2 } else { 1 };
-    let (has_older, fan_out) = (dice.once_in(4), *dice.pick(&[1, 64]));
-    let has_parity = replicas == 1 && !has_older && dice.once_in(3);
-    cluster.state().fan_out = fan_out;
-    let mut trial = Trial {
-        redundancy: if has_parity {
-            Redundancy::Xor { nodes: *dice.pick(&[3, 8]) }
-        } else {
-            Redundancy::Copies
-        },
-        cluster,
-        oracle: Oracle::new(replicas),
-        nodes: Vec::new(),
-        frozen: None,
-        replicas,
-        racks: 1 + dice.below(4),
-        ranks_a_node: if has_parity || dice.once_in(5) { 2 } else { 1 },
-        disk_every: *dice.pick(&[1, 1, 3, 1001]),
-        step: 0,
-        start: 0,
-        is_disturbed: false,
-        dice,
-    };
-    trial.nodes = (0..count).map(|_| trial.add_node()).collect();
-    let Trial { ranks_a_node, disk_every, .. } = trial;
-    note!("{count} nodes of {ranks_a_node} ranks, {replicas} replicas, disk_every {disk_every}");
-    note!("redundancy {}, fan-out {fan_out}", trial.redundancy);
-    if has_older {
-        println!("fault: OlderAgents");
+    let setup = Setup::choose(&mut dice);
+    note!("{setup:?}");
+    let mut state = cluster.state();
+    (state.fan_out, state.idle) = (setup.fan_out, setup.idle);
+    state.ram_bytes_max = setup.ram_bytes_max();
+    drop(state);
+    let run = Run::new(cluster, setup, "first", (0..setup.nodes).collect());
+    let (others, away) = (Vec::new(), Nodes::new());
+    let mut trial =
+        Trial { dice, cluster, setup, run, others, away, late: None, zombies: None, starts: 0 };
+    (0..setup.nodes + setup.spares).for_each(|_| _ = trial.add_node());
+    if setup.has_older_agents {
+        happens!("OlderAgents");
         for machine in &mut cluster.state().machines {
             machine.is_older = trial.dice.once_in(2);
         }
+    }
+    if setup.has_stale_node {
+        happens!("StaleCertificate");
+        let node = trial.add_node();
+        cluster.state().machines[node].has_stale_certificate = true;
+        trial.run.is_disturbed = true;
     }
     os::sleep(GOSSIP);
     trial.live()
@@ -90,9 +80,13 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 
 impl Trial {
     pub fn add_node(&mut self) -> usize {
-        let node = self.cluster.add(self.dice.below(self.racks));
+        let node = self.cluster.add(self.dice.below(self.setup.racks));
         self.cluster.start_agent(node);
         node
+    }
+
+    pub fn runs(&mut self) -> impl Iterator<Item = &mut Run> {
+        self.others.iter_mut().chain([&mut self.run])
     }
 
     /// Lets some time pass: short times are as likely as long ones.
@@ -102,232 +96,407 @@ impl Trial {
     }
 
     fn live(&mut self) -> Outcome<()> {
-        let mut job = self.restart()?;
-        for _ in 0..2 {
-            let fault = *self.dice.pick(FAULTS);
-            self.train_through(fault, &job)?;
-            if self.frozen.is_none() && self.dice.once_in(4) {
-                self.strike(Fault::NodesLost, &job); // On top of what the first fault has left.
-            }
-            job = self.restart_after(fault, &job)?;
+        self.restart()?;
+        if self.setup.has_neighbor {
+            happens!("Neighbor");
+            self.begin_run("neighbor")?;
+            self.switch_to(0);
         }
-        self.check_saves_go_on(&job)?;
-        if self.redundancy == Redundancy::Copies && self.dice.once_in(16) {
-            self.check_repair(&job)?;
+        for _ in 0..2 {
+            self.train()?;
+            self.interrupt()?;
+            // Without replicas, a job has no tier that could take the place of the disk.
+            match self.away.is_empty() && self.setup.replicas > 0 && self.dice.once_in(12) {
+                true => self.restart_without_disk()?,
+                false => self.restart()?,
+            }
+            if self.setup.has_neighbor {
+                self.switch_to(0);
+                self.run.job.kill();
+                self.restart()?;
+                self.run.save_to_peers()?;
+                self.switch_to(0);
+            }
+        }
+        if let Some(step) = self.run.oracle.kept().pop() {
+            happens!("Rollback");
+            self.run.job.kill();
+            self.starts += 1;
+            self.run.roll_back(self.starts, step)?;
+        }
+        self.run.save_to_peers()?;
+        self.end_jobs()
+    }
+
+    fn switch_to(&mut self, other: usize) {
+        mem::swap(&mut self.run, &mut self.others[other]);
+    }
+
+    /// Starts a new run on any nodes, and fills its slots. The story is about that run from now on.
+    fn begin_run(&mut self, name: &str) -> Outcome<()> {
+        let count = self.any_size();
+        let mut run = Run::new(self.cluster, self.setup, name, self.any_nodes(count));
+        run.is_disturbed = true;
+        let before = mem::replace(&mut self.run, run);
+        self.others.extend(Some(before).filter(|before| before.name != name));
+        self.restart()?;
+        (0..2).try_for_each(|_| self.run.save_to_peers())
+    }
+
+    /// What the job does between a start and its end.
+    fn train(&mut self) -> Outcome<()> {
+        match self.dice.below(6) {
+            0 | 1 if self.run.oracle.head() > 0 => happens!("NoSave"),
+            0..=2 => (0..=self.dice.below(4)).try_for_each(|_| self.run.save_to_all_tiers())?,
+            _ => {
+                let fault = *self.dice.pick(FAULTS);
+                self.train_through(fault)?;
+            }
+        }
+        if self.is_healthy() && !self.setup.has_older_agents && self.dice.once_in(12) {
+            self.check_second_job_is_refused()?;
+        }
+        if self.is_healthy() && !self.dice.once_in(3) {
+            self.rest(PROTECT_WITHIN);
         }
         Ok(())
     }
 
+    fn is_healthy(&self) -> bool {
+        self.run.can_train() && self.away.is_empty()
+    }
+
+    fn any_level(&mut self) -> Level {
+        let in_ram = self.run.level_in_ram();
+        let on_disk =
+            if self.run.is_due_for_disk(self.run.next_step()) { Level::Disk } else { in_ram };
+        *self.dice.pick(&[Level::Staged, Level::Ram, on_disk, in_ram, in_ram])
+    }
+
     /// Saves some steps. The fault strikes in the middle of one.
-    fn train_through(&mut self, fault: Fault, job: &Job) -> Outcome<()> {
-        let before = self.dice.below(3);
-        for save in 0..=before + self.dice.below(3) {
-            let levels = [Level::Staged, Level::Ram, Level::Disk, Level::Peer, Level::Peer];
-            let level = *self.dice.pick(&levels);
-            let saving = self.begin_save(job, level, SAVE_WAIT);
-            if save == before {
+    fn train_through(&mut self, fault: Fault) -> Outcome<()> {
+        if fault == Fault::HoldersFull {
+            return self.train_without_room();
+        }
+        for _ in 0..self.dice.below(3) {
+            let level = self.any_level();
+            self.run.save(level)?;
+        }
+        for save in 0..=self.dice.below(3) {
+            let level = self.any_level();
+            let saving = self.run.begin_save(level, SAVE_WAIT);
+            if save == 0 {
                 self.pause(Duration::from_millis(40));
-                self.is_disturbed = true;
-                self.strike(fault, job);
+                self.strike(fault);
                 if self.dice.once_in(12) {
                     os::sleep(LONG_FAULT);
                 }
             }
-            let wait = if save < before { SAVE_WITHIN } else { 2 * SAVE_WAIT };
-            let outcomes = self.end_save(job, level, saving.within(wait))?;
-            // A training goes on only if all its ranks do.
-            if outcomes.contains(&Err("no answer".into())) {
-                self.heal();
-                return if save < before {
-                    Err("a save hangs without a fault".into())
-                } else {
-                    Ok(())
-                };
+            if fault.breaks_a_disk() {
+                self.runs().for_each(|run| run.oracle.disk_fails());
             }
+            self.run.end_save(level, &saving.within(2 * SAVE_WAIT))?;
+            // A job continues only if all its ranks do.
+            if self.run.is_stuck {
+                break;
+            }
+        }
+        if fault.breaks_a_disk() {
+            if self.run.is_stuck {
+                return Err("a save hangs because of one disk".into());
+            }
+            self.train_without_disk()?;
+        }
+        if fault == Fault::DiskHangs && self.dice.once_in(2) {
+            // Kept steps are still on their way.
+            let restart = *self.dice.pick(&[Fault::TrainerKilled, Fault::AgentKilled]);
+            self.strike(restart);
         }
         self.heal();
-        if job.is_whole() && self.frozen.is_none() && self.dice.once_in(2) {
-            self.check_saves_go_on(job)?;
+        if self.is_healthy() && self.dice.once_in(2) {
+            self.run.save_to_peers()?;
         }
         Ok(())
     }
 
-    fn restart_after(&mut self, fault: Fault, old: &Job) -> Outcome<Job> {
-        let late_step = self.step + STARTS_MAX;
-        self.start += 1;
-        if fault != Fault::Zombies {
-            old.kill_on(|node| self.frozen != Some(node));
+    /// A disk is broken. Steps still get to other nodes, and if they do, no rank logs the error twice.
+    fn train_without_disk(&mut self) -> Outcome<()> {
+        self.run.disk_errors.clear();
+        (0..2).try_for_each(|_| self.run.save_to_peers())?;
+        self.runs().for_each(|run| run.oracle.disk_fails());
+        let ranks = &self.run.disk_errors;
+        match self.setup.replicas == 0 || BTreeSet::from_iter(ranks).len() == ranks.len() {
+            true => Ok(()),
+            false => Err(format!("a broken disk is logged more than once, by ranks {ranks:?}")),
+        }
+    }
+
+    /// The job starts while the disk of one of its nodes is broken.
+    fn restart_without_disk(&mut self) -> Outcome<()> {
+        happens!("StartWithBrokenDisk");
+        let fault = *self.dice.pick(&[Fault::DiskFull, Fault::DiskReadOnly]);
+        self.strike(fault);
+        self.restart()?;
+        self.train_without_disk()?;
+        self.heal();
+        Ok(())
+    }
+
+    /// A node fetches the shard of a rank before the start. The rank may get another node after all.
+    fn prefetch(&mut self) {
+        happens!("Prefetch");
+        let node = *self.dice.pick(&self.cluster.running());
+        let rank = self.dice.below(self.run.nodes.len() * self.setup.ranks_a_node) as u32;
+        let run = self.cluster.destination(node, &self.run.name);
+        let fetch = self.cluster.agent(node).call(move |agent| {
+            agent.prefetch(&run, None, &[rank], PEER_WAIT).map(drop).map_err(|e| e.chain())
+        });
+        note!("  rank {rank} to node {node}: {:?}", fetch.until(os::now() + PEER_WAIT));
+    }
+
+    /// The state of one node grows, and no other node has room for its replicas. The job continues.
+    fn train_without_room(&mut self) -> Outcome<()> {
+        (0..2).try_for_each(|_| self.run.save_to_all_tiers())?;
+        if self.setup.is_ram_tight {
+            return Ok(()); // The node has no room for a larger state either.
+        }
+        self.strike(Fault::HoldersFull);
+        for _ in 0..3 {
+            let level = self.run.level_in_ram();
+            let outcomes = self.run.begin_save(level, PEER_WAIT + SAVE_WAIT).within(2 * PEER_WAIT);
+            self.run.end_save(level, &outcomes)?;
+            if self.run.is_stuck {
+                break;
+            }
+        }
+        self.run.is_stuck = true; // Nothing is promised about its next steps.
+        self.strike(Fault::NodesLost);
+        self.heal();
+        Ok(())
+    }
+
+    /// Nothing goes wrong for some time, so the copies that are missing must be made.
+    fn rest(&mut self, time: Duration) {
+        note!("nothing happens for {time:?}");
+        os::sleep(time);
+        let (setup, is_long) = (self.setup, time >= REPAIR_WITHIN);
+        for run in self.runs().filter(|_| !setup.has_older_agents) {
+            if run.can_train() && run.has_only_resumed && run.oracle.head() > 0 {
+                run.oracle.resumed_step_is_protected();
+            }
+            if is_long || run.can_train() {
+                run.oracle.disks_have_caught_up(!is_long);
+            }
+            if is_long && !setup.has_parity() {
+                run.oracle.replicas_are_repaired();
+            }
+        }
+    }
+
+    /// The job ends, things happen to the cluster while it is down, and the scheduler places it again.
+    fn interrupt(&mut self) -> Outcome<()> {
+        self.runs().for_each(|run| run.is_disturbed = true);
+        if self.is_healthy() && self.dice.once_in(3) {
+            happens!("CleanEnd");
+            self.run.close()?;
+        }
+        // Ranks that live on keep their slots, and tight RAM is sized for one job.
+        let has_zombies =
+            self.run.job.is_alive() && !self.setup.is_ram_tight && self.dice.once_in(12);
+        if has_zombies {
+            happens!("Zombies");
+            self.run.job.kill_if(|rank| self.run.job.ranks[0].node == rank.node);
+            self.run.nodes.rotate_left(1);
+        } else if self.away.is_empty() {
+            self.outage();
+        }
+        if !has_zombies {
+            self.kill_jobs();
             self.pause(Duration::from_secs(3));
-            if self.dice.once_in(3) {
-                self.dice.shuffle(&mut self.nodes);
+            self.place();
+            if self.dice.once_in(8) {
+                self.prefetch();
             }
         }
-        if self.dice.once_in(6) {
-            println!("fault: StartKilled");
-            let job = self.launch();
-            job.resume(false);
+        let (step, idle) = (self.run.next_step(), self.setup.job(self.cluster, "none", 1));
+        self.zombies = Some((mem::replace(&mut self.run.job, idle), step));
+        if self.late.is_none() && self.dice.once_in(8) {
+            happens!("StartKilled");
+            self.run.launch(&StartOptions::default(), None);
             self.pause(Duration::from_millis(60));
-            note!("a start is killed");
-            job.kill();
+            self.run.job.kill();
         }
-        let job = self.restart()?;
-        self.frozen.take().into_iter().for_each(|node| self.cluster.thaw(node));
-        let late = old.save(late_step, Level::Peer, SAVE_WAIT).within(SAVE_WAIT);
-        old.kill();
-        match late.contains(&Ok(true)) {
-            true => Err(format!("an older start was told that step {late_step} is on other nodes")),
-            false => Ok(job),
-        }
+        Ok(())
     }
 
-    fn launch(&self) -> Job {
-        let world = self.nodes.len() * self.ranks_a_node;
-        let ranks = (0..world).map(|rank| (rank as u32, self.nodes[rank / self.ranks_a_node]));
-        Job::launch(self.cluster, ranks, world as u32, |config| {
-            config.replicas = Some(self.replicas as u32);
-            config.disk_every = self.disk_every;
-            config.redundancy = self.redundancy;
-        })
-    }
-
-    /// Starts the job, as often as a launcher has to. It must resume from what was acknowledged.
-    fn restart(&mut self) -> Outcome<Job> {
-        let (mut accept_older, mut may_find_damage) = (false, self.oracle.damaged());
-        let mut fresh = false;
-        loop {
-            note!("a start on nodes {:?}", self.nodes);
-            let of_last_start = |step: &u64| step % STARTS_MAX + 1 == self.start;
-            let sealed = self.sealed_steps().into_iter().rfind(of_last_start);
-            let job = self.launch();
-            let steps = job.begin(accept_older, fresh).within(START_WITHIN);
-            self.note_events(&job)?;
-            let steps: BTreeSet<Outcome<u64>> = steps.into_iter().collect();
-            note!("it resumes from {steps:?}");
-            if steps.iter().flatten().count() > 1 {
-                return Err(format!("the ranks resume from different steps: {steps:?}"));
-            }
-            if let Some(Ok(step)) = steps.last() {
-                let starts_over = *step == 0 && !fresh && self.oracle.damaged() == 0;
-                if let Some(sealed) = sealed.filter(|_| starts_over) {
-                    return Err(format!("it starts over by itself, and step {sealed} was sealed"));
-                }
-                self.step = *step;
-                return self.oracle.resumes(*step).map(|()| job);
-            }
-            job.kill();
-            let is_lost = |step: &Outcome<u64>| {
-                step.as_ref().is_err_and(|e| e.contains("no tier has a good"))
-            };
-            let may_refuse = self.oracle.lacks_promised()
-                || self.oracle.may_lack_complete(self.sealed_steps().pop_last());
-            if may_find_damage > 0 && steps.iter().any(is_lost) {
-                // The rank has marked its damaged shard, so the next start takes an older step.
-                may_find_damage -= 1;
-            } else if !accept_older && may_refuse {
-                // More nodes are gone than the job can lose. It goes on only if somebody allows that.
-                accept_older = true;
-            } else if !fresh && may_refuse && self.oracle.floor() == 0 {
-                // No older step is left either.
-                fresh = true;
-            } else {
-                return Err(format!("the job does not start: {steps:?}"));
+    /// Kills the ranks of all jobs, except on nodes that stand still.
+    fn kill_jobs(&mut self) {
+        let (away, may_free) =
+            (self.away.clone(), self.setup.idle < NEVER || self.setup.is_ram_tight);
+        for run in self.runs() {
+            run.job.kill_if(|rank| !away.contains(&rank.node));
+            if may_free {
+                run.oracle.ram_may_be_freed();
             }
         }
     }
 
-    /// The steps that the disks of the running nodes have marked as sealed.
-    fn sealed_steps(&self) -> BTreeSet<u64> {
-        let files =
-            self.nodes.iter().flat_map(|node| common::files(&self.cluster.destination(*node)));
-        let marks = files.filter(|file| file.ends_with(tierkeep::format::paths::WHOLE));
-        marks.filter_map(|mark| mark.iter().next()?.to_str()?.parse().ok()).collect()
-    }
-
-    fn begin_save(&mut self, job: &Job, level: Level, time: Duration) -> Calls<bool> {
-        self.oracle.save_begins();
-        self.step = (self.step / STARTS_MAX + 1) * STARTS_MAX + self.start;
-        job.save(self.step, level, time)
-    }
-
-    /// Tells the oracle what was acknowledged. One rank that was told is enough for a promise.
-    fn end_save(
-        &mut self,
-        job: &Job,
-        level: Level,
-        outcomes: Vec<Outcome<bool>>,
-    ) -> Outcome<BTreeSet<Outcome<bool>>> {
-        let (step, outcomes) = (self.step, BTreeSet::from_iter(outcomes));
-        note!("step {step} to {level:?}: {outcomes:?}");
-        self.note_events(job)?;
-        match level {
-            _ if !outcomes.contains(&Ok(true)) => {}
-            Level::Peer => {
-                self.oracle.acknowledged(step, Acknowledged::OnPeers);
-                self.check_copies(job, (1 + self.replicas).saturating_sub(self.oracle.losses()))?;
-            }
-            Level::Disk => self.oracle.acknowledged(step, Acknowledged::OnDisks),
+    /// Perhaps nodes are lost, or the power fails. Sometimes more is lost after the agents have repaired.
+    fn outage(&mut self) {
+        if self.dice.once_in(10) {
+            happens!("Repair");
+            self.strike(Fault::NodesLost);
+            self.kill_jobs();
+            self.run.oracle.newest_step_is_rescued();
+            self.rest(REPAIR_WITHIN);
+        } else if !self.run.job.is_alive() && self.setup.idle < NEVER && self.dice.once_in(4) {
+            happens!("Idle");
+            self.kill_jobs();
+            os::sleep(3 * self.setup.idle);
+        }
+        match self.dice.below(3) {
+            0 => self.strike(Fault::NodesLost),
+            1 => self.cut_power(),
             _ => {}
         }
-        Ok(outcomes)
     }
 
-    fn note_events(&mut self, job: &Job) -> Outcome<()> {
-        for event in BTreeSet::from_iter(job.events()) {
-            note!("  {event}");
-            if !self.is_disturbed {
-                return Err(format!("a false alarm: {event}"));
-            }
-            if event.starts_with("peers_failed") && event.contains("in RAM is damaged") {
-                self.oracle.replicas_fail();
-            }
-        }
-        Ok(())
+    fn any_size(&mut self) -> usize {
+        self.setup.nodes_min + self.dice.below(self.setup.nodes - self.setup.nodes_min + 1)
     }
 
-    /// Each shard of the last step must be in the RAM of `wanted` nodes.
-    fn check_copies(&self, job: &Job, wanted: usize) -> Outcome<()> {
-        if self.redundancy != Redundancy::Copies {
-            return Ok(()); // Only a resume shows what parity is worth.
+    /// So many of the nodes that work, in any order.
+    fn any_nodes(&mut self, count: usize) -> Vec<usize> {
+        let mut nodes = self.cluster.running();
+        nodes.retain(|node| !self.cluster.state().machines[*node].has_stale_certificate);
+        while nodes.len() < count {
+            nodes.push(self.add_node());
         }
-        let step = format!("{:020}", self.step);
-        let of_node = |node| {
-            let run =
-                tierkeep::config::ram_dir(&self.cluster.ram(node), &self.cluster.destination(node));
-            common::files(&run.join(&step))
+        self.dice.shuffle(&mut nodes);
+        nodes[..count].into()
+    }
+
+    fn place(&mut self) {
+        let count = match self.dice.below(4) {
+            0 => self.run.nodes.len(),
+            1 => self.any_size(),
+            _ => return,
         };
-        let files: Vec<_> = (0..self.cluster.size()).flat_map(of_node).collect();
-        for rank in job.ranks.iter().map(|rank| tierkeep::ids::Rank(rank.number)) {
-            let manifest = tierkeep::format::paths::manifest_name(rank);
-            let copies = files.iter().filter(|file| file.ends_with(&manifest)).count();
-            if copies < wanted {
-                return Err(format!(
-                    "too few copies: step {} of {rank} is on {copies} nodes, not {wanted}",
-                    self.step
-                ));
+        happens!("{}", if count == self.run.nodes.len() { "Shuffled" } else { "Resized" });
+        self.run.nodes = self.any_nodes(count);
+    }
+
+    /// Starts the job. After that, all nodes that were away are back.
+    fn restart(&mut self) -> Outcome<()> {
+        self.starts += 1;
+        let is_patient = !self.away.is_empty() && self.dice.once_in(2);
+        let late = self.late.take();
+        let has_started = self.run.start(self.starts, &self.away, late, is_patient)?;
+        late.inspect(|late| _ = self.away.remove(&late.node));
+        let zombies = self.zombies.take();
+        if !has_started {
+            zombies.iter().for_each(|(job, _)| job.kill());
+        }
+        self.bring_back();
+        if !has_started {
+            return self.run.start(self.starts, &self.away, None, false).map(drop);
+        }
+        let Some((job, step)) = zombies else { return Ok(()) };
+        let told = job.save(step, None, Level::Peer, SAVE_WAIT).within(SAVE_WAIT);
+        job.kill();
+        match told.contains(&Ok(true)) && self.setup.replicas > 0 {
+            true => Err(format!("an older start was told that step {step} is on other nodes")),
+            false => Ok(()),
+        }
+    }
+
+    /// Another job with the same path must be refused, and must not disturb the live one.
+    fn check_second_job_is_refused(&mut self) -> Outcome<()> {
+        happens!("SamePath");
+        let mut nodes = self.any_nodes(self.run.nodes.len() + 1);
+        nodes.retain(|node| !self.run.nodes.contains(node));
+        os::sleep(GOSSIP);
+        let mut second = Run::new(self.cluster, self.setup, &self.run.name, nodes);
+        (second.is_disturbed, self.run.is_disturbed) = (true, true);
+        let how = StartOptions { fresh: self.dice.once_in(3), ..StartOptions::default() };
+        let names_a_node =
+            |e: &str| self.run.nodes.iter().any(|node| e.contains(&cluster::name(*node)));
+        match second.try_start(&how, None)? {
+            Err(e) if names_a_node(&e) => self.run.save_to_peers(),
+            Err(e) => {
+                Err(format!("a second job on the path is not told where the first runs: {e}"))
             }
+            Ok(step) => Err(format!("a second job on the path starts, from step {step}")),
+        }
+    }
+
+    /// The job ends for good, others follow, and an earlier run may be resumed once more.
+    fn end_jobs(&mut self) -> Outcome<()> {
+        let followers =
+            *self.dice.pick(if self.setup.is_ram_tight { &[0, 1, 2] } else { &[0, 0, 1] });
+        for follower in 0..=followers {
+            let (is_clean, is_deleted) =
+                *self.dice.pick(&[(false, false), (true, false), (true, true)]);
+            if is_clean {
+                self.run.close()?;
+            }
+            self.kill_jobs();
+            // An older agent does not notice that a run was deleted.
+            let is_deleted = is_deleted && !self.setup.has_older_agents;
+            if is_deleted {
+                happens!("Deleted");
+                self.delete_run();
+            }
+            if follower < followers {
+                happens!("NextJob");
+                self.pause(Duration::from_secs(3));
+                let name = if is_deleted && self.dice.once_in(2) {
+                    self.run.name.clone()
+                } else {
+                    format!("next{follower}")
+                };
+                self.begin_run(&name)?;
+            }
+        }
+        if !self.others.is_empty() && self.dice.once_in(2) {
+            happens!("EarlierRunResumes");
+            self.switch_to(0);
+            self.restart()?;
+            if self.run.oracle.head() == 0 {
+                // Until a new run has a step, what it abandons is freed only on demand.
+                self.run.save_to_peers()?;
+            }
+            self.run.job.kill();
+        }
+        self.check_memory_comes_back()
+    }
+
+    fn delete_run(&mut self) {
+        os::sleep(SAVE_WAIT); // The agents write the last step after the job has closed.
+        note!("{} is deleted", self.run.name);
+        for node in self.cluster.running() {
+            disk::remove(node, &self.cluster.destination(node, &self.run.name));
+        }
+        self.run = Run::new(self.cluster, self.setup, &self.run.name, self.run.nodes.clone());
+        self.run.is_disturbed = true;
+    }
+
+    fn check_memory_comes_back(&self) -> Outcome<()> {
+        if self.setup.idle == NEVER || self.setup.has_older_agents {
+            return Ok(());
+        }
+        let shards_of = |node| {
+            let ram = self.cluster.ram(node);
+            let files = common::files(&ram).into_iter().map(move |file| ram.join(file));
+            files.filter(|file| file.metadata().is_ok_and(|m| m.len() >= SMALL_SHARD as u64))
+        };
+        let deadline = os::now() + FREE_WITHIN;
+        while let Some(file) = self.cluster.running().into_iter().flat_map(shards_of).next() {
+            if os::now() > deadline {
+                return Err(format!("memory does not come back: {}", file.display()));
+            }
+            os::sleep(Duration::from_secs(1));
         }
         Ok(())
-    }
-
-    /// With all faults gone, a step must get to other nodes.
-    fn check_saves_go_on(&mut self, job: &Job) -> Outcome<()> {
-        for _ in 0..3 {
-            let outcomes = self.begin_save(job, Level::Peer, SAVE_WITHIN).within(SAVE_WITHIN);
-            if self.end_save(job, Level::Peer, outcomes)? == [Ok(true)].into() {
-                return Ok(());
-            }
-            os::sleep(GOSSIP);
-        }
-        Err("no step gets to other nodes".into())
-    }
-
-    /// With nobody training, the survivors must make the copies of a lost node again.
-    fn check_repair(&mut self, job: &Job) -> Outcome<()> {
-        os::sleep(SAVE_WAIT);
-        let node = *self.dice.pick(&self.nodes);
-        self.lose(node);
-        job.kill();
-        os::sleep(REPAIR_WITHIN);
-        self.check_copies(job, 1 + self.replicas).map_err(|why| format!("no repair: {why}"))
     }
 }
