@@ -424,7 +424,7 @@ impl DiskLane {
             // Report only once, because this function runs many times a second.
             self.report_non_finite(step)?;
             self.keep_roster();
-            decisions.report_progress(step, config.rank, RankProgress::OnDisk)?;
+            self.context.report_copied(step, RankProgress::OnDisk, None)?;
             if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
                 now.reported = true;
             }
@@ -445,6 +445,9 @@ impl DiskLane {
         let missing = decisions.ranks_missing(step, RankProgress::OnDisk, &config.savers)?;
         if !missing.is_empty() {
             return self.wait_for(step, &missing, deadline);
+        }
+        if let Some(why) = self.context.why_incomplete(step, RankProgress::OnDisk)? {
+            return self.give_up(step, &why);
         }
         if self.waits_for_replicas(step) {
             return Ok(false);

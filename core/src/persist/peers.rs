@@ -303,10 +303,7 @@ impl PeerLane {
         match self.protect(step, &deadline) {
             Ok((parity, receipts)) => {
                 let has_parity = parity.is_some();
-                match parity {
-                    Some(digest) => decisions.report_parity(step, rank, digest)?,
-                    None => decisions.report_progress(step, rank, RankProgress::Held)?,
-                }
+                self.context.report_copied(step, RankProgress::Held, parity.as_deref())?;
                 // With parity, this rank's shard is safe only after the other nodes have reported too.
                 if let Some(shard) = self.shards.get(step).filter(|_| !has_parity) {
                     shard.save.reach(Level::Peer, true);
@@ -479,6 +476,9 @@ impl PeerLane {
             false => self.context.others(),
         };
         if missing.is_empty() {
+            if let Some(why) = self.context.why_incomplete(step, RankProgress::Held)? {
+                return decisions.on_peers(step, StepOutcome::GivenUp(why)).map(Some);
+            }
             let digests = decisions.parity_digests(step)?;
             let why =
                 "the nodes disagree about their parity groups: give all ranks one `redundancy`";

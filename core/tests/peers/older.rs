@@ -2,7 +2,13 @@
 
 use tierkeep::persist::save::Level;
 
-use crate::peers::world::{Job, World};
+use crate::{
+    common::time::simulated_time,
+    peers::{
+        resumed::{resume, settle, start, train},
+        world::{Job, World},
+    },
+};
 
 const NODES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -33,4 +39,28 @@ fn the_leader_reads_the_manifests_that_an_agent_cannot_check() {
     let world = World::new(&NODES);
     world.cannot_check.lock().unwrap().extend(["c", "d"].map(String::from));
     loses_a_node(&world);
+}
+
+#[test]
+fn a_step_of_more_ranks_does_not_count_as_copied_if_an_older_agent_has_reported_it() {
+    let Some(_time) = simulated_time() else { return };
+    for redundancy in ["copies", "xor:8"] {
+        let world = World::without_disk_replicas(&NODES);
+        let job = start(&world, &NODES, redundancy);
+        assert_eq!(resume(&job), 0);
+        train(&job, [10], Level::Disk);
+        drop(job);
+        // The rank on `b` is in charge of the shard of rank 3.
+        world.older.lock().unwrap().insert("b".into());
+        let job = start(&world, &["a", "b"], redundancy);
+        assert_eq!(resume(&job), 10);
+        settle();
+        let leader = world.machine("a").host.ranks().remove(0);
+        assert_eq!((leader.on_disk, leader.on_peers), (None, None), "{redundancy}");
+        drop(job);
+        let job = start(&world, &["a", "b"], redundancy);
+        assert_eq!(resume(&job), 10);
+        train(&job, [11], Level::Peer);
+        train(&job, [20], Level::Disk);
+    }
 }

@@ -366,6 +366,12 @@ impl Network for Sim {
         if world.older.lock().unwrap().contains(node) && is_new(&request) {
             request.ask = None; // What an older agent makes of it.
         }
+        if let Some(Ask::Report(report)) = &mut request.ask
+            && world.older.lock().unwrap().contains(&self.me)
+        {
+            // An older agent reports the shards of its own ranks only.
+            report.entries.iter_mut().for_each(|it| it.text = it.text.replace("+adopted", ""));
+        }
         if let Some(Ask::Decide(decide)) = &mut request.ask
             && decide.name == "disk-replicas"
             && (world.no_disk_replicas.load(Ordering::Relaxed)

@@ -11,6 +11,8 @@ use crate::error::Result;
 const CLOSED: &str = "bye";
 /// The decision that not all ranks in a shared directory are on the leader's node.
 const SEVERAL_NODES: &str = "nodes";
+/// Ends a report about a step that other ranks saved: it covers the adopted shards too (`persist::earlier`).
+const ADOPTED: &str = "+adopted";
 
 fn topic(what: RankProgress, step: u64) -> String {
     format!("{}{step:020}", what.prefix())
@@ -93,17 +95,33 @@ impl Decisions {
         Ok(self.get(SEVERAL_NODES)?.is_some())
     }
 
-    /// Reports that the rank's node has its parity of `step`, with the digest of the layout.
-    pub(crate) fn report_parity(&self, step: u64, rank: u32, digest: String) -> Result<()> {
-        self.report(rank, vec![(topic(RankProgress::Held, step), digest)])
+    /// Reports that all shards that `rank` is in charge of are copied. `parity` is the digest of the layout,
+    /// if they have parity.
+    pub(crate) fn report_copied(
+        &self,
+        (step, what): (u64, RankProgress),
+        rank: u32,
+        parity: Option<&str>,
+        has_other_savers: bool,
+    ) -> Result<()> {
+        let end = if has_other_savers { ADOPTED } else { "" };
+        self.report(rank, vec![(topic(what, step), format!("{}{end}", parity.unwrap_or(WHOLE)))])
     }
 
-    /// For the leader: the digests of [`report_parity`](Self::report_parity), one for each rank.
+    /// For the leader: the ranks whose report covers their own shard only.
+    pub(crate) fn ranks_without_adopted(&self, step: u64, what: RankProgress) -> Result<Vec<u32>> {
+        let Some(local) = self.kept_here() else { return Ok(Vec::new()) };
+        local.topic(&topic(what, step), |said| {
+            said.iter().filter(|(_, text)| !text.ends_with(ADOPTED)).map(|(rank, _)| rank).collect()
+        })
+    }
+
+    /// For the leader: the digests of [`report_copied`](Self::report_copied), one for each rank.
     pub(crate) fn parity_digests(&self, step: u64) -> Result<Vec<String>> {
         let Some(local) = self.kept_here() else { return Ok(Vec::new()) };
         local.topic(&topic(RankProgress::Held, step), |held| {
             held.iter()
-                .map(|(_, text)| text)
+                .map(|(_, text)| text.trim_end_matches(ADOPTED))
                 .filter(|text| *text != WHOLE)
                 .map(Into::into)
                 .collect()
