@@ -17,17 +17,22 @@ use crate::{
 };
 
 const SHARD: usize = 1 << 20;
-const STATE: [usize; 1] = [SHARD];
+pub(super) const STATE: [usize; 1] = [SHARD];
 
 /// Agents with room for so many tenths of a shard, and for the small files.
-fn cluster(nodes: &[&str], tenths: u64) -> Arc<World> {
+pub(super) fn cluster(nodes: &[&str], tenths: u64) -> Arc<World> {
     let (world, bytes) = (World::new(&[]), SHARD as u64 * tenths / 10 + (400 << 10));
     nodes.iter().for_each(|node| world.begin_with(node, Some(bytes)));
     world
 }
 
 /// Starts a job with one rank on each of `nodes`. No step is due for disk.
-fn start(world: &World, name: &str, nodes: &[&str], change: impl Fn(&mut Config)) -> Job {
+pub(super) fn start(
+    world: &World,
+    name: &str,
+    nodes: &[&str],
+    change: impl Fn(&mut Config),
+) -> Job {
     let (attempt_id, ranks) = (Some(Id::random().unwrap()), u32::try_from(nodes.len()).unwrap());
     let open = |(rank, node): (u32, &&str)| {
         let peer_wait = Duration::from_secs(30);
@@ -41,7 +46,7 @@ fn start(world: &World, name: &str, nodes: &[&str], change: impl Fn(&mut Config)
 }
 
 /// Resumes from `step`, and saves two more steps up to `level`.
-fn resume_and_train(job: &Job, step: u64, level: Level) {
+pub(super) fn resume_and_train(job: &Job, step: u64, level: Level) {
     job.each(|ckpt| assert_eq!(common::resume(ckpt, &STATE).unwrap(), step));
     for step in step + 1..=step + 2 {
         job.each(|ckpt| {

@@ -22,6 +22,7 @@ mod resumed;
 mod start_over;
 mod silent;
 mod kept;
+mod kept_in_ram;
 mod killed;
 mod late;
 mod leaving;

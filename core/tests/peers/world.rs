@@ -69,6 +69,8 @@ pub(crate) struct World {
     pub(crate) answers: Mutex<Option<(String, usize)>>,
     /// These tell what they have and give nothing of it.
     pub(crate) only_names: Mutex<BTreeSet<String>>,
+    /// Other nodes need 12 s to open a payload of this step.
+    pub(crate) slow_step: Mutex<Option<u64>>,
     /// Agents of the last release: they do not know the requests that came after it.
     pub(crate) older: Mutex<BTreeSet<String>>,
     /// All agents refuse disk replicas, as those of the last release do. So each shard is on one disk.
@@ -349,6 +351,13 @@ impl Network for Sim {
         }
         if node == self.me && matches!(request.ask, Some(Ask::TakeInventory(_))) {
             *world.inventories.lock().unwrap().entry(node.into()).or_default() += 1;
+        }
+        let slow = world.slow_step.lock().unwrap().map(|step| format!("{step:020}/"));
+        if let (Some(dir), Some(Ask::Open(open))) = (slow, &request.ask)
+            && open.name.starts_with(&dir)
+            && !open.name.contains(".json")
+        {
+            std::thread::sleep(Duration::from_secs(12));
         }
         let fate = world.fate();
         if fate == Fate::RequestLost {

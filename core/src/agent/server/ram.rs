@@ -11,6 +11,7 @@
 //! - Time decides only when a run is checked. A shard is freed only on evidence. A clean close frees no
 //!   replica at once, because a preempted job closes just before its node goes away.
 //! - A request evicts no more than it needs, and only what counts against the limit that it has hit.
+//! - A shard of a kept step is written to this node's disk before it is evicted, unless no disk takes it.
 //! - A refusal names the last copies that stay.
 //! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes
 //!   only if that has not made room.
@@ -98,6 +99,8 @@ struct TrackedRun {
     records: Option<u64>,
     /// The thread that checks the idle run has a clone of the first, that of a request one of the second.
     threads: [Arc<()>; 2],
+    /// Locked while a shard of a kept step is written to disk.
+    writing: Arc<Mutex<()>>,
 }
 
 impl TrackedRun {
@@ -121,6 +124,7 @@ struct RunMemory {
     site: RunLocation,
     ram_dir: PathBuf,
     active: Duration,
+    writing: Arc<Mutex<()>>,
 }
 
 impl fmt::Display for RunMemory {
@@ -132,7 +136,8 @@ impl fmt::Display for RunMemory {
 impl RunMemory {
     fn new(service: &Arc<PeerService>, key: &RunKey, run: &TrackedRun) -> Self {
         let (site, ram_dir) = (run.site.clone(), run.ram_dir.clone());
-        Self { service: service.clone(), key: key.clone(), site, ram_dir, active: run.active }
+        let (active, writing) = (run.active, run.writing.clone());
+        Self { service: service.clone(), key: key.clone(), site, ram_dir, active, writing }
     }
 
     fn act_as_user(&self) -> Result<()> {
@@ -207,6 +212,7 @@ impl RamManager {
             awaited: None,
             records: None,
             threads: Default::default(),
+            writing: Arc::default(),
         });
         (run.active, run.records) = (now, None);
     }
@@ -297,7 +303,7 @@ impl RamManager {
             if !shortage.counts(&memory.ram_dir) {
                 continue;
             }
-            let (done, evicted) = mpsc::channel();
+            let ((done, evicted), is_written) = (mpsc::channel(), holding.reason == Reason::Kept);
             spawn(move || {
                 let evicted = memory.act_as_user().and_then(|()| memory.evict(&holding));
                 if let Err(e) = evicted {
@@ -305,7 +311,7 @@ impl RamManager {
                 }
                 let _ = done.send(()); // The request may have gone on.
             });
-            let _ = evicted.recv_timeout(THREAD_WAIT);
+            left.is_pending |= evicted.recv_timeout(THREAD_WAIT).is_err() && is_written;
             shortage = retry()?;
         }
         Some(left)

@@ -14,6 +14,7 @@ const STAYS: &str = "stays-";
 const NON_FINITE: &str = "nonfinite-";
 const KEEP: &str = "keep-";
 const BACKLOG: &str = "backlog-";
+const BACKLOG_END: &str = "backlog-end";
 
 impl Decisions {
     /// Records that no lane may skip `step`. `reason` is one word.
@@ -55,6 +56,16 @@ impl Decisions {
     /// The name of that decision.
     pub(crate) fn backlog_name(step: u64) -> String {
         format!("{BACKLOG}{step:020}")
+    }
+
+    /// For the leader: records that the backlog has no further steps.
+    pub(crate) fn end_backlog(&self) -> Result<()> {
+        self.record(BACKLOG_END, WHOLE).map(drop)
+    }
+
+    /// Whether [`end_backlog`](Self::end_backlog) was called.
+    pub(crate) fn has_whole_backlog(&self) -> Result<bool> {
+        Ok(self.get(BACKLOG_END)?.is_some())
     }
 
     /// The steps and texts that [`record_backlog`](Self::record_backlog) has recorded.

@@ -140,7 +140,16 @@ impl PersistContext {
         if TierListing::of(&*self.disk, key)?.has(rank) {
             return Ok(());
         }
-        self.store(&self.find_shard(key, rank)?, &*self.disk)
+        let copy = || self.store(&self.find_shard(key, rank)?, &*self.disk);
+        match copy() {
+            // Another agent may have moved the shard of a kept step from its RAM to its disk meanwhile.
+            Err(_) if self.sources.peers.is_some() && !self.is_parent(key.step.0) => {
+                self.lifecycle.check()?;
+                *locked(&self.sources.inventory) = None;
+                copy()
+            }
+            copied => copied,
+        }
     }
 
     /// The shard on this node. One from elsewhere is copied to disk first, or to RAM if no disk takes it.

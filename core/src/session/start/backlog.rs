@@ -47,19 +47,24 @@ const ASKED_MAX: usize = 32;
 /// The trainer waits for the search, and requests to a bucket that is away are retried for a minute.
 const BUCKET_WITHIN: Duration = Duration::from_secs(5);
 
-/// For the leader of a new start: finds the backlog. In a shared directory it is recorded at once, because
-/// the other ranks go on as soon as the leader has claimed its rank.
+/// For the leader of a new start: finds the backlog, and records it at once. In a shared directory the other
+/// ranks go on as soon as the leader has claimed its rank, and an agent may evict for the leader's restore.
 pub(super) fn take_over(
     storage: &RankStorage,
     record: &AttemptRecord,
     others: Option<Arc<Inventory>>,
 ) -> Vec<BacklogStep> {
     let backlog = record.parent.map(|_| find(storage, record, others.as_ref())).unwrap_or_default();
-    if !storage.is_spread() {
-        let decisions =
-            Decisions::new(&storage.config.home(), &record.attempt, storage.config.is_lone());
-        // The persister records it again, and reports an error.
-        let _ = BacklogStep::record_all(&backlog, &decisions);
+    let config = &storage.config;
+    let decisions = match &storage.peers {
+        // Also for a single rank, because the agents of other nodes ask.
+        Some(peers) => Decisions::spread_from(peers.cluster.board(config, record)),
+        None => Decisions::new(&config.home(), &record.attempt, config.is_lone()),
+    };
+    // The persister records it again, and reports an error.
+    let is_recorded = BacklogStep::record_all(&backlog, &decisions).is_ok();
+    if is_recorded && record.parent.is_some() && storage.peers.is_some() {
+        let _ = decisions.end_backlog(); // Without it, the agent takes every earlier step for a kept one.
     }
     backlog
 }

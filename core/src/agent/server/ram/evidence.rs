@@ -5,6 +5,7 @@
 //! - A node that does not answer provides no evidence, and its ranks count as alive.
 //! - The disk and the RAM of a node that is being drained do not count.
 //! - A run counts as deleted, and a step as complete on the disks, only after all live nodes were asked.
+//! - While the leader of a new start cannot say which earlier steps are kept, each of them may be.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,7 @@ use crate::{
     },
     cluster::{
         ANSWER_WITHIN, Peers, convert,
-        decisions::Decisions,
+        decisions::{Decisions, local::LocalDecisions},
         inventory::{Inventory, NO_TRAINER, PeersTier, numbers},
         replica::ReplicaStore,
     },
@@ -74,6 +75,8 @@ pub(super) struct Evidence {
     runs_on: BTreeMap<u32, String>,
     /// Kept steps of earlier attempts that the newest one has taken over (`persist::earlier`).
     kept: BTreeSet<u64>,
+    /// Steps of earlier attempts of which that is not known.
+    maybe_kept: BTreeSet<u64>,
     disk: DiskTier,
     is_bucket_only: bool,
     others: Option<(Peers, Arc<Inventory>)>,
@@ -95,6 +98,7 @@ impl Evidence {
             on_disks: None,
             runs_on: BTreeMap::new(),
             kept: BTreeSet::new(),
+            maybe_kept: BTreeSet::new(),
             disk: DiskTier::reader(&run.service.home(&run.site)),
             is_bucket_only: run.site.destination.to_str().is_some_and(is_url),
             others: None,
@@ -120,8 +124,13 @@ impl Evidence {
             let ranks: Vec<u32> = stores.iter().map(|(rank, _)| *rank).collect();
             all.runs_on = all.nodes_of(&peers, &ranks).unwrap_or_default();
             let keys: BTreeSet<_> = stores.iter().flat_map(|(_, store)| store.held()).collect();
-            all.kept =
-                keys.iter().filter(|key| all.is_kept(&peers, key)).map(|key| key.step.0).collect();
+            for key in keys {
+                match all.is_kept(run, &peers, &key) {
+                    Some(false) => {}
+                    Some(true) => all.kept.extend([key.step.0]),
+                    None => all.maybe_kept.extend([key.step.0]),
+                }
+            }
         }
         nodes.extend(all.runs_on.values().cloned().chain([peers.network.me()]));
         nodes.extend(members.partners(1, &BTreeSet::new()));
@@ -163,16 +172,30 @@ impl Evidence {
         Some(nodes)
     }
 
-    /// Asks the leader of the newest attempt whether it has taken over `key` as a kept step.
-    fn is_kept(&self, peers: &Peers, key: &CheckpointKey) -> bool {
-        let is_earlier = self.history.parent().is_some_and(|parent| age(key) < age(&parent));
-        let ask = || ask_leader(peers, Decisions::backlog_name(key.step.0));
-        is_earlier && ask().is_some_and(|decided| decided.text.is_some())
+    /// Whether the newest attempt has taken over `key` as a kept step. `None`: its leader cannot tell now.
+    fn is_kept(&self, run: &RunMemory, peers: &Peers, key: &CheckpointKey) -> Option<bool> {
+        if self.history.parent().is_none_or(|parent| age(key) >= age(&parent)) {
+            return Some(false);
+        }
+        let attempt = &self.history.newest.as_ref()?.attempt;
+        if peers.cluster.led(&peers.site).is_some_and(|led| led.record.attempt == *attempt) {
+            return match ask_leader(peers, Decisions::backlog_name(key.step.0))? {
+                Ok(decided) => Some(decided.text.is_some()),
+                Err(e) => e.is_not_found().then_some(false), // The job has closed.
+            };
+        }
+        // A leader on this node restores its shard before it announces the attempt.
+        let here = LocalDecisions::sole([self.disk.root(), &run.ram_dir], attempt, 0);
+        let here = Decisions::spread_from(Arc::new(here));
+        let is_whole = here.has_whole_backlog().ok()?;
+        let has_it = here.backlog().ok()?.iter().any(|(step, _)| *step == key.step.0);
+        is_whole.then_some(has_it)
     }
 
     /// Asks the leader of the newest attempt to write its newest step to disk. False if it cannot be asked.
     pub(super) fn ask_to_flush(&self) -> bool {
-        self.others.as_ref().is_some_and(|(peers, _)| ask_leader(peers, FLUSH.into()).is_some())
+        let answer = self.others.as_ref().and_then(|(peers, _)| ask_leader(peers, FLUSH.into()));
+        answer.is_some_and(|answer| answer.is_ok())
     }
 
     /// Whether `rank` may have a live trainer on `node`.
@@ -250,6 +273,10 @@ impl Evidence {
             Reason::Kept
         } else if self.on_disks.as_ref().is_some_and(covers) {
             Reason::Durable
+        } else if self.maybe_kept.contains(&key.step.0)
+            && key.attempt.number < self.history.number()
+        {
+            Reason::Kept
         } else {
             self.history.replaces(key).unwrap_or(Reason::LastCopy)
         }
@@ -272,14 +299,15 @@ impl Evidence {
     }
 }
 
-/// Asks the leader for the decision `name`. `None`: no leader answers.
-fn ask_leader(peers: &Peers, name: String) -> Option<wire::Decided> {
+/// Asks the leader for the decision `name`. `None`: no live node is known to lead.
+fn ask_leader(peers: &Peers, name: String) -> Option<Result<wire::Decided>> {
     let led =
         peers.cluster.led(&peers.site).filter(|led| peers.members().alive.contains(&led.node))?;
     let ask = wire::Decide { attempt: led.record.attempt.dir(), name, text: None, remove: false };
     match peers.ask_within(&led.node, Ask::Decide(ask), REQUEST_WITHIN) {
-        Ok(Answer::Decided(decided)) => Some(decided),
-        _ => None,
+        Ok(Answer::Decided(decided)) => Some(Ok(decided)),
+        Ok(_) => None,
+        Err(e) => Some(Err(e)),
     }
 }
 

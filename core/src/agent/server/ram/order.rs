@@ -33,7 +33,7 @@ pub(super) enum Reason {
     Records,
     /// It protects a restarted job until the step that it resumed from has its replicas or parity again.
     Fallback,
-    /// A kept step that a restarted job has not written to disk in time.
+    /// A kept step that a restarted job has not written to disk yet. It goes to this node's disk first.
     Kept,
     /// Never evicted.
     LastCopy,
@@ -62,7 +62,7 @@ impl Reason {
             Self::Duplicate => "another node has it",
             Self::Records => "the run has no checkpoint on this node",
             Self::Fallback => "the job has restarted, and its new replicas need the memory",
-            Self::Kept => "this kept step has not reached a disk, and a live job needs the memory",
+            Self::Kept => "no disk takes this kept step, and a live job needs the memory",
             Self::LastCopy => "no disk and no other node is known to have it",
         }
     }

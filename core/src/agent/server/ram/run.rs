@@ -16,13 +16,19 @@ use super::{
 };
 use crate::{
     agent::server::rank::HostedRank,
-    catalog::attempt::Attempts,
+    catalog::{
+        attempt::Attempts,
+        commit::{TierListing, publish_shard},
+        retention::drop_shard,
+    },
     cluster::{parity, replica::ReplicaStore, replica_owner::ReplicaOwner},
+    config::node_disk::bytes_to_leave,
     error::{Context, Result},
     format::paths::CheckpointKey,
-    restore::origin::Origin,
-    tier::{memory::MemoryTier, quota::bytes_below},
-    util::lock::LIVE,
+    ids::Rank,
+    restore::{origin::Origin, reader::Reader},
+    tier::{Tier, disk::DiskTier, memory::MemoryTier, object::address::is_url, quota::bytes_below},
+    util::{lock::LIVE, notify::locked},
 };
 
 /// Something that takes memory.
@@ -299,7 +305,16 @@ impl RunMemory {
 
     /// Frees `holding`, unless it has come into use since it was assessed.
     pub(super) fn evict(&self, holding: &Holding) -> Result<()> {
-        let (service, key) = (&self.service, holding.key.as_ref());
+        let (service, key, mut reason) = (&self.service, holding.key.as_ref(), holding.reason);
+        if let (Reason::Kept, Holder::Store(rank, ..), Some(key)) = (reason, &holding.holder, key) {
+            match self.write_to_disk(key, Rank(*rank)) {
+                Ok(true) => reason = Reason::OnDisk,
+                Ok(false) => {}
+                Err(e) => {
+                    tracing::warn!("{self}: could not write {holding} to disk: {}", e.chain())
+                }
+            }
+        }
         let is_freed = match &holding.holder {
             Holder::Session(rank) => self.evict_slot(*rank, key, holding.reason)?,
             Holder::Store(_, store, owner) => store.evict(key, owner.as_ref())?,
@@ -313,13 +328,33 @@ impl RunMemory {
             }
         };
         service.end_transfers_of_deleted_files();
-        let why = holding.reason.text();
-        if is_freed && holding.reason.may_lose_step() {
+        let why = reason.text();
+        if is_freed && reason.may_lose_step() {
             tracing::warn!("{self}: freed {holding}, which may be its last copy, because {why}");
-        } else if is_freed && holding.reason != Reason::Empty {
+        } else if is_freed && reason != Reason::Empty {
             tracing::info!("{self}: freed {holding}, because {why}");
         }
         Ok(())
+    }
+
+    /// Copies a shard to this node's disk, where the rank in charge finds it. False if the run has none here.
+    fn write_to_disk(&self, key: &CheckpointKey, rank: Rank) -> Result<bool> {
+        let home = self.service.home(&self.site);
+        // A write would create the directory of a deleted run again.
+        if self.site.destination.to_str().is_some_and(is_url) || !home.exists() {
+            return Ok(false);
+        }
+        let quotas = self.service.disk_quotas(&self.site);
+        let disk = DiskTier::reader(&home).leaving(bytes_to_leave(&home)?).within(quotas);
+        let _writing = locked(&self.writing);
+        if !TierListing::of(&disk, key)?.has(rank) {
+            let shard = Reader::of(vec![Arc::new(self.ram())]).shard(key, rank)?;
+            let identity = &shard.manifest().identity;
+            drop_shard(&disk, key, rank)?;
+            let receipt = disk.put(&key.file(&identity.payload_name()), &shard.payload())?;
+            publish_shard(&disk, identity, shard.manifest_bytes(), receipt)?;
+        }
+        Ok(true)
     }
 
     fn evict_slot(&self, rank: u32, key: Option<&CheckpointKey>, reason: Reason) -> Result<bool> {

@@ -1,0 +1,67 @@
+//! A kept step that only RAM has reaches the disk, although the ranks restart on other nodes.
+
+use std::time::Duration;
+
+use tierkeep::{Config, ids::Rank, persist::save::Level, restore::reader::Reader};
+
+use crate::{
+    common::{self, read_whole, time::simulated_time},
+    peers::{
+        eviction::{STATE, cluster, resume_and_train, start},
+        world::World,
+    },
+};
+
+/// The kept step. The job resumes from the next one.
+const KEPT: u64 = 3;
+
+/// A job that crashes with steps 3 and 4 in its slots, and nowhere else.
+fn crash(world: &World, nodes: &[&str]) {
+    let job = start(world, "run", nodes, |config| config.replicas = Some(0));
+    resume_and_train(&job, 0, Level::Ram);
+    for step in [KEPT, KEPT + 1] {
+        job.each(|ckpt| {
+            let model = common::Model::at(ckpt.config().rank, &STATE, step);
+            common::wait(&model.save(ckpt, step).unwrap(), Level::Ram);
+        });
+    }
+}
+
+/// Restarts the job, which trains on and closes. Then each rank's disk must have its shard of the kept step.
+fn restart(world: &World, nodes: &[&str], replicas: u32) {
+    let keep = |config: &mut Config| {
+        (config.disk_every, config.keep_every) = (KEPT, Some(KEPT));
+        (config.replicas, config.slot_wait) = (Some(replicas), Duration::from_secs(60));
+        config.disk_wait = Duration::from_secs(120);
+    };
+    let job = start(world, "run", nodes, keep);
+    resume_and_train(&job, KEPT + 1, if replicas == 0 { Level::Ram } else { Level::Peer });
+    job.each(common::close);
+    for (rank, node) in (0..).zip(nodes) {
+        let reader = Reader::open(&world.machine(node).destination(), None).unwrap();
+        let found = reader.steps().unwrap().into_iter().find(|info| info.key.step.0 == KEPT);
+        let key = found.unwrap_or_else(|| panic!("{node} lacks the kept step")).key;
+        read_whole(&reader.shard(&key, Rank(rank)).unwrap(), &STATE).unwrap();
+    }
+}
+
+#[test]
+fn a_kept_step_goes_to_disk_before_a_restore_gets_its_memory() {
+    let Some(_time) = simulated_time() else { return };
+    // If it is slow, the shard leaves RAM while its rank is about to read it there.
+    for slow_step in [None, Some(KEPT)] {
+        let world = cluster(&["a", "b"], 20);
+        crash(&world, &["a", "b"]);
+        *world.slow_step.lock().unwrap() = slow_step;
+        restart(&world, &["b", "a"], 0);
+    }
+}
+
+#[test]
+fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_disk() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    crash(&world, &["a"]);
+    *world.slow_step.lock().unwrap() = Some(KEPT);
+    restart(&world, &["b"], 1);
+}
