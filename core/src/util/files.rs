@@ -52,9 +52,18 @@ pub(crate) fn staging_path(root: &Path, label: &str) -> PathBuf {
 }
 
 /// Creates a staging file, and its directory if that is missing.
+///
+/// If the tier's root is missing too, it is created durably. Later writes find it and sync only what is below
+/// it, so a power cut would take them all.
 pub(crate) fn create_staged(path: &Path) -> Result<File> {
     let open = || OpenOptions::new().read(true).write(true).create_new(true).open(path);
-    in_its_directory(path, false, || true, open)?.at("create", path)
+    match (open(), path.ancestors().nth(2).filter(|root| !root.as_os_str().is_empty())) {
+        (Err(e), root) if e.kind() == io::ErrorKind::NotFound => {
+            root.map_or(Ok(()), |root| make_dirs(root, true))?;
+            in_its_directory(path, false, || true, open)?.at("create", path)
+        }
+        (opened, _) => opened.at("create", path),
+    }
 }
 
 /// Gives the complete file `staged` the name `dest`, unless that name is taken. Then `staged` is removed.

@@ -85,6 +85,22 @@ fn a_power_loss_leaves_only_what_was_synced() {
     });
 }
 
+/// A node outside the job gets its run directory from the first file that another node sends it.
+#[test]
+fn a_run_directory_that_a_write_creates_survives_a_power_loss() {
+    use tierkeep::tier::{Tier, disk::DiskTier};
+    seeds::check(1, 1, |cluster, _| {
+        let node = cluster.add(0);
+        cluster.start_agent(node);
+        let run = cluster.destination(node, "runs/first");
+        let file = run.join("_roster/file");
+        let write = move |_: &_| DiskTier::reader(&run).create("_roster/file", b"1").is_ok();
+        assert_eq!(cluster.agent(node).call(write).until(cluster::GOSSIP), Some(true));
+        cluster.power_off(node);
+        if file.exists() { Ok(()) } else { Err("the run's directory is lost".into()) }
+    });
+}
+
 /// An oracle that forgives everything would find nothing either.
 #[test]
 fn the_oracle_allows_no_start_at_step_0_after_a_power_cut_and_a_dead_node() {
