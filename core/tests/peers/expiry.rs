@@ -154,6 +154,17 @@ fn a_deleted_run_is_freed_and_a_new_job_with_its_name_starts_at_step_0() {
 }
 
 #[test]
+fn a_deleted_run_is_freed_although_an_idle_node_does_not_answer() {
+    let world = World::new(&TWO);
+    finish(&world, start(&world, &TWO, |_| ()));
+    world.begin("idle");
+    world.hanging.lock().unwrap().insert("idle".into());
+    TWO.iter().for_each(|node| delete_run(&world, node));
+    restart_as_idle(&world, &TWO);
+    until_freed(&world, &TWO);
+}
+
+#[test]
 fn replicas_of_a_run_without_a_disk_are_freed_after_its_upload() {
     let (world, bucket) = (idle_at_once(&TWO), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());

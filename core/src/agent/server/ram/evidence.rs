@@ -4,7 +4,8 @@
 //!
 //! - A node that does not answer provides no evidence, and its ranks count as alive.
 //! - The disk and the RAM of a node that is being drained do not count.
-//! - A run counts as deleted, and a step as complete on the disks, only after all live nodes were asked.
+//! - A run counts as deleted, and a step as complete on the disks, only after all live nodes were asked. One
+//!   that has no part in the job need not answer.
 //! - While the leader of a new start cannot say which earlier steps are kept, each of them may be.
 
 use std::{
@@ -23,7 +24,7 @@ use crate::{
     catalog::{
         attempt::{Attempts, stored_in},
         commit::TierListing,
-        nodes::marked_on_peers,
+        nodes::{Roster, marked_on_peers},
         resume_point::{ResumeRequest, decide},
     },
     cluster::{
@@ -141,7 +142,8 @@ impl Evidence {
         let (inventory, silent) = Inventory::take_within(&peers, &nodes, within);
         all.history.protected.extend(marked_on_peers(&[&PeersTier::both(&inventory)[0]])?);
         if scope == Scope::All && !all.is_bucket_only {
-            all.is_deleted = silent.is_empty() && inventory.is_deleted();
+            all.is_deleted = inventory.is_deleted()
+                && (silent.is_empty() || has_all_of_job(&inventory, &members.alive)?);
             let staying: Vec<_> = members.alive.difference(&members.leaving).cloned().collect();
             let [rams, disks] = if members.leaving.is_empty() {
                 PeersTier::both(&inventory)
@@ -297,6 +299,13 @@ impl Evidence {
         let first = if is_parent { self.history.number() } else { key.attempt.number };
         Ok(marked_on_peers(&[&ram])?.iter().any(|mark| mark.attempt.number >= first))
     }
+}
+
+/// Whether all nodes of the newest attempt that are `alive` have answered.
+fn has_all_of_job(inventory: &Arc<Inventory>, alive: &BTreeSet<String>) -> Result<bool> {
+    let answering = inventory.nodes().iter().cloned().collect();
+    let roster = Roster::newest(&[&PeersTier::both(inventory)[0]])?;
+    Ok(roster.is_some_and(|all| !all.missing(&answering).iter().any(|node| alive.contains(node))))
 }
 
 /// Asks the leader for the decision `name`. `None`: no live node is known to lead.
