@@ -246,6 +246,14 @@ impl Oracle {
         self.may_have_two_histories.then(|| self.number(self.floor(away)))
     }
 
+    /// The steps that must be on two disks now, and that retention cannot have deleted.
+    pub fn on_two_disks(&self) -> Vec<u64> {
+        let history = self.history(self.head).into_iter();
+        let staying = history.filter(|step| Some(*step) == self.head || self.steps[*step].is_kept);
+        let is_safe = |step: &&Step| step.disk.may_lose > Some(0) && step.disk.lost.is_empty();
+        staying.map(|step| &self.steps[step]).filter(is_safe).map(|step| step.number).collect()
+    }
+
     /// The kept steps that must be restorable, newest first.
     pub fn kept(&self) -> Vec<u64> {
         let steps = self.history(self.head).into_iter().map(|step| &self.steps[step]);

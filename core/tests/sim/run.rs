@@ -1,6 +1,10 @@
 //! One run, as its user sees it: jobs start, save and end, and the oracle judges each result.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
 use tierkeep::{
     StartOptions,
@@ -49,6 +53,8 @@ pub struct Run {
     pub disk_errors: Vec<usize>,
     /// The job has warned of a step without a disk replica.
     lacks_disk_replica: bool,
+    /// How many ranks have saved each step.
+    worlds: BTreeMap<u64, u32>,
     has_best: bool,
 }
 
@@ -75,6 +81,7 @@ impl Run {
             damaged: 0,
             disk_errors: Vec::new(),
             lacks_disk_replica: false,
+            worlds: BTreeMap::new(),
             has_best: false,
         }
     }
@@ -215,6 +222,7 @@ impl Run {
     pub fn begin_save(&mut self, level: Level, time: Duration) -> Calls<bool> {
         let step = self.next_step();
         self.oracle.save_begins(step);
+        self.worlds.insert(step, self.job.config.world);
         self.has_only_resumed = false;
         let is_best = self.setup.keep == Keep::Best && !self.has_best && os::below(2) == 0;
         self.has_best |= is_best;
@@ -247,6 +255,7 @@ impl Run {
         let is_reached = outcomes.iter().all(|outcome| *outcome == Ok(true));
         if is_reached && level == Level::Disk && self.job.is_alive() && !self.lacks_disk_replica {
             self.oracle.has_disk_replicas();
+            self.check_disk_replicas()?;
         }
         Ok(is_reached)
     }
@@ -329,23 +338,39 @@ impl Run {
     }
 
     /// Each shard of the last step must be in the RAM of `wanted` nodes.
-    fn check_copies(&self, wanted: usize) -> Outcome<()> {
+    pub fn check_copies(&self, wanted: usize) -> Outcome<()> {
         if self.setup.has_parity() {
             return Ok(()); // Only a resume shows what parity is worth.
         }
-        let (cluster, step) = (self.cluster, self.oracle.head());
-        let of_node = |node| {
-            let destination = cluster.destination(node, &self.name);
-            let run = tierkeep::config::ram_dir(&cluster.ram(node), &destination);
-            common::files(&run.join(format!("{step:020}")))
-        };
-        let files: Vec<_> = (0..cluster.size()).flat_map(of_node).collect();
-        for rank in self.job.ranks.iter().map(|rank| tierkeep::ids::Rank(rank.number)) {
+        self.count_copies(self.oracle.head(), wanted, "in RAM", |node| {
+            let destination = self.cluster.destination(node, &self.name);
+            tierkeep::config::ram_dir(&self.cluster.ram(node), &destination)
+        })
+    }
+
+    /// The steps that survive the loss of a disk by now must be on two.
+    pub fn check_disk_replicas(&self) -> Outcome<()> {
+        let run_on = |node| self.cluster.destination(node, &self.name);
+        let mut steps = self.oracle.on_two_disks().into_iter();
+        steps.try_for_each(|step| self.count_copies(step, 2, "on disk", run_on))
+    }
+
+    fn count_copies(
+        &self,
+        step: u64,
+        wanted: usize,
+        tier: &str,
+        run_on: impl Fn(usize) -> PathBuf,
+    ) -> Outcome<()> {
+        let is_on = |node: &usize| !self.cluster.state().machines[*node].is_off;
+        let of_node = |node| common::files(&run_on(node).join(format!("{step:020}")));
+        let files: Vec<_> = (0..self.cluster.size()).filter(is_on).flat_map(of_node).collect();
+        for rank in (0..self.worlds[&step]).map(tierkeep::ids::Rank) {
             let manifest = tierkeep::format::paths::manifest_name(rank);
             let copies = files.iter().filter(|file| file.ends_with(&manifest)).count();
             if copies < wanted {
                 return Err(format!(
-                    "too few copies: step {step} of {rank} is on {copies} nodes, not {wanted}"
+                    "step {step} of {rank} has {copies} of {wanted} copies {tier}"
                 ));
             }
         }

@@ -106,7 +106,9 @@ impl Trial {
             self.train()?;
             self.interrupt()?;
             // Without replicas, a job has no tier that could take the place of the disk.
-            match self.away.is_empty() && self.setup.replicas > 0 && self.dice.once_in(12) {
+            // And a choice between two histories has to be written to all disks.
+            let breaks = self.away.is_empty() && self.setup.replicas > 0 && self.dice.once_in(12);
+            match breaks && self.run.oracle.choice_of_history(&self.away).is_none() {
                 true => self.restart_without_disk()?,
                 false => self.restart()?,
             }
@@ -157,7 +159,7 @@ impl Trial {
             self.check_second_job_is_refused()?;
         }
         if self.is_healthy() && !self.dice.once_in(3) {
-            self.rest(PROTECT_WITHIN);
+            self.rest(PROTECT_WITHIN)?;
         }
         Ok(())
     }
@@ -276,21 +278,24 @@ impl Trial {
     }
 
     /// Nothing goes wrong for some time, so the copies that are missing must be made.
-    fn rest(&mut self, time: Duration) {
+    fn rest(&mut self, time: Duration) -> Outcome<()> {
         note!("nothing happens for {time:?}");
         os::sleep(time);
         let (setup, is_long) = (self.setup, time >= REPAIR_WITHIN);
         for run in self.runs().filter(|_| !setup.has_older_agents) {
             if run.can_train() && run.has_only_resumed && run.oracle.head() > 0 {
                 run.oracle.resumed_step_is_protected();
+                run.check_copies(setup.replicas)?;
             }
             if is_long || run.can_train() {
                 run.oracle.disks_have_caught_up(!is_long);
+                run.check_disk_replicas()?;
             }
             if is_long && !setup.has_parity() {
                 run.oracle.replicas_are_repaired();
             }
         }
+        Ok(())
     }
 
     /// The job ends, things happen to the cluster while it is down, and the scheduler places it again.
@@ -308,7 +313,7 @@ impl Trial {
             self.run.job.kill_if(|rank| self.run.job.ranks[0].node == rank.node);
             self.run.nodes.rotate_left(1);
         } else if self.away.is_empty() {
-            self.outage();
+            self.outage()?;
         }
         if !has_zombies {
             self.kill_jobs();
@@ -342,13 +347,13 @@ impl Trial {
     }
 
     /// Perhaps nodes are lost, or the power fails. Sometimes more is lost after the agents have repaired.
-    fn outage(&mut self) {
+    fn outage(&mut self) -> Outcome<()> {
         if self.dice.once_in(10) {
             happens!("Repair");
             self.strike(Fault::NodesLost);
             self.kill_jobs();
             self.run.oracle.newest_step_is_rescued();
-            self.rest(REPAIR_WITHIN);
+            self.rest(REPAIR_WITHIN)?;
         } else if !self.run.job.is_alive() && self.setup.idle < NEVER && self.dice.once_in(4) {
             happens!("Idle");
             self.kill_jobs();
@@ -359,6 +364,7 @@ impl Trial {
             1 => self.cut_power(),
             _ => {}
         }
+        Ok(())
     }
 
     fn any_size(&mut self) -> usize {
