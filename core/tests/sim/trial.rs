@@ -120,6 +120,9 @@ impl Trial {
                 self.switch_to(0);
             }
         }
+        if self.is_healthy() && !self.setup.has_older_agents {
+            self.rest(PROTECT_WITHIN)?;
+        }
         if let Some(step) = self.run.oracle.kept().pop() {
             happens!("Rollback");
             self.run.job.kill();
