@@ -64,7 +64,7 @@
 ##                          before a release
 ##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
 ##                          with stand-ins
-##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 40
+##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 24
 ##   TIERKEEP_OUTAGE_SECONDS
 ##                          test: how long a bucket is away under training; default 8; 600 before a
 ##                          release

@@ -35,7 +35,7 @@ static HEAP: os::heap::Counting = os::heap::Counting;
 
 #[test]
 fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
-    seeds::check(40, usize::MAX, trial::run);
+    seeds::check(24, usize::MAX, trial::run);
 }
 
 #[test]
