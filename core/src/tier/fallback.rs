@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    format::paths::{CheckpointKey, parse_step_dir},
+    format::paths::{ATTEMPTS, CheckpointKey, parse_step_dir},
     ids::Rank,
 };
 
@@ -50,6 +50,12 @@ impl<T: Tier> FallbackTier<T> {
     /// Wraps `disk`. `ram_dir` is the run's directory in the RAM tier.
     pub(crate) fn new(disk: T, ram_dir: &Path) -> Self {
         Self { disk, ram: MemoryTier::reader(&ram_dir.join(FALLBACK)) }
+    }
+
+    /// The disk alone, for a record that must survive a power cut. The earlier records go there first.
+    pub(crate) fn into_disk(self) -> Result<T> {
+        self.write_back(ATTEMPTS)?;
+        Ok(self.disk)
     }
 
     /// Moves the files below `dir` from RAM to the disk. Readers look in RAM first, so they miss none.

@@ -2,12 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{checkpointer::Checkpointer, persist::save::Level};
+use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Step, persist::save::Level};
 use tierkeep_test_os::disk::{self, Health};
 
 use crate::{
     common::{self, Model, SIZES, time::simulated_time},
-    peers::world::{Job, World},
+    peers::{
+        late::{ALL, accept_older, begin, cut_power, disconnect, leader},
+        world::{Job, World},
+    },
 };
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -65,6 +68,47 @@ fn a_job_restarts_on_a_disk_that_is_read_only_or_full() {
         world.begin(node);
         assert_eq!(start(&world, &NODES).resume(), 3);
     }
+}
+
+#[test]
+fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
+    let Some(_time) = simulated_time() else { return };
+    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
+    rollback.wish.step = Some(Step(1));
+    for (how, health, step) in [(fresh, Health::ReadOnly, 0), (rollback, Health::Full, 1)] {
+        let world = World::new(&ALL);
+        let job = start(&world, &["a"]);
+        assert_eq!(job.resume(), 0);
+        job.train(1..=2, Level::Disk);
+        drop(job);
+        let broken = break_disk(&world, "a", health);
+        let error = world.open("a", 1).begin(&how).map(drop).unwrap_err().chain();
+        assert!(error.contains("the disk of a cannot record that"), "{error}");
+        assert_eq!(start(&world, &["a"]).resume(), 2, "the refused start abandons nothing");
+        disk::set_health(broken, Health::Good);
+        world.open("a", 1).begin(&how).unwrap();
+        cut_power(&world);
+        assert_eq!(start(&world, &["a"]).resume(), step);
+    }
+}
+
+#[test]
+fn accept_older_fails_on_a_broken_disk_only_if_it_goes_back() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&ALL);
+    for (node, step) in [("a", 1), ("b", 2)] {
+        let job = Job::start(&world, &[node], 1, 0);
+        assert_eq!(job.resume(), step - 1);
+        job.train([step], Level::Disk);
+    }
+    cut_power(&world);
+    break_disk(&world, "a", Health::ReadOnly);
+    disconnect(&world, &["b"]);
+    let error = begin(leader(&world, "a", 1, 1), &accept_older()).unwrap_err().chain();
+    assert!(error.contains("the disk of a cannot record that"), "{error}");
+    world.cut.lock().unwrap().clear();
+    assert_eq!(begin(leader(&world, "a", 1, 1), &accept_older()).unwrap(), Some(2));
 }
 
 #[test]

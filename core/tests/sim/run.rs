@@ -18,7 +18,10 @@ use crate::{
     common,
     job::{Calls, Job, NO_ANSWER, Outcome},
     oracle::{Nodes, Oracle, Permission},
-    os,
+    os::{
+        self,
+        disk::{self, Health},
+    },
     setup::{ATTEMPT_WAIT, KEEP_EVERY, Keep, Setup},
 };
 
@@ -136,6 +139,15 @@ impl Run {
             Ok(steps) => Ok(Ok(*steps.first().unwrap())),
             Err(e) if e == NO_ANSWER => Err("a start neither succeeds nor fails".into()),
             Err(e) if e.contains("memory budget") => Err(format!("a start does not fit: {e}")),
+            Err(e) if e.contains("cannot record that") => {
+                if !(how.fresh || how.rollback || how.wish.accept_older) {
+                    return Err(format!("a broken disk stops an ordinary start: {e}"));
+                }
+                note!("the user repairs the disk");
+                self.job.kill();
+                disk::set_health(self.nodes[0], Health::Good);
+                self.try_start(how, None)
+            }
             Err(e) => {
                 self.job.kill();
                 Ok(Err(e))

@@ -39,6 +39,8 @@ pub(super) struct Choice {
     pub(super) numbers_used: u32,
     /// The run was deleted, so the start is a fresh one.
     pub(super) is_deleted: bool,
+    /// `accept_older` has let the start leave a checkpoint behind that may be complete.
+    pub(super) goes_back: bool,
 }
 
 /// What one round has found.
@@ -90,6 +92,7 @@ pub(super) fn choose<'a>(
             }
             Err(e) => return Err(e),
         };
+        choice.goes_back = !how.fresh && matches!(doubt, Some(Doubt::Serious(_)));
         let skipped = match doubt {
             None => None,
             Some(Doubt::Minor { why, waits }) if is_late || !waits => Some(why),
@@ -192,7 +195,9 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let absent_run = pointer.map(|pointer| pointer.run_id);
     let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
     decided.has_history |= pointer.is_some();
-    let choice = Choice { attempts, decided, wholes, absent_run, numbers_used, is_deleted: false };
+    let (is_deleted, goes_back) = (false, false);
+    let choice =
+        Choice { attempts, decided, wholes, absent_run, numbers_used, is_deleted, goes_back };
     Ok(Round::Chosen(choice.into(), doubt))
 }
 

@@ -4,6 +4,8 @@
 //!
 //! - If retention deletes the target of a rollback at the same moment, the rollback is withdrawn and
 //!   abandons nothing.
+//! - A start that abandons checkpoints fails unless the bucket or the leader's disk takes its record. With a
+//!   record in RAM alone, a power cut would bring those checkpoints back.
 
 use std::{
     collections::BTreeMap,
@@ -24,14 +26,19 @@ use crate::{
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{ANSWER_WITHIN, inventory::Inventory},
-    error::Result,
+    error::{Error, Result},
     format::{
         paths::{ATTEMPTS, CheckpointKey, ranks},
         record,
     },
     ids::{AttemptRef, Id, Rank},
     session::context::RankStorage,
-    tier::{Tier, TierKind},
+    tier::{
+        Tier, TierKind,
+        disk::DiskTier,
+        fallback::{FallbackTier, is_broken},
+        retry::RetryTier,
+    },
     util::sys::host,
 };
 
@@ -55,7 +62,8 @@ pub(super) fn record_decision(
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
     let (around, choice) = choose(storage, how, decision)?;
-    let Choice { attempts, decided, mut wholes, absent_run, numbers_used, is_deleted } = choice;
+    let Choice { attempts, decided, mut wholes, absent_run, numbers_used, is_deleted, goes_back } =
+        choice;
     let how = &how.fresh_if(is_deleted);
     if is_deleted && decided.parent.is_some() {
         let path = storage.config.destination.display();
@@ -131,7 +139,34 @@ pub(super) fn record_decision(
         attempts.summarize(&survey(&answering(&tiers, &how.wish, &mut Vec::new())?)?, &mut draft);
     }
     storage.check_closed()?;
-    Ok((attempt::create(&around.deciding(), draft)?, seen))
+    let may_stay_in_ram =
+        storage.peers.is_some() && around.bucket.is_none() && !storage.config.is_bucket_only();
+    let record = match (draft.rollback || goes_back) && may_stay_in_ram {
+        true => create_on_disk(storage, draft)?,
+        false => attempt::create(&around.deciding(), draft)?,
+    };
+    Ok((record, seen))
+}
+
+/// Creates a record on this node's disk. If the disk refuses it, RAM does not get it either.
+fn create_on_disk(storage: &RankStorage, draft: AttemptRecord) -> Result<AttemptRecord> {
+    let config = &storage.config;
+    let disk = RetryTier::new(DiskTier::reader(&config.home()), storage.clock.clone());
+    let disk = FallbackTier::new(disk, &config.ram_dir()).into_disk();
+    disk.and_then(|disk| attempt::create(&[&disk, &*storage.ram], draft)).map_err(|e| {
+        if !is_broken(&e) {
+            return e;
+        }
+        let message = format!(
+            "this start would abandon steps of {}, but the disk of {} cannot record that, so they would \
+             return after a power cut. Repair that disk, or run rank {} on another node: {}",
+            config.destination.display(),
+            storage.peers.as_ref().map_or_else(host, |peers| peers.network.me()),
+            config.leader(),
+            e.chain()
+        );
+        Error::invalid(message)
+    })
 }
 
 /// Withdraws the rollback `record`, because its target checkpoint is gone. No rank has followed it yet.
