@@ -286,16 +286,16 @@ fn decide(
             }
         }
         // A seal exists, so the checkpoint was complete once. Its shards were removed later.
-        (false, true) => Availability::Broken(
-            missing
-                .iter()
-                .map(|r| format!("rank {r}: its shard is missing in every tier"))
-                .collect(),
-        ),
+        (false, true) => {
+            Availability::Broken(missing.iter().map(|r| format!("rank {r}: {MISSING}")).collect())
+        }
         (false, false) => Availability::Unfinished(missing),
     };
     Ok((reach, Some(first.run_id)))
 }
+
+/// Why a sealed checkpoint is broken, if no tier has a rank's shard.
+pub(crate) const MISSING: &str = "its shard is missing in every tier";
 
 /// How many ranks are inspected in one batch. The manifests of a batch are in memory together.
 const TOGETHER: usize = 64;

@@ -102,6 +102,11 @@ impl Roster {
         Ok(found)
     }
 
+    /// How many nodes the attempt ran on.
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
     /// Whether this is the roster of the attempt with this number.
     pub(crate) fn is_of(&self, attempt: u32) -> bool {
         self.attempt == attempt

@@ -9,9 +9,10 @@ use std::{collections::BTreeMap, io::ErrorKind, path::Path, sync::Arc};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
-        availability::{Availability, CheckpointReport, ShardLook, look},
+        availability::{Availability, CheckpointReport, MISSING, ShardLook, look},
         commit::TierListing,
         copies::{BadCopy, ShardCopy, copies_of},
+        nodes::Roster,
         notes::Notes,
         resume_point::{ResumeRequest, decide, lineage_of},
         retention,
@@ -296,7 +297,8 @@ impl Reader {
     /// There is no such checkpoint, or a tier did not answer.
     pub fn choose(&self, wish: &ResumeRequest) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
         let attempts = self.attempts()?;
-        let decision = decide(&self.tiers(), self.home(), &attempts, wish)?;
+        let decision = decide(&self.tiers(), self.home(), &attempts, wish)
+            .map_err(|e| self.explain_missing(e))?;
         let parent = decision.parent.ok_or_else(|| Error::NotFound {
             what: if decision.passed_over.is_empty() {
                 format!("a complete checkpoint in {}", self.home().address())
@@ -309,6 +311,23 @@ impl Reader {
             },
         })?;
         Ok((parent.key(), decision.savers, decision.passed_over))
+    }
+
+    /// A reader asks no other node. So in a run of several nodes, a shard that it misses may be intact.
+    fn explain_missing(&self, error: Error) -> Error {
+        let Error::Broken { what, why } = &error else { return error };
+        let roster = Roster::newest(&self.tiers()).ok().flatten();
+        let nodes = roster.map_or(0, |roster| roster.node_count());
+        if nodes < 2 || !why.split("; ").all(|reason| reason.ends_with(MISSING)) {
+            return error;
+        }
+        let why = format!(
+            "{}. The job ran on {nodes} nodes, and only this one was read: if each has its own disk, the \
+             step may be intact. To read it, copy the run's directory from all nodes into one directory. \
+             To pin it, call ckpt.pin(step) in the job",
+            why.replace(MISSING, "its shard is not on this node")
+        );
+        Error::Broken { what: what.clone(), why }
     }
 
     /// Everything that one rank restores: its own shard, with the shards of other ranks

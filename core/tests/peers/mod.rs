@@ -18,6 +18,7 @@ mod next_start;
 mod off_schedule;
 mod older;
 mod prefetch;
+mod reading;
 mod resumed;
 mod start_over;
 mod silent;
