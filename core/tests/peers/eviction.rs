@@ -91,6 +91,28 @@ fn any_placement_restarts_with_parity() {
 }
 
 #[test]
+fn a_job_goes_on_with_fewer_ranks_within_the_documented_budget() {
+    let world = cluster(&["a", "b", "c"], 40);
+    let job = start(&world, "run", &["a", "b", "c"], |_| ());
+    resume_and_train(&job, 0, Level::Peer);
+    world.lose("a");
+    drop(job);
+    let job = start(&world, "run", &["b", "c"], |_| ());
+    job.each(|ckpt| assert_eq!(common::resume(ckpt, &STATE).unwrap(), 2));
+    let is_protected = |node| {
+        let ranks = world.machine(node).host.ranks();
+        ranks.iter().max_by_key(|rank| rank.attempt).is_some_and(|rank| rank.on_peers == Some(2))
+    };
+    until("all three shards have their replicas", || is_protected("b") && is_protected("c"));
+    for step in 3..=5 {
+        job.each(|ckpt| {
+            let model = Model::at(ckpt.config().rank, &STATE, step);
+            wait(&model.save(ckpt, step).unwrap(), Level::Peer);
+        });
+    }
+}
+
+#[test]
 fn a_crashed_job_gives_way_and_keeps_its_newest_step() {
     let world = cluster(&["a", "b"], 40);
     for name in ["monday", "tuesday"] {

@@ -7,7 +7,8 @@
 //!
 //! # Invariants
 //!
-//! - The slots of a live trainer, and the replicas and parity that protect them, are never evicted.
+//! - The slots of a live trainer, and the replicas and parity that protect them, are never evicted. Only
+//!   replicas of an earlier start's steps give way, and only to their own job.
 //! - Time decides only when a run is checked. A shard is freed only on evidence. A clean close frees no
 //!   replica at once, because a preempted job closes just before its node goes away.
 //! - A request evicts no more than it needs, and only what counts against the limit that it has hit.

@@ -5,7 +5,8 @@
 //!
 //! - An adopted shard is protected like the rank's own: this node has it, and other nodes hold its replicas
 //!   or its parity.
-//! - Its copies in RAM are freed only after all ranks have the replicas of a newer step.
+//! - Its copies in RAM are freed only after all ranks have the replicas of a newer step, or if a disk has
+//!   the shard and the job needs the memory (`agent::server::ram`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -33,6 +33,8 @@ pub(super) enum Reason {
     Records,
     /// It protects a restarted job until the step that it resumed from has its replicas or parity again.
     Fallback,
+    /// A live job's replica of an earlier start's step, which a disk has or a newer step has replaced.
+    Resumed,
     /// A kept step that a restarted job has not written to disk yet. It goes to this node's disk first.
     Kept,
     /// Never evicted.
@@ -50,6 +52,16 @@ impl Reason {
         matches!(self, Self::Abandoned | Self::Fallback | Self::Kept)
     }
 
+    /// The place of a live job's replica of an earlier start's step, if that job needs the memory. `None`: it
+    /// stays. A copy in RAM does not count, because the node of an adopted shard may free its own.
+    pub(super) fn of_live_replica(self, is_parent: bool) -> Option<Self> {
+        match self {
+            _ if self > Self::Abandoned => None,
+            _ if is_parent || self == Self::OnDisk => Some(Self::Resumed),
+            _ => Some(self),
+        }
+    }
+
     /// For messages.
     pub(super) fn text(self) -> &'static str {
         match self {
@@ -62,6 +74,9 @@ impl Reason {
             Self::Duplicate => "another node has it",
             Self::Records => "the run has no checkpoint on this node",
             Self::Fallback => "the job has restarted, and its new replicas need the memory",
+            Self::Resumed => {
+                "its job needs the memory, and a disk has it or a newer step has replaced it"
+            }
             Self::Kept => "no disk takes this kept step, and a live job needs the memory",
             Self::LastCopy => "no disk and no other node is known to have it",
         }

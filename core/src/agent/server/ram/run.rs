@@ -133,10 +133,13 @@ impl RunMemory {
         let (live, gone): (Vec<_>, Vec<_>) =
             self.sessions().into_iter().partition(|hosted| hosted.trainer().is_some());
         let mut stores = service.adopt_stores(&self.site, !live.is_empty())?;
-        // A live job's replicas are of its own attempt, and need no question to other nodes.
+        let is_own = requester.is_some_and(|requester| requester.run == self.key);
+        // A live job's replicas need no question to other nodes, unless some may give way to the job itself.
         let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
         stores.retain(|(_, store)| {
-            live.is_empty() || !store.owner().as_ref().is_some_and(is_current)
+            live.is_empty()
+                || !store.owner().as_ref().is_some_and(is_current)
+                || (is_own && store.held().iter().any(|key| key.attempt.number < number))
         });
         let mut parity = parity::stems(&self.ram(), &self.ram_dir)?;
         parity.retain(|(key, _)| live.is_empty() || key.attempt.number < number);
@@ -153,7 +156,6 @@ impl RunMemory {
         }
 
         let mut found = Assessment::default();
-        let is_own = requester.is_some_and(|requester| requester.run == self.key);
         for hosted in gone.iter().filter(|_| !evidence.is_deleted && live.is_empty()) {
             self.assess_session(hosted, &evidence, &mut found)?;
         }
@@ -162,32 +164,42 @@ impl RunMemory {
         for (rank, store) in stores {
             let (owner, source) = (store.owner(), store.source());
             let protects = |owner: &ReplicaOwner| {
-                is_current(owner) && evidence.may_be_alive(&owner.node, rank)
+                is_current(owner) && (!live.is_empty() || evidence.may_be_alive(&owner.node, rank))
             };
-            if owner.as_ref().is_some_and(protects) {
+            let is_live = owner.as_ref().is_some_and(protects);
+            if is_live && !is_own {
                 continue;
             }
-            service.end_stalled_arrivals(&(self.key.0.clone(), rank));
             let holder = Holder::Store(rank, store.clone(), owner);
-            found.holdings.push(Holding {
-                reason: Reason::Empty,
-                key: None,
-                holder: holder.clone(),
-            });
-            for key in store.held() {
+            if !is_live {
+                service.end_stalled_arrivals(&(self.key.0.clone(), rank));
+                let holder = holder.clone();
+                found.holdings.push(Holding { reason: Reason::Empty, key: None, holder });
+            }
+            for key in
+                store.held().into_iter().filter(|key| !is_live || key.attempt.number < number)
+            {
                 let shard = Shard { key: &key, rank, source: source.as_deref() };
                 let reason = evidence.place_of_shard(&shard)?;
                 // A run does not make room at the cost of its own newest step, as in a prefetch.
                 let is_newest =
                     key.attempt.number >= number && evidence.history.replaces(&key).is_none();
-                let is_needed = is_read && parent.as_ref() == Some(&key);
+                let is_parent = parent.as_ref() == Some(&key);
+                let is_needed = is_read && is_parent;
                 if is_needed && requester.is_some_and(|requester| !requester.is_session) {
                     found.awaits = Some(number); // A replica waits for the end of the restore.
                 }
                 if (is_own && is_newest) || is_needed {
                     continue;
                 }
-                found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
+                match if is_live { reason.of_live_replica(is_parent) } else { Some(reason) } {
+                    Some(reason) => {
+                        let holder = holder.clone();
+                        found.holdings.push(Holding { reason, key: Some(key), holder });
+                    }
+                    None if is_parent => found.awaits = Some(number), // It is on its way to disk.
+                    None => {}
+                }
             }
         }
         let has_slots = !live.is_empty() || found.holdings.iter().any(|held| held.key.is_some());
