@@ -33,6 +33,9 @@ const ASIDE: &str = "_aside";
 pub(crate) struct History {
     pub(crate) run_id: Id,
     attempts: BTreeMap<u32, Id>,
+    /// Attempts of other histories. Their numbers need not be in use in this one.
+    #[serde(default)]
+    rejected: BTreeSet<AttemptRef>,
 }
 
 impl History {
@@ -40,11 +43,27 @@ impl History {
     pub(crate) fn of(record: &AttemptRecord, attempts: &Attempts) -> Self {
         let older = record.parent.into_iter().chain(attempts.ancestors(&record.attempt));
         let all = older.map(|parent| parent.attempt).chain([record.attempt]);
-        Self { run_id: record.run_id, attempts: all.map(|one| (one.number, one.id)).collect() }
+        let attempts = all.map(|one| (one.number, one.id)).collect();
+        Self { run_id: record.run_id, attempts, rejected: BTreeSet::new() }
+    }
+
+    pub(crate) fn has(&self, attempt: &AttemptRef) -> bool {
+        self.attempts.get(&attempt.number) == Some(&attempt.id)
     }
 
     fn excludes(&self, attempt: &AttemptRef) -> bool {
         self.attempts.get(&attempt.number).is_some_and(|id| *id != attempt.id)
+            || self.rejected.contains(attempt)
+    }
+
+    /// Excludes the attempts that only `other` has, from the number `fork` on.
+    pub(crate) fn reject(&mut self, other: &Self, fork: u32) {
+        for (&number, &id) in other.attempts.range(fork..) {
+            let attempt = AttemptRef { number, id };
+            if !self.has(&attempt) {
+                self.rejected.insert(attempt);
+            }
+        }
     }
 
     /// Adds the attempts of `other`. Returns false, and changes nothing, if the two contradict each other.

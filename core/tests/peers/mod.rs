@@ -9,6 +9,7 @@ mod disk_replicas;
 mod eviction;
 mod expiry;
 mod failing;
+mod forks;
 mod found_by_seeds;
 mod full;
 mod parity;

@@ -14,7 +14,7 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 use super::LocalSession;
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, StoredRecords},
+        attempt::{self, AttemptRecord, StoredRecords},
         nodes::Roster,
     },
     cluster::{
@@ -114,7 +114,13 @@ impl LocalSession {
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };
         peers.cluster.lead(&peers.site, led);
         let (context, leading) = (self.storage.context.clone(), Arc::downgrade(&self.leading()));
-        let tell = move || keep_announcing(&peers, &lead, &context, &leading);
+        let (ram, disk, ours) =
+            (self.storage.ram.clone(), self.storage.disk.clone(), record.attempt);
+        let is_set_aside = move || match attempt::read(&[&*ram, &*disk], ours.number) {
+            Ok((stored, _)) => stored.attempt != ours,
+            Err(e) => e.is_not_found(),
+        };
+        let tell = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
         let thread = std::thread::Builder::new().name("tierkeep-announce".into());
         thread.spawn(tell).map(drop).doing(|| "start a thread".into())
     }
@@ -183,8 +189,15 @@ impl LocalSession {
 }
 
 /// Sends `lead` once to each agent, for as long as the leader's trainer is alive. An agent that starts late
-/// or was cut off gets it when it appears, because an older attempt may still be running there.
-fn keep_announcing(peers: &Peers, lead: &Ask, context: &SessionContext, leading: &Weak<Leading>) {
+/// or was cut off gets it when it appears, because an older attempt may still be running there. A record
+/// that was set aside is not sent again, because that would bring back an abandoned history.
+fn keep_announcing(
+    peers: &Peers,
+    lead: &Ask,
+    context: &SessionContext,
+    leading: &Weak<Leading>,
+    is_set_aside: impl Fn() -> bool,
+) {
     let mut told = BTreeSet::new();
     let mut nodes: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
     loop {
@@ -207,5 +220,8 @@ fn keep_announcing(peers: &Peers, lead: &Ask, context: &SessionContext, leading:
         let members = peers.members();
         told.retain(|node| members.alive.contains(node));
         nodes = members.neighbours().filter(|node| !told.contains(*node)).map(Into::into).collect();
+        if !nodes.is_empty() && is_set_aside() {
+            return;
+        }
     }
 }

@@ -28,6 +28,10 @@ use crate::{
     tier::{Tier, TierKind},
 };
 
+/// How often a start sets aside the records of other histories. A record that was on its way to a node may
+/// arrive after the first time.
+const SET_ASIDE_MAX: u32 = 3;
+
 /// A resume point, and what it was chosen from.
 pub(super) struct Choice {
     pub(super) attempts: Attempts,
@@ -58,7 +62,8 @@ pub(super) fn choose<'a>(
     how: &StartOptions,
     decision: u32,
 ) -> Result<(Around<'a>, Choice)> {
-    let (mut waiting, mut set_aside) = (Waiting::new(storage), None);
+    let mut waiting = Waiting::new(storage);
+    let (mut times_set_aside, mut highest_set_aside) = (0, 0);
     loop {
         // Read the clock first, so that the last round asks the nodes after the whole wait.
         let (is_late, is_over) = (waiting.is_late(), waiting.is_over());
@@ -72,11 +77,12 @@ pub(super) fn choose<'a>(
                 waiting.pause()?;
                 continue;
             }
-            Ok(Round::Conflict(conflict, _)) if set_aside.is_some() => {
+            Ok(Round::Conflict(conflict, _)) if times_set_aside == SET_ASIDE_MAX => {
                 return Err(conflict.unresolved(&around));
             }
             Ok(Round::Conflict(conflict, numbers_used)) => {
-                set_aside = Some(numbers_used);
+                times_set_aside += 1;
+                highest_set_aside = numbers_used.max(highest_set_aside);
                 conflict.resolve(&around)?;
                 continue;
             }
@@ -118,7 +124,7 @@ pub(super) fn choose<'a>(
             }
         };
         choice.decided.passed_over.splice(0..0, skipped);
-        choice.numbers_used = choice.numbers_used.max(set_aside.unwrap_or(0));
+        choice.numbers_used = choice.numbers_used.max(highest_set_aside);
         return Ok((around, Choice { is_deleted, ..choice }));
     }
 }

@@ -4,7 +4,10 @@
 //!
 //! - If more than one history has a complete checkpoint, the start fails and names them. Only a rollback to a
 //!   step of one of them, or `fresh`, chooses.
+//! - Two attempts are of different histories if their ancestors contradict each other, or if the one with the
+//!   higher number started without knowing the other. A higher number alone decides nothing.
 //! - A history without a complete checkpoint gives way.
+//! - If all complete checkpoints are of one attempt and its ancestors, no node is asked again.
 //! - The next attempt gets a higher number than any of these histories has.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +18,11 @@ use super::{
     evidence::{Evidence, has_shards},
 };
 use crate::{
-    catalog::{attempt::Attempts, history::History, survey::survey},
+    catalog::{
+        attempt::{AttemptRecord, Attempts},
+        history::History,
+        survey::survey,
+    },
     cluster::{
         Peers,
         inventory::{Inventory, PeersTier},
@@ -23,15 +30,49 @@ use crate::{
     },
     error::{Error, Result},
     format::paths::{AttemptDir, CheckpointKey},
+    ids::AttemptRef,
     tier::TierKind,
 };
 
 /// How many nodes are asked for the record of one attempt.
 const ASKED_MAX: usize = 3;
 
+/// What the start of an attempt knew. Its number follows those of all attempts that it knew, and its nodes
+/// keep their records. So if they have another attempt under some lower number, it did not know this one.
+struct Start {
+    attempt: AttemptRef,
+    /// The number of the newest rollback or fresh start among the attempt and its ancestors, or 0.
+    rolled_back_at: u32,
+    /// The attempts that each of some nodes with its shards has records of.
+    views: Vec<Vec<AttemptRef>>,
+}
+
+impl Start {
+    fn of(record: &AttemptRecord, attempts: &Attempts, views: Vec<Vec<AttemptRef>>) -> Self {
+        let older = attempts.ancestors(&record.attempt);
+        let older = older.filter_map(|parent| attempts.find_or_rebuild(&parent.key().attempt));
+        let rollback = std::iter::once(record.clone()).chain(older).find(|one| one.rollback);
+        let rolled_back_at = rollback.map_or(0, |one| one.attempt.number);
+        Self { attempt: record.attempt, rolled_back_at, views }
+    }
+
+    /// One node is proof enough, because nodes of the other history may have taken replicas since. But a
+    /// rollback is meant to leave steps behind, so after one it takes all nodes.
+    fn missed(&self, other: &AttemptRef) -> bool {
+        let has_rival = |view: &Vec<AttemptRef>| {
+            view.iter().any(|known| known.number == other.number && known != other)
+        };
+        let is_meant = other.number < self.rolled_back_at
+            && self.views.iter().any(|view| view.contains(other));
+        other.number < self.attempt.number && self.views.iter().any(has_rival) && !is_meant
+    }
+}
+
 /// A history that has complete checkpoints.
 struct Branch {
     history: History,
+    /// The attempts that saved them.
+    starts: Vec<Start>,
     /// Each with whether all its shards are there now.
     complete: BTreeMap<CheckpointKey, bool>,
     /// The nodes that have shards of its newest attempt.
@@ -39,6 +80,15 @@ struct Branch {
 }
 
 impl Branch {
+    /// The lowest number of an attempt of `other` that a later start of this branch did not know.
+    fn first_missed(&self, other: &Self) -> Option<u32> {
+        let theirs = other.starts.iter().map(|start| &start.attempt);
+        let is_missed = |attempt: &&AttemptRef| {
+            !self.history.has(attempt) && self.starts.iter().any(|start| start.missed(attempt))
+        };
+        theirs.filter(is_missed).map(|attempt| attempt.number).min()
+    }
+
     fn newest(&self) -> Option<(&CheckpointKey, &bool)> {
         self.complete.iter().max_by_key(|(key, _)| (key.attempt.number, key.step))
     }
@@ -76,17 +126,25 @@ impl Conflict {
         let dirs: BTreeSet<&AttemptDir> = with_shards().map(|found| &found.key.attempt).collect();
         if attempts.records().iter().all(|record| record.run_id == newest.run_id)
             && dirs.iter().all(|dir| attempts.find_or_rebuild(dir).is_some())
+            && is_one_line(evidence, attempts)
         {
             return Ok(None);
         }
         let mut branches: Vec<Branch> = Vec::new();
+        let mut asked = BTreeMap::new();
         for dir in dirs.into_iter().rev() {
-            let Some(found) = branch_of(around, (peers, inventory), evidence, dir)? else {
+            let Some(found) = branch_of(around, (peers, inventory), evidence, dir, &mut asked)?
+            else {
                 continue;
             };
-            let fits = branches.iter_mut().position(|known| known.history.merge(&found.history));
+            let fits = branches.iter_mut().position(|known| {
+                known.first_missed(&found).is_none() && known.history.merge(&found.history)
+            });
             match fits.map(|at| &mut branches[at]) {
-                Some(known) => known.complete.extend(found.complete),
+                Some(known) => {
+                    known.complete.extend(found.complete);
+                    known.starts.extend(found.starts);
+                }
                 None => branches.push(found),
             }
         }
@@ -95,7 +153,14 @@ impl Conflict {
             1 => branches.remove(0).history,
             _ => {
                 let at = choose(&branches, how, &peers.network.me());
-                branches.remove(at.ok_or_else(|| refusal(around, &branches))?).history
+                let mut chosen = branches.remove(at.ok_or_else(|| refusal(around, &branches))?);
+                for other in &branches {
+                    let missed = [chosen.first_missed(other), other.first_missed(&chosen)];
+                    if let Some(fork) = missed.into_iter().flatten().min() {
+                        chosen.history.reject(&other.history, fork);
+                    }
+                }
+                chosen.history
             }
         };
         let given_up: Vec<String> = branches.iter().map(Branch::describe).collect();
@@ -128,13 +193,41 @@ impl Conflict {
     }
 }
 
+/// Whether all shards of `key` are there now. `None`: it never was complete, or its attempt is unknown.
+fn completeness(evidence: &Evidence, attempts: &Attempts, key: &CheckpointKey) -> Option<bool> {
+    let has_all = evidence.lacking(attempts, key)?.is_empty();
+    (has_all || evidence.sealed.contains(key) || evidence.on_peers.contains(key)).then_some(has_all)
+}
+
+/// Whether all complete checkpoints are of one attempt and its ancestors, as after ordinary restarts.
+fn is_one_line(evidence: &Evidence, attempts: &Attempts) -> bool {
+    let keys = evidence.found.iter().filter(|found| has_shards(found)).map(|found| &found.key);
+    let complete = keys.filter(|key| completeness(evidence, attempts, key).is_some());
+    let dirs: BTreeSet<&AttemptDir> = complete.map(|key| &key.attempt).collect();
+    let records: Vec<_> =
+        dirs.into_iter().filter_map(|dir| attempts.find_or_rebuild(dir)).collect();
+    records.iter().max_by_key(|record| record.attempt.number).is_none_or(|newest| {
+        let history = History::of(newest, attempts);
+        records.iter().all(|record| history.has(&record.attempt))
+    })
+}
+
+/// The records of one other node.
+fn records_on(peers: &Peers, node: &String) -> Result<Attempts> {
+    let (there, mut silent) = Inventory::take(peers, std::slice::from_ref(node));
+    silent.pop().map_or(Ok(()), |(_, e)| Err(e))?;
+    let [ram, disk] = PeersTier::both(&there);
+    Attempts::load(&[&disk, &ram])
+}
+
 /// The history of one attempt, by the records of a node that has its shards. `None`: the attempt has no
-/// complete checkpoint, or its record was set aside.
+/// complete checkpoint, or its record was set aside. `asked` has the records of the nodes asked so far.
 fn branch_of(
     around: &Around<'_>,
     (peers, inventory): (&Peers, &Inventory),
     evidence: &Evidence,
     dir: &AttemptDir,
+    asked: &mut BTreeMap<String, Attempts>,
 ) -> Result<Option<Branch>> {
     let found =
         evidence.found.iter().filter(|found| found.key.attempt == *dir && has_shards(found));
@@ -143,33 +236,37 @@ fn branch_of(
     // Disks first: the RAM of a node that has held replicas of both histories has the records of one.
     let mut places: Vec<_> = places.collect();
     places.sort_by_key(|(_, kind)| *kind != TierKind::Disk);
-    let mut attempts = Attempts::load(&around.own())?;
+    let own = Attempts::load(&around.own())?;
     let knows =
         |attempts: &Attempts| !attempts.are_copied() && attempts.find_or_rebuild(dir).is_some();
     let is_here =
         survey(&around.own())?.iter().any(|own| own.key.attempt == *dir && has_shards(own));
-    for (node, _) in places.iter().take(ASKED_MAX) {
-        if knows(&attempts) {
-            break;
+    let mut nodes = BTreeSet::new();
+    places.retain(|(node, _)| nodes.insert(node.clone()));
+    places.truncate(ASKED_MAX);
+    let mut failure = None;
+    for (node, _) in &places {
+        if !asked.contains_key(node) {
+            match records_on(peers, node) {
+                Ok(records) => drop(asked.insert(node.clone(), records)),
+                Err(e) => failure = Some(e),
+            }
         }
-        let (there, mut silent) = Inventory::take(peers, std::slice::from_ref(node));
-        silent.pop().map_or(Ok(()), |(_, e)| Err(e))?;
-        let [ram, disk] = PeersTier::both(&there);
-        attempts = Attempts::load(&[&disk, &ram])?;
     }
-    let mut nodes: BTreeSet<String> = places.into_iter().map(|(node, _)| node).collect();
-    let Some(record) = attempts.find_or_rebuild(dir).filter(|_| knows(&attempts)) else {
-        return Ok(None);
+    let theirs = || places.iter().filter_map(|(node, _)| asked.get(node));
+    let Some(attempts) = std::iter::once(&own).chain(theirs()).find(|one| knows(one)) else {
+        return failure.map_or(Ok(None), Err);
     };
+    let Some(record) = attempts.find_or_rebuild(dir) else { return Ok(None) };
     nodes.extend(is_here.then(|| peers.network.me()));
-    let complete = |key: &CheckpointKey| {
-        let has_all = evidence.lacking(&attempts, key)?.is_empty();
-        let was_complete = evidence.sealed.contains(key) || evidence.on_peers.contains(key);
-        (has_all || was_complete).then(|| (key.clone(), has_all))
-    };
+    let complete =
+        |key: &CheckpointKey| Some((key.clone(), completeness(evidence, attempts, key)?));
     let complete: BTreeMap<_, _> = keys.into_iter().filter_map(complete).collect();
-    let history = History::of(&record, &attempts);
-    Ok((!complete.is_empty()).then_some(Branch { history, complete, nodes }))
+    let views = theirs().chain(is_here.then_some(&own)).filter(|one| knows(one));
+    let views = views.map(|one| one.newest_first().collect()).collect();
+    let starts = vec![Start::of(&record, attempts, views)];
+    let history = History::of(&record, attempts);
+    Ok((!complete.is_empty()).then_some(Branch { history, starts, complete, nodes }))
 }
 
 /// The branch that the caller has chosen. If several have the step of a rollback, that is the one whose

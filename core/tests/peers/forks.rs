@@ -1,0 +1,75 @@
+//! Two nodes go on from the same step without knowing of each other, and one of them restarts more often.
+
+use std::sync::Arc;
+
+use tierkeep::{StartOptions, ids::Step, persist::save::Level};
+
+use crate::peers::{
+    late::{ALL, begin, cut_power, disconnect, leader},
+    world::{Job, World},
+};
+
+/// Node a saves step 2. Then b starts once for each of `starts` and saves those steps. Then c starts once,
+/// and saves steps 4 and 5.
+fn forked(starts: &[&[u64]]) -> Arc<World> {
+    let world = World::without_disk_replicas(&ALL);
+    let job = Job::start(&world, &["a"], 1, 0);
+    assert_eq!(job.resume(), 0);
+    job.train([2], Level::Disk);
+    drop(job);
+    cut_power(&world);
+    for (node, other, starts) in [("b", "c", starts), ("c", "b", &[&[4, 5][..]][..])] {
+        for steps in starts {
+            disconnect(&world, &[other, "spare"]);
+            let job = Job::start(&world, &[node], 1, 0);
+            job.resume();
+            disconnect(&world, &[node]);
+            job.train(steps.iter().copied(), Level::Disk);
+            drop(job);
+            world.cut.lock().unwrap().clear();
+        }
+    }
+    world
+}
+
+fn rollback(step: u64) -> StartOptions {
+    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
+    how.wish.step = Some(Step(step));
+    how
+}
+
+/// Starts on `node`, which must restore `from`, and saves `step`. A restart on any node resumes from that.
+#[track_caller]
+fn go_on(world: &World, node: &str, how: &StartOptions, from: Option<u64>, step: u64) {
+    let job = Job::start(world, &[node], 1, 0);
+    assert_eq!(job.each(|ckpt| ckpt.begin(how).unwrap().map(|found| found.step().0)), [from]);
+    job.train([step], Level::Disk);
+    drop(job);
+    for node in ["a", "b", "c"] {
+        assert_eq!(Job::start(world, &[node], 1, 0).resume(), step, "on {node}");
+    }
+}
+
+#[test]
+fn the_history_with_more_restarts_does_not_win() {
+    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    let cases: [(&[u64], _); 4] = [(&[], Some(4)), (&[], Some(5)), (&[], None), (&[3], Some(5))];
+    for (first, choice) in cases {
+        let world = forked(&[first, &[4]]);
+        for node in ["a", "b", "c"] {
+            let error = begin(leader(&world, node, 1, 0), &StartOptions::default());
+            let error = error.unwrap_err().chain();
+            for part in ["2 histories", "step 4 of attempt 3 on b", "step 5 of attempt 2 on c"] {
+                assert!(error.contains(part), "{error}");
+            }
+        }
+        go_on(&world, "a", &choice.map_or(fresh.clone(), rollback), choice, 6);
+    }
+}
+
+#[test]
+fn a_history_without_a_step_gives_way_however_often_it_started() {
+    let world = forked(&[&[], &[]]);
+    go_on(&world, "c", &StartOptions::default(), Some(5), 6);
+    go_on(&world, "c", &rollback(5), Some(5), 7);
+}
