@@ -106,11 +106,14 @@ def test_trainable_only_model_is_not_skipped(run: Path) -> None:
     assert caught.value.differences == [f"{path}: not in the source" for path in HEAD]
 
 
-@pytest.mark.parametrize("kind", ["file", "run"])
+@pytest.mark.parametrize("kind", ["file", "run", "run without its base"])
 def test_frozen_base_that_the_script_has_not_loaded_is_an_error(run, kind):
     source = written(run, net(1, 4).state_dict())
     if kind == "run":
         save(source := run.with_name("base"), {"model": net(1, 4)})
+    elif kind != "file":
+        (base := net(1, 4))["body"].bfloat16().requires_grad_(False)
+        save(source := run.with_name("base"), training_state(base, trainable_only=True))
     model = net(2, 4)
     model["body"].bfloat16().requires_grad_(False)
     with pytest.raises(tierkeep.MismatchError, match=r"body.weight, model/body.bias: frozen"):
@@ -131,8 +134,9 @@ class Average:
         self.model.load_state_dict(saved)
 
 
-def test_an_object_that_holds_weights_of_the_source_is_named(run, caplog):
-    save(source := run.with_name("base"), {"model": net(1), "ema": Average(1)})
+@pytest.mark.parametrize("saved_as", ["ema", "average"])
+def test_an_object_that_holds_weights_is_named(run, caplog, saved_as):
+    save(source := run.with_name("base"), {"model": net(1), saved_as: Average(1)})
     state = {"model": net(2), "ema": Average(2)}
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:
         with pytest.raises(tierkeep.MismatchError, match="ema would keep the initial weights"):
@@ -140,3 +144,14 @@ def test_an_object_that_holds_weights_of_the_source_is_named(run, caplog):
         ckpt.restore(state, strict=False)
     assert "ema would keep the initial weights" in caplog.text
     assert torch.equal(state["model"]["body"].weight, net(1)["body"].weight)
+
+
+def test_tied_weights_with_different_values_in_the_source_are_an_error(run):
+    saved = net(1, 3).state_dict()
+    model = net(2, 3)
+    model["head"].weight = model["body"].weight
+    with pytest.raises(tierkeep.MismatchError, match="one tensor in the state"):
+        begin(run, {"model": model}, written(run, saved))
+    saved["head.weight"] = saved["body.weight"].clone()
+    begin(run, {"model": model}, written(run, saved))
+    assert torch.equal(model["head"].weight, saved["body.weight"])

@@ -109,3 +109,13 @@ def test_init_from_does_not_leave_a_model_random_in_silence(run):
     refused = pytest.raises(tierkeep.MismatchError, match="model would keep the initial weights")
     with tierkeep.Checkpointer(run, init_from=source) as ckpt, refused:
         ckpt.restore(state())
+
+
+def test_init_from_names_the_jax_arrays_that_it_does_not_fill(run, caplog):
+    with tierkeep.Checkpointer(source := run.with_name("base")) as ckpt:
+        ckpt.save(1, {"w": jnp.ones(3)})
+    with tierkeep.Checkpointer(run, init_from=source) as ckpt:
+        with pytest.raises(tierkeep.MismatchError, match="w would keep the initial weights"):
+            ckpt.restore({"w": jnp.zeros(3)})
+        assert ckpt.restore({"w": jnp.zeros(3)}, strict=False) is None
+    assert "w would keep the initial weights" in caplog.text

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from tierkeep import _markers, _nnx, _rename, _torch, _types, _wrappers
+from tierkeep import _jax, _markers, _nnx, _rename, _torch, _types, _wrappers
 from tierkeep._address import is_url
 from tierkeep._copy_plan import facts_of, is_tensor
 from tierkeep._loads import Stage
@@ -21,7 +21,7 @@ from tierkeep._objects import stage_of
 from tierkeep._rebuild import Exclude, Include, Key, Keys, Make, Part, Source, empty, key_of
 from tierkeep._restore import Plan, is_object
 from tierkeep._tierkeep import Found, Reader, join_path
-from tierkeep._trained import Trained
+from tierkeep._trained import Base, Trained
 from tierkeep._weights import Weights, memory, opened
 from tierkeep.errors import MismatchError, TierkeepError
 
@@ -74,11 +74,13 @@ class Origin:
                 make = plan.match_by_name(_names(source, weights, state, rename), state)
             plan.check()
             wanted = {**{key: lives[0] for key, lives in plan.on_device.items()}, **plan.targets}
-            if not wanted and not plan.casts:
+            skipped = plan.skipped_objects(state)
+            if not wanted and not plan.casts and not skipped:
                 raise _nothing(source, weights)
             missing = plan.missing(state)
             for paths, error_for in (
-                (plan.skipped_objects(state), _unsupported),
+                (skipped, _unsupported),
+                (plan.untied(source, state), _untied),
                 (_unloaded_frozen(source, state, rename, plan.include.patterns), _frozen),
             ):
                 if paths and strict:
@@ -172,22 +174,39 @@ class _Plan(Plan):
         ]
 
     def skipped_objects(self, state: Any) -> list[str]:
-        """The paths of included objects with weights that get nothing: NNX objects, and objects
-        such as an EMA whose tensors the source has.
+        """The paths of included objects with weights that get nothing: NNX objects, JAX arrays,
+        and objects such as an EMA.
         """
         include, skipped = Include(self.include.patterns), []
         for keys, live in _leaves(state, ()):
             is_included = any(include(keys[:end]) for end in range(len(keys) + 1))
-            if not is_included or is_tensor(live) or _is_module(live):
+            if not is_included or _is_module(live) or (is_tensor(live) and not _jax.is_array(live)):
                 continue
             path = join_path(keys)
-            if _nnx.is_mutable(live) or (
-                is_object(live)
-                and stage_of(live) is Stage.HOLDER
-                and any(name.startswith(f"{path}/") for name in self.table)
-            ):
-                skipped += [] if any(at[: len(keys)] == keys for at in self._matched) else [path]
+            if any(at[: len(keys)] == keys for at in self._matched):
+                continue
+            if _nnx.is_mutable(live) or _jax.is_array(live):
+                skipped.append(path)
+            elif is_object(live) and stage_of(live) is Stage.HOLDER:
+                is_saved = any(name.startswith(f"{path}/") for name in self.table)
+                skipped += [path] if is_saved or _has_copy_of_weights(live, state) else []
         return skipped
+
+    def untied(self, source: Source, state: Any) -> list[str]:
+        """The paths of tied weights whose names have different values in the source."""
+        first: dict[Hashable, Keys] = {}
+        differ = []
+        for keys, live in _weights(state):
+            if join_path(keys) not in self.filled or _library(live) != "torch" or 0 in live.shape:
+                continue
+            other = first.setdefault(_identity(live, keys), keys)
+            one, two = self._matched[other], self._matched[keys]
+            if one == two:
+                continue
+            saved = _read(source, one), _read(source, two)
+            if memory(saved[0]) != memory(saved[1]):
+                differ.append(f"{join_path(other)} and {join_path(keys)}")
+        return differ
 
     def unused(self) -> list[str]:
         """The names of the source's tensors that match nothing in the state."""
@@ -225,7 +244,7 @@ class _Plan(Plan):
                     tree = _markers.Mapping("dict", rows, None)
                     module = live.model if isinstance(live, Trained) else live
                     makes.append(self._match_module(tree, module, keys, included))
-            elif included and (name := names.get(join_path(keys))) is not None:
+            elif included and not _jax.is_array(live) and (name := names.get(join_path(keys))):
                 self.into(_markers.Tensor(name, _library(live), False), live, keys)
         return lambda: [make() for make in makes]
 
@@ -285,21 +304,63 @@ def _unloaded_frozen(
     }
     if not frozen:
         return []
-    names, differ = _names(source, frozen, state, rename), []
+    names, differ = _names(source, frozen, state, rename), list[str]()
+    # A source that has left its frozen tensors out too has their hash.
+    has_other_base = any(
+        saved is not None and live.differs(saved)
+        for keys, live in _leaves(state, ())
+        if isinstance(live, Base)
+        for saved in [_saved_object(source, keys)]
+    )
     for path, live in frozen.items():
         name = names.get(path)
         if name is None or name not in source.tensors:
+            differ += [path] if has_other_base else []
             continue
-        dtype, shape = source.tensors[name]
+        shape = source.tensors[name][1]
         # Quantized weights have another shape or dtype, and cannot be compared.
         if shape != tuple(live.shape) or 0 in shape or not live.is_floating_point():
             continue
-        saved = empty("torch", dtype, shape, (name,))
-        source.read([[(key_of(_markers.Tensor(name, "torch", False), shape), saved)]])
         whole = live.full_tensor() if hasattr(live, "full_tensor") else live
-        if not saved.to(live.dtype).float().equal(whole.detach().cpu().float()):
+        if not _read(source, name).to(live.dtype).float().equal(whole.detach().cpu().float()):
             differ.append(path)
     return differ
+
+
+def _read(source: Source, name: str) -> Any:
+    """One tensor of the source, in new memory."""
+    dtype, shape = source.tensors[name]
+    saved = empty("torch", dtype, shape, (name,))
+    source.read([[(key_of(_markers.Tensor(name, "torch", False), shape), saved)]])
+    return saved
+
+
+def _saved_object(source: Source, keys: Keys) -> Any:
+    """The state of the object that a run has saved at this path, or None."""
+    tree = source.tree if isinstance(source, Found | _Shards) else None
+    for key in keys:
+        tree = dict(tree.entries).get(key) if isinstance(tree, _markers.Mapping) else None
+    return tree.tree if isinstance(tree, _markers.Object) else None
+
+
+def _has_copy_of_weights(holder: Any, state: Any) -> bool:
+    """Whether an object saves a tensor of its own that has the shape of a weight, as an EMA does.
+    Zeros, such as the moments of a new optimizer, do not count.
+    """
+    if type(holder).__module__.startswith("tierkeep."):
+        return False
+    weights = [(keys, live) for keys, live in _weights(state) if not _torch.is_lazy(live)]
+    shapes = {tuple(live.shape) for _, live in weights if live.shape}
+    shared = {_identity(live, keys) for keys, live in weights}
+    return any(
+        _library(held) == "torch"
+        and not _torch.is_lazy(held)
+        and tuple(held.shape) in shapes
+        and held.is_floating_point()
+        and _identity(held, keys) not in shared
+        and bool(getattr(held, "_local_tensor", held).any())
+        for keys, held in _weights(holder.state_dict())
+    )
 
 
 def _identity(live: Any, keys: Keys) -> Hashable:
@@ -383,10 +444,18 @@ def _incomplete(missing: Sequence[str], unused: Sequence[str]) -> MismatchError:
 
 def _unsupported(paths: Sequence[str]) -> MismatchError:
     return MismatchError(
-        f"init_from fills only tensors and torch modules, so {', '.join(paths)} would keep the "
-        "initial weights. Load such an object yourself if restore() returns None, as from "
+        f"init_from fills only torch modules and tensors of torch or NumPy, so {_some(paths)} "
+        "would keep the initial weights. Set them yourself if restore() returns None, as from "
         "tierkeep.load(source), and pass restore(state, strict=False)",
         [f"{path}: not filled by init_from" for path in paths],
+    )
+
+
+def _untied(pairs: Sequence[str]) -> MismatchError:
+    return MismatchError(
+        f"{_some(pairs)}: one tensor in the state, with different values in the source. Untie "
+        "them in the model, or pass restore(state, strict=False) to keep only one of the values",
+        [f"{pair}: tied in the state, and different in the source" for pair in pairs],
     )
 
 
@@ -414,7 +483,7 @@ class _Shards:
     """
 
     def __init__(self, shards: Sequence[tuple[int, Found]]) -> None:
-        self._shards = dict(shards)
+        self._shards, self.tree = dict(shards), shards[0][1].tree
         self._tables = {rank: found.tensors for rank, found in shards}
         #: Maps a path to (rank, name in that rank's shard) of each tensor that was saved there.
         self._places: dict[str, list[tuple[int, str]]] = {}
