@@ -76,7 +76,22 @@ def assert_exported(run, model, *options):
     torch.testing.assert_close(load_file(folder / "model.safetensors"), dict(model.state_dict()))
 
 
+def parametrized():
+    class LowRank(nn.Module):
+        def __init__(self, size):
+            super().__init__()
+            self.lora_A = nn.Parameter(torch.ones(size))
+
+        def forward(self, weight):
+            return weight + self.lora_A
+
+    layer = (model := llama()).model.layers[0].self_attn.q_proj
+    nn.utils.parametrize.register_parametrization(layer, "weight", LowRank(layer.in_features))
+    return model
+
+
 ADAPTED = {
+    "parametrized": parametrized,
     "lora": lora,
     "ia3": lambda: peft.get_peft_model(llama(), peft.IA3Config()),
     "layer_norms": lambda: peft.get_peft_model(llama(), peft.LNTuningConfig()),

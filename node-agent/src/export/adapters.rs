@@ -75,6 +75,7 @@ fn adapter_tensor<'a>(paths: &[&'a str]) -> Option<&'a str> {
             "base_layer" => parent.contains(PEFT_MODEL),
             "modules_to_save" => has("original_module"),
             "prompt_encoder" => has("base_model"),
+            _ if parent.contains("parametrizations.") => is_adapter(name),
             _ => is_adapter(name) && (has("base_layer") || parent.contains(PEFT_MODEL)),
         }
     };
