@@ -116,7 +116,7 @@ def test_a_run_whose_directory_was_removed_says_where_it_goes_on_from(
     with tierkeep.Checkpointer(run) as ckpt, caplog.at_level(logging.WARNING, "tierkeep"):
         found = ckpt.restore({"w": torch.zeros(250_000)})
     assert found is not None and found.step == 3
-    assert "it goes on from step 3" in caplog.text and "fresh=True" in caplog.text
+    assert "it resumes from step 3" in caplog.text and "fresh=True" in caplog.text
 
 
 # -- too little of it --------------------------------------------------------------------------
