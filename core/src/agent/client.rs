@@ -257,7 +257,8 @@ impl AgentSession {
         let dial =
             AgentConnection::new(socket.clone(), open, config.token_file.clone(), clock.clone());
         // The agent's pod may be replaced at this moment, which can include pulling an image.
-        let for_pod = config.token_file.as_ref().map_or(Duration::ZERO, |_| config.attempt_wait);
+        let token = config.token_file.as_ref().filter(|file| file.exists());
+        let for_pod = token.map_or(Duration::ZERO, |_| config.attempt_wait);
         let wait = config.lock_wait.max(for_pod);
         let (stream, opened) = match (dial.first(wait), extra.disk_replicas) {
             (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
