@@ -229,6 +229,37 @@ fn a_step_that_was_killed_on_its_way_to_disk_is_finished_after_the_ranks_swap_no
 }
 
 #[test]
+fn a_step_that_is_to_stay_but_has_lost_a_shard_is_no_failure_of_the_disk() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 2);
+    let shard = cluster.in_ram(1, &["00000000000000000001/", "rank-000001"]);
+    assert!(!shard.is_empty());
+    shard.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    let ranks =
+        cluster.open_with(&[0, 1], |config| (config.disk_every, config.keep_every) = (1, Some(1)));
+    assert_eq!(resume_all(&ranks), 2);
+    train(&ranks, [3]);
+    let events: Vec<String> = ranks.iter().flat_map(events).collect();
+    let is_warning = |event: &String| event.starts_with("not_kept: step 1 should stay");
+    assert!(events.len() == 1 && is_warning(&events[0]), "{events:?}");
+}
+
+#[test]
+fn a_restart_with_fewer_slots_frees_none_before_its_kept_step_is_on_disk() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open_with(&[0, 1], |config| (config.slots, config.disk_every) = (4, 100));
+    assert_eq!(resume_all(&ranks), 0);
+    train(&ranks, [1, 2, 4, 5]);
+    drop(ranks);
+    let ranks =
+        cluster.open_with(&[0, 1], |config| (config.disk_every, config.keep_every) = (1, Some(1)));
+    assert_eq!(resume_all(&ranks), 5);
+    train(&ranks, [6]);
+    assert_eq!(cluster.on_disk(), [1, 2, 4, 5, 6].map(|step| (step, true)));
+    assert_eq!(cluster.in_ram(0, &[".safetensors"]).len(), ranks[0].config().slots);
+}
+
+#[test]
 fn a_damaged_shard_in_ram_is_not_copied_to_disk() {
     let cluster = Cluster::new();
     cluster.kill_after(&[0, 1], 5);

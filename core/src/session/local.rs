@@ -243,16 +243,12 @@ impl LocalSession {
             clear_strangers(&*storage.ram, &storage.config, &*storage.clock, &needed);
         }
         let is_durable = started.stands.on_disk || started.stands.whole_in_bucket;
-        if storage.config.saves() {
-            storage.pool.trim(keep.as_ref())?;
-        } else {
-            // This rank may have saved in an earlier attempt. Its slot may hold the only copy of the
-            // checkpoint that is resumed now.
-            storage.pool.give_back_but(keep.as_ref().filter(|_| !is_durable))?;
-        }
+        // A rank that does not save may have the only copy of the resumed checkpoint from an earlier attempt.
+        let keeps_slot = storage.config.saves() || !is_durable;
         forget();
         let restorable = started.restorable.map(|mut found| {
-            found.slot = storage.pool.find(&found.key).and_then(|slot| slot.map().cloned());
+            let slot = storage.pool.find(&found.key).filter(|_| keeps_slot);
+            found.slot = slot.and_then(|slot| slot.map().cloned());
             found
         });
         let ParentDurability { on_disk, in_bucket, whole_in_bucket, is_others, stays } =
@@ -282,6 +278,7 @@ impl LocalSession {
             is_read: true,
         };
         let persister = self.run(started.record, started.elsewhere, found)?;
+        self.free_spare_slots(&persister, keep.as_ref().filter(|_| keeps_slot))?;
         if let Some(kept) = persister.decisions().kept_here().filter(|_| storage.config.leads()) {
             self.join_as_leader(kept)?;
         }

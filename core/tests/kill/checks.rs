@@ -100,7 +100,9 @@ pub fn life_kept_its_settings(places: &Places, settings: &Settings, said: &Said)
         .into_iter()
         .filter(|path| path.extension().is_some_and(|e| e == "slot" || e == "safetensors"))
         .collect();
-    for rank in &said.begun {
+    // Slots of an earlier start that had more stay while their kept steps wait, which delays the first save.
+    let may_have_more = settings.keep_every.is_some() && said.ram.is_empty();
+    for rank in said.begun.iter().filter(|_| !may_have_more) {
         let own = |path: &&std::path::PathBuf| {
             path.file_name().unwrap().to_string_lossy().starts_with(&format!("rank-{rank:06}-"))
         };

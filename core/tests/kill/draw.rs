@@ -49,6 +49,11 @@ impl Settings {
         }
     }
 
+    pub fn keeps(&self, step: u64) -> bool {
+        self.keep_every.is_some_and(|every| step.is_multiple_of(every))
+            && step.is_multiple_of(self.disk_every)
+    }
+
     pub fn set(&self, config: &mut Config) {
         config.slots = self.slots;
         config.disk_every = self.disk_every;

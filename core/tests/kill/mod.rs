@@ -109,6 +109,8 @@ struct Run {
     /// What the next start resumes from.
     newest: u64,
     agents: Option<Agents>,
+    /// The settings of all starts so far.
+    settings: Vec<Settings>,
 }
 
 impl Run {
@@ -116,7 +118,15 @@ impl Run {
         let places = Places::new();
         let place = places.destination().parent().expect("parent").to_path_buf();
         let promised = Promised::default();
-        Self { seed, random, places, place, trials: 0, trial: None, promised, newest: 0, agents }
+        let (trials, trial, settings) = (0, None, Vec::new());
+        Self { seed, random, places, place, trials, trial, promised, newest: 0, agents, settings }
+    }
+
+    /// Whether `event` warns that a step cannot stay which an earlier start did not have to keep.
+    fn is_kept_too_late(&self, event: &str) -> bool {
+        let step = event.split_once("not_kept: step ").and_then(|(_, rest)| rest.split_once(' '));
+        let step: Option<u64> = step.map(|(number, _)| number.parse().expect("a step"));
+        step.is_some_and(|step| self.settings.iter().any(|earlier| !earlier.keeps(step)))
     }
 
     fn trial(&mut self, sum: &mut Sum) {
@@ -131,7 +141,9 @@ impl Run {
         let away = [": agent_", "could not reach the agent", ": incomplete: "];
         let away = if self.agents.is_some() { &away[..] } else { &[] };
         let expected = |e: &str| e.contains(SKIPPED) || away.iter().any(|part| e.contains(part));
-        let strange: Vec<_> = said.events.iter().filter(|e| !expected(e)).collect();
+        let strange = said.events.iter().filter(|e| !expected(e) && !self.is_kept_too_late(e));
+        let strange: Vec<_> = strange.collect();
+        self.settings.push(trial.settings.clone());
         assert!(strange.is_empty(), "told of, and it was only killed: {strange:#?}");
         let right = said.resumed.iter().all(|step| *step == self.newest);
         assert!(right, "resumed from {:?}, step {} is the newest", said.resumed, self.newest);
@@ -196,8 +208,11 @@ impl Run {
         let steps: Vec<u64> = ranks.iter().map(|c| resume(c, &SMALL).expect("resume")).collect();
         assert_eq!(steps, [self.newest; WORLD as usize], "restored");
         for ckpt in &ranks {
-            assert_eq!(events(ckpt), [""; 0]);
+            let mut events = events(ckpt);
+            events.retain(|event| !self.is_kept_too_late(event));
+            assert_eq!(events, [""; 0]);
         }
+        self.settings.push(settings.clone());
         for ckpt in &ranks {
             ckpt.close(Duration::ZERO, true).expect("close");
         }

@@ -44,9 +44,16 @@ impl DiskLane {
 
     pub(super) fn fail_save(&self, step: u64, why: &str) {
         let why = format!("the copy to disk failed: {why}");
-        let error = Error::Skipped { step: Step(step), why };
-        self.report_failure(Some(step), error.to_string());
-        add(&self.context.observer.counters.saves_failed, 1);
+        let error = Error::Skipped { step: Step(step), why: why.clone() };
+        let is_older = self.context.is_earlier(step) && !self.context.is_parent(step);
+        match self.context.in_backlog(step).filter(|_| is_older) {
+            // No save of this start has failed, and most often not the disk either: a shard is gone.
+            Some(kept) => self.context.warn_not_kept(step, kept.reason, &why),
+            None => {
+                self.report_failure(Some(step), error.to_string());
+                add(&self.context.observer.counters.saves_failed, 1);
+            }
+        }
         let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
         match self.shards.lock().take_for_disk(step) {
             Some(save) if goes_on => save.fail_on_disk_only(&error),

@@ -13,7 +13,7 @@ use crate::{
     error::Result,
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
-    persist::{context::PersistContext, kept::Reason},
+    persist::{Persister, context::PersistContext, kept::Reason},
     util::notify::locked,
 };
 
@@ -39,6 +39,20 @@ impl BacklogStep {
             for_disk: words.contains(&"disk"),
             for_bucket: words.contains(&"bucket"),
         })
+    }
+}
+
+impl Persister {
+    /// The checkpoints of the backlog. A rank that does not save has not loaded it, and reads it now.
+    pub(crate) fn backlog(&self) -> Result<Vec<CheckpointKey>> {
+        let mut steps =
+            Vec::from_iter(locked(&self.context.earlier.backlog).steps.values().cloned());
+        if !self.context.config.saves() {
+            steps.extend(
+                self.context.decisions.backlog()?.into_iter().filter_map(BacklogStep::parse),
+            );
+        }
+        Ok(steps.into_iter().map(|step| step.key).collect())
     }
 }
 

@@ -31,6 +31,27 @@ use crate::{
 const ASK: Duration = Duration::from_millis(100);
 
 impl LocalSession {
+    /// Frees the slots that an earlier start has left and this one does not use. Those of kept steps that
+    /// are still on their way stay, and so does that of `resumed`.
+    pub(super) fn free_spare_slots(
+        &self,
+        persister: &Persister,
+        resumed: Option<&CheckpointKey>,
+    ) -> Result<()> {
+        let (pool, saves) = (&self.storage.pool, self.storage.config.saves());
+        if pool.holds().is_empty() {
+            return if saves { pool.trim(None) } else { pool.give_back() };
+        }
+        let mut needed = persister.backlog()?;
+        needed.extend(resumed.cloned());
+        match saves {
+            true => pool.trim_if(|key| !needed.contains(key)),
+            false => {
+                pool.give_back_if(|held| held.is_none_or(|key| !needed.contains(key))).map(drop)
+            }
+        }
+    }
+
     /// Returns a slot for the snapshot, or `None` if this rank or another one skips the step.
     pub(crate) fn lease(
         &self,
@@ -42,7 +63,15 @@ impl LocalSession {
     ) -> Result<Option<SlotGuard>> {
         let storage = &self.storage;
         let may_go = |key: &CheckpointKey| persister.release(key);
-        let mut filling = self.with_room(|| storage.pool.acquire(len, Memory::InPlace, &may_go))?;
+        let acquire = || {
+            while let Some(slot) = storage.pool.acquire(len, Memory::InPlace, &may_go)? {
+                if let Some(slot) = storage.pool.unless_surplus(slot)? {
+                    return Ok(Some(slot));
+                }
+            }
+            Ok(None)
+        };
+        let mut filling = self.with_room(acquire)?;
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         let wish = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), wish)? == Saving::Skip {
@@ -61,7 +90,7 @@ impl LocalSession {
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
             let seen = storage.signal.seen();
-            filling = storage.pool.acquire(len, Memory::InPlace, &may_go)?;
+            filling = acquire()?;
             if filling.is_some() {
                 break;
             }

@@ -12,6 +12,8 @@
 //! - Readers cannot find a slot that is being filled, because it has no payload name.
 //! - Before a slot is reused, the manifest of the checkpoint in it is deleted.
 
+mod surplus;
+
 use std::{
     path::{Path, PathBuf},
     sync::{
@@ -45,6 +47,8 @@ enum SlotState {
     /// One thread is filling, growing or populating the slot.
     Busy,
     Holds(CheckpointKey),
+    /// The pool had too many slots. The entry stays, because guards know their slots by index.
+    Deleted,
 }
 
 #[derive(Debug)]
@@ -202,28 +206,6 @@ impl SlotPool {
         self.adopt()
     }
 
-    /// Deletes slots until `slots_max` are left: free ones first, then those with the oldest
-    /// checkpoints, but never `keep`.
-    ///
-    /// # Errors
-    /// tmpfs did not answer.
-    pub fn trim(&self, keep: Option<&CheckpointKey>) -> Result<()> {
-        let mut held = locked(&self.held);
-        while held.len() > self.slots_max {
-            let spare = held.iter().position(|h| h.used == SlotState::Free).or_else(|| {
-                let holders = held.iter().enumerate().filter_map(|(i, h)| match &h.used {
-                    SlotState::Holds(key) if Some(key) != keep => Some((key.clone(), i)),
-                    _ => None,
-                });
-                holders.min().map(|(_, i)| i)
-            });
-            let Some(spare) = spare else { break };
-            let gone = held.swap_remove(spare);
-            self.remove(&gone)?;
-        }
-        Ok(())
-    }
-
     fn remove(&self, held: &SlotEntry) -> Result<()> {
         if let SlotState::Holds(key) = &held.used {
             self.tier.delete(&key.manifest(self.rank))?;
@@ -283,7 +265,8 @@ impl SlotPool {
     /// [`Error::Budget`] with the sum for all slots, before any slot is created.
     pub fn prepare(self: &Arc<Self>, len: u64) -> Result<()> {
         self.check_budget(len)?;
-        for index in 0..self.slots_max {
+        let count = locked(&self.held).len();
+        for index in 0..count {
             let mut held = locked(&self.held);
             let place = &mut held[index];
             match (&place.used, &place.slot) {
@@ -574,7 +557,7 @@ impl SlotPool {
     ) -> Result<bool> {
         let goes = |entry: &&mut SlotEntry| match &entry.used {
             SlotState::Free => entry.slot.is_some() && may_go(None),
-            SlotState::Busy => false,
+            SlotState::Busy | SlotState::Deleted => false,
             SlotState::Holds(key) => may_go(Some(key)),
         };
         let (mut held, mut is_freed) = (locked(&self.held), false);
