@@ -285,6 +285,53 @@ fn a_step_that_a_lost_node_left_in_ram_reaches_two_disks() {
 }
 
 #[test]
+fn the_last_step_of_a_lost_node_that_never_had_a_disk_replica_reaches_two_disks() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    // A file in the place of its folder: "c" cannot take part in disk replicas.
+    std::fs::create_dir(world.machine("c").destination()).unwrap();
+    std::fs::write(world.machine("c").destination().join("_replicas"), "").unwrap();
+    let job = start(&world, &NODES, 0, |config| config.disk_every = 10);
+    train(&job, [1], Level::Peer);
+    world.lose("c");
+    std::thread::sleep(2 * REPAIRED_WITHIN);
+    assert_two_copies(&world, 3, &[1]);
+}
+
+#[test]
+fn a_shard_gets_its_disk_replica_although_most_nodes_refuse() {
+    let Some(_time) = simulated_time() else { return };
+    let (nodes, mut full) = (["a", "b", "c", "d", "e"], Shares::default());
+    full.run_disk_bytes_max = Some(1);
+    for willing in &nodes[1..] {
+        let world = World::new(&nodes);
+        let others = nodes[1..].iter().filter(|node| *node != willing);
+        others.for_each(|node| world.machine(node).host.limit(full));
+        let job = start(&world, &["a"], 0, |_| ());
+        train(&job, [1], Level::Disk);
+        std::thread::sleep(REPAIRED_WITHIN);
+        assert_two_copies(&world, 1, &[1]);
+    }
+}
+
+#[test]
+fn a_node_that_was_away_keeps_its_steps_while_the_nodes_with_newer_ones_are_gone() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    let job = start(&world, &["a"], 0, |config| config.keep_last = 1);
+    train(&job, [1], Level::Disk);
+    drop(job);
+    world.begin("c");
+    disconnect(&world, &["a".into()]);
+    let job = start(&world, &["c"], 1, |config| config.keep_last = 1);
+    train(&job, 2..=3, Level::Disk);
+    settle();
+    cut_power(&world, Some(job), &["c"]);
+    std::thread::sleep(REPAIRED_WITHIN);
+    assert!(steps_on(&world, "a", 0).contains(&1));
+}
+
+#[test]
 fn a_step_without_a_replica_in_ram_is_fetched_from_the_senders_disk() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);

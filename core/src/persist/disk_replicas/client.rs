@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// How many nodes are asked to store the same shards.
+/// How many nodes are asked at one try. Those that are left out do not count, so later tries reach further.
 const TRIED_MAX: usize = 3;
 
 /// A holder that writes nothing for so long has failed.
@@ -87,7 +87,7 @@ impl Client {
                 .map(|(node, _)| node.clone())
                 .collect()
         };
-        for _ in 0..TRIED_MAX.saturating_sub(refused.len()) {
+        for _ in 0..TRIED_MAX {
             let preferred =
                 preferred.filter(|node| members.alive.contains(*node) && !refused.contains(*node));
             let next = || members.partners(1, &refused).into_iter().next();

@@ -6,7 +6,8 @@
 //! - The attempt records are on this disk before any replica.
 //! - Nothing is deleted because a peer lacks it: the peer's disk may be new. A checkpoint is deleted if the
 //!   run's retention rules say so, or `gc` has deleted it on a peer.
-//! - On a node with saving ranks, their disk lane applies the rules. Other nodes keep what such a peer keeps.
+//! - On a node with saving ranks, their disk lane applies the rules. Other nodes keep what such a peer keeps,
+//!   and everything while no such peer answers: the newer steps may be lost.
 //! - A folder with the records of another run is not changed.
 
 use std::{
@@ -343,9 +344,10 @@ impl Folder {
 
         let newest =
             sealed().rfind(|key| lineage.contains(key)).map_or(0, |key| key.attempt.number);
+        let savers = Vec::from_iter(peers.iter().filter(|peer| peer.saved_in >= newest));
         let is_kept = |Victim { key, .. }: &Victim| {
-            let has_it = |peer: &&Summary| peer.saved_in >= newest && peer.shards.contains_key(key);
-            saved_in >= newest || collected.contains(key) || peers.iter().any(has_it)
+            let has_it = savers.iter().any(|peer| peer.shards.contains_key(key));
+            saved_in >= newest || collected.contains(key) || savers.is_empty() || has_it
         };
         victims.extend(expired.into_iter().filter(|victim| !is_kept(victim)));
         if !victims.is_empty() {

@@ -89,6 +89,7 @@ impl SavingRank {
         rank.set_rules(rules)?;
         if is_first {
             rank.run.repair.greet();
+            rank.share_changes();
         }
         Ok(Some(rank))
     }

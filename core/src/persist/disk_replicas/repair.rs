@@ -54,6 +54,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// For so long after its last request, a job of other nodes may still have newer steps in their RAM.
 const RUNNING_FOR: Duration = Duration::from_secs(24 * 3600);
 
+/// So many nodes of a job watch all its nodes. A node that was lost early, or whose disk was broken, is
+/// nobody's peer.
+const JOB_WATCHERS: usize = 3;
+
 /// With more peers than this, those that are gone are forgotten.
 const PEERS_MAX: usize = 32;
 
@@ -74,7 +78,9 @@ struct State {
     watched: BTreeMap<String, (bool, bool)>,
     /// Since when the copies of a peer do not count.
     away: BTreeMap<String, Duration>,
-    /// The lost peers whose last step needs no rescue any more.
+    /// An attempt, and its nodes if this node is among the [`JOB_WATCHERS`].
+    job: (u32, BTreeSet<String>),
+    /// The lost nodes whose last step needs no rescue any more.
     rescued: BTreeSet<String>,
     /// On the leader's node: the pins, and the nodes of the job that have them.
     spread: (Pins, BTreeSet<String>),
@@ -311,15 +317,43 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Writes the newest step to disk if a peer is lost that had ranks of the newest attempt.
+    /// The nodes of the job that this node watches besides its peers.
+    fn watch_job(&self, attempt: u32) -> Result<BTreeSet<String>> {
+        let (run, members) = (self.run, &self.members);
+        if locked(&run.repair.0).job.0 < attempt
+            && let Some(roster) = Roster::newest(&[&run.folder.ram(), &run.folder.disk])?
+        {
+            let (mut nodes, me) = (roster.missing(&BTreeSet::new()), run.peers.network.me());
+            if !nodes.iter().take(JOB_WATCHERS).any(|node| *node == me) {
+                nodes.clear();
+            }
+            // An older roster serves until this attempt has stored its own.
+            let attempt = if roster.is_of(attempt) { attempt } else { 0 };
+            locked(&run.repair.0).job = (attempt, nodes.into_iter().collect());
+        }
+        let mut state = locked(&run.repair.0);
+        let nodes = state.job.1.clone();
+        for node in nodes.iter().filter(|node| !self.record.peers.contains_key(*node)) {
+            let is_alive = members.alive.contains(node);
+            state.watched.insert(node.clone(), (is_alive, members.staying.contains(node)));
+            if is_alive {
+                state.away.remove(node);
+                state.rescued.remove(node);
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Writes the newest step to disk if a node is lost that had ranks of the newest attempt.
     fn rescue_lost(&self, own: &Summary) -> Result<()> {
-        let is_lost = |(node, saved_in): &(&String, &u32)| {
-            **saved_in >= own.rules.attempt
-                && !self.members.alive.contains(*node)
-                && !locked(&self.run.repair.0).rescued.contains(*node)
-        };
-        let lost: Vec<String> =
-            self.record.peers.iter().filter(is_lost).map(|(node, _)| node.clone()).collect();
+        let (repair, mut lost) = (&self.run.repair, self.watch_job(own.rules.attempt)?);
+        let savers =
+            self.record.peers.iter().filter(|(_, saved_in)| **saved_in >= own.rules.attempt);
+        lost.extend(savers.map(|(node, _)| node.clone()));
+        lost.retain(|node| {
+            !self.members.alive.contains(node) && repair.is_lost(node, REPAIR_AFTER)
+        });
+        lost.retain(|node| !locked(&repair.0).rescued.contains(node));
         if !lost.is_empty() {
             let active_at = locked(&self.run.repair.0).active_at;
             let since = active_at.map(|at| SystemClock.monotonic().saturating_sub(at));
@@ -381,7 +415,10 @@ impl<'a> Check<'a> {
             None => is_crowded,
         };
         let over: BTreeSet<&String> = self.record.peers.keys().filter(is_over).collect();
-        locked(&self.run.repair.0).watched.retain(|node, _| !over.contains(node));
+        {
+            let State { watched, job, .. } = &mut *locked(&self.run.repair.0);
+            watched.retain(|node, _| !over.contains(node) || job.1.contains(node));
+        }
         self.run.folder.update(|record| record.peers.retain(|node, _| !over.contains(node)))
     }
 }

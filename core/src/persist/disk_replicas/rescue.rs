@@ -1,9 +1,9 @@
 //! Writes the newest step from RAM to disk after a node of the job was lost. The ranks cannot do that any
 //! more, because a step is sealed only after every rank has written its shard.
 //!
-//! A peer of the lost node asks all nodes what they have, and has each shard written by a node that has it in
-//! RAM. It rebuilds shards from parity itself. Then each of these nodes makes the second copy by its next
-//! check.
+//! A node that notices the loss asks all nodes what they have, and has each shard written by a node that has
+//! it in RAM. It rebuilds shards from parity itself. Then each of these nodes makes the second copy by its
+//! next check.
 //!
 //! # Invariants
 //!
