@@ -211,7 +211,9 @@ impl Oracle {
         let nobody = Nodes::new();
         for step in self.history(self.head) {
             let step = &mut self.steps[step];
-            let is_unharmed = step.ram.lost.is_empty() && step.can_reach_disk;
+            // A copy on a lost disk is replaced only after its node has had time to come back.
+            let is_waiting = only_unharmed && !step.disk.lost.is_empty();
+            let is_unharmed = step.ram.lost.is_empty() && step.can_reach_disk && !is_waiting;
             let is_repaired = !only_unharmed && step.disk.survive(&nobody);
             if is_repaired || (is_unharmed && (step.is_kept || step.disk.may_lose.is_some())) {
                 step.disk.renew(self.disk_replicas);

@@ -162,7 +162,8 @@ impl Trial {
             self.check_second_job_is_refused()?;
         }
         if self.is_healthy() && !self.dice.once_in(3) {
-            self.rest(PROTECT_WITHIN)?;
+            let is_long = self.dice.once_in(8);
+            self.rest(if is_long { REPAIR_WITHIN } else { PROTECT_WITHIN })?;
         }
         Ok(())
     }
