@@ -1,7 +1,7 @@
 ## tierkeep: everything is done from here. Needed: Rust (rustup), Python 3.11 or newer, make, gcc.
 ##
 ##   make demo     train a small GPT, kill it four times and its agent once, compare every loss
-##   make test     lints, types, and the Rust and Python tests of one machine; needs no root
+##   make test     lints, docs, types, and the Rust and Python tests of one machine; needs no root
 ##   make test-system
 ##                 namespaces, mounts, object stores, Slurm, a browser and the chart; needs root, and
 ##                 installs packages with apt-get, npm and micromamba or conda (docs/testing.md lists them)
@@ -9,6 +9,9 @@
 ##                 optimised builds, fresh seeds, many kills, a gameday, the newest dependencies, the
 ##                 trainers' own tests and the released Rust API; needs root and hours
 ##   make check    only formatting, lints and types
+##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
+##   make docs-serve
+##                 serve it at http://127.0.0.1:8000
 ##   make develop  build without optimisation and install into .venv, to run .venv/bin/pytest after an edit
 ##   make wheel    build the release wheel and install it into .venv
 ##   make dist     build the packages for other machines into build/dist, and check them
@@ -17,7 +20,7 @@
 ##                 build both images with buildah, and train in one through the other; twenty minutes, as root
 ##   make setup    make .venv and install what python/requirements-dev.txt names (once)
 ##   make constraints
-##                 lock the newest versions of the Python packages in python/constraints.txt
+##                 lock the newest versions of the Python packages in python/constraints*.txt
 ##   make lab      start a cluster of agents on this machine to play with, in network namespaces
 ##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
 ##                 and prints what happened, SEEDS=10000 runs so many (default 500);
@@ -93,6 +96,8 @@ SERVERS := $(VENV)/.servers-installed
 STORES := $(VENV)/.conda-installed
 HELM := $(BIN)/helm
 PROMETHEUS := $(BIN)/prometheus
+DOCS_VENV := build/docs-venv
+MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/constraints.txt
 # The release whose Rust API must keep working.
@@ -148,9 +153,9 @@ ifneq ($(QUIET),)
 export CARGO_TERM_QUIET := true
 endif
 
-PYTHON_PATHS := python examples charts scripts $(wildcard benches)
+PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
-.PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types \
+.PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest semver sim test-upgrade test-hosts gameday soak fuzz sanitize \
 	lab lab-tools faketime slurm browser chart-tools prometheus fio \
@@ -165,21 +170,24 @@ setup: $(SETUP)
 
 .venv: $(SETUP)
 
-$(TOOLS): $(CONSTRAINTS)
-	@if [ ! -x $(BIN)/python ]; then \
+# $(call make-venv,FOLDER)
+make-venv = if [ ! -x $(1)/bin/python ]; then \
 		for python in $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \
 			if $$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
-				echo "making $(VENV) with $$($$python --version)" >&2; \
-				$$python -m venv $(VENV) && exit 0; \
-				echo "error: $$python could not make $(VENV)" >&2; \
+				echo "making $(1) with $$($$python --version)" >&2; \
+				$$python -m venv $(1) && exit 0; \
+				echo "error: $$python could not make $(1)" >&2; \
 				echo "hint: on Debian and Ubuntu, install python3-venv" >&2; \
-				rm -rf $(VENV); exit 1; \
+				rm -rf $(1); exit 1; \
 			fi; \
 		done; \
 		echo "error: found no Python 3.11 or newer" >&2; \
 		echo "hint: name one, as in \`make setup PYTHON=/opt/python3.12/bin/python3\`" >&2; \
 		exit 1; \
 	fi
+
+$(TOOLS): $(CONSTRAINTS)
+	@$(call make-venv,$(VENV))
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS)) \
 		uv ruff maturin
 	@touch $@
@@ -202,6 +210,24 @@ $(SYSTEM): $(SETUP) python/requirements-system.txt
 constraints: $(TOOLS)
 	@$(UV) pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command "make constraints" python/requirements-system.txt --output-file $(CONSTRAINTS)
+	@$(UV) pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
+		--custom-compile-command "make constraints" python/requirements-docs.txt \
+		--output-file python/constraints-docs.txt
+
+# -- The documentation site ------------------------------------------------------------------------------
+
+# It has its own environment, so that building it needs neither PyTorch nor Rust.
+$(MKDOCS): python/requirements-docs.txt python/constraints-docs.txt
+	@$(call make-venv,$(DOCS_VENV))
+	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
+		--constraint python/constraints-docs.txt --requirement python/requirements-docs.txt
+	@touch $@
+
+docs: $(MKDOCS)
+	NO_MKDOCS_2_WARNING=1 $(MKDOCS) build --strict
+
+docs-serve: $(MKDOCS)
+	NO_MKDOCS_2_WARNING=1 $(MKDOCS) serve
 
 # -- Builds ----------------------------------------------------------------------------------------------
 
@@ -250,7 +276,7 @@ demo: wheel
 # -- make test -------------------------------------------------------------------------------------------
 
 test: $(TOOLS)
-	@$(BIN)/python scripts/stages.py lint build types test-rust test-python
+	@$(BIN)/python scripts/stages.py lint docs build types test-rust test-python
 
 check: lint build types
 

@@ -1,0 +1,120 @@
+"""Generates the reference of the `tierkeep` command from its clap definitions.
+
+It reads the Rust source, so that the site builds without a compiler. python/tests/test_reference.py
+compares the result with `--help`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+MARKER = "<!-- generated from the command's source -->"
+SOURCE = Path(__file__).parents[2] / "node-agent" / "src"
+DOC = r"(?P<doc>(?: *///.*\n)*)"
+ATTRIBUTES = r"(?P<attributes>(?: *#\[(?s:.*?)\]\n)*)"
+#: A field of a struct, or a variant of an enum with the struct of its arguments.
+MEMBER = re.compile(
+    rf"{DOC}{ATTRIBUTES}    (?:pub\(crate\) )?(?P<name>\w+)(?:: |\()(?P<type>.*),\n"
+)
+
+
+class Option(NamedTuple):
+    usage: str
+    help: str
+
+
+class Command(NamedTuple):
+    name: str
+    about: str
+    options: list[Option]
+    after_help: str
+
+
+def commands() -> list[Command]:
+    """`tierkeep` and all its subcommands."""
+    paths = [SOURCE / "cli.rs", *sorted((SOURCE / "cli").glob("*.rs"))]
+    source = "".join(path.read_text() for path in paths)
+    items = dict(
+        re.findall(r"^pub\(crate\) (?:struct|enum) (\w+) \{\n(.*?)^\}", source, re.M | re.S)
+    )
+    about = search(rf"{DOC}#\[derive\(Debug, Parser\)\]", source)
+    exit_codes = search(r'(?s)const EXIT_CODES: &str = "(.*?)";', source)
+    return list(walk(items, "Cli", Command("tierkeep", paragraphs(about), [], exit_codes)))
+
+
+def walk(items: dict[str, str], struct: str, command: Command) -> Iterator[Command]:
+    """Adds the fields of `struct` to `command`. Yields it, and then its subcommands."""
+    variants: list[re.Match[str]] = []
+    for field in fields(items, struct):
+        if "subcommand" in field["attributes"]:
+            variants += MEMBER.finditer(items[inner_type(field)])
+        else:
+            command.options.append(option(field))
+    yield command
+    for variant in variants:
+        name = command.name + " " + re.sub(r"\B(?=[A-Z])", "-", variant["name"]).lower()
+        examples = search(r'(?s)after_help = "(.*?)"\)', variant["attributes"])
+        child = Command(name, paragraphs(variant["doc"]), [], examples)
+        yield from walk(items, inner_type(variant), child)
+
+
+def fields(items: dict[str, str], struct: str) -> Iterator[re.Match[str]]:
+    for field in MEMBER.finditer(items[struct]):
+        if "flatten" in field["attributes"]:
+            yield from fields(items, inner_type(field))
+        else:
+            yield field
+
+
+def option(field: re.Match[str]) -> Option:
+    attributes = field["attributes"]
+    value = search(r'value_name = "(.*?)"', attributes) or field["name"].upper()
+    usage = "" if field["type"] == "bool" else f"<{value}>"
+    if re.search(r"\blong\b", attributes):
+        flag = search(r'long = "(.*?)"', attributes) or field["name"].replace("_", "-")
+        usage = f"--{flag} {usage}".strip()
+    elif field["type"].startswith("Option<"):
+        usage = f"[{value}]"
+    default = search(r'default_value(?:_t)? = "?([^",)]+)', attributes)
+    return Option(usage, paragraphs(field["doc"]) + (f" [default: {default}]" if default else ""))
+
+
+def inner_type(member: re.Match[str]) -> str:
+    """`Ls` of `Ls`, `Option<Ls>` or `Box<Ls>`."""
+    return search(r"(\w+)\W*$", member["type"])
+
+
+def paragraphs(doc: str) -> str:
+    parts = re.sub(r"(?m)^ */// ?", "", doc).split("\n\n")
+    return "\n\n".join(" ".join(part.split()) for part in parts)
+
+
+def search(pattern: str, text: str) -> str:
+    """The first group of the first match, without Rust's line continuations; empty if none."""
+    match = re.search(pattern, text)
+    return match[1].replace("\\\n", "") if match else ""
+
+
+def escaped(text: str) -> str:
+    """Help text as Markdown: outside of backticks, these characters are not markup."""
+    return re.sub(r"(`.*?`)|([*_\[])|<", lambda m: m[1] or (f"\\{m[2]}" if m[2] else "&lt;"), text)
+
+
+def markdown() -> str:
+    parts = []
+    for command in commands():
+        arguments = [usage for usage, _ in command.options if not usage.startswith("--")]
+        if command.name == "tierkeep":
+            arguments.append("<COMMAND>")
+        usage = " ".join([command.name, "[OPTIONS]", *arguments])
+        rows = [
+            f"| `{usage}` | {' '.join(escaped(text).split())} |" for usage, text in command.options
+        ]
+        parts += [f"## {command.name}", escaped(command.about), f"```text\n{usage}\n```"]
+        parts.append("\n".join(["| Argument | Description |", "|---|---|", *rows]))
+        if command.after_help:
+            parts.append(f"```text\n{command.after_help}\n```")
+    return "\n\n".join(parts)

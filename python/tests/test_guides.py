@@ -1,0 +1,75 @@
+"""Runs the code of the tutorial, the migration guide and the JAX guide as it is written."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import processes
+from agents import COMMAND
+from chart import ROOT
+
+MODEL = """
+import torch
+import tierkeep
+
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.AdamW(model.parameters())
+state = {"model": model, "optimizer": optimizer, "rng": tierkeep.Rng()}
+"""
+
+OLD_CHECKPOINTS = """
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict
+
+model(torch.ones(1, 4)).sum().backward()
+optimizer.step()
+torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "step-500.pt")
+weights, moments = get_state_dict(model, optimizer)
+dcp.save({"model": weights, "optim": moments}, checkpoint_id="dcp/step-500")
+"""
+
+NOTHING_WAS_LOST = """
+expected = torch.load("step-500.pt")
+for copy in torch.load("final.pt"), tierkeep.load("ckpt/from-dcp"):
+    torch.testing.assert_close(copy["model"], expected["model"])
+    torch.testing.assert_close(copy["optimizer"]["state"], expected["optimizer"]["state"])
+    optimizer.load_state_dict(copy["optimizer"])
+"""
+
+
+def code(page: str, language: str = "python") -> list[str]:
+    text = (ROOT / "docs" / page).read_text()
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.M | re.S)
+
+
+def run(text: str, folder: Path) -> str:
+    script = folder / "script.py"
+    script.write_text(text)
+    done = processes.completed(processes.python(script, cwd=folder))
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_tutorial_saves_its_last_step_and_exports_the_model(ram: Path, tmp_path: Path) -> None:
+    [script] = code("getting-started.md")
+    script = script.replace("5_000", "25")
+    assert run(script, tmp_path) == "starting after step 0\n"
+    _, export = code("getting-started.md", "sh")
+    subprocess.run([COMMAND, *shlex.split(export)[1:]], cwd=tmp_path, check=True)
+    script += "import safetensors.torch\n"
+    script += "model.load_state_dict(safetensors.torch.load_file('gpt.safetensors'))\n"
+    assert run(script, tmp_path) == "starting after step 25\n"
+
+
+def test_migration_keeps_the_weights_and_the_optimizer(ram: Path, tmp_path: Path) -> None:
+    recipes = [MODEL + recipe for recipe in code("migrating.md")]
+    run(MODEL + OLD_CHECKPOINTS + "".join(recipes) + NOTHING_WAS_LOST, tmp_path)
+
+
+def test_jax_loop_resumes_with_its_weights(ram: Path, tmp_path: Path) -> None:
+    script = code("jax.md")[0] + "print(found and found.step, state['params']['w'].tolist())\n"
+    first, second = run(script + script, tmp_path).splitlines()
+    assert second == first.replace("None", "200")

@@ -1,0 +1,38 @@
+"""The reference pages cover the whole command, the public Python API and all settings."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import subprocess
+
+from agents import COMMAND
+from chart import ROOT
+
+import tierkeep
+
+DOCS = ROOT / "docs"
+
+
+def test_command_reference_matches_help() -> None:
+    commands = runpy.run_path(str(DOCS / "site" / "command_reference.py"))["commands"]()
+    names = {command.name for command in commands}
+    for command in commands:
+        arguments = [COMMAND, *command.name.split()[1:], "--help"]
+        text = subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
+        listed = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+        for name in re.findall(r"^  ([a-z-]+)", listed, re.M):
+            assert name == "help" or f"{command.name} {name}" in names
+        options = [*command.options, *commands[0].options]
+        flags = {option.usage.split()[0] for option in options if option.usage.startswith("--")}
+        assert flags == set(re.findall(r"^ {6}(--[a-z-]+)", text, re.M)), command.name
+        for option in command.options:
+            description = option.help.partition(" [default")[0].partition("\n")[0].rstrip(".")
+            assert description in " ".join(text.split()), (command.name, option)
+
+
+def test_python_reference_has_every_public_name() -> None:
+    pages = "".join(page.read_text() for page in (DOCS / "reference").glob("*.md"))
+    documented = set(re.findall(r"^::: tierkeep\.(\w+)", pages, re.M))
+    assert set(tierkeep.__all__) - set(tierkeep.errors.__all__) <= documented
+    assert "errors" in documented
