@@ -416,8 +416,8 @@ impl Checkpointer {
             let run = self.config().destination.display().to_string();
             let text = format!(
                 "step {step} is only in memory, where newer steps replace it although it is pinned: copy \
-                 it, as in `tierkeep restore {run} --step {step} --to kept/gpt`, or let the steps that you \
-                 pin go to disk (disk_every)"
+                 it, as in `tierkeep restore {run} --step {step} --to kept/gpt`. The disk has left it out \
+                 (disk_every), or was too slow, or has failed"
             );
             self.inner.context().observer.warn("pin_in_memory", Some(step), text);
         }

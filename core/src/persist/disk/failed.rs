@@ -3,10 +3,12 @@
 //! # Invariants
 //!
 //! - The step still goes to other nodes and to the bucket.
-//! - While one of those takes the place of the disk, each cause of a failure is logged once.
+//! - While one of those takes the place of the disk, each cause of a failure is logged once. A kept
+//!   step that is lost by it is named all the same.
 
 use super::DiskLane;
 use crate::{
+    cluster::decisions::Lane,
     error::{Error, Result},
     ids::Step,
     persist::save::Level,
@@ -45,16 +47,21 @@ impl DiskLane {
     pub(super) fn fail_save(&self, step: u64, why: &str) {
         let why = format!("the copy to disk failed: {why}");
         let error = Error::Skipped { step: Step(step), why: why.clone() };
+        // For an older step no save of this start has failed, and most often not the disk: a shard is gone.
         let is_older = self.context.is_earlier(step) && !self.context.is_parent(step);
-        match self.context.in_backlog(step).filter(|_| is_older) {
-            // No save of this start has failed, and most often not the disk either: a shard is gone.
-            Some(kept) => self.context.warn_not_kept(step, kept.reason, &why),
-            None => {
-                self.report_failure(Some(step), error.to_string());
-                add(&self.context.observer.counters.saves_failed, 1);
-            }
+        if !is_older {
+            self.report_failure(Some(step), error.to_string());
+            add(&self.context.observer.counters.saves_failed, 1);
         }
         let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
+        let is_unnamed = self.is_logged_once() && !goes_on;
+        if let Some(reason) = self.context.why_kept(Lane::Disk, step)
+            && (is_older || is_unnamed)
+            && !locked(&self.state).failed.contains(&step)
+        {
+            let what = if is_older { &why } else { "its copy to disk has failed" };
+            self.context.warn_not_kept(step, reason, what);
+        }
         match self.shards.lock().take_for_disk(step) {
             Some(save) if goes_on => save.fail_on_disk_only(&error),
             Some(save) => save.fail(Level::Disk, &error),
@@ -62,10 +69,14 @@ impl DiskLane {
         }
     }
 
+    /// Whether another tier takes the place of the disk.
+    fn is_logged_once(&self) -> bool {
+        self.bucket.is_some() || self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0)
+    }
+
     /// Reports a failure of the disk.
     pub(in crate::persist) fn report_failure(&self, step: Option<u64>, text: String) {
-        let has_replicas = self.peers.as_ref().is_some_and(|peers| peers.replicas() > 0);
-        match has_replicas || self.bucket.is_some() {
+        match self.is_logged_once() {
             true => self.failures.report(&self.context.observer, "disk_failed", step, &text),
             false => self.context.observer.error("disk_failed", step, text),
         }
