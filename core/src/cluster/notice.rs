@@ -18,9 +18,9 @@ use tierkeep_proto::{
 
 use super::{Peers, RunLocation, convert, shared::ClusterState, start_news::StartNews};
 use crate::{
-    catalog::{history::History, pointer::Pointer},
+    catalog::{history::History, pointer::Pointer, retention},
     error::{Error, Result},
-    format::record,
+    format::{paths::CheckpointKey, record},
     ids::Id,
     tier::{disk::DiskTier, memory::MemoryTier},
     util::clock::{Clock, SystemClock},
@@ -41,6 +41,8 @@ pub(crate) enum Notice {
     Sealed(Pointer),
     /// The run goes on with this history. The receiver is to set aside the records of others.
     Chosen(History),
+    /// The receiver has shards of this checkpoint on its disk, and is to add or remove its pin.
+    Pin { key: CheckpointKey, is_pinned: bool },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,16 +63,22 @@ impl Notice {
 
     /// Sends the notice to `nodes`, and waits for their answers. Failures are only logged.
     pub(crate) fn send(self, peers: &Peers, nodes: &[String]) {
+        for failure in self.failures_at(peers, nodes) {
+            tracing::debug!("a notice was not accepted by {failure}");
+        }
+    }
+
+    /// The same, but returns each node that has not accepted the notice, with the reason.
+    pub(crate) fn failures_at(self, peers: &Peers, nodes: &[String]) -> Vec<String> {
         let Ok(body) = serde_json::to_vec(&Envelope { format: record::FORMAT, notice: self })
         else {
-            return;
+            return nodes.to_vec();
         };
         let lead = Ask::Lead(wire::Lead { record: record::seal(&body), relay: None });
-        for (node, answer) in nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN)) {
-            if let Err(e) = answer {
-                tracing::debug!("{node} did not accept a notice: {}", e.chain());
-            }
-        }
+        let answers = nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN));
+        answers
+            .filter_map(|(node, answer)| Some(format!("{node} ({})", answer.err()?.chain())))
+            .collect()
     }
 
     /// Acts on a notice. `ram` and `disk` are the run's directories on this node.
@@ -86,6 +94,10 @@ impl Notice {
         let now = SystemClock.monotonic();
         let news = match self {
             Self::Sealed(pointer) => return pointer.keep(&DiskTier::reader(disk)),
+            Self::Pin { key, is_pinned } => {
+                let change = if is_pinned { retention::pin } else { retention::unpin };
+                return change(&DiskTier::reader(disk), &key);
+            }
             Self::Chosen(history) => {
                 history.set_others_aside(&MemoryTier::reader(ram))?;
                 return history.set_others_aside(&DiskTier::reader(disk));

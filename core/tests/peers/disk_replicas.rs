@@ -219,6 +219,47 @@ fn a_pin_by_rank_0_reaches_all_nodes() {
 }
 
 #[test]
+fn a_pin_reaches_the_nodes_that_the_job_has_left() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b", "c", "d"]);
+    let start = |nodes: &[&str], step| {
+        let job = open(&world, nodes, Some(false), |config| config.keep_last = 2);
+        assert_eq!(job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap()), [step; 2]);
+        job
+    };
+    let job = start(&["a", "b"], 0);
+    train(&job, 1..=2, Level::Disk);
+    job.each(|ckpt| ckpt.pin(2, true).unwrap());
+    drop(job);
+    start(&["c", "d"], 2).each(|ckpt| {
+        ckpt.pin(1, true).unwrap();
+        ckpt.pin(2, false).unwrap();
+    });
+    train(&start(&["a", "b"], 2), 3..=5, Level::Disk);
+    settle();
+    assert_eq!(
+        [steps_on(&world, "a", 0), steps_on(&world, "b", 1)],
+        [(); 2].map(|()| [1, 4, 5].into())
+    );
+}
+
+#[test]
+fn each_kept_step_that_a_full_disk_costs_is_named() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, mut full) = (World::new(&NODES), Shares::default());
+    full.run_disk_bytes_max = Some(1);
+    world.machine("b").host.limit(full);
+    let job = start(&world, &NODES, 0, |config| config.keep_every = Some(2));
+    for step in 1..=5 {
+        train(&job, [step], Level::Peer);
+        settle();
+    }
+    let events = common::events(&job.ckpts[0].1);
+    let named = events.iter().filter_map(|event| event.strip_prefix("not_kept: step ")?.get(..1));
+    assert_eq!(named.collect::<Vec<_>>(), ["2", "4"], "{events:?}");
+}
+
+#[test]
 fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);

@@ -307,11 +307,18 @@ impl Run {
             return Err(format!("step {step} does not get to disk: {outcomes:?}"));
         }
         if self.setup.keep == Keep::Pinned && os::below(2) == 0 {
-            let pinned: Outcome<()> = self.job.pin(step).within(SAVE_WITHIN).into_iter().collect();
-            note!("{}: step {step} is pinned: {pinned:?}", self.name);
-            pinned.map_err(|e| format!("step {step} cannot be pinned: {e}"))?;
-            self.oracle.keep();
+            self.pin()?;
         }
+        Ok(())
+    }
+
+    /// Pins the last step.
+    pub fn pin(&mut self) -> Outcome<()> {
+        let step = self.oracle.head();
+        let pinned: Outcome<()> = self.job.pin(step).within(SAVE_WITHIN).into_iter().collect();
+        note!("{}: step {step} is pinned: {pinned:?}", self.name);
+        pinned.map_err(|e| format!("step {step} cannot be pinned: {e}"))?;
+        self.oracle.keep();
         Ok(())
     }
 

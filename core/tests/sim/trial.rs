@@ -14,7 +14,7 @@ use crate::{
     oracle::Nodes,
     os::{self, disk},
     run::{Late, Run},
-    setup::{PEER_WAIT, SMALL_SHARD, Setup},
+    setup::{Keep, PEER_WAIT, SMALL_SHARD, Setup},
 };
 
 /// How long the job waits for a save during a fault.
@@ -150,6 +150,10 @@ impl Trial {
 
     /// What the job does between a start and its end.
     fn train(&mut self) -> Outcome<()> {
+        let is_on_disks = self.run.oracle.on_two_disks().contains(&self.run.oracle.head());
+        if self.setup.keep == Keep::Pinned && is_on_disks && self.is_healthy() {
+            self.run.pin()?; // Other nodes may have saved it.
+        }
         match self.dice.below(6) {
             0 | 1 if self.run.oracle.head() > 0 => happens!("NoSave"),
             0..=2 => (0..=self.dice.below(4)).try_for_each(|_| self.run.save_to_all_tiers())?,

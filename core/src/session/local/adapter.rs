@@ -63,7 +63,7 @@ impl Session for Arc<LocalSession> {
             Reader::of(self.tiers()).pin(Step(step), None, pinned)?;
         }
         self.running().iter().for_each(|(_, persister)| persister.was_pinned(step, pinned));
-        Ok(())
+        self.pin_on_earlier_nodes(Step(step), pinned)
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {
