@@ -33,7 +33,7 @@ def rows(schema: dict[str, Any], values: Any, path: str = "") -> Iterator[tuple[
 def table() -> str:
     schema = json.loads((CHART / "values.schema.json").read_text())
     values = yaml.safe_load((CHART / "values.yaml").read_text())
-    lines = ["| value | default | what |", "|---|---|---|"]
+    lines = ["| Value | Default | Description |", "|---|---|---|"]
     for path, default, what in rows(schema, values):
         if isinstance(default, list) and default:
             told = "see [values.yaml](values.yaml)"

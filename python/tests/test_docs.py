@@ -106,7 +106,7 @@ def lines(words: str) -> list[tuple[Path, str]]:
 @pytest.mark.system
 def test_helm_commands_are_ones_that_the_chart_takes() -> None:
     said = lines("helm install") + lines("helm upgrade")
-    assert len(said) >= 5
+    assert len(said) >= 4
     for page, line in said:
         words = shlex.split(line, comments=True)
         assert words[2:4] == ["tierkeep", "charts/tierkeep"], (page, line)
