@@ -1,5 +1,5 @@
 """tierkeep saves the state of a training job to RAM in the time of a memcpy, and copies it to disk
-while training goes on.
+while training continues.
 
     import tierkeep
 
@@ -10,7 +10,7 @@ while training goes on.
             train(state)
             ckpt.step(step + 1, state)
 
-Everything begins with `Checkpointer`.
+Start with `Checkpointer`.
 """
 
 from tierkeep import progress

@@ -28,8 +28,8 @@ class Event:
 
     Attributes:
         severity: `"info"`, `"warning"` or `"error"`.
-        kind: a fixed word: `"restored"`, `"repaired"`, `"save_failed"`, `"skipped"`, ...
-        text: one sentence.
+        kind: a stable identifier, such as `"restored"`, `"repaired"` or `"save_failed"`.
+        text: the message.
         step: the step of the checkpoint that the event is about.
         rank: the rank that reports the event.
     """

@@ -15,9 +15,9 @@ class Restored:
         step: completed training steps.
         attempt: number of the start of the job that saved it.
         tier: `"ram"`, `"peer"`, `"disk"` or `"object"`: where most of its bytes came from.
-        state: the whole tree, with the containers and tensors that you gave to `restore`.
+        state: the restored tree. It reuses the containers and tensors that you passed to `restore`.
         meta: `metrics` (dict of float), `tags` (tuple of str), `saved_unix_ms` (int).
-        damaged: one sentence for each damaged copy that `restore` skipped and repaired.
+        damaged: a message for each corrupt copy that `restore` skipped and repaired.
     """
 
     step: int
@@ -30,18 +30,18 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class StepInfo:
-    """A checkpoint of which some tier holds at least a part.
+    """Information about one checkpoint, which may be incomplete.
 
     Attributes:
         step: completed training steps.
         attempt: number of the start of the job that saved it.
         complete: every rank's shard can be read.
-        sealed: all of it is on disk.
+        sealed: it is committed on disk.
         in_lineage: `restore` may choose it: no later start has abandoned it.
         pinned: retention never deletes it.
         tiers: the tiers that hold a part of it, nearest first.
-        metrics: the numbers by name that `save` got; with several ranks, on the lowest one.
-        tags: the words that `save` got on the same rank.
+        metrics: the metrics passed to `save`. With several ranks, those of the lowest rank.
+        tags: the tags passed to `save` on that rank.
     """
 
     step: int

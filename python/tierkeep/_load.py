@@ -40,22 +40,21 @@ def load(
     dicts of their `state_dict()`, and tensors of torch or numpy as they were saved; without torch,
     all tensors are numpy arrays, if numpy has the dtype.
 
-    If several ranks saved, `load` joins their states into one. Sharded tensors are whole. What only
-    some ranks have, as the stages of a pipeline, comes from the lowest of them. So does what
-    differs between ranks (random number states, tensors that each rank has alone): one warning
-    names the paths.
+    If several ranks saved, `load` merges their shards and returns unsharded tensors. A key that
+    only some ranks have, such as a pipeline stage, comes from the lowest of those ranks. So does a
+    value that differs between ranks, such as an RNG state, and a warning lists those paths.
 
     Args:
-        destination: the run, `<root>/<run>`: a directory, or a place in a bucket, as in
+        destination: the run, `<root>/<run>`: a directory, or a bucket URL such as
             `s3://bucket/root/run` (`gs://`, `az://`; `file://` for a shared directory).
         step: completed training steps; default: the newest complete checkpoint.
-        attempt: the start of the job that saved the step, by number, if two starts saved it.
+        attempt: the number of the attempt that saved the step, if several did.
         include: glob patterns over paths, as in `["model/*"]`: read only what matches. Items of
             lists and tuples that do not match are None.
         rank: read only the state that this rank would restore.
         ram_dir: as in `Checkpointer`.
         allow_pickle: `module:Name` of types that tierkeep may unpickle.
-        threads: number of threads of the copy; default: as many as help.
+        threads: the number of copy threads. By default, it depends on the size and the cores.
         storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
             in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
             environment.
@@ -65,7 +64,7 @@ def load(
         UnavailableError: the bucket does not answer.
         CorruptError: no tier has a good copy.
         InvalidError: a pattern matches nothing.
-        MismatchError: the ranks' parts of a tensor do not make a whole one.
+        MismatchError: the ranks' slices do not cover a tensor.
     """
     reader = _reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(allow_pickle), threads)
@@ -88,7 +87,7 @@ def steps(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> list[StepInfo]:
-    """Every checkpoint of a run that a tier holds a part of, oldest first. Empty: there is no run.
+    """Lists a run's checkpoints, oldest first, including incomplete ones. Empty without a run.
 
     Takes no lock and writes nothing. The arguments are those of `load`.
     """
@@ -105,7 +104,7 @@ def latest_step(
     ram_dir: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
 ) -> int | None:
-    """The newest step that a training would resume from now. None: the run has none.
+    """Returns the step that a job would resume from now, or None if the run has no checkpoint.
 
     Takes no lock and writes nothing. The arguments are those of `load`.
     """

@@ -75,8 +75,8 @@ class Resuming(RunView):
         return self._session.ram_dir
 
     def fence(self, timeout_s: float = FENCE_SECONDS) -> None:
-        """Waits for the copy that runs in the background: after it you may change any tensor in
-        place.
+        """Waits for the background copy of `capture="overlap"`. Afterwards, you may change any
+        tensor in place.
 
         Raises:
             DeadlineError: the copy took longer than `timeout_s` seconds.
@@ -116,46 +116,46 @@ class Resuming(RunView):
         names in a plain file may also be those inside the only module of `state`. At least one
         tensor must match. A tensor that gets nothing from the source, and is not tied to one that
         does, is an error. With `strict=False` it keeps the script's values, and so does a tensor of
-        another shape; a warning names them. Use this for a new head or adapter. `restore` leaves
-        alone all optimizers, other objects and plain values, except those of another run that
-        `include` names. `include` applies to every restore: leave it out when a later start goes on
-        from this run's own checkpoints.
+        another shape; a warning names them. Use this for a new head or adapter. Optimizers, other
+        objects and plain values stay unchanged, unless the source is a run and `include` names
+        them. `include` applies to every restore, so remove it once this run has its own
+        checkpoints.
 
         Args:
-            state: the tree, as you give it to `save`.
+            state: the same tree that you pass to `save`.
             step: restore this step instead of the newest. An older step also needs `rollback=True`
                 or `read_only=True`.
-            attempt: the start of the job that saved the step, by number, if two starts saved it.
+            attempt: the number of the attempt that saved the step, if several did.
             rollback: abandon the checkpoints that are newer than `step`.
-            read_only: only look, even beside a live job: take no lock and write nothing.
+            read_only: take no lock and write nothing. This is safe while the job is training.
             accept_older: restore an older checkpoint if a tier or a node that may have a newer one
                 does not answer. `TIERKEEP_ACCEPT_OLDER=1` does the same for every start.
-            strict: False: leave alone names that only one side has, and cast floats of another
-                dtype; both are logged. `"state"`: leave alone names that only the checkpoint has
-                (the default if other ranks saved the checkpoint than save now).
+            strict: if False, skip names that only one side has and cast floats of another dtype,
+                and log both. If `"state"`, skip only names that the state lacks; this is the
+                default if a different set of ranks saved the checkpoint.
             include: glob patterns over paths, as in `["model/*"]`: restore only what matches.
-            exclude: patterns of the same kind: leave what matches as it is, also inside objects, as
-                in `["optim/param_groups/*/lr", "sched/base_lrs"]`.
+            exclude: glob patterns for values that must stay unchanged, also inside objects, as in
+                `["optim/param_groups/*/lr", "sched/base_lrs"]`.
             rename: maps saved paths to those in `state`: a dict, or a function that gets each
                 tensor's path.
             cast: cast floats to the dtype that the state has; this is logged.
-            grow: patterns of the same kind: tensors that may have more rows than were saved, as
+            grow: glob patterns for tensors that may have more rows than were saved, such as
                 `["model/*embed_tokens.weight", "model/lm_head.weight"]` after the vocabulary has
                 grown. The new rows keep the script's values; this is logged. The optimizer's
                 moments of such a tensor do not fit: `exclude` them.
 
         Returns:
-            What was restored; None if the run has no checkpoint.
+            The step and the restored state, or None if the run has no checkpoint.
 
         Raises:
             MismatchError: the checkpoint does not fit `state`; `differences` lists every reason.
             CheckpointNotFoundError: the run has no such step.
-            CorruptError: no tier has a good copy. If `restore` finds this while it reads, the
-                tensors of `state` hold old and new bytes.
+            CorruptError: no tier has an intact copy. If `restore` finds this while it reads, the
+                tensors of `state` are left with a mix of old and new bytes.
             UnavailableError: a tier that may have a newer checkpoint does not answer.
-            FencedError: another live process has this rank of the run; the message has its pid.
-            InvalidError: `save` would refuse this state later: something in it cannot be stored
-                (the message has its path), or the memory budget is too small (it has the sum).
+            FencedError: another live process owns this rank of the run; the message has its pid.
+            InvalidError: the state cannot be saved, because it contains an unsupported value or
+                exceeds the memory budget.
         """
         self.fence()
         # With `include`, `state` may be only a part of what the script will save.

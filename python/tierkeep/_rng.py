@@ -22,11 +22,11 @@ class Rng:
     has imported them, of numpy and torch (on the CPU and every CUDA device).
 
     Put one into the state, as in `{"model": model, "rng": tierkeep.Rng()}`. Your own generators
-    (`torch.Generator`, `numpy.random.Generator`) are not in it: store their state beside it.
+    (`torch.Generator`, `numpy.random.Generator`) are not included, so add their state separately.
     tierkeep restores it last, after all that may draw random numbers. If more ranks save now than
     saved the checkpoint, a new rank gets its own numbers, derived from the saved ones and its rank.
     So does a rank that never saves, if the script has given it a seed of its own (`manual_seed`).
-    Otherwise it continues the saving rank's numbers, on whichever CUDA device it uses.
+    Otherwise it continues the saving rank's sequence, on whichever CUDA device it uses.
     """
 
     def state_dict(self) -> dict[str, Any]:

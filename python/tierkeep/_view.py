@@ -23,7 +23,7 @@ class RunView:
 
     @property
     def rank(self) -> int:
-        """The number of this process in the job."""
+        """The rank of this process."""
         return self._ranks.rank
 
     @property
@@ -33,7 +33,7 @@ class RunView:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The settings in force, defaults and environment included."""
+        """The effective settings, including defaults and environment variables."""
         return self._session.settings
 
     @property
@@ -46,21 +46,21 @@ class RunView:
         return self._session.closed
 
     def counters(self) -> dict[str, float]:
-        """Sums since the first restore or save: saves, bytes, seconds, failures."""
+        """Returns counts of saves, bytes, seconds and failures since the first restore or save."""
         return self._session.counters()
 
     def steps(self) -> list[StepInfo]:
-        """Every checkpoint that a tier holds a part of, oldest first."""
+        """Lists the checkpoints in all tiers, oldest first, including incomplete ones."""
         return [StepInfo(**row) for row in self._session.reader().steps()]
 
     def _complete(self) -> list[StepInfo]:
         return [info for info in self.steps() if info.complete and info.in_lineage]
 
     def latest_step(self) -> int | None:
-        """The newest step that a resume could take now; None where there is none."""
+        """Returns the step that `restore` would load now, or None if there is none."""
         return newest(self.steps())
 
     def on_event(self, callback: Callback) -> Callback:
-        """Calls `callback` with each `Event`, on a thread of tierkeep. Works as a decorator too."""
+        """Calls `callback` with each `Event`, on a background thread. Usable as a decorator."""
         self._session.callbacks.append(callback)
         return callback

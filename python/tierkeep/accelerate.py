@@ -53,7 +53,7 @@ logger = logging.getLogger("tierkeep")
 
 
 class Keeper:
-    """Saves all that an `Accelerator` has prepared, and restores it.
+    """Saves and restores everything that an `Accelerator` has prepared.
 
     To restore the position in the data too, use torchdata's loaders, with a seed if they shuffle:
     `DataLoaderConfiguration(use_stateful_dataloader=True, use_seedable_sampler=True)`. For other
@@ -68,13 +68,14 @@ class Keeper:
     evaluate an average of the weights, or to load the best weights at the end).
 
     Args:
-        accelerator: after `prepare` and `register_for_checkpointing`, at the first call at least.
-        destination, every, options: of `tierkeep.Checkpointer`, which is `keeper.ckpt`. If the
-            accelerator has a `total_limit`, that many steps stay, unless `options` say otherwise.
+        accelerator: call its `prepare` and `register_for_checkpointing` before the first restore or
+            save.
+        destination, every, options: passed to the `tierkeep.Checkpointer`, which is available as
+            `keeper.ckpt`. The accelerator's `total_limit` is the default for `keep_last`.
         trainable_only: as in `tierkeep.torch.training_state`.
 
     Raises:
-        InvalidError: DeepSpeed, Megatron-LM and FSDP1, which keep their state themselves.
+        InvalidError: the accelerator uses DeepSpeed, Megatron-LM or FSDP1, which are not supported.
     """
 
     def __init__(

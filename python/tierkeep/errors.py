@@ -21,7 +21,7 @@ __all__ = [
 
 
 class TierkeepError(Exception):
-    """Everything that tierkeep raises on purpose."""
+    """The base class of tierkeep's exceptions."""
 
 
 class CheckpointNotFoundError(TierkeepError, FileNotFoundError):
@@ -29,7 +29,7 @@ class CheckpointNotFoundError(TierkeepError, FileNotFoundError):
 
 
 class CorruptError(TierkeepError, OSError):
-    """The data is damaged in every tier that has it: checksums do not match."""
+    """The checksums do not match in any tier that has the data."""
 
 
 class FencedError(TierkeepError, PermissionError):
@@ -37,7 +37,7 @@ class FencedError(TierkeepError, PermissionError):
 
 
 class InvalidError(TierkeepError, ValueError):
-    """An argument, the state or the order of calls is wrong. The message says what to change."""
+    """An argument, the state or the order of calls is wrong. The message has the fix."""
 
 
 class MismatchError(InvalidError):
@@ -55,7 +55,7 @@ class MismatchError(InvalidError):
 
 
 class UnavailableError(TierkeepError, OSError):
-    """A tier did not answer, or a save failed. The same call may succeed later."""
+    """A tier is unreachable, or a save failed. The same call may succeed later."""
 
 
 class DeadlineError(UnavailableError, TimeoutError):

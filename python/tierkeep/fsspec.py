@@ -44,7 +44,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
 
     Args:
         ram_dir: as in `tierkeep.load`.
-        run_options: `storage_options` there, for a bucket.
+        run_options: the `storage_options` of `tierkeep.load`, for a run in a bucket.
     """
 
     protocol = "tierkeep"

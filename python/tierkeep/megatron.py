@@ -33,8 +33,8 @@ def save(sharded_state_dict: dict[str, Any], path: str | os.PathLike[str], **opt
     Args:
         sharded_state_dict: as for `dist_checkpointing.save`.
         path: `<run>/iter_0000100`, or another name that ends in the step.
-        options: of `tierkeep.torch.StorageWriter`. With `level="ram"` the call returns after the
-            copy into RAM, which replaces Megatron's asynchronous save.
+        options: passed to `tierkeep.torch.StorageWriter`. With `level="ram"` the call returns after
+            the copy into RAM, which replaces Megatron's asynchronous save.
     """
     sharded, common = serialization.save_preprocess(sharded_state_dict)
     sharded[_COMMON] = _common(common)
@@ -57,7 +57,7 @@ def load(
         sharded_state_dict: as for `dist_checkpointing.load`. With `{}`, only the values that are
             not sharded are read, as by Megatron's `load_common_state_dict`.
         path: as for `save`; `tierkeep.latest_step(run)` gives the newest step.
-        options: of `tierkeep.torch.StorageReader`.
+        options: passed to `tierkeep.torch.StorageReader`.
 
     Returns:
         The state for `load_state_dict`, with the values that are not sharded.

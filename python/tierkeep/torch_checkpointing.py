@@ -53,8 +53,8 @@ def configured(
     """Returns `config` with tierkeep's storage and barrier.
 
     Args:
-        config: of the manager; default: the manager's default.
-        options: of `StorageConfig`, as `level=` and those of a `tierkeep.Checkpointer`.
+        config: the manager's configuration. If omitted, its default one.
+        options: passed to `StorageConfig`: `level=`, and the arguments of `tierkeep.Checkpointer`.
     """
     config = config or CheckpointManager.Config()
     storage = StorageConfig(**options)

@@ -59,8 +59,7 @@ _SINCE_LOGGED = ("_tr_loss", "_globalstep_last_logged", "current_flos")
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
-    """Saves the whole state of the training every `every` steps; training waits only for one copy
-    to RAM.
+    """Saves the full training state every `every` steps. Training waits only for a copy to RAM.
 
     The state is the model, optimizer, scheduler, gradient scaler, each rank's random numbers, the
     `TrainerState` with the state of stateful callbacks, the seed for the order of the rows, and the
@@ -77,9 +76,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     `keeper.ckpt.fence()` first.
 
     Args:
-        destination, every, options: of `tierkeep.Checkpointer`, which is `keeper.ckpt` from
-            `newest` to the end of the training. With `fresh=True` the training begins anew, or
-            at the checkpoint of the Trainer's that is given to `resume_from_checkpoint`.
+        destination, every, options: passed to the `tierkeep.Checkpointer`, which is available as
+            `keeper.ckpt` from `newest` until training ends. With `fresh=True`, training starts
+            over, or from the Trainer checkpoint that you pass to `resume_from_checkpoint`.
         trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
     """
 
@@ -112,16 +111,16 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def newest(self, trainer: Trainer) -> str | None:
-        """Returns what `trainer` must resume from: a path, or None. Call it on all ranks, before
-        `train`.
+        """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
+        before `train`.
 
         It considers the Trainer's own checkpoints in `output_dir` too, if they are complete: with
         `trainer_state.json`, which the Trainer writes last, and with a scheduler, which
         `save_only_model` leaves out.
 
         Raises:
-            InvalidError: the training uses DeepSpeed or FSDP1, which keep their state themselves,
-                or `auto_find_batch_size`.
+            InvalidError: the Trainer uses DeepSpeed, FSDP1 or `auto_find_batch_size`, which are not
+                supported.
         """
         _accelerate_common.check(trainer.accelerator)
         if trainer.args.auto_find_batch_size:

@@ -87,22 +87,23 @@ def resume(
     node writes the files that DeepSpeed looks for, while the others wait at a barrier.
 
     The job may have more or fewer ranks than saved the checkpoint, at every stage of ZeRO: tierkeep
-    divides the partitions anew. A new rank gets the `own` of the last saved rank.
+    reshards the partitions. A new rank gets the `own` of the last saved rank.
 
     Args:
-        engine: one that tierkeep is attached to.
-        load_dir: as `save_checkpoint` is given.
+        engine: an engine that was passed to `attach`.
+        load_dir: the directory that you pass to `save_checkpoint`.
         tag: load this tag instead of the newest, and abandon newer checkpoints.
         accept_older: as for `tierkeep.Checkpointer.restore`.
-        how: of `load_checkpoint`, as in `load_optimizer_states=False`.
+        how: passed to `load_checkpoint`, as in `load_optimizer_states=False`.
 
     Returns:
         (path, client_state) as `load_checkpoint` does, (None, None) on a run without checkpoints.
 
     Raises (the engine is then unchanged):
         CheckpointNotFoundError: no complete checkpoint has this tag.
-        InvalidError: on another number of ranks, where the optimizer has more than values for each
-            element (as 8-bit ones do), or the model has mixtures of experts.
+        InvalidError: the number of ranks has changed and the state cannot be resharded: the
+            optimizer's state is not element-wise, as in 8-bit optimizers, or the model has mixtures
+            of experts.
         UnavailableError: a tier that may have a newer checkpoint does not answer.
     """
     ours = engine.checkpoint_engine
@@ -131,14 +132,14 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
 
     Args:
         destination: the run, as for `tierkeep.Checkpointer`.
-        own: what each rank has alone and DeepSpeed does not save: random number states, the
-            position in the data, running statistics of BatchNorm. A tree as for
-            `Checkpointer.save`. (Except with ZeRO 3, DeepSpeed saves buffers and `client_state`
-            only from the first data parallel rank.)
+        own: per-rank state that DeepSpeed does not save: random number states, the position in the
+            data, running statistics of BatchNorm. A tree as for `Checkpointer.save`. (Except with
+            ZeRO 3, DeepSpeed saves buffers and `client_state` only from the first data parallel
+            rank.)
         step: a function that returns the number of completed steps. Default: the number in the tag.
         level: the tier that a save waits for: `"ram"`, `"peer"`, `"disk"` or `"object"`.
         timeout_s: how many seconds a save waits at most.
-        options: of the `tierkeep.Checkpointer` that it opens.
+        options: passed to `tierkeep.Checkpointer`.
 
     Raises:
         InvalidError: `busy="skip"`: DeepSpeed's `latest` would name a skipped step.

@@ -1,6 +1,6 @@
 """tierkeep in Lightning, under either of its names (`lightning.pytorch`, `pytorch_lightning`).
 
-`CheckpointCallback` saves the whole state every few steps and goes on from the newest:
+`CheckpointCallback` saves the whole state every few steps and resumes from the newest:
 
     trainer = Trainer(callbacks=[tierkeep.lightning.CheckpointCallback("/ckpt/gpt", every=50)])
 

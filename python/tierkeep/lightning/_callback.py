@@ -24,45 +24,43 @@ logger = logging.getLogger("tierkeep")
 
 
 class CheckpointCallback(_host.Callback):  # type: ignore[misc]
-    """Saves the whole state of a training every few steps; `fit` restores the newest checkpoint.
+    """Saves the full training state every few steps; `fit` restores the newest checkpoint.
 
         trainer = Trainer(callbacks=[tierkeep.lightning.CheckpointCallback("/ckpt/gpt", every=50)])
         trainer.fit(model, loader)      # the same line at first and after any failure
 
     The state is model, optimizers, schedulers, precision, loops, other callbacks, datamodule, a
-    stateful loader's position (torchdata's `StatefulDataLoader`) and random numbers. A resumed
-    training ends with the same weights, bit for bit, even from the middle of an epoch. Each rank
-    copies its own tensors once and gathers nothing, with DDPStrategy as with ModelParallelStrategy
-    (FSDP2, tensor parallelism). It works beside ModelCheckpoint; to turn that off, use
+    stateful loader's position (torchdata's `StatefulDataLoader`) and random numbers. A resumed job
+    ends with the same weights, bit for bit, even from the middle of an epoch. Each rank copies its
+    own tensors once and gathers nothing, with DDPStrategy as with ModelParallelStrategy (FSDP2,
+    tensor parallelism). It works beside ModelCheckpoint; to turn that off, use
     `Trainer(enable_checkpointing=False)`.
 
-    A step is one of `trainer.global_step`; where that goes up by several at once, what is due in
-    between is saved with the next one. A save is taken between two batches, when all hooks,
-    schedulers and the validation of the first are done, and at the end of an epoch before the next
-    one begins: then nothing is done twice or left out.
+    Steps are counted by `trainer.global_step`. If it jumps past a step that is due, the next step
+    is saved instead. Saves happen between two batches, after the hooks, schedulers and validation
+    of the first, or between two epochs. A resume therefore repeats and skips nothing.
 
-    Under DDP every rank has the same model: `ranks=[0]` saves one of them (the others' random
-    numbers are then rank 0's after a resume), on CPUs `replicated=["model/*", "optim/*"]` shares it
-    out.
+    Under DDP, every rank saves a full copy. With `ranks=[0]` only rank 0 saves, and all ranks
+    restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
+    ranks.
 
-    `fit(ckpt_path=...)` counts only while the run has no checkpoint; later it is ignored.
+    `fit(ckpt_path=...)` is ignored once the run has a checkpoint.
 
-    Not in the state, as in Lightning's own checkpoints: metrics of an epoch that is not at its end,
-    gradients (nothing is saved between two steps of the optimizer), and random numbers inside a
-    loader's workers. A loader without a length is read one batch ahead of the training by
-    Lightning: a resume in the middle of an epoch leaves that batch out, and a warning says so.
+    As in Lightning's own checkpoints, the state does not include the metrics of an unfinished
+    epoch, gradients, or the RNG state of data loader workers. Lightning prefetches one batch from a
+    loader without a length, so a mid-epoch resume skips that batch and logs a warning.
 
     Args:
         destination: the run, as in `tierkeep.Checkpointer`.
-        every: optimizer steps from save to save.
+        every: the number of optimizer steps between saves.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
             Without it, Lightning ends with an exception.
         trainable_only: as in `tierkeep.torch.training_state`.
-        options: of the `tierkeep.Checkpointer`.
+        options: passed to `tierkeep.Checkpointer`.
 
     Raises (at `fit`):
-        InvalidError: the strategy has its state elsewhere (FSDPStrategy, DeepSpeedStrategy, XLA).
-        MismatchError: what was saved does not fit this model.
+        InvalidError: the strategy is not supported (FSDPStrategy, DeepSpeedStrategy, XLA).
+        MismatchError: the checkpoint does not match this model.
     """
 
     def __init__(

@@ -24,32 +24,32 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         trainer = Trainer(plugins=[tierkeep.lightning.CheckpointIO()], ...)
         trainer.fit(model, ckpt_path="last")
 
-    A checkpoint is copied once, into RAM, with checksums and without pickle, and goes on from there
-    to disk as every save does. At the path that Lightning chose lies a small file that names the
-    run and the step: names, versions (`-v1`), links (`save_last="link"`), `ckpt_path="last"`,
-    `"best"` and `save_top_k` work as ever. While that file is there its checkpoint is pinned; where
-    Lightning removes or overwrites it, the checkpoint is given back to retention (`keep_last`, or
-    `object_keep_last` in a bucket without `disk=`; here 1, newest ones stay). Whoever removes a
-    name by hand takes the pin away, too (`tierkeep pin RUN STEP --remove`). What a process was at
-    when it was killed, the next one ends at its first save; until then a note lies beside the run
-    (`tierkeep.pins`). Files that torch wrote are read as before.
+    Each checkpoint is copied to RAM with checksums and without pickle, and then to the other tiers.
+    The path that Lightning chose gets a small pointer file that names the run and the step. So
+    versions (`-v1`), `save_last="link"`, `ckpt_path="last"`, `"best"` and `save_top_k` work as
+    usual. Files that `torch.save` wrote still load.
 
-    Steps are `global_step`; where a step was saved already (`last.ckpt` beside another), or a
-    training has gone back, the next free number. A checkpoint is never overwritten.
+    A checkpoint is pinned while its pointer file exists. When Lightning removes or overwrites the
+    file, the checkpoint becomes subject to retention: `keep_last`, or `object_keep_last` in a
+    bucket without `disk=`, which default to 1 here. If you delete a pointer file by hand, also run
+    `tierkeep pin RUN STEP --remove`. If a process is killed while it changes a pin, the next one
+    finishes the change at its first save, using the file `tierkeep.pins` beside the run.
 
-    Saved by rank 0 alone, as Lightning asks for: under DDP, or on one device. FSDPStrategy,
-    ModelParallelStrategy and DeepSpeedStrategy read (and the first and last write) their files
-    themselves, with no CheckpointIO; `tierkeep.lightning.CheckpointCallback` saves sharded states.
-    `LightningModule.load_from_checkpoint` reads files of torch's alone:
-    `tierkeep.lightning.load_from_checkpoint` reads these.
+    The step is `global_step`. If that step was saved already, as for `last.ckpt`, or if training
+    has rolled back, the next free number is used. A checkpoint is never overwritten.
+
+    Only rank 0 saves, so use this under DDP or on one device. FSDPStrategy, ModelParallelStrategy
+    and DeepSpeedStrategy bypass `CheckpointIO`. For ModelParallelStrategy, use
+    `tierkeep.lightning.CheckpointCallback`. `LightningModule.load_from_checkpoint` cannot read
+    pointer files: use `tierkeep.lightning.load_from_checkpoint`.
 
     Args:
         destination: the run. Default: `tierkeep` in the directory of each path.
         level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
             the most durable of disk and bucket that the run has. With `"ram"` it returns after the
-            copy, and a lost node may leave a name without its checkpoint.
+            copy, and the loss of a node may leave a pointer file without its checkpoint.
         timeout_s: how many seconds a save waits at most.
-        options: of the `tierkeep.Checkpointer`. tierkeep leaves out hyperparameters that need a
+        options: passed to `tierkeep.Checkpointer`. tierkeep leaves out hyperparameters that need a
             pickle and are not in `allow_pickle`, and logs that; other such values are an error.
     """
 
@@ -205,10 +205,10 @@ def load_from_checkpoint(
 
     Args:
         cls: a LightningModule or a LightningDataModule.
-        path: as ModelCheckpoint has it, for example its `best_model_path`.
+        path: a path from ModelCheckpoint, such as its `best_model_path`.
         strict: whether all names must match.
-        io: one with other options than the default.
-        kwargs: of `cls`, over the hyperparameters that were saved.
+        io: a `CheckpointIO` with non-default options.
+        kwargs: arguments for `cls` that override the saved hyperparameters.
 
     Returns:
         A new `cls`, on the CPU.

@@ -23,19 +23,18 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
 
     The manager's `save` returns after the copy into RAM (with `capture="overlap"` at once: arrays
     are immutable, and a donated one keeps its memory until it is copied). The rest happens in the
-    background. Orbax itself holds the processes together at barriers, and starts no save before the
-    last one is committed; a `tierkeep.Checkpointer` does neither.
+    background. Orbax synchronizes the processes with barriers, and starts no save before the last
+    one is committed; a `tierkeep.Checkpointer` does neither.
 
     Args:
-        run: where the arrays go: a directory or a place in a bucket; default:
-            `<directory of the manager>/tierkeep/<item>`.
+        run: where the arrays go: a directory or a bucket URL; default: `<directory of the
+            manager>/tierkeep/<item>`.
         level: the tier that a step must reach before Orbax commits it, `"ram"`, `"peer"`, `"disk"`
             or `"object"`; default: the most durable of disk and bucket that the run has. With
             `"ram"` a committed step is lost with the machine, and `restore` then raises.
         timeout_s: how many seconds a save waits for it at most.
         multiprocessing_options: as the manager's. With `active_processes`, give `ranks=` too.
-        options: of the `tierkeep.Checkpointer` that it opens for the run. `keep_last` adds to what
-            Orbax keeps.
+        options: passed to `tierkeep.Checkpointer`. `keep_last` adds to what Orbax keeps.
     """
 
     __module__ = "tierkeep.orbax"  # Part of the name by which Orbax finds it again.
@@ -126,12 +125,12 @@ class Restore(ocp.args.CheckpointArgs):  # type: ignore[misc]
     Attributes:
         item: a tree of the same form with `jax.ShapeDtypeStruct`s (or arrays) that give the
             sharding; an array without one goes to the first device of the process. If a name, shape
-            or dtype differs, one error lists every difference: tierkeep casts and cuts nothing.
+            or dtype differs, one error lists every difference: tierkeep does not cast or truncate.
             Nothing is read for a leaf that is `ocp.PLACEHOLDER`. Default: as saved, with dicts for
-            unknown classes. Arrays get their saved sharding if the job has the same devices; else
-            they come whole to the first device of each process.
+            unknown classes. Arrays get their saved sharding if the job has the same devices;
+            otherwise they are restored unsharded on the first device of each process.
         partial_restore: leave out names that only the checkpoint has.
-        restore_args: a tree of Orbax's `ArrayRestoreArgs`. Only their shardings count.
+        restore_args: a tree of Orbax's `ArrayRestoreArgs`. Only their shardings are used.
     """
 
     item: Any = None

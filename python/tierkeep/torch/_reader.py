@@ -24,22 +24,22 @@ from tierkeep.torch import _items, _runs
 
 
 class StorageReader(_StorageReader):
-    """Reads a distributed checkpoint from a run of tierkeep, saved by torch's `dcp.save` or by a
-    `tierkeep.Checkpointer`.
+    """A `torch.distributed.checkpoint` storage reader for a tierkeep run, saved by `StorageWriter`
+    or a `tierkeep.Checkpointer`.
 
         reader = tierkeep.torch.StorageReader("/ckpt/gpt/step-100")
         dcp.load(state_dict, storage_reader=reader)
 
     It reads only the chunks that the job needs, from the nearest tier, and checks them. It takes no
     lock and writes nothing. It needs a shared directory or a bucket: if each node has its own
-    directory, it sees only that of this node.
+    directory, it sees only this node's shards.
 
     Args:
         path: `<run>/step-100`, or the run: then it reads the newest complete checkpoint.
         ram_dir, storage_options: as in `tierkeep.load`.
         allow_pickle: `module:Name` of types that tierkeep may unpickle if a `Checkpointer` saved
             the run. (torch's planners unpickle their own values themselves.)
-        threads: number of threads of the copy; default: as many as help.
+        threads: the number of copy threads. By default, it depends on the size and the cores.
 
     Raises:
         CheckpointNotFoundError: there is no such run or step.

@@ -30,19 +30,19 @@ def training_state(
         with tierkeep.Checkpointer("/ckpt/gpt", every=50) as ckpt:
             found = ckpt.restore(state)
 
-    It has the random numbers of Python, numpy, torch and CUDA too. It stores the optimizers' state
-    by the names of their parameters (`OptimizerState`), so that another mesh, another number of
-    ranks or another division of a pipeline can restore it.
+    The keys are `model`, `optim`, `scheduler`, `loader`, and `rng` for the random number generators
+    of Python, NumPy, PyTorch and CUDA. The optimizer's state is stored by parameter name
+    (`OptimizerState`), so it can be restored with another mesh, number of ranks or pipeline split.
 
     Args:
         model: a module; if it is wrapped (DDP, `torch.compile`), the state has the inner one.
-        optimizer: one or several, of this model.
+        optimizer: one or several optimizers of this model.
         scheduler, loader: anything with `state_dict` and `load_state_dict`, as torchdata's
-            `StatefulDataLoader`, whose position comes back too.
+            `StatefulDataLoader`, whose position is restored too.
         trainable_only: leave out the parameters that are frozen now, as the base model of LoRA, for
             as long as they stay unchanged. Load them before this call, at every start: a restore
             compares their hash. If they are sharded, call this on all ranks.
-        more: anything else by name, as `scaler=`, `ema=`, or plain values.
+        more: other entries of the state, such as `scaler=`, `ema=`, or plain values.
 
     Raises:
         InvalidError: an optimizer has parameters that the model does not have.
@@ -90,8 +90,8 @@ class OptimizerState(NamedOptimizer):
     Activation checkpointing and `torch.compile` of layers do not change these names.
 
     Args:
-        model: the module whose parameters it steps.
-        optimizer: of torch, or one with its `state_dict`.
+        model: the module whose parameters the optimizer updates.
+        optimizer: a PyTorch optimizer, or one with the same `state_dict` format.
 
     Raises:
         InvalidError: the optimizer has parameters that the model does not have.

@@ -56,7 +56,7 @@ class _Refused(CheckpointException, InvalidError):
 
 
 class StorageWriter(_StorageWriter, BlockingAsyncStager):
-    """Writes a distributed checkpoint of torch to a run of tierkeep.
+    """A `torch.distributed.checkpoint` storage writer that saves to a tierkeep run.
 
         writer = tierkeep.torch.StorageWriter("/ckpt/gpt/step-100")
         dcp.save(state_dict, storage_writer=writer)         # or async_save, or no_dist=True
@@ -70,23 +70,23 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
 
     Args:
         path: `<run>/step-100` (`checkpoint-100`, `epoch_3`, `100`); the run is a directory or a
-            place in a bucket. A path without a number is the run itself, and each save is its next
-            step. So a run cannot have a name like those above.
+            bucket URL. A path without a number is the run itself, and each save is its next step.
+            So a run cannot have a name like those above.
         sync_files: False: `dcp.save` returns after the checkpoint is in RAM.
-        thread_count: number of threads of the copy; 1, torch's default, means as many as help.
+        thread_count: the number of copy threads. With 1, PyTorch's default, tierkeep chooses.
         cache_staged_state_dict: as in `FileSystemWriter`, for `async_save`.
-        overwrite: False: saving an existing step is an error. True: the run goes on from the step
-            before it, and abandons the old checkpoint and newer ones. A process cannot go back
-            behind the newest step that it has saved.
+        overwrite: if False, saving an existing step is an error. If True, the run continues from
+            the step before, and abandons the old checkpoint and all newer ones. A process cannot
+            overwrite a step older than the newest one that it has saved.
         level: the tier that a save waits for, `"ram"`, `"peer"`, `"disk"` or `"object"`; default:
             the most durable of disk and bucket that the run has.
         timeout_s: how many seconds a save waits at most.
         pin: keep this step for ever.
-        options: of the `tierkeep.Checkpointer` that it opens for the run. `fresh=True`: the first
-            save of this process abandons the existing checkpoints.
+        options: passed to `tierkeep.Checkpointer`. With `fresh=True`, the first save of this
+            process abandons the existing checkpoints.
 
     Raises:
-        InvalidError: `_extensions`, which transform files.
+        InvalidError: `_extensions` was given. File transforms are not supported.
     """
 
     def __init__(
