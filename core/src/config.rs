@@ -5,6 +5,8 @@ pub mod best;
 pub mod bucket;
 #[doc(hidden)]
 pub mod extra;
+#[doc(hidden)]
+pub mod job;
 pub(crate) mod node_disk;
 pub mod redundancy;
 

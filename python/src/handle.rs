@@ -136,8 +136,9 @@ impl Handle {
         stager: Py<PyAny>,
     ) -> PyResult<Self> {
         let (config, extra, agent) = configured(&destination, settings)?;
+        let asked = extra.clone();
         let core =
-            wait::apart(py, move || Checkpointer::find_with(config, extra, agent.as_deref()))?;
+            wait::apart(py, move || Checkpointer::find_with(config, asked, agent.as_deref()))?;
         Ok(Self {
             core: ManuallyDrop::new(core),
             extra,
@@ -153,7 +154,7 @@ impl Handle {
     /// The settings in force, as a dict.
     #[getter]
     fn settings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let settings = in_force(py, self.core.config(), self.extra)?;
+        let settings = in_force(py, self.core.config(), &self.extra)?;
         settings.set_item("attempt_id", self.core.start_id().to_string())?;
         Ok(settings)
     }

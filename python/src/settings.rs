@@ -35,7 +35,7 @@ pub(crate) fn configured(
     let mut config = Config::new(destination).raise(py)?;
     let mut extra = ExtraConfig::from_env().raise(py)?;
     let agent = configure(&mut config, &mut extra, settings)?;
-    config.check().raise(py)?;
+    config.check().and_then(|()| extra.job.check()).raise(py)?;
     Ok((config, extra, agent))
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn settings_for<'py>(
     if let Agent::At { socket, .. } = wait::apart(py, move || agent_of(&asked, wish.as_deref()))? {
         config.agent = Some(socket);
     }
-    let found = in_force(py, &config, extra)?;
+    let found = in_force(py, &config, &extra)?;
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
@@ -90,7 +90,7 @@ pub(crate) fn reader_for(
 pub(crate) fn in_force<'py>(
     py: Python<'py>,
     config: &Config,
-    extra: ExtraConfig,
+    extra: &ExtraConfig,
 ) -> PyResult<Bound<'py, PyDict>> {
     let settings = PyDict::new(py);
     settings.set_item("destination", config.destination.as_os_str())?;
@@ -111,6 +111,7 @@ pub(crate) fn in_force<'py>(
     settings.set_item("replicas", config.replicas)?;
     settings.set_item("redundancy", config.redundancy.to_string())?;
     settings.set_item("disk_replicas", extra.disk_replicas)?;
+    settings.set_item("job", extra.job.given.as_ref().or(extra.job.derived.as_ref()))?;
     if let Some(bucket) = &config.bucket {
         settings.set_item("object", &bucket.url)?;
         settings.set_item("object_every", bucket.every)?;
@@ -171,6 +172,8 @@ fn configure(
             "replicas" => config.replicas = Some(value.extract()?),
             "redundancy" => config.redundancy = value.extract::<String>()?.parse().raise(py)?,
             "disk_replicas" => extra.disk_replicas = Some(value.extract()?),
+            "job" => extra.job.given = Some(value.extract()?),
+            "derived_job" => extra.job.derived = Some(value.extract()?),
             "never_skips" => config.never_skips = value.extract()?,
             "peer_wait_s" => config.peer_wait = seconds()?,
             "object" => bucket.url = Some(value.extract()?),

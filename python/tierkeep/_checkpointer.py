@@ -94,9 +94,9 @@ class Checkpointer(Resuming):
             what each rank has alone, as BatchNorm's running statistics and random number states
             (the first match counts). Each rank always stores its own plain values. Only for tensors
             in host memory.
+        job: a name that the job keeps over restarts; the run of another job is not resumed.
         attempt_id: 32 hex digits that name this start of the job (an "attempt"): new at each start,
-            the same on all ranks. Default: broadcast once over an initialised process group, else
-            found on the host.
+            the same on all ranks. Default: sent over the process group, else found on the host.
         agent: the socket of the node's agent, which then owns the RAM tier and carries on after
             this process ended; False: use no agent. Default: the agent that listens on this node;
             if none does, this process does the work itself. tierkeep chooses once: if the agent
@@ -122,8 +122,7 @@ class Checkpointer(Resuming):
         object_every: steps divisible by this number go on to the bucket, one at a time: a slow
             bucket gets fewer checkpoints, each of them complete. Default: `disk_every`.
         object_every_minutes: of these steps, at most one in this many minutes. Default: no limit.
-        object_keep_last, object_keep_every: the same for the bucket as for the disk; default: 3,
-            none.
+        object_keep_last, object_keep_every: for the bucket, as for the disk; default: 3, none.
         object_keep_hours: the first checkpoint of each period of this many hours stays there too.
         object_bytes_per_second_max: limit for what this rank sends to the bucket.
         object_compress: compress floats on their way to the bucket, where that saves space.
@@ -169,6 +168,7 @@ class Checkpointer(Resuming):
         world_size: int | None = None,
         ranks: Iterable[int] | None = None,
         replicated: Replicated | None = None,
+        job: str | None = None,
         attempt_id: str | None = None,
         agent: _agent.Wish = None,
         ram_dir: str | os.PathLike[str] | None = None,
@@ -229,6 +229,7 @@ class Checkpointer(Resuming):
             "world_size": found.world_size,
             "savers": savers,
             "replicated": _replicas.rules(replicated, savers),
+            "job": job,
             "attempt_id": attempt_id or _ranks.shared_attempt_id(found),
             "agent": _agent.wish(agent, ram_dir, ram_bytes_max),
             "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),

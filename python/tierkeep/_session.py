@@ -29,6 +29,7 @@ from typing import Any
 from tierkeep._address import is_url
 from tierkeep._cuda import Stager
 from tierkeep._events import Callback, Teller
+from tierkeep._job_name import derived
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
 from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
@@ -48,6 +49,7 @@ class Session:
             # Choose the id of this start now, so that others can ask for it
             # before the rank is taken.
             settings = {**settings, "start_id": uuid.uuid4().hex}
+        settings = {**settings, "derived_job": derived(os.environ)}
         self._given, self._allow_pickle = settings, allow_pickle
         self._expected = settings_for(path, settings)
         # The script may change its working directory before the first use of `handle`.

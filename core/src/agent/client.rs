@@ -253,16 +253,21 @@ impl AgentSession {
         let clock: SharedClock = Arc::new(SystemClock);
         let start = config.attempt_id.or(config.start).map_or_else(Id::random, Ok)?;
         let nonce = Id::random()?;
-        let open = convert::with_extra(convert::open(&config, start, nonce), extra);
-        let dial =
-            AgentConnection::new(socket.clone(), open, config.token_file.clone(), clock.clone());
+        let open = convert::with_extra(convert::open(&config, start, nonce), &extra);
+        let dial = AgentConnection::new(
+            socket.clone(),
+            (open, extra.job.clone()),
+            config.token_file.clone(),
+            clock.clone(),
+        );
         // The agent's pod may be replaced at this moment, which can include pulling an image.
         let token = config.token_file.as_ref().filter(|file| file.exists());
         let for_pod = token.map_or(Duration::ZERO, |_| config.attempt_wait);
         let wait = config.lock_wait.max(for_pod);
         let (stream, opened) = match (dial.first(wait), extra.disk_replicas) {
             (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
-                return Self::open(config, ExtraConfig::default(), socket); // That agent makes none anyway.
+                // That agent makes none anyway.
+                return Self::open(config, ExtraConfig { disk_replicas: None, ..extra }, socket);
             }
             (Err(e), Some(true)) if convert::is_extra_refused(&e) => {
                 return Err(Error::invalid(

@@ -18,12 +18,14 @@
 
 mod copied;
 mod load;
+mod start_info;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::start_info::StartInfo;
 pub use self::summary::Summary;
 use self::summary::{Outline, prune};
 use crate::{
@@ -150,6 +152,7 @@ pub struct Attempts {
     records: Vec<AttemptRecord>,
     /// Every attempt that has a record or is in a summary, by its number.
     outlines: BTreeMap<u32, Outline>,
+    starts: BTreeMap<AttemptRef, StartInfo>,
     joined: Vec<u32>,
     /// Records that have no good copy in any tier, with the reason.
     damaged: Vec<(u32, String)>,
@@ -383,19 +386,22 @@ pub fn create(tiers: &[&dyn Tier], mut draft: AttemptRecord) -> Result<AttemptRe
 
 /// Creates `draft` under the number that it already has. Returns false if that number is taken.
 pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<bool> {
+    store_once(tiers, draft, &draft.encode()?)
+}
+
+fn store_once(tiers: &[&dyn Tier], draft: &AttemptRecord, bytes: &[u8]) -> Result<bool> {
     let Some((first, copies)) = tiers.split_first() else {
         return Err(Error::Bug("no tier for attempt records".into()));
     };
-    let bytes = draft.encode()?;
     let name = attempt_file(draft.attempt.number);
-    if !create_same(*first, &name, &bytes)? {
+    if !create_same(*first, &name, bytes)? {
         return Ok(false);
     }
     // Copies protect against damage only, so a copy that fails does not stop the run.
     let name_again = copy_file(draft.attempt.number);
     let again = copies.iter().flat_map(|t| [(*t, &name), (*t, &name_again)]);
     for (tier, name) in std::iter::once((*first, &name_again)).chain(again) {
-        if let Err(e) = tier.create(name, &bytes) {
+        if let Err(e) = tier.create(name, bytes) {
             tracing::warn!(
                 "{}: could not write a second copy of {name}: {}",
                 tier.address(),

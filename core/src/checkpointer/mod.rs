@@ -36,7 +36,7 @@ use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::AttemptRecord,
     checkpointer::device::Bring,
-    config::{Config, extra::ExtraConfig},
+    config::{Config, extra::ExtraConfig, job::JobNames},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -174,8 +174,9 @@ impl Checkpointer {
     /// As [`open`](Self::open).
     #[doc(hidden)]
     pub fn open_with(config: Config, extra: ExtraConfig) -> Result<Self> {
+        extra.job.check()?;
         let Some(socket) = config.agent.clone() else {
-            return Self::open_wrapped(config, &|tier| tier);
+            return Self::open_local(config, extra.job, &|tier| tier);
         };
         let run = crate::config::real(&config.destination);
         let hosted = HandleKey::Agent(socket.clone(), run, config.rank);
@@ -237,8 +238,17 @@ impl Checkpointer {
         config: Config,
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
     ) -> Result<Self> {
+        Self::open_local(config, JobNames::default(), wrap)
+    }
+
+    fn open_local(
+        config: Config,
+        job: JobNames,
+        wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
+    ) -> Result<Self> {
         let by_lock = |lock| HandleKey::Lock(lock).take_over();
-        let session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
+        let mut session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
+        session.storage.job = job;
         let hosted = HandleKey::Lock(session.id());
         Ok(Self::of(Arc::new(Arc::new(session)), hosted))
     }

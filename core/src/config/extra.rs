@@ -1,18 +1,21 @@
 //! Settings that came after [`Config`](super::Config) was released, which cannot get new fields.
 
 use crate::{
+    config::job::JobNames,
     error::{Error, Result},
     util::env::word,
 };
 
 /// Further settings of one rank's handle on a run.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExtraConfig {
     /// Whether another node's disk gets a copy of each shard that goes to disk. `None`: if the run has
     /// replicas and no bucket, and that disk has room. `TIERKEEP_DISK_REPLICAS`.
     pub disk_replicas: Option<bool>,
+    /// The names of the job. Only those of the leader count.
+    pub job: JobNames,
 }
 
 impl ExtraConfig {
@@ -32,6 +35,7 @@ impl ExtraConfig {
                 )));
             }
         };
-        Ok(Self { disk_replicas })
+        let job = JobNames { given: word("TIERKEEP_JOB"), derived: None };
+        Ok(Self { disk_replicas, job })
     }
 }

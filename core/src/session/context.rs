@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     cluster::Peers,
-    config::Config,
+    config::{Config, job::JobNames},
     error::{Error, Result},
     ids::Id,
     persist::disk_replicas::DiskReplicaTarget,
@@ -90,6 +90,7 @@ pub(crate) struct RankStorage {
     pub(crate) fetched_into: Mutex<Option<PathBuf>>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
+    pub(crate) job: JobNames,
     pub(crate) disk_replicas: Option<DiskReplicaTarget>,
 }
 

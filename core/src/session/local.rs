@@ -42,7 +42,7 @@ use crate::{
         Peers,
         decisions::{Decisions, remote::RemoteDecisions},
     },
-    config::Config,
+    config::{Config, job::JobNames},
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
@@ -180,6 +180,7 @@ impl LocalSession {
             pool,
             fetched_into: Mutex::default(),
             peers,
+            job: JobNames::default(),
             disk_replicas: None,
         };
         let start_lock = match storage.config.leads().then(|| storage.start_lock()) {

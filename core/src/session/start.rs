@@ -23,6 +23,7 @@ mod evidence;
 pub(crate) mod fetch;
 mod follower;
 mod histories;
+mod identity;
 mod leader;
 pub(crate) mod locate;
 mod other_job;

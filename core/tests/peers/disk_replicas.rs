@@ -36,7 +36,7 @@ fn open(world: &World, nodes: &[&str], setting: Option<bool>, change: impl Fn(&m
         let mut config = world.config(node, rank, u32::try_from(nodes.len()).unwrap(), 1);
         config.attempt_id = Some(start);
         change(&mut config);
-        ((*node).to_owned(), Checkpointer::open_with(config, extra).unwrap())
+        ((*node).to_owned(), Checkpointer::open_with(config, extra.clone()).unwrap())
     };
     Job { ckpts: (0..).zip(nodes).map(open).collect() }
 }

@@ -15,6 +15,7 @@ mod full;
 mod parity;
 mod priority;
 mod heal;
+mod identity;
 mod next_start;
 mod off_schedule;
 mod older;

@@ -12,7 +12,7 @@ use std::{
     collections::HashMap,
     io,
     os::{
-        fd::{AsFd, BorrowedFd, OwnedFd},
+        fd::{AsFd, OwnedFd},
         unix::net::UnixStream,
     },
     path::PathBuf,
@@ -25,13 +25,15 @@ use std::{
 
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tierkeep_proto::trainer::{
-    Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer, request::Call,
+    Greeting, GreetingReply, Hello, Interrupt, Open, Opened, Reply, Request, reply::Answer,
+    request::Call,
 };
 
 use super::NO_AGENT_ON_KUBERNETES;
 use crate::{
     agent::protocol::{PROTOCOLS, convert, program, receive, send},
     cluster::convert::FRAME_BYTES_MAX,
+    config::job::JobNames,
     error::{Error, Result},
     ids::Id,
     session::Asked,
@@ -66,6 +68,7 @@ struct State {
 pub(super) struct AgentConnection {
     path: PathBuf,
     open: Open,
+    job: JobNames,
     /// The file with the token that identifies this process to an agent with tenants.
     token: Option<PathBuf>,
     clock: SharedClock,
@@ -88,13 +91,14 @@ pub(super) fn unexpected_answer(question: &str) -> Error {
 impl AgentConnection {
     pub(super) fn new(
         path: PathBuf,
-        open: Open,
+        (open, job): (Open, JobNames),
         token: Option<PathBuf>,
         clock: SharedClock,
     ) -> Arc<Self> {
         Arc::new(Self {
             path,
             open,
+            job,
             token,
             clock,
             state: Mutex::default(),
@@ -168,19 +172,31 @@ impl AgentConnection {
         limits.map_err(away)?;
         let (oldest, newest) = PROTOCOLS;
         let process = own_name()?;
-        let hello = Call::Hello(Hello { oldest, newest, program: program(), token, process });
+        let hello = Some(Hello { oldest, newest, program: program(), token, process });
+        let JobNames { given: given_job, derived: derived_job } = self.job.clone();
         let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).ok(); // A filter of system calls may refuse it.
         let beside: Vec<_> = pidfd.iter().map(AsFd::as_fd).collect();
-        match exchange(&socket, 1, hello, &beside).map_err(away)? {
-            Answer::Welcome(_) => {}
-            Answer::Failure(failure) => return Err(convert::error(failure)),
-            _ => return Err(unexpected_answer("Hello")),
+        send(&socket, &Greeting { id: 1, hello, given_job, derived_job }, &beside).map_err(away)?;
+        let reply = receive::<GreetingReply>(&socket, FRAME_BYTES_MAX).map_err(away)?;
+        match reply.ok_or_else(|| away(io::ErrorKind::UnexpectedEof.into()))?.0 {
+            GreetingReply { failure: Some(failure), .. } => return Err(convert::error(failure)),
+            GreetingReply { welcome: None, .. } => return Err(unexpected_answer("Hello")),
+            // A job that is running does not end because an older agent has taken over.
+            GreetingReply { checks_job: false, .. }
+                if self.job.given.is_some() && open.back.is_none() =>
+            {
+                return Err(Error::invalid(
+                    "job: this node's agent is too old to check the name of a job: upgrade the agent, \
+                     or remove job= and TIERKEEP_JOB",
+                ));
+            }
+            _ => {}
         }
         // The agent may wait twice: for a trainer that is still dying, and then for a process that has
         // the rank without an agent.
         let wait = Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + MESSAGE_WAIT;
         socket.set_read_timeout(Some(wait)).map_err(away)?;
-        match exchange(&socket, 2, Call::Open(open.clone()), &[]).map_err(away)? {
+        match exchange(&socket, 2, Call::Open(open.clone())).map_err(away)? {
             Answer::Opened(opened) => {
                 socket.set_read_timeout(None).map_err(away)?;
                 Ok((socket, opened))
@@ -429,13 +445,8 @@ fn answer((answer, fds): Came) -> Result<Came> {
 }
 
 /// Sends one request and waits for its answer, on a socket that nobody else uses yet.
-fn exchange(
-    socket: &UnixStream,
-    id: u64,
-    call: Call,
-    beside: &[BorrowedFd<'_>],
-) -> io::Result<Answer> {
-    send(socket, &Request { id, call: Some(call) }, beside)?;
+fn exchange(socket: &UnixStream, id: u64, call: Call) -> io::Result<Answer> {
+    send(socket, &Request { id, call: Some(call) }, &[])?;
     loop {
         let Some((reply, _)) = receive::<Reply>(socket, FRAME_BYTES_MAX)? else {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -511,7 +522,8 @@ mod tests {
     #[test]
     fn a_long_request_waits_shorter_for_an_agent_that_is_gone() {
         let clock = Arc::new(Fast::default());
-        let dial = AgentConnection::new("none.sock".into(), Open::default(), None, clock.clone());
+        let dial =
+            AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());
         let hour = Duration::from_secs(3600);
         let call = Call::Restored(tierkeep_proto::trainer::Restored {});
         let failed = dial.ask_long(call, hour, Duration::from_secs(20)).unwrap_err();

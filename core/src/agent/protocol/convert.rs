@@ -86,7 +86,7 @@ pub(crate) fn open(config: &Config, start: Id, nonce: Id) -> wire::Open {
 const DISK_REPLICAS: &str = ";disk_replicas=";
 
 /// Adds the settings that `open` has no fields for. An agent that does not know them refuses the message.
-pub(crate) fn with_extra(mut open: wire::Open, extra: ExtraConfig) -> wire::Open {
+pub(crate) fn with_extra(mut open: wire::Open, extra: &ExtraConfig) -> wire::Open {
     if let Some((text, is_on)) = open.redundancy.as_mut().zip(extra.disk_replicas) {
         text.extend([DISK_REPLICAS, if is_on { "on" } else { "off" }]);
     }
@@ -96,7 +96,7 @@ pub(crate) fn with_extra(mut open: wire::Open, extra: ExtraConfig) -> wire::Open
 /// The settings that [`with_extra`] has added.
 pub(crate) fn extra(open: &wire::Open) -> ExtraConfig {
     let setting = open.redundancy.as_ref().and_then(|text| text.split_once(DISK_REPLICAS));
-    ExtraConfig { disk_replicas: setting.map(|(_, value)| value == "on") }
+    ExtraConfig { disk_replicas: setting.map(|(_, value)| value == "on"), ..Default::default() }
 }
 
 /// Whether an agent has refused a message because of [`with_extra`].

@@ -15,7 +15,9 @@ use std::{
     time::Duration,
 };
 
-use tierkeep_proto::trainer::{Reply, Request, Welcome, reply::Answer, request::Call};
+use tierkeep_proto::trainer::{
+    Greeting, GreetingReply, Reply, Request, Welcome, reply::Answer, request::Call,
+};
 
 use super::{
     AgentServer,
@@ -27,6 +29,7 @@ use super::{
 use crate::{
     agent::protocol::{GREETING_BYTES_MAX, PROTOCOLS, convert, program, receive, send},
     cluster::convert::FRAME_BYTES_MAX,
+    config::job::JobNames,
     error::{Context, Error, Result},
     util::{clock::Deadline, notify::locked},
 };
@@ -48,6 +51,8 @@ pub(super) struct Connection {
     pub(super) peer: Arc<Peer>,
     /// The tenant that the process belongs to, if the agent serves tenants.
     pub(super) tenant: OnceLock<Tenant>,
+    /// The names of the job, from the greeting.
+    pub(super) job: OnceLock<JobNames>,
     pub(super) socket: UnixStream,
     writing: Mutex<()>,
     hosted: Mutex<Option<Arc<HostedRank>>>,
@@ -74,6 +79,7 @@ impl Connection {
             id,
             peer: Arc::new(peer),
             tenant: OnceLock::new(),
+            job: OnceLock::new(),
             socket,
             writing: Mutex::default(),
             hosted: Mutex::default(),
@@ -119,18 +125,20 @@ impl Connection {
 
     /// Returns false if the process disconnected, was refused, or speaks another protocol.
     fn greet(&self) -> io::Result<bool> {
-        let Some((request, fds)) = receive::<Request>(&self.socket, GREETING_BYTES_MAX)? else {
+        let Some((request, fds)) = receive::<Greeting>(&self.socket, GREETING_BYTES_MAX)? else {
             return Ok(false);
         };
         let refused = |error: &Error| {
             self.answer(request.id, Answer::Failure(convert::failure(error)), &[]);
             Ok(false)
         };
-        let Some(Call::Hello(hello)) = request.call else {
+        let Some(hello) = request.hello else {
             return refused(&Error::invalid("a trainer greets first"));
         };
         self.peer.learn(&hello.process, fds);
-        if let Err(e) = self.know(&hello.token) {
+        let job = JobNames { given: request.given_job, derived: request.derived_job };
+        if let Err(e) = self.know(&hello.token).and_then(|()| self.job.get_or_init(|| job).check())
+        {
             return refused(&e);
         }
         let (oldest, newest) = PROTOCOLS;
@@ -145,8 +153,9 @@ impl Connection {
                 program(),
             )));
         }
-        let welcome = Welcome { protocol, program: program() };
-        Ok(self.answer(request.id, Answer::Welcome(welcome), &[]))
+        let welcome = Some(Welcome { protocol, program: program() });
+        let reply = GreetingReply { id: request.id, failure: None, welcome, checks_job: true };
+        Ok(send(&self.socket, &reply, &[]).is_ok())
     }
 
     /// Finds out which user or tenant the process belongs to.

@@ -226,8 +226,9 @@ impl Connection {
                     // (`AgentServer::retire_or_recover`).
                     old.end(CloseMode::HandOver);
                 }
-                let session =
+                let mut session =
                     host.session((config, convert::extra(open)), &self.peer.who, start, nonce)?;
+                session.storage.job = self.job.get().cloned().unwrap_or_default();
                 let hosted = Arc::new(HostedRank::new(session, open, self.id, self.peer.clone()));
                 if let Some(back) = open.back.as_ref().filter(|back| !back.record.is_empty()) {
                     // This trainer may be of an old start, whose leader is gone, and the next one waits.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{AttemptRecord, Attempts, Outline, copied, joined_number, number_of, read};
+use super::{AttemptRecord, Attempts, Outline, StartInfo, copied, joined_number, number_of, read};
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
@@ -80,7 +80,10 @@ impl Attempts {
             for (number, found) in batch.into_iter().rev() {
                 match found {
                     _ if all.is_pruned(number) => {}
-                    Ok((record, _)) => all.add(record),
+                    Ok((record, bytes)) => {
+                        all.starts.extend(StartInfo::of(&bytes).map(|info| (record.attempt, info)));
+                        all.add(record);
+                    }
                     Err(_) if all.outlines.contains_key(&number) => {}
                     Err(Error::Damaged { file, why }) => {
                         all.damaged.push((number, format!("{file} is damaged: {why}")));

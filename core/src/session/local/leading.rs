@@ -108,7 +108,11 @@ impl LocalSession {
     pub(super) fn announce(&self, record: &AttemptRecord) -> Result<()> {
         let peers = self.storage.peers.clone().filter(|_| self.storage.config.leads());
         let Some(peers) = peers else { return Ok(()) };
-        let bytes = convert::record_bytes(record)?;
+        let own = [&*self.storage.ram, &*self.storage.disk];
+        let mut stored =
+            own.into_iter().filter_map(|tier| attempt::read(&[tier], record.attempt.number).ok());
+        let bytes = stored.find(|(stored, _)| stored == record).map(|(_, bytes)| bytes);
+        let bytes = bytes.map_or_else(|| convert::record_bytes(record), Ok)?;
         let lead = Ask::Lead(wire::Lead { record: bytes.clone(), relay: None });
         let led =
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };

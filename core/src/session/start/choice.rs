@@ -14,6 +14,7 @@ use super::{
     doubt::{Doubt, Situation},
     evidence::Evidence,
     histories::Conflict,
+    identity::{self, Identity},
     rescue,
     waiting::Waiting,
 };
@@ -45,6 +46,7 @@ pub(super) struct Choice {
     pub(super) is_deleted: bool,
     /// `accept_older` has let the start leave a checkpoint behind that may be complete.
     pub(super) goes_back: bool,
+    pub(super) identity: Identity,
 }
 
 /// What one round has found.
@@ -125,7 +127,8 @@ pub(super) fn choose<'a>(
         };
         choice.decided.passed_over.splice(0..0, skipped);
         choice.numbers_used = choice.numbers_used.max(highest_set_aside);
-        return Ok((around, Choice { is_deleted, ..choice }));
+        let identity = identity::check(&around, how, &choice.attempts, choice.decided.parent)?;
+        return Ok((around, Choice { is_deleted, identity, ..choice }));
     }
 }
 
@@ -201,9 +204,17 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let absent_run = pointer.map(|pointer| pointer.run_id);
     let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
     decided.has_history |= pointer.is_some();
-    let (is_deleted, goes_back) = (false, false);
-    let choice =
-        Choice { attempts, decided, wholes, absent_run, numbers_used, is_deleted, goes_back };
+    let (is_deleted, goes_back, identity) = Default::default();
+    let choice = Choice {
+        attempts,
+        decided,
+        wholes,
+        absent_run,
+        numbers_used,
+        is_deleted,
+        goes_back,
+        identity,
+    };
     Ok(Round::Chosen(choice.into(), doubt))
 }
 

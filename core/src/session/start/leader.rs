@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
         nodes::marked_on_peers,
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
@@ -62,8 +62,16 @@ pub(super) fn record_decision(
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
     let (around, choice) = choose(storage, how, decision)?;
-    let Choice { attempts, decided, mut wholes, absent_run, numbers_used, is_deleted, goes_back } =
-        choice;
+    let Choice {
+        attempts,
+        decided,
+        mut wholes,
+        absent_run,
+        numbers_used,
+        is_deleted,
+        goes_back,
+        identity,
+    } = choice;
     let how = &how.fresh_if(is_deleted);
     if is_deleted && decided.parent.is_some() {
         let path = storage.config.destination.display();
@@ -141,19 +149,27 @@ pub(super) fn record_decision(
     storage.check_closed()?;
     let may_stay_in_ram =
         storage.peers.is_some() && around.bucket.is_none() && !storage.config.is_bucket_only();
+    let info = StartInfo { job: identity.job };
     let record = match (draft.rollback || goes_back) && may_stay_in_ram {
-        true => create_on_disk(storage, draft)?,
-        false => attempt::create(&around.deciding(), draft)?,
+        true => create_on_disk(storage, &info, draft)?,
+        false => info.create(&around.deciding(), draft)?,
     };
+    if let Some(text) = identity.warning {
+        storage.observer.warn("other_job", record.parent.map(|parent| parent.step), text);
+    }
     Ok((record, seen))
 }
 
 /// Creates a record on this node's disk. If the disk refuses it, RAM does not get it either.
-fn create_on_disk(storage: &RankStorage, draft: AttemptRecord) -> Result<AttemptRecord> {
+fn create_on_disk(
+    storage: &RankStorage,
+    info: &StartInfo,
+    draft: AttemptRecord,
+) -> Result<AttemptRecord> {
     let config = &storage.config;
     let disk = RetryTier::new(DiskTier::reader(&config.home()), storage.clock.clone());
     let disk = FallbackTier::new(disk, &config.ram_dir()).into_disk();
-    disk.and_then(|disk| attempt::create(&[&disk, &*storage.ram], draft)).map_err(|e| {
+    disk.and_then(|disk| info.create(&[&disk, &*storage.ram], draft)).map_err(|e| {
         if !is_broken(&e) {
             return e;
         }

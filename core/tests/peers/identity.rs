@@ -1,0 +1,134 @@
+//! A job starts after another job with the same path has ended.
+
+use std::{sync::Arc, time::Duration};
+
+use tierkeep::{
+    Error, StartOptions, checkpointer::Checkpointer, config::extra::ExtraConfig, ids::Step,
+    persist::save::Level,
+};
+
+use crate::{
+    common::time::simulated_time,
+    peers::{
+        late::{ALL, cut_power},
+        world::{Job, World},
+    },
+};
+
+/// A job of one rank. A name with a colon is that of a scheduler, and an empty one is none.
+fn open(world: &World, node: &str, name: &str) -> Job {
+    let mut extra = ExtraConfig::default();
+    match name {
+        "" => {}
+        _ if name.contains(':') => extra.job.derived = Some(name.into()),
+        _ => extra.job.given = Some(name.into()),
+    }
+    let ckpt = Checkpointer::open_with(world.config(node, 0, 1, 1), extra).unwrap();
+    Job { ckpts: vec![(node.into(), ckpt)] }
+}
+
+fn begin(job: &Job, how: &StartOptions) -> Result<Option<u64>, Error> {
+    Ok(job.ckpts[0].1.begin(how)?.map(|found| found.step().0))
+}
+
+fn trained(name: &str) -> Arc<World> {
+    let world = World::new(&ALL);
+    let job = open(&world, "a", name);
+    assert_eq!(job.resume(), 0);
+    job.train([2], Level::Disk);
+    world
+}
+
+#[track_caller]
+fn assert_refused(world: &World, node: &str, name: &str, parts: &[&str]) {
+    let error = begin(&open(world, node, name), &StartOptions::default()).unwrap_err().chain();
+    assert!(parts.iter().all(|part| error.contains(part)), "on {node}: {error}");
+}
+
+/// The texts of a job's events of one kind.
+pub(super) fn logged(ckpt: &Checkpointer, kind: &str) -> Vec<String> {
+    std::thread::sleep(Duration::from_secs(1));
+    let events = std::iter::from_fn(|| ckpt.observer().next(Duration::ZERO).ok()?);
+    events.filter(|event| event.kind == kind).map(|event| event.text).collect()
+}
+
+#[test]
+fn another_job_is_refused_on_all_other_nodes_and_a_restart_is_not() {
+    let Some(_time) = simulated_time() else { return };
+    let world = trained("slurm:one");
+    for _ in 0..2 {
+        // One of these nodes has the replicas.
+        for node in ["b", "c", "spare"] {
+            let parts = ["job \"slurm:one\" (step 2 on a", "job \"slurm:two\"", "fresh=True"];
+            assert_refused(&world, node, "slurm:two", &parts);
+        }
+        cut_power(&world);
+    }
+    assert_refused(&world, "c", "", &["job=\"slurm:one\"", "a job without a name"]);
+    assert_eq!(open(&world, "c", "slurm:one").resume(), 2);
+}
+
+#[test]
+fn a_restart_under_another_name_on_its_own_node_keeps_the_name_of_the_run() {
+    let Some(_time) = simulated_time() else { return };
+    let world = trained("slurm:one");
+    for (name, step) in [("", 2), ("slurm:bash", 3)] {
+        let job = open(&world, "a", name);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Disk);
+    }
+    assert_refused(&world, "c", "slurm:two", &["step 4"]);
+    assert_eq!(open(&world, "c", "slurm:one").resume(), 4);
+}
+
+#[test]
+fn given_names_must_be_equal_on_any_node() {
+    let Some(_time) = simulated_time() else { return };
+    let world = trained("one");
+    assert_refused(&world, "a", "two", &["job \"one\"", "job \"two\""]);
+    let job = open(&world, "c", "one");
+    assert_eq!(job.resume(), 2);
+    assert_eq!(logged(&job.ckpts[0].1, "other_job"), [""; 0]);
+}
+
+#[test]
+fn a_run_in_a_bucket_resumes_under_any_derived_name() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
+    for (node, name, step) in [("a", "slurm:one", 0), ("c", "slurm:two", 1)] {
+        let job = open(&world, node, name);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Disk);
+    }
+}
+
+#[test]
+fn a_run_without_a_name_resumes_on_other_nodes_with_a_warning() {
+    let Some(_time) = simulated_time() else { return };
+    let world = trained("");
+    for (node, name, count) in [("a", "", 0), ("c", "slurm:one", 1)] {
+        let job = open(&world, node, name);
+        assert_eq!(job.resume(), 2);
+        let lines = logged(&job.ckpts[0].1, "other_job");
+        assert_eq!(lines.len(), count, "{lines:?}");
+        assert!(lines.iter().all(|line| line.contains("resumes from step 2 on a")), "{lines:?}");
+    }
+}
+
+#[test]
+fn a_job_whose_path_another_job_has_taken_gets_an_error_and_then_its_own_step() {
+    let Some(_time) = simulated_time() else { return };
+    for (other, steps) in [("slurm:two", &[5][..]), ("", &[5]), ("slurm:two", &[])] {
+        let world = trained("slurm:one");
+        let job = open(&world, "c", other);
+        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        assert_eq!(begin(&job, &fresh).unwrap(), None);
+        job.train(steps.iter().copied(), Level::Disk);
+        drop(job);
+        assert_refused(&world, "a", "slurm:one", &["attempt=1, rollback=True"]);
+        let mut how = StartOptions { rollback: true, ..StartOptions::default() };
+        (how.wish.step, how.wish.attempt) = (Some(Step(2)), Some(1));
+        assert_eq!(begin(&open(&world, "a", "slurm:one"), &how).unwrap(), Some(2));
+    }
+}
