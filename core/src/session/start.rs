@@ -28,6 +28,7 @@ mod leader;
 pub(crate) mod locate;
 mod other_job;
 pub(crate) mod other_ranks;
+mod overtaken;
 mod rescue;
 mod waiting;
 

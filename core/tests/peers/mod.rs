@@ -4,6 +4,7 @@ mod again;
 mod backlog;
 mod broken_disk;
 mod bucket;
+mod cut_off;
 mod deleted;
 mod disk_replicas;
 mod eviction;

@@ -478,7 +478,7 @@ impl PeerService {
         let ram = MemoryTier::open(&ram_dir, budget)?;
         for bytes in &records.records {
             let record = convert::record_of(bytes)?;
-            self.check_same_run(site, &record)?;
+            self.check_same_run(site, &record, bytes)?;
             attempt::keep(&ram, &record, bytes)?;
         }
         for number in &records.joined {

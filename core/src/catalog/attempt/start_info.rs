@@ -24,9 +24,23 @@ use crate::{
 pub(crate) struct StartInfo {
     #[serde(skip_serializing_if = "JobNames::is_empty")]
     pub(crate) job: JobNames,
+    /// With other nodes: the newest attempts that the leader knew.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) knew: Vec<AttemptRef>,
+    /// With other nodes: the leader took the parent for the newest checkpoint, and gave up no other one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) took_newest: bool,
 }
 
 impl StartInfo {
+    /// How many attempts [`knew`](Self::knew) has at most.
+    pub(crate) const KNEW_MAX: usize = 16;
+
+    /// Whether the leader knew another attempt under the number of `attempt`, and so did not know this one.
+    pub(crate) fn has_missed(&self, attempt: &AttemptRef) -> bool {
+        self.knew.iter().any(|known| known.number == attempt.number && known != attempt)
+    }
+
     /// The member of a record that was checked already.
     pub(crate) fn of(bytes: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]

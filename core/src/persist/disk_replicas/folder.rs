@@ -8,7 +8,7 @@
 //!   run's retention rules say so, or `gc` has deleted it on a peer.
 //! - On a node with saving ranks, their disk lane applies the rules. Other nodes keep what such a peer keeps,
 //!   and everything while no such peer answers: the newer steps may be lost.
-//! - A folder with the records of another run is not changed.
+//! - A folder with the records of another run, or checkpoints of another history, is not changed.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ use std::{
 use super::{message::Summary, run_list::RunList};
 use crate::{
     catalog::{
-        attempt::{self, Attempts},
+        attempt::{self, Attempts, StartInfo},
         commit::{TierListing, mark_non_finite, mark_whole},
         disk_replicas::{self, DISK_REPLICAS, RECORD, ReplicaRecord},
         nodes::ROSTER,
@@ -253,7 +253,18 @@ impl Folder {
         }
         let known: BTreeSet<u32> = attempts.newest_first().map(|attempt| attempt.number).collect();
         let missing = theirs.records.difference(&known).copied().map(attempt_file);
-        for (_, bytes) in fetch(peers, node, missing.collect())? {
+        let records = fetch(peers, node, missing.collect())?;
+        // Such a record would stop the job that saves here, and abandon its checkpoints.
+        for info in records.iter().filter_map(|(_, bytes)| StartInfo::of(bytes)) {
+            for missed in attempts.newest_first().filter(|attempt| info.has_missed(attempt)) {
+                if survey(&[&self.disk])?.iter().any(|found| found.key.attempt.is(&missed)) {
+                    let path = self.root.display();
+                    let why = format!("{path} has another history on {node}, without {missed}");
+                    return Err(Error::Fenced { why });
+                }
+            }
+        }
+        for (_, bytes) in records {
             attempt::keep(&self.disk, &convert::record_of(&bytes)?, &bytes)?;
         }
         let has_record = |number: u32| {

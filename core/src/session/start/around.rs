@@ -10,11 +10,13 @@ use super::other_job::take_inventory;
 use crate::{
     catalog::{
         attempt::Attempts,
+        commit::TierListing,
         nodes::Roster,
         resume_point::{ResumeRequest, answering},
     },
     cluster::inventory::{Inventory, PeersTier},
     error::Result,
+    format::paths::CheckpointKey,
     session::context::RankStorage,
     tier::Tier,
 };
@@ -147,6 +149,19 @@ impl<'a> Around<'a> {
     /// decides for all clusters that write to it.
     pub(super) fn deciding(&self) -> Vec<&dyn Tier> {
         self.bucket.into_iter().chain(self.own()).collect()
+    }
+
+    /// For messages: " on" and the nodes that have shards of `key`, if any are known.
+    pub(super) fn place_of(&self, key: &CheckpointKey) -> String {
+        let Some((peers, inventory)) = self.storage.peers.as_ref().zip(self.inventory.as_ref())
+        else {
+            return String::new();
+        };
+        let has_shards = |tier| TierListing::of(tier, key).is_ok_and(|at| !at.manifests.is_empty());
+        let me = self.own().into_iter().any(has_shards).then(|| peers.network.me());
+        let others = inventory.places(key).into_values().flatten().map(|(node, _)| node);
+        let nodes: BTreeSet<String> = others.chain(me).collect();
+        if nodes.is_empty() { String::new() } else { format!(" on {}", names(&nodes)) }
     }
 
     pub(super) fn attempts(&self, wish: &ResumeRequest) -> Result<Attempts> {

@@ -15,7 +15,7 @@ use super::{
     evidence::Evidence,
     histories::Conflict,
     identity::{self, Identity},
-    rescue,
+    overtaken, rescue,
     waiting::Waiting,
 };
 use crate::{
@@ -46,7 +46,11 @@ pub(super) struct Choice {
     pub(super) is_deleted: bool,
     /// `accept_older` has let the start leave a checkpoint behind that may be complete.
     pub(super) goes_back: bool,
+    /// The start wants the newest checkpoint, and has skipped none.
+    pub(super) takes_newest: bool,
     pub(super) identity: Identity,
+    /// Why the start fails, unless it waits for more nodes.
+    refusal: Option<Error>,
 }
 
 /// What one round has found.
@@ -128,6 +132,7 @@ pub(super) fn choose<'a>(
         choice.decided.passed_over.splice(0..0, skipped);
         choice.numbers_used = choice.numbers_used.max(highest_set_aside);
         let identity = identity::check(&around, how, &choice.attempts, choice.decided.parent)?;
+        choice.refusal.take().map_or(Ok(()), Err)?;
         return Ok((around, Choice { is_deleted, identity, ..choice }));
     }
 }
@@ -195,7 +200,10 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         attempts: &attempts,
         chosen: chosen.as_ref(),
     };
-    let doubt = match how.fresh || how.rollback || replaces {
+    let is_named = how.fresh || how.rollback || replaces;
+    let refusal =
+        overtaken::refusal(around, &evidence, &attempts, chosen.as_ref()).filter(|_| !is_named);
+    let doubt = match is_named {
         true => situation.doubt_of_nodes(),
         false => situation.doubt(),
     };
@@ -204,6 +212,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let absent_run = pointer.map(|pointer| pointer.run_id);
     let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
     decided.has_history |= pointer.is_some();
+    let takes_newest = !is_named && decided.passed_over.is_empty();
     let (is_deleted, goes_back, identity) = Default::default();
     let choice = Choice {
         attempts,
@@ -213,7 +222,9 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         numbers_used,
         is_deleted,
         goes_back,
+        takes_newest,
         identity,
+        refusal,
     };
     Ok(Round::Chosen(choice.into(), doubt))
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, Attempts},
+        attempt::{AttemptRecord, Attempts, StartInfo},
         history::History,
         survey::survey,
     },
@@ -45,6 +45,8 @@ struct Start {
     rolled_back_at: u32,
     /// The attempts that each of some nodes with its shards has records of.
     views: Vec<Vec<AttemptRef>>,
+    /// What its record says, unless an earlier release wrote that.
+    info: Option<StartInfo>,
 }
 
 impl Start {
@@ -53,7 +55,8 @@ impl Start {
         let older = older.filter_map(|parent| attempts.find_or_rebuild(&parent.key().attempt));
         let rollback = std::iter::once(record.clone()).chain(older).find(|one| one.rollback);
         let rolled_back_at = rollback.map_or(0, |one| one.attempt.number);
-        Self { attempt: record.attempt, rolled_back_at, views }
+        let info = attempts.start_info(&record.attempt).cloned();
+        Self { attempt: record.attempt, rolled_back_at, views, info }
     }
 
     /// One node is proof enough, because nodes of the other history may have taken replicas since. But a
@@ -64,7 +67,9 @@ impl Start {
         };
         let is_meant = other.number < self.rolled_back_at
             && self.views.iter().any(|view| view.contains(other));
-        other.number < self.attempt.number && self.views.iter().any(has_rival) && !is_meant
+        let is_recorded = self.info.as_ref().is_some_and(|info| info.has_missed(other));
+        let is_missed = is_recorded || self.views.iter().any(has_rival);
+        other.number < self.attempt.number && is_missed && !is_meant
     }
 }
 

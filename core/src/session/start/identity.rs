@@ -14,12 +14,7 @@
 //! - A resume from other nodes is logged with these nodes, unless the given names are equal.
 //! - A start without a name leaves the run its names.
 
-use std::collections::BTreeSet;
-
-use super::{
-    StartOptions,
-    around::{Around, names},
-};
+use super::{StartOptions, around::Around};
 use crate::{
     catalog::{
         attempt::{self, Attempts, Parent},
@@ -78,7 +73,8 @@ pub(super) fn check(
     }
     let is_other = !is_same && (!theirs.is_empty() || replaced.is_some());
     let is_here = is_here(around, &recent, parent)?;
-    let stored = parent.map(|parent| format!("step {}{}", parent.step, place(around, parent)));
+    let stored =
+        parent.map(|parent| format!("step {}{}", parent.step, around.place_of(&parent.key())));
     if is_forbidden || (is_other && !is_here) {
         let newest = stored.map(|stored| format!(" ({stored})")).unwrap_or_default();
         let way_back = replaced.map(|attempt| {
@@ -140,19 +136,6 @@ fn is_here(around: &Around<'_>, recent: &[AttemptRef], parent: Option<Parent>) -
         attempt::read(&[bucket], ours.number).is_ok_and(|(record, _)| record.attempt == *ours)
     };
     Ok(recent.iter().any(is_there))
-}
-
-/// For messages: the nodes that have shards of `parent`.
-fn place(around: &Around<'_>, parent: Parent) -> String {
-    let (storage, key) = (around.storage, parent.key());
-    let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref()) else {
-        return String::new();
-    };
-    let has_shards = |tier| TierListing::of(tier, &key).is_ok_and(|at| !at.manifests.is_empty());
-    let me = around.own().into_iter().any(has_shards).then(|| peers.network.me());
-    let others = inventory.places(&key).into_values().flatten().map(|(node, _)| node);
-    let nodes: BTreeSet<String> = others.chain(me).collect();
-    if nodes.is_empty() { String::new() } else { format!(" on {}", names(&nodes)) }
 }
 
 fn describe(job: &JobNames) -> String {

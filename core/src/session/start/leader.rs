@@ -70,7 +70,9 @@ pub(super) fn record_decision(
         numbers_used,
         is_deleted,
         goes_back,
+        takes_newest,
         identity,
+        ..
     } = choice;
     let how = &how.fresh_if(is_deleted);
     if is_deleted && decided.parent.is_some() {
@@ -149,7 +151,11 @@ pub(super) fn record_decision(
     storage.check_closed()?;
     let may_stay_in_ram =
         storage.peers.is_some() && around.bucket.is_none() && !storage.config.is_bucket_only();
-    let info = StartInfo { job: identity.job };
+    let mut info = StartInfo { job: identity.job, ..StartInfo::default() };
+    if storage.peers.is_some() {
+        info.knew = attempts.newest_first().take(StartInfo::KNEW_MAX).collect();
+        info.took_newest = takes_newest && !goes_back;
+    }
     let record = match (draft.rollback || goes_back) && may_stay_in_ram {
         true => create_on_disk(storage, &info, draft)?,
         false => info.create(&around.deciding(), draft)?,

@@ -14,7 +14,7 @@ use crate::{
         protocol::convert,
         server::{peers::PeerService, ram::FLUSH, rank::HostedRank},
     },
-    catalog::attempt::{self, AttemptRecord},
+    catalog::attempt::{self, AttemptRecord, StartInfo},
     cluster::{
         RunLocation,
         decisions::local::{Heard, LocalDecisions, as_report},
@@ -49,7 +49,7 @@ impl PeerService {
         }
         let record = convert::record_of(&lead.record)?;
         record.check_itself()?;
-        self.check_same_run(site, &record)?;
+        self.check_same_run(site, &record, &lead.record)?;
         let bytes = lead.record;
         // Do this first, so that ranks that wait for the leader need not wait for a disk.
         let led = LeaderInfo {
@@ -101,11 +101,24 @@ impl PeerService {
         self.live_ranks_of(site).into_iter().flat_map(|hosted| hosted.session.as_live_leader())
     }
 
-    /// Refuses a record if a live job on this node has another run under the same path. Both began while they
-    /// could not reach each other, and the other's attempt numbers would stop this one.
-    pub(super) fn check_same_run(&self, site: &RunLocation, record: &AttemptRecord) -> Result<()> {
+    /// Refuses a record if a live job on this node has another history under the same path. The record's
+    /// leader started without knowing that job, so its higher attempt number must not stop it. `bytes` are
+    /// the record as it is stored.
+    pub(super) fn check_same_run(
+        &self,
+        site: &RunLocation,
+        record: &AttemptRecord,
+        bytes: &[u8],
+    ) -> Result<()> {
+        let info = StartInfo::of(bytes).unwrap_or_default();
         let is_other = |hosted: &Arc<HostedRank>| {
-            hosted.session.running().is_some_and(|(own, _)| own.run_id != record.run_id)
+            let Some((own, _)) = hosted.session.running() else { return false };
+            // If a user has chosen the other history, this one's records were set aside.
+            let stands = || {
+                let stored = attempt::read(&[&*hosted.session.storage.ram], own.attempt.number);
+                stored.is_ok_and(|(stored, _)| stored.attempt == own.attempt)
+            };
+            own.run_id != record.run_id || (info.has_missed(&own.attempt) && stands())
         };
         if !self.live_ranks_of(site).iter().any(is_other) {
             return Ok(());
