@@ -11,7 +11,7 @@ use crate::peers::{
 
 /// Node a saves step 2. Then b starts once for each of `starts` and saves those steps. Then c starts once,
 /// and saves steps 4 and 5.
-fn forked(starts: &[&[u64]]) -> Arc<World> {
+pub(super) fn forked(starts: &[&[u64]]) -> Arc<World> {
     let world = World::without_disk_replicas(&ALL);
     let job = Job::start(&world, &["a"], 1, 0);
     assert_eq!(job.resume(), 0);
@@ -32,7 +32,7 @@ fn forked(starts: &[&[u64]]) -> Arc<World> {
     world
 }
 
-fn rollback(step: u64) -> StartOptions {
+pub(super) fn rollback(step: u64) -> StartOptions {
     let mut how = StartOptions { rollback: true, ..StartOptions::default() };
     how.wish.step = Some(Step(step));
     how

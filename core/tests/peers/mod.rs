@@ -22,6 +22,7 @@ mod off_schedule;
 mod older;
 mod prefetch;
 mod reading;
+mod refused;
 mod resumed;
 mod start_over;
 mod silent;

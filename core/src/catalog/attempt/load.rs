@@ -11,6 +11,7 @@ use super::{AttemptRecord, Attempts, Outline, StartInfo, copied, joined_number, 
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
+    ids::AttemptRef,
     tier::Tier,
 };
 
@@ -103,6 +104,14 @@ impl Attempts {
         let mut all = Self::default();
         records.into_iter().for_each(|record| all.add(record));
         all
+    }
+
+    /// These attempts without `others`.
+    pub(crate) fn without(mut self, others: &BTreeSet<AttemptRef>) -> Self {
+        self.records.retain(|record| !others.contains(&record.attempt));
+        self.outlines.retain(|_, outline| !others.contains(&outline.attempt));
+        self.joined.retain(|number| others.iter().all(|other| other.number != *number));
+        self
     }
 
     fn add(&mut self, record: AttemptRecord) {

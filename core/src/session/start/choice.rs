@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - A start that is refused writes nothing.
+//! - A start that is refused changes nothing for any history that has a checkpoint.
 //! - Only a rollback resumes from a checkpoint that is not the newest. Without a rollback the newer
 //!   ones would not be abandoned, and still the first save would reuse their slots.
 
@@ -13,7 +13,7 @@ use super::{
     deleted::is_deleted,
     doubt::{Doubt, Situation},
     evidence::Evidence,
-    histories::Conflict,
+    histories::{Conflict, SET_ASIDE_MAX},
     identity::{self, Identity},
     overtaken, rescue,
     waiting::Waiting,
@@ -28,10 +28,6 @@ use crate::{
     session::context::RankStorage,
     tier::{Tier, TierKind},
 };
-
-/// How often a start sets aside the records of other histories. A record that was on its way to a node may
-/// arrive after the first time.
-const SET_ASIDE_MAX: u32 = 3;
 
 /// A resume point, and what it was chosen from.
 pub(super) struct Choice {
@@ -49,6 +45,8 @@ pub(super) struct Choice {
     /// The start wants the newest checkpoint, and has skipped none.
     pub(super) takes_newest: bool,
     pub(super) identity: Identity,
+    /// Other histories with checkpoints, which the start abandons.
+    pub(super) conflict: Option<Conflict>,
     /// Why the start fails, unless it waits for more nodes.
     refusal: Option<Error>,
 }
@@ -140,14 +138,19 @@ pub(super) fn choose<'a>(
 /// Chooses from the tiers and nodes that answer now.
 fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round> {
     let storage = around.storage;
-    let attempts = around.attempts(&how.wish)?;
+    let mut attempts = around.attempts(&how.wish)?;
+    let highest = attempts.newest().map_or(0, |record| record.attempt.number);
     let replaces = how.replaces().is_some();
     let is_first_save = how.only_new && !replaces;
-    let mut evidence = None;
+    let (mut evidence, mut conflict) = (None, None);
     if storage.peers.is_some() {
         let evidence = evidence.insert(Evidence::gather(around, &how.wish)?);
-        if !is_first_save && let Some(found) = Conflict::find(around, evidence, &attempts, how)? {
-            return Ok(Round::Conflict(found, attempts.newest().map_or(0, |r| r.attempt.number)));
+        if !is_first_save && let Some(mut found) = Conflict::find(around, evidence, &attempts, how)?
+        {
+            let Some(chosen) = found.take_attempts() else {
+                return Ok(Round::Conflict(found, highest));
+            };
+            (attempts, conflict) = (chosen, Some(found));
         }
     }
     let (mut tiers, mut skipped) = (around.nearest_first(), around.skipped.clone());
@@ -210,7 +213,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     // The attempt continues the numbers of absent nodes, so that there is one history when they return.
     let pointer = evidence.pointers.iter().max_by_key(|pointer| pointer.age());
     let absent_run = pointer.map(|pointer| pointer.run_id);
-    let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number);
+    let numbers_used = pointer.map_or(0, |pointer| pointer.checkpoint.attempt.number).max(highest);
     decided.has_history |= pointer.is_some();
     let takes_newest = !is_named && decided.passed_over.is_empty();
     let (is_deleted, goes_back, identity) = Default::default();
@@ -224,6 +227,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         goes_back,
         takes_newest,
         identity,
+        conflict,
         refusal,
     };
     Ok(Round::Chosen(choice.into(), doubt))

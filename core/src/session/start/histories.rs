@@ -6,7 +6,8 @@
 //!   step of one of them, or `fresh`, chooses.
 //! - Two attempts are of different histories if their ancestors contradict each other, or if the one with the
 //!   higher number started without knowing the other. A higher number alone decides nothing.
-//! - A history without a complete checkpoint gives way.
+//! - A history without a complete checkpoint gives way. One with a checkpoint is set aside only after the
+//!   start that abandons it has its record.
 //! - If all complete checkpoints are of one attempt and its ancestors, no node is asked again.
 //! - The next attempt gets a higher number than any of these histories has.
 
@@ -21,10 +22,11 @@ use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts, StartInfo},
         history::History,
+        resume_point::ResumeRequest,
         survey::survey,
     },
     cluster::{
-        Peers,
+        ANSWER_WITHIN, Peers,
         inventory::{Inventory, PeersTier},
         notice::Notice,
     },
@@ -33,6 +35,10 @@ use crate::{
     ids::AttemptRef,
     tier::TierKind,
 };
+
+/// How often a start sets aside the records of other histories. A record that was on its way to a node may
+/// arrive after the first time.
+pub(super) const SET_ASIDE_MAX: u32 = 3;
 
 /// How many nodes are asked for the record of one attempt.
 const ASKED_MAX: usize = 3;
@@ -76,6 +82,8 @@ impl Start {
 /// A history that has complete checkpoints.
 struct Branch {
     history: History,
+    /// The records of a node that has shards of its newest attempt.
+    attempts: Attempts,
     /// The attempts that saved them.
     starts: Vec<Start>,
     /// Each with whether all its shards are there now.
@@ -109,6 +117,8 @@ pub(super) struct Conflict {
     chosen: History,
     /// The other histories that have checkpoints.
     given_up: Vec<String>,
+    /// The records of the chosen history, if there are such others.
+    attempts: Option<Attempts>,
 }
 
 impl Conflict {
@@ -153,6 +163,7 @@ impl Conflict {
                 None => branches.push(found),
             }
         }
+        let mut records = None;
         let chosen = match branches.len() {
             0 => History::of(newest, attempts),
             1 => branches.remove(0).history,
@@ -165,24 +176,54 @@ impl Conflict {
                         chosen.history.reject(&other.history, fork);
                     }
                 }
+                let foreign = chosen.history.foreign(chosen.attempts.records());
+                records = Some(chosen.attempts.without(&foreign));
                 chosen.history
             }
         };
         let given_up: Vec<String> = branches.iter().map(Branch::describe).collect();
         let is_conflict = !given_up.is_empty() || !chosen.foreign(attempts.records()).is_empty();
-        Ok(is_conflict.then_some(Self { chosen, given_up }))
+        let conflict = Self { chosen, given_up, attempts: records };
+        match around.bucket.filter(|_| is_conflict) {
+            // Records in a bucket are not set aside.
+            Some(bucket) if !conflict.chosen.foreign_in(bucket)?.is_empty() => {
+                Err(conflict.unresolved(around))
+            }
+            _ => Ok(is_conflict.then_some(conflict)),
+        }
+    }
+
+    /// If the choice abandons checkpoints: the records to decide from, until the others are set aside.
+    pub(super) fn take_attempts(&mut self) -> Option<Attempts> {
+        self.attempts.take()
+    }
+
+    /// Sets the other histories aside after the attempt was recorded. Returns what the nodes have then.
+    pub(super) fn enforce<'a>(
+        &self,
+        mut around: Around<'a>,
+        wish: &ResumeRequest,
+    ) -> Result<Around<'a>> {
+        for other in &self.given_up {
+            let text = format!("the start abandons another history of this run: {other}");
+            around.storage.observer.warn("other_history", None, text);
+        }
+        for _ in 0..SET_ASIDE_MAX {
+            self.resolve(&around)?;
+            around = Around::find(around.storage, wish, ANSWER_WITHIN)?;
+            if self.chosen.foreign(around.attempts(wish)?.records()).is_empty() {
+                return Ok(around);
+            }
+        }
+        Err(self.unresolved(&around))
     }
 
     /// Sets aside the records of the other histories, on all nodes that answer.
-    pub(super) fn resolve(self, around: &Around<'_>) -> Result<()> {
+    pub(super) fn resolve(&self, around: &Around<'_>) -> Result<()> {
         let storage = around.storage;
         around.own().into_iter().try_for_each(|tier| self.chosen.set_others_aside(tier))?;
         if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref()) {
-            Notice::Chosen(self.chosen).send(peers, inventory.nodes());
-        }
-        for other in self.given_up {
-            let text = format!("the start abandons another history of this run: {other}");
-            storage.observer.warn("other_history", None, text);
+            Notice::Chosen(self.chosen.clone()).send(peers, inventory.nodes());
         }
         Ok(())
     }
@@ -271,7 +312,8 @@ fn branch_of(
     let views = views.map(|one| one.newest_first().collect()).collect();
     let starts = vec![Start::of(&record, attempts, views)];
     let history = History::of(&record, attempts);
-    Ok((!complete.is_empty()).then_some(Branch { history, starts, complete, nodes }))
+    let attempts = attempts.clone();
+    Ok((!complete.is_empty()).then_some(Branch { history, attempts, starts, complete, nodes }))
 }
 
 /// The branch that the caller has chosen. If several have the step of a rollback, that is the one whose

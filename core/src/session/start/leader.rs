@@ -6,6 +6,7 @@
 //!   abandons nothing.
 //! - A start that abandons checkpoints fails unless the bucket or the leader's disk takes its record. With a
 //!   record in RAM alone, a power cut would bring those checkpoints back.
+//! - What a start abandons is set aside and logged only after its record is written.
 
 use std::{
     collections::BTreeMap,
@@ -72,20 +73,18 @@ pub(super) fn record_decision(
         goes_back,
         takes_newest,
         identity,
+        conflict,
         ..
     } = choice;
     let how = &how.fresh_if(is_deleted);
-    if is_deleted && decided.parent.is_some() {
-        let path = storage.config.destination.display();
-        let text = format!("{path} was deleted: this job does not resume from what is left in RAM");
-        storage.observer.warn("deleted", None, text);
-    }
-    report_deleted(&around, how, &decided);
+    let is_only_in_memory = is_only_in_memory(storage, how, &decided);
     attempts.keep_copied(&around.deciding())?;
-    keep_records(&attempts, &around.durable_first(), &around.own())?;
+    if conflict.is_none() {
+        keep_records(&attempts, &around.durable_first(), &around.own())?;
+    }
     let (tiers, replaces) = (around.nearest_first(), how.replaces().is_some());
     let parent = decided.parent.map(|parent| parent.key());
-    let seen = match around.inventory.as_ref().zip(around.remotes.as_ref()) {
+    let mut seen = match around.inventory.as_ref().zip(around.remotes.as_ref()) {
         Some((inventory, [other_rams, _])) => {
             let rams = [&*storage.ram, other_rams as &dyn Tier];
             let on_peers = marked_on_peers(&rams)?;
@@ -107,15 +106,8 @@ pub(super) fn record_decision(
         }
         None => KnownReplicas::default(),
     };
-    if let Err(e) = report_parent(storage, how, &around.deciding(), &attempts, &decided) {
-        // The check only gives advice, so its failure must not stop the resume.
-        tracing::warn!("could not check whether older steps have NaN or infinity: {}", e.chain());
-    }
+    let found = decided.clone();
     let decided = if how.fresh { ResumePoint { parent: None, ..decided } } else { decided };
-    report_savers(storage, &decided);
-    for why in &decided.passed_over {
-        storage.observer.warn("passed_over", None, format!("the restore skipped {why}"));
-    }
     let newest = attempts.newest();
     let mut draft = AttemptRecord {
         format: record::FORMAT,
@@ -143,6 +135,7 @@ pub(super) fn record_decision(
     // Release 0.1 refuses a run that has a summary.
     let may_have_older = around.inventory.as_ref().is_some_and(|all| all.may_have_older);
     if attempts.is_summary_due()
+        && conflict.is_none()
         && !may_have_older
         && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
@@ -160,10 +153,47 @@ pub(super) fn record_decision(
         true => create_on_disk(storage, &info, draft)?,
         false => info.create(&around.deciding(), draft)?,
     };
-    if let Some(text) = identity.warning {
-        storage.observer.warn("other_job", record.parent.map(|parent| parent.step), text);
+    let step = found.parent.map(|parent| parent.step);
+    let path = storage.config.destination.display();
+    if is_deleted && step.is_some() {
+        let text = format!("{path} was deleted: this job does not resume from what is left in RAM");
+        storage.observer.warn("deleted", None, text);
+    }
+    if let Some(step) = step.filter(|_| is_only_in_memory) {
+        let text = format!(
+            "{path} did not exist or was empty, but this machine's memory still has the run: it resumes \
+             from step {step}. To start over at step 0, use Checkpointer(..., fresh=True)"
+        );
+        storage.observer.warn("only_in_memory", Some(step), text);
+    }
+    identity.warning.into_iter().for_each(|text| storage.observer.warn("other_job", step, text));
+    report_choice(&around, how, &attempts, &found);
+    if let Some(conflict) = conflict {
+        let around = conflict.enforce(around, &how.wish)?;
+        keep_records(&around.attempts(&how.wish)?, &around.durable_first(), &around.own())?;
+        seen.inventory = around.inventory;
     }
     Ok((record, seen))
+}
+
+/// Reports what the user may not expect of a start that is recorded. `found` is what the run had.
+fn report_choice(
+    around: &Around<'_>,
+    how: &StartOptions,
+    attempts: &Attempts,
+    found: &ResumePoint,
+) {
+    let storage = around.storage;
+    if let Err(e) = report_parent(storage, how, &around.deciding(), attempts, found) {
+        // The check only gives advice, so its failure must not stop the resume.
+        tracing::warn!("could not check whether older steps have NaN or infinity: {}", e.chain());
+    }
+    if !how.fresh {
+        report_savers(storage, found);
+    }
+    for why in &found.passed_over {
+        storage.observer.warn("passed_over", None, format!("the restore skipped {why}"));
+    }
 }
 
 /// Creates a record on this node's disk. If the disk refuses it, RAM does not get it either.
@@ -294,26 +324,17 @@ fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Re
     joined.copied().try_for_each(|number| attempt::join_number(own[0], number))
 }
 
-/// Warns if only this machine's memory has the run, because a person has deleted its directory. With other
+/// Whether only this machine's memory has the run, because a person has deleted its directory. With other
 /// nodes an empty directory is normal: every replacement node has one.
-fn report_deleted(around: &Around<'_>, how: &StartOptions, decided: &ResumePoint) {
-    let storage = around.storage;
+fn is_only_in_memory(storage: &RankStorage, how: &StartOptions, decided: &ResumePoint) -> bool {
     let Some(parent) = decided.parent.filter(|_| storage.peers.is_none() && !how.fresh) else {
-        return;
+        return false;
     };
     let is_empty = |tier: &Arc<dyn Tier>| {
         tier.list(ATTEMPTS).is_ok_and(|names| names.is_empty())
             && TierListing::of(&**tier, &parent.key()).is_ok_and(|found| found.manifests.is_empty())
     };
-    if is_empty(&storage.disk) && storage.bucket.iter().all(is_empty) {
-        let text = format!(
-            "{} did not exist or was empty, but this machine's memory still has the run: it resumes \
-             from step {}. To start over at step 0, use Checkpointer(..., fresh=True)",
-            storage.config.destination.display(),
-            parent.step
-        );
-        storage.observer.warn("only_in_memory", Some(parent.step), text);
-    }
+    is_empty(&storage.disk) && storage.bucket.iter().all(is_empty)
 }
 
 /// Warns about a start that the user may not want: a fresh start of a run that has checkpoints, or a
