@@ -1,4 +1,4 @@
-//! A start would abandon steps, and its record is refused.
+//! A start cannot write what it has to record.
 
 use tierkeep::StartOptions;
 use tierkeep_test_os::disk::{self, Health};
@@ -9,6 +9,7 @@ use crate::{
         forks::{forked, rollback},
         identity::logged,
         late::{begin, leader},
+        world::World,
     },
 };
 
@@ -26,4 +27,13 @@ fn a_choice_that_cannot_be_recorded_leaves_both_histories_and_logs_no_start() {
         let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err().chain();
         assert!(error.contains("2 histories"), "{error}");
     }
+}
+
+#[test]
+fn a_start_fails_if_it_cannot_note_where_its_records_are() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a"]);
+    std::fs::create_dir_all(world.config("a", 0, 1, 1).ram_dir().join("_disk")).unwrap();
+    let error = world.open("a", 1).begin(&StartOptions::default()).map(drop).unwrap_err().chain();
+    assert!(error.contains("_disk"), "{error}");
 }

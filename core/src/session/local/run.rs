@@ -97,7 +97,7 @@ impl LocalSession {
         let node = saver.map(|peers| peers.cluster.add_saver(&peers.site, record.attempt.dir()));
         let decisions = self.decisions(&record)?;
         if storage.peers.is_some() {
-            deleted::note_records(&storage.config, &record.attempt);
+            deleted::note_records(&storage.config, &record.attempt)?;
         }
         let context = PersistContext {
             config: storage.config.clone(),

@@ -14,7 +14,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs, io,
     os::unix::fs::{MetadataExt, symlink},
     path::Path,
 };
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     catalog::{attempt::number_of, survey::survey},
     config::Config,
-    error::{Error, ErrorKind, Result},
+    error::{Context, Error, ErrorKind, Result},
     format::paths::ATTEMPTS,
     ids::AttemptRef,
     tier::{Tier, disk::DiskTier},
@@ -35,17 +35,29 @@ use crate::{
 /// A symbolic link in the run's RAM directory, whose text is `<attempt> <file system>`.
 const NOTE: &str = "_disk";
 
-/// Notes that this node's disk has the record of an attempt. Without the note, a deletion goes unnoticed.
-pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) {
+/// Notes that this node's disk has the record of an attempt.
+///
+/// # Errors
+/// RAM has refused the note. Without it, the next job would resume from a deleted run.
+pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> {
     let (home, link) = (config.home(), config.ram_dir().join(NOTE));
     if config.is_bucket_only() {
-        return;
+        return Ok(());
     }
-    let _ = fs::remove_file(&link);
-    if let Some(file_system) = file_system(&home)
-        && has_records(&DiskTier::reader(&home)).unwrap_or(false)
-    {
-        let _ = symlink(format!("{} {file_system}", attempt.dir()), link);
+    let is_on_disk = has_records(&DiskTier::reader(&home)).unwrap_or(false);
+    let note =
+        file_system(&home).filter(|_| is_on_disk).map(|id| format!("{} {id}", attempt.dir()));
+    if note.is_some() && fs::read_link(&link).ok() == note.as_ref().map(Into::into) {
+        return Ok(());
+    }
+    // Other ranks of this node write the same note at the same time.
+    match fs::remove_file(&link) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        other => other.at("replace", &link)?,
+    }
+    match note.map_or(Ok(()), |note| symlink(note, &link)) {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other.at("create", &link),
     }
 }
 
