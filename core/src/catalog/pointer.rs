@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A pointer counts only while a node that it names does not answer. If they all answer and have nothing,
-//!   the run was deleted.
+//!   the run was deleted, and so is the pointer.
 //! - A node has one pointer for a path. A late one never replaces a newer one of the same run.
 
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,24 @@ impl Pointer {
         let mut others = disk.list(ROSTER)?;
         others.retain(|entry| entry.name != name && key_of(&entry.name).is_some());
         others.iter().try_for_each(|entry| disk.delete(&format!("{ROSTER}/{}", entry.name)))
+    }
+
+    /// The file names of the pointers on a disk.
+    ///
+    /// # Errors
+    /// The tier did not answer.
+    pub(crate) fn names(disk: &dyn Tier) -> Result<Vec<String>> {
+        let names = disk.list(ROSTER)?.into_iter().map(|entry| entry.name);
+        Ok(names.filter(|name| key_of(name).is_some()).collect())
+    }
+
+    /// Deletes those pointers of a disk that are among `names`.
+    ///
+    /// # Errors
+    /// The tier did not answer.
+    pub(crate) fn delete(disk: &dyn Tier, names: &[String]) -> Result<()> {
+        let mut void = Self::names(disk)?.into_iter().filter(|name| names.contains(name));
+        void.try_for_each(|name| disk.delete(&format!("{ROSTER}/{name}")))
     }
 
     /// The newest pointer of each run among those whose checkpoint is `wanted`. Damaged ones are skipped.

@@ -7,7 +7,7 @@
 //!
 //! - A notice may be lost. The sender checks the result itself if it depends on one.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,18 @@ use tierkeep_proto::{
     trainer::Failure,
 };
 
-use super::{Peers, RunLocation, convert, shared::ClusterState, start_news::StartNews};
+use super::{
+    Peers, RunLocation, convert,
+    inventory::{Inventory, PeersTier},
+    shared::ClusterState,
+    start_news::StartNews,
+};
 use crate::{
     catalog::{history::History, pointer::Pointer, retention},
     error::{Error, Result},
     format::{paths::CheckpointKey, record},
     ids::Id,
-    tier::{disk::DiskTier, memory::MemoryTier},
+    tier::{Tier, disk::DiskTier, memory::MemoryTier},
     util::clock::{Clock, SystemClock},
 };
 
@@ -39,6 +44,8 @@ pub(crate) enum Notice {
     Failed { start: Id, failure: Vec<u8> },
     /// The receiver is to store this pointer on its disk.
     Sealed(Pointer),
+    /// The run was deleted. The receiver is to delete the pointers with these names.
+    Deleted(Vec<String>),
     /// The run goes on with this history. The receiver is to set aside the records of others.
     Chosen(History),
     /// The receiver has shards of this checkpoint on its disk, and is to add or remove its pin.
@@ -98,6 +105,7 @@ impl Notice {
                 let change = if is_pinned { retention::pin } else { retention::unpin };
                 return change(&DiskTier::reader(disk), &key);
             }
+            Self::Deleted(names) => return Pointer::delete(&DiskTier::reader(disk), &names),
             Self::Chosen(history) => {
                 history.set_others_aside(&MemoryTier::reader(ram))?;
                 return history.set_others_aside(&DiskTier::reader(disk));
@@ -112,5 +120,25 @@ impl Notice {
         };
         cluster.with_start_news(site, |last| *last = Some(news));
         Ok(())
+    }
+}
+
+/// Deletes the pointers of a run that no disk has, here and on other nodes, unless a node that they name is
+/// away. `disk` is this node's. Failures are only logged.
+pub(crate) fn delete_pointers(peers: &Peers, inventory: &Arc<Inventory>, disk: &dyn Tier) {
+    let [_, others] = PeersTier::both(inventory);
+    let answers = |node: &String| inventory.nodes().contains(node) || *node == peers.network.me();
+    let delete = || {
+        let names = [Pointer::names(disk)?, Pointer::names(&others)?].concat();
+        let newest = Pointer::newest(&[disk, &others], |_| true)?;
+        if names.is_empty() || !newest.iter().flat_map(|pointer| &pointer.nodes).all(answers) {
+            return Ok(());
+        }
+        let nodes: Vec<String> = inventory.disks_with(&names).cloned().collect();
+        Notice::Deleted(names.clone()).send(peers, &nodes);
+        Pointer::delete(disk, &names)
+    };
+    if let Err(e) = delete() {
+        tracing::debug!("could not delete the pointers of a deleted run: {}", e.chain());
     }
 }

@@ -20,6 +20,7 @@ mod identity;
 mod next_start;
 mod off_schedule;
 mod older;
+mod pointers;
 mod prefetch;
 mod reading;
 mod refused;

@@ -4,6 +4,7 @@
 //! the names.
 
 use super::Inventory;
+use crate::catalog::nodes::ROSTER;
 
 const LEADS: &str = "_roster/leads-";
 const DELETED_AFTER: &str = "_roster/deleted-after-";
@@ -50,6 +51,13 @@ impl Inventory {
     /// The nodes that have seen the deletion of the run's records, each after its last attempt.
     pub(crate) fn deletions(&self) -> Vec<(&str, &str)> {
         self.named(DELETED_AFTER).collect()
+    }
+
+    /// The nodes that have one of these files beside the roster on their disks.
+    pub(crate) fn disks_with(&self, names: &[String]) -> impl Iterator<Item = &String> {
+        let nodes =
+            names.iter().filter_map(|name| self.disk.files.get(&format!("{ROSTER}/{name}")));
+        nodes.flatten().map(|node| &self.nodes[*node])
     }
 
     /// What follows `prefix` in the names of files in RAM, once for each node that has the name.

@@ -26,7 +26,7 @@ use crate::{
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
         survey::{InBucket, in_bucket, survey},
     },
-    cluster::{ANSWER_WITHIN, inventory::Inventory},
+    cluster::{ANSWER_WITHIN, inventory::Inventory, notice::delete_pointers},
     error::{Error, Result},
     format::{
         paths::{ATTEMPTS, CheckpointKey, ranks},
@@ -168,6 +168,11 @@ pub(super) fn record_decision(
     }
     identity.warning.into_iter().for_each(|text| storage.observer.warn("other_job", step, text));
     report_choice(&around, how, &attempts, &found);
+    if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref())
+        && (is_deleted || !found.has_history)
+    {
+        delete_pointers(peers, inventory, &*storage.disk);
+    }
     if let Some(conflict) = conflict {
         let around = conflict.enforce(around, &how.wish)?;
         keep_records(&around.attempts(&how.wish)?, &around.durable_first(), &around.own())?;

@@ -31,6 +31,7 @@ use crate::{
         ANSWER_WITHIN, Peers, convert,
         decisions::{Decisions, local::LocalDecisions},
         inventory::{Inventory, NO_TRAINER, PeersTier, numbers},
+        notice::delete_pointers,
         replica::ReplicaStore,
     },
     error::Result,
@@ -144,6 +145,9 @@ impl Evidence {
         if scope == Scope::All && !all.is_bucket_only {
             all.is_deleted = inventory.is_deleted()
                 && (silent.is_empty() || has_all_of_job(&inventory, &members.alive)?);
+            if all.is_deleted {
+                delete_pointers(&peers, &inventory, &all.disk);
+            }
             let staying: Vec<_> = members.alive.difference(&members.leaving).cloned().collect();
             let [rams, disks] = if members.leaving.is_empty() {
                 PeersTier::both(&inventory)
