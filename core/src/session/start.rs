@@ -274,12 +274,16 @@ const TRIES: usize = 8;
 /// one that trains alone in another directory, so the event names the directory.
 fn report_absent_leader(storage: &RankStorage) {
     let config = &storage.config;
-    let text = format!(
-        "the restore waits for rank {}, not started yet in {}{}",
-        config.leader(),
-        config.destination.display(),
-        if_alone(config)
-    );
+    let (leader, path) = (config.leader(), config.destination.display());
+    let text = if leader_waits(storage) {
+        format!("the restore waits for rank {leader}, which waits for other nodes: see its log")
+    } else {
+        let or_asking = if storage.is_spread() { " or still asking other nodes" } else { "" };
+        format!(
+            "the restore waits for rank {leader}, not started yet in {path}{or_asking}{}",
+            if_alone(config)
+        )
+    };
     storage.observer.warn("waiting", None, text);
 }
 

@@ -7,7 +7,8 @@ use tierkeep::{StartOptions, persist::save::Level};
 use crate::{
     common::{self, time::simulated_time},
     peers::{
-        late::{ALL, begin, cut_power, leader},
+        identity::logged,
+        late::{ALL, begin, cut_power, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -44,4 +45,36 @@ fn an_agent_that_sees_the_deletion_of_a_run_deletes_its_pointers() {
     std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
     std::thread::sleep(Duration::from_secs(120));
     assert_eq!(count(&world), 0);
+}
+
+#[test]
+fn the_nodes_that_a_job_has_moved_to_are_named_while_they_are_away() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    for (nodes, step) in [(["a", "b"], 0), (["c", "spare"], 1)] {
+        let job = Job::start(&world, &nodes, 2, 0);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Disk);
+    }
+    cut_power(&world);
+    // Node b has a disk replica of rank 0, with the records.
+    let [from, to] = ["c", "b"].map(|node| world.machine(node).destination());
+    let is_copied = |file: &&std::path::PathBuf| {
+        file.starts_with("attempts") || file.starts_with(format!("{:020}", 2))
+    };
+    for file in common::files(&from).iter().filter(is_copied) {
+        std::fs::create_dir_all(to.join(file).parent().unwrap()).unwrap();
+        std::fs::copy(from.join(file), to.join(file)).unwrap();
+    }
+    disconnect(&world, &["c", "spare"]);
+    let job = Job::start(&world, &["a", "b"], 2, 0);
+    for error in job.each(|ckpt| ckpt.begin(&StartOptions::default()).map(drop).unwrap_err()) {
+        let error = error.chain();
+        assert!(
+            error.contains("c, spare (needed for step 2 ") && error.contains("again when"),
+            "{error}"
+        );
+    }
+    let lines = logged(&job.ckpts[1].1, "waiting");
+    assert!(lines.len() == 1 && lines[0].contains("which waits for other nodes"), "{lines:?}");
 }

@@ -51,7 +51,8 @@ pub(super) struct Risk {
 impl Risk {
     /// Makes an error of the risk and of what the user can do.
     pub(super) fn advise(&self, error: impl FnOnce(String) -> Error) -> Error {
-        let who = &self.who;
+        let again = if self.may_appear { ". Start the job again when they are back" } else { "" };
+        let who = format!("{}{again}", self.who);
         match (&self.older, &self.key) {
             (Some(older), _) => error(format!(
                 "{who}. The newest checkpoint that can be restored now is {older}, and a resume \
@@ -194,6 +195,11 @@ impl Situation<'_> {
     /// The risk of leaving a complete checkpoint behind, if it is one.
     fn risk_of(&self, key: &CheckpointKey) -> Option<Risk> {
         let Self { nodes, evidence, attempts, chosen } = *self;
+        let is_named = nodes.roster.as_ref().is_some_and(|all| all.is_of(key.attempt.number));
+        let pointer = evidence.pointers.iter().find(|one| key.attempt.is(&one.checkpoint.attempt));
+        if let Some(pointer) = pointer.filter(|_| !is_named && !nodes.answering.is_empty()) {
+            return Some(self.needs(key, &self.away(pointer)));
+        }
         if nodes.roster.as_ref().is_some_and(|all| all.may_hide_replicas(nodes.missing.len())) {
             return Some(self.risk(key, format!("{}, needed for {key}", nodes.who()), true));
         }
@@ -208,7 +214,6 @@ impl Situation<'_> {
             return risk(not_asked(&savers), false);
         }
         let is_sealed = evidence.sealed.contains(key);
-        let is_named = nodes.roster.as_ref().is_some_and(|all| all.is_of(key.attempt.number));
         let is_any_away = !nodes.silent.is_empty() || !nodes.lost.is_empty();
         // A roster does not name the nodes that only hold replicas.
         if is_any_away && (!is_named || !is_sealed) {
@@ -240,13 +245,16 @@ impl Situation<'_> {
             // A run that has steps of its own, or was started over, is not held up by an earlier one.
             _ => head.is_none(),
         };
-        let mut away = pointer.nodes.clone();
-        away.retain(|node| !self.nodes.answering.contains(node));
-        let risk = Some(self.needs(&key, &away)).filter(|_| is_ahead)?;
+        let risk = Some(self.needs(&key, &self.away(pointer))).filter(|_| is_ahead)?;
         Some(match self.nodes.answering.is_empty() {
             true => self.risk(&key, not_asked(&risk.who), false),
             false => risk,
         })
+    }
+
+    /// The nodes of a pointer that do not answer.
+    fn away(&self, pointer: &Pointer) -> Vec<String> {
+        pointer.nodes.iter().filter(|node| !self.nodes.answering.contains(*node)).cloned().collect()
     }
 
     fn needs(&self, key: &CheckpointKey, away: &[String]) -> Risk {

@@ -66,10 +66,16 @@ impl Evidence {
             }
             all.found.push(found);
         }
-        // Only pointers beyond what the nodes know themselves are read, so an ordinary restart reads none.
+        // Only pointers beyond what the nodes know themselves are read, so most restarts read none.
         let age = |key: &CheckpointKey| Some((key.attempt.number, key.step));
         let known = all.sealed.iter().filter_map(age).max();
-        all.pointers = Pointer::newest(&disks, |key| age(key) > known)?;
+        // Without the roster of the newest seal's attempt, only a pointer names its nodes.
+        let is_unnamed = |number| {
+            known.is_some_and(|(known, _)| known == number)
+                && nodes.roster.as_ref().is_none_or(|roster| !roster.is_of(number))
+        };
+        all.pointers =
+            Pointer::newest(&disks, |key| age(key) > known || is_unnamed(key.attempt.number))?;
         all.pointers.retain(|pointer| !pointer.nodes.iter().all(|at| nodes.answering.contains(at)));
         if around.remotes.is_some() {
             all.sealed.extend(marked_on_disks(&disks)?);
