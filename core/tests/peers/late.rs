@@ -152,8 +152,8 @@ fn an_older_step_in_the_bucket_takes_accept_older_once() {
 fn a_run_without_a_roster_names_the_ranks() {
     let world = trained(0);
     cut_power(&world);
-    for node in NODES {
-        // Earlier releases stored none with replicas = 0.
+    for node in ALL {
+        // Earlier releases stored none with replicas = 0, and no pointers.
         let _ = std::fs::remove_dir_all(world.machine(node).destination().join("_roster"));
     }
     world.lose("c");

@@ -39,7 +39,9 @@ fn the_next_start_deletes_the_pointers_of_a_deleted_run() {
 #[test]
 fn an_agent_that_sees_the_deletion_of_a_run_deletes_its_pointers() {
     let Some(_time) = simulated_time() else { return };
-    let world = World::new(&ALL);
+    let world = World::new(&[]);
+    *world.idle.lock().unwrap() = Some(Duration::from_secs(30));
+    ALL.iter().for_each(|node| world.begin(node));
     train(&world);
     std::thread::sleep(Duration::from_secs(5));
     std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
