@@ -13,6 +13,7 @@ mod failing;
 mod forks;
 mod found_by_seeds;
 mod full;
+mod only_ram;
 mod parity;
 mod priority;
 mod heal;

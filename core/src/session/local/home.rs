@@ -2,10 +2,10 @@
 //!
 //! # Invariants
 //!
-//! - If the rank's agent gossips, and its shards go to other nodes or to a bucket, a disk that is full,
-//!   read-only or failing does not keep the rank from starting. The agent then is the only process that can
-//!   own the rank, and the lock is beside the slots.
-//! - A wrong path or a missing permission is always an error.
+//! - If the rank's agent gossips, a disk that is full, read-only or failing does not keep the rank from
+//!   starting. The agent then is the only process that can own the rank, and the lock is beside the slots.
+//! - A wrong path or a missing permission is always an error. So is a new run of one rank that would have
+//!   only this node's RAM, because its path is most likely wrong.
 
 use std::{fs, sync::Arc};
 
@@ -39,7 +39,8 @@ impl Home {
     pub(super) fn open(config: &Config, has_peers: bool, quotas: Arc<[Quota]>) -> Result<Self> {
         let root = config.home();
         let has_fallback = has_peers && !config.is_bucket_only();
-        let is_optional = has_fallback && (config.replicas != Some(0) || config.bucket.is_some());
+        let has_other_tier = config.replicas != Some(0) || config.bucket.is_some();
+        let is_optional = has_fallback && (has_other_tier || !config.is_lone() || root.is_dir());
         let home = Self { disk: DiskTier::reader(&root), has_fallback, is_optional };
         if home.tolerate(DiskTier::open(&root))?.is_none() {
             // A read-only disk gives the same error to a user who may not enter the directory.
