@@ -11,7 +11,11 @@ use std::{
 
 use super::{
     Network,
-    placement::{Node, Shard, place},
+    placement::{
+        Node, Shard,
+        even::{EvenPlacement, even_placement},
+        place,
+    },
 };
 use crate::util::{
     clock::{Clock, SystemClock},
@@ -26,7 +30,7 @@ const FEW: usize = 64;
 const PARTNERS_MAX: usize = 16;
 
 /// A number of replicas, and the nodes that have refused one.
-type Wish = (usize, BTreeSet<String>);
+type Request = (usize, BTreeSet<String>);
 
 /// The live nodes at one moment.
 #[derive(Debug)]
@@ -40,7 +44,9 @@ pub(crate) struct Members {
     /// The other nodes that should get replicas: those that are not being drained. If more than half are,
     /// all others, because the few that stay would have no room.
     pub(crate) staying: BTreeSet<String>,
-    partners: Mutex<BTreeMap<Wish, Vec<String>>>,
+    partners: Mutex<BTreeMap<Request, Vec<String>>>,
+    /// By the number of replicas.
+    even: Mutex<BTreeMap<usize, Option<Arc<EvenPlacement>>>>,
 }
 
 /// The last copy of the members, and until when it serves.
@@ -69,7 +75,15 @@ impl Members {
         let most_leave = 2 * leaving.intersection(&alive).count() > alive.len();
         let stays = |node: &&String| **node != me && (most_leave || !leaving.contains(*node));
         let staying = alive.iter().filter(stays).cloned().collect();
-        Self { me, nodes, alive, leaving, staying, partners: Mutex::default() }
+        Self {
+            me,
+            nodes,
+            alive,
+            leaving,
+            staying,
+            partners: Mutex::default(),
+            even: Mutex::default(),
+        }
     }
 
     /// The other nodes, beginning with the one after this node. So agents that look for somebody to ask do
@@ -97,6 +111,17 @@ impl Members {
             chosen
         };
         known.entry((copies, refused.clone())).or_insert_with(choose).clone()
+    }
+
+    /// The alternative to [`partners`](Self::partners), if some of those would hold more than their share.
+    pub(crate) fn even_placement(&self, copies: usize) -> Option<Arc<EvenPlacement>> {
+        let find = || {
+            let counts = |node: &&Node| node.name == self.me || self.staying.contains(&node.name);
+            let nodes: Vec<Node> = self.nodes.iter().filter(counts).cloned().collect();
+            let own = nodes.iter().position(|node| node.name == self.me)?;
+            even_placement(&nodes, own, copies.min(nodes.len())).map(Arc::new)
+        };
+        locked(&self.even).entry(copies).or_insert_with(find).clone()
     }
 
     fn partners_among(

@@ -22,6 +22,8 @@
 //! - If all nodes have the same number of shards, they hold the same number of replicas, unless domains make
 //!   that impossible. A node without shards may hold those of its partner.
 
+pub(crate) mod even;
+
 use std::{
     cmp::Reverse,
     collections::{HashMap, HashSet},
@@ -93,12 +95,7 @@ pub enum Lack {
 /// The node of a shard is not among `nodes`.
 #[must_use]
 pub fn place(nodes: &[Node], shards: &[Shard], copies: usize) -> Placement {
-    let mut partners = Partners {
-        nodes,
-        shards: vec![0; nodes.len()],
-        loads: vec![0; nodes.len()],
-        of: vec![Vec::new(); nodes.len()],
-    };
+    let mut partners = Partners::new(nodes);
     shards.iter().for_each(|shard| partners.shards[shard.node] += 1);
     for group in groups(nodes, copies + 1) {
         (0..group.len()).for_each(|at| partners.choose(&group, at, copies));
@@ -156,7 +153,12 @@ struct Partners<'a> {
     of: Vec<Vec<(usize, usize)>>,
 }
 
-impl Partners<'_> {
+impl<'a> Partners<'a> {
+    fn new(nodes: &'a [Node]) -> Self {
+        let (shards, loads) = (vec![0; nodes.len()], vec![0; nodes.len()]);
+        Self { nodes, shards, loads, of: vec![Vec::new(); nodes.len()] }
+    }
+
     /// Chooses the partners of one node in its group: the farthest ones, then those with the lowest loads,
     /// then the next ones in the group.
     fn choose(&mut self, group: &[usize], at: usize, copies: usize) {

@@ -77,6 +77,10 @@ pub(crate) struct LocalSavers {
     pub(crate) nodes: OnceLock<BTreeMap<String, JobNode>>,
     /// The last checkpoint whose parity this node has made, with its digest.
     pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
+    /// The bytes of RAM that other nodes have for the run, as far as they were asked.
+    pub(crate) rooms: Mutex<HashMap<String, u64>>,
+    /// It was logged that the replicas go to nearer nodes for lack of room.
+    pub(crate) has_near_holders: std::sync::atomic::AtomicBool,
 }
 
 /// A node with ranks that save.

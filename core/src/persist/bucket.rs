@@ -215,6 +215,12 @@ impl BucketLane {
         locked(&self.state).sealed
     }
 
+    /// Whether the bucket has `step` or a newer one. False for a step of the backlog whose upload has failed.
+    pub(super) fn has_passed(&self, step: u64) -> bool {
+        let state = locked(&self.state);
+        state.sealed >= Some(step) && !state.failed.contains(&step)
+    }
+
     /// How far the uploads are, for status reports.
     pub(super) fn view(&self) -> ToBucket {
         locked(&self.state).view(self.context.clock.monotonic())
@@ -446,6 +452,7 @@ impl BucketLane {
 
     /// Ends the upload of the chosen step, whose outcome is known. The leader's collector runs next.
     fn end_upload(&self, step: u64, outcome: &StepOutcome) {
+        let is_kept = self.context.in_backlog(step).is_some();
         let save = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
@@ -453,6 +460,8 @@ impl BucketLane {
             if *outcome == StepOutcome::Whole {
                 state.has(step);
                 state.trouble = None;
+            } else if is_kept {
+                state.failed.insert(step);
             }
             state.saves.remove(&step)
         };

@@ -6,6 +6,7 @@
 
 mod backlog;
 mod in_charge;
+pub(crate) mod progress;
 mod sources;
 
 use std::{

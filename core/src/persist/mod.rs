@@ -100,12 +100,12 @@ impl Persister {
     pub(crate) fn new(context: PersistContext, start: PersistStart) -> Result<Arc<Self>> {
         let context = Arc::new(context);
         let shards = Arc::new(RamShards::new(context.clone(), start.shards));
-        let peers = start
-            .peers
-            .map(|target| Arc::new(PeerLane::new(context.clone(), shards.clone(), target)));
         let bucket = start
             .bucket
             .map(|target| Arc::new(BucketLane::new(context.clone(), shards.clone(), target)));
+        let peers = start.peers.map(|target| {
+            Arc::new(PeerLane::new(context.clone(), shards.clone(), bucket.clone(), target))
+        });
         let lanes = (peers.clone(), bucket.clone());
         let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
         let disk = disk.with_replicas(start.disk_replicas);

@@ -26,6 +26,7 @@ mod parity;
 mod pointers;
 mod repair;
 mod retain;
+pub(crate) mod room;
 mod source;
 
 use std::{
@@ -36,6 +37,7 @@ use std::{
 
 use self::source::OwnShard;
 use super::{
+    bucket::BucketLane,
     context::{PersistContext, Turn},
     save::{Level, Save},
     shards::RamShards,
@@ -119,6 +121,7 @@ pub(crate) struct PeerTarget {
 pub(super) struct PeerLane {
     context: Arc<PersistContext>,
     shards: Arc<RamShards>,
+    bucket: Option<Arc<BucketLane>>,
     peers: Peers,
     replicas: usize,
     node: Arc<LocalSavers>,
@@ -132,6 +135,7 @@ impl PeerLane {
     pub(super) fn new(
         context: Arc<PersistContext>,
         shards: Arc<RamShards>,
+        bucket: Option<Arc<BucketLane>>,
         target: PeerTarget,
     ) -> Self {
         let PeerTarget { peers, node, replicas, fallback, holders } = target;
@@ -145,6 +149,7 @@ impl PeerLane {
         Self {
             context,
             shards,
+            bucket,
             peers,
             replicas,
             node,
@@ -339,10 +344,11 @@ impl PeerLane {
         let mut refused: BTreeSet<String> = BTreeSet::new();
         let mut trouble: Vec<String> = Vec::new();
         let patience = Deadline::after(&*self.context.clock, PATIENCE);
+        let first = self.holders_with_room(manifest.payload.length);
         loop {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
             let wanted = self.replicas - held.len();
-            let next = self.next_holders(&held, &refused, wanted);
+            let next = self.next_holders(&first, &held, &refused, wanted);
             let sent = self.send_to(&next, shard, &manifest);
             for (node, sent) in next.into_iter().zip(sent) {
                 match sent {
@@ -368,7 +374,7 @@ impl PeerLane {
             }
             self.context.lifecycle.check()?;
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
-            if self.next_holders(&held, &refused, 1).is_empty() {
+            if self.next_holders(&first, &held, &refused, 1).is_empty() {
                 if patience.left(&*self.context.clock).is_none() {
                     self.set_trouble(true);
                 }

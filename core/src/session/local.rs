@@ -55,7 +55,12 @@ use crate::{
     tier::{
         Tier, TierKind,
         fallback::is_broken,
-        memory::{MemoryTier, budget::Budget, slot::SlotPayload, slots::SlotPool},
+        memory::{
+            MemoryTier,
+            budget::{Budget, is_temporary},
+            slot::SlotPayload,
+            slots::SlotPool,
+        },
         quota::Quota,
     },
     util::{
@@ -333,7 +338,10 @@ impl LocalSession {
     /// [`Error::Budget`] at once, with the sum for all slots.
     pub(crate) fn prepare(&self, len: u64) -> Result<()> {
         let (pool, observer) = (self.storage.pool.clone(), self.storage.observer.clone());
-        self.with_room(|| pool.check_budget(len))?;
+        match self.with_room(|| pool.check_budget(len)) {
+            Err(e) if is_temporary(&e) => return Ok(()), // The save that needs the slot waits for it.
+            checked => checked?,
+        }
         let mut preparing = locked(&self.preparing);
         self.storage.check_closed()?;
         let waiting = self.prepares.clone();

@@ -13,10 +13,10 @@ use crate::{
 };
 
 /// The kept step. The job resumes from the next one.
-const KEPT: u64 = 3;
+pub(super) const KEPT: u64 = 3;
 
 /// A job that crashes with steps 3 and 4 in its slots, and nowhere else.
-fn crash(world: &World, nodes: &[&str]) {
+pub(super) fn crash(world: &World, nodes: &[&str]) {
     let job = start(world, "run", nodes, |config| config.replicas = Some(0));
     resume_and_train(&job, 0, Level::Ram);
     for step in [KEPT, KEPT + 1] {
@@ -28,7 +28,7 @@ fn crash(world: &World, nodes: &[&str]) {
 }
 
 /// Restarts the job, which trains on and closes. Then each rank's disk must have its shard of the kept step.
-fn restart(world: &World, nodes: &[&str], replicas: u32) {
+pub(super) fn restart(world: &World, nodes: &[&str], replicas: u32) {
     let keep = |config: &mut Config| {
         (config.disk_every, config.keep_every) = (KEPT, Some(KEPT));
         (config.replicas, config.slot_wait) = (Some(replicas), Duration::from_secs(60));
@@ -64,4 +64,22 @@ fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_disk() {
     crash(&world, &["a"]);
     *world.slow_step.lock().unwrap() = Some(KEPT);
     restart(&world, &["b"], 1);
+}
+
+#[test]
+fn a_rank_that_no_longer_saves_does_not_free_its_shard_of_a_kept_step() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    crash(&world, &["a", "b"]);
+    let job = start(&world, "run", &["a", "b"], |config| {
+        (config.disk_every, config.keep_every) = (KEPT, Some(KEPT));
+        (config.replicas, config.savers) = (Some(0), vec![0]);
+    });
+    *world.slow_step.lock().unwrap() = Some(KEPT);
+    job.each(|ckpt| assert_eq!(common::resume(ckpt, &STATE).unwrap(), KEPT + 1));
+    common::close(&job.ckpts[1].1);
+    assert!(job.ckpts[0].1.close(Duration::from_secs(60), false).unwrap());
+    let reader = Reader::open(&world.machine("a").destination(), None).unwrap();
+    let found = reader.steps().unwrap().into_iter().find(|info| info.key.step.0 == KEPT);
+    read_whole(&reader.shard(&found.unwrap().key, Rank(1)).unwrap(), &STATE).unwrap();
 }

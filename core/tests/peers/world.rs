@@ -41,6 +41,8 @@ impl Machine {
 pub(crate) struct World {
     pub(crate) machines: Mutex<BTreeMap<String, Arc<Machine>>>,
     pub(crate) lost: Mutex<BTreeSet<String>>,
+    /// The racks of nodes. Other nodes have a rack of their own.
+    pub(crate) racks: Mutex<BTreeMap<String, String>>,
     /// Nodes that are to go away.
     pub(crate) leaving: Mutex<BTreeSet<String>>,
     /// Pairs that do not hear each other.
@@ -326,7 +328,8 @@ impl Network for Sim {
         let Ok(world) = self.world() else { return Vec::new() };
         let names = world.machines.lock().unwrap().keys().cloned().collect::<Vec<_>>();
         let seen = names.into_iter().filter(|n| world.reach(&self.me, n).is_ok());
-        seen.map(|name| Node { domains: vec![name.clone()], name }).collect()
+        let rack = |name: &String| world.racks.lock().unwrap().get(name).unwrap_or(name).clone();
+        seen.map(|name| Node { domains: vec![rack(&name)], name }).collect()
     }
 
     fn is_settled(&self) -> bool {

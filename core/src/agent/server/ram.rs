@@ -8,12 +8,13 @@
 //! # Invariants
 //!
 //! - The slots of a live trainer, and the replicas and parity that protect them, are never evicted. Only
-//!   replicas of an earlier start's steps give way, and only to their own job.
+//!   those of an earlier start's steps give way, and only to their own job.
 //! - Time decides only when a run is checked. A shard is freed only on evidence. A clean close frees no
 //!   replica at once, because a preempted job closes just before its node goes away.
 //! - A request evicts no more than it needs, and only what counts against the limit that it has hit.
-//! - A shard of a kept step is written to this node's disk before it is evicted, unless no disk takes it.
-//! - A refusal names the last copies that stay.
+//! - A shard of a kept step, or one that protects a restarted job, is written to this node's disk before it
+//!   is evicted. If the disk does not take it, it stays.
+//! - A refusal names the last copies that stay, and says whether a running copy will end the shortage.
 //! - A request that fits the budget does not come here. One that does not asks a few nodes, and all nodes
 //!   only if that has not made room.
 //! - A run's files are accessed as its user, on a separate thread. So a disk that hangs blocks no other run.
@@ -35,14 +36,14 @@ pub(super) use self::evidence::FLUSH;
 use self::{
     evidence::Scope,
     order::Reason,
-    run::{Assessment, Holding},
+    run::{Assessment, Eviction, Holding},
 };
 use super::{NodeState, peers::PeerService};
 use crate::{
     cluster::{Peers, RunLocation},
     error::{Context, Result},
     restore::origin::Origin,
-    tier::memory::budget::{Evictor, Shortage},
+    tier::memory::budget::{COPY_PENDING, Evictor, Shortage},
     util::{
         clock::{Clock, Deadline},
         notify::locked,
@@ -100,7 +101,7 @@ struct TrackedRun {
     records: Option<u64>,
     /// The thread that checks the idle run has a clone of the first, that of a request one of the second.
     threads: [Arc<()>; 2],
-    /// Locked while a shard of a kept step is written to disk.
+    /// Locked while a shard is written to disk before its eviction.
     writing: Arc<Mutex<()>>,
 }
 
@@ -168,12 +169,13 @@ impl Evictor for Requester {
         let mut scope = Scope::Near;
         loop {
             let left = service.ram.evict_for(&service, self, scope, retry)?;
+            let may_help = !left.last_copies.is_empty() && !left.is_copying && !left.is_pending;
             match deadline.left(&service.clock) {
-                Some(time) if left.is_pending => service.clock.pause(pause.min(time)),
-                Some(_) if scope == Scope::Near && !left.last_copies.is_empty() => {
-                    scope = Scope::All;
+                Some(_) if scope == Scope::Near && (may_help || left.needs_all) => {
+                    scope = Scope::All
                 }
-                _ => return left.last_copies.into_iter().next(),
+                Some(time) if left.is_pending => service.clock.pause(pause.min(time)),
+                _ => return left.into_sentence(),
             }
             pause = (2 * pause).min(RETRY_MAX);
         }
@@ -187,6 +189,17 @@ struct Remainder {
     is_pending: bool,
     /// One sentence for each run that has last copies here.
     last_copies: Vec<String>,
+    /// A copy is running that will free memory, but that may take longer than a request waits.
+    is_copying: bool,
+    needs_all: bool,
+}
+
+impl Remainder {
+    fn into_sentence(self) -> Option<String> {
+        let pending = (self.is_copying || self.needs_all).then(|| COPY_PENDING.to_owned());
+        let parts = pending.into_iter().chain(self.last_copies.into_iter().next());
+        parts.reduce(|first, second| format!("{first}; {second}"))
+    }
 }
 
 impl RamManager {
@@ -290,6 +303,8 @@ impl RamManager {
         let (mut left, mut holdings) = (Remainder::default(), Vec::new());
         for (memory, found) in self.assess(service, requester, scope, &shortage) {
             left.is_pending |= found.is_writing || self.may_await(&memory, found.awaits);
+            left.is_copying |= found.is_copying;
+            left.needs_all |= found.needs_all;
             left.last_copies.extend(found.last_copies(&memory));
             holdings.extend(found.holdings.into_iter().map(|holding| (memory.clone(), holding)));
         }
@@ -304,15 +319,22 @@ impl RamManager {
             if !shortage.counts(&memory.ram_dir) {
                 continue;
             }
-            let ((done, evicted), is_written) = (mpsc::channel(), holding.reason == Reason::Kept);
+            let ((done, evicted), needs_disk) = (mpsc::channel(), holding.reason.needs_disk());
             spawn(move || {
                 let evicted = memory.act_as_user().and_then(|()| memory.evict(&holding));
-                if let Err(e) = evicted {
+                let evicted = evicted.unwrap_or_else(|e| {
                     tracing::warn!("{memory}: could not free its memory: {}", e.chain());
-                }
-                let _ = done.send(()); // The request may have gone on.
+                    Eviction::Done
+                });
+                let _ = done.send(evicted); // The request may have gone on.
             });
-            left.is_pending |= evicted.recv_timeout(THREAD_WAIT).is_err() && is_written;
+            match evicted.recv_timeout(THREAD_WAIT) {
+                Ok(Eviction::Refused(why)) => left.last_copies.insert(0, why),
+                Ok(Eviction::Writing) | Err(_) if needs_disk => {
+                    (left.is_pending, left.is_copying) = (true, true);
+                }
+                _ => {}
+            }
             shortage = retry()?;
         }
         Some(left)

@@ -54,7 +54,7 @@ impl Decisions {
     }
 
     /// The name of that decision.
-    pub(crate) fn backlog_name(step: u64) -> String {
+    fn backlog_name(step: u64) -> String {
         format!("{BACKLOG}{step:020}")
     }
 

@@ -73,6 +73,8 @@ pub(super) struct BucketProgress {
     pub(super) chosen: Option<u64>,
     /// The newest step that was seen sealed in the bucket.
     pub(super) sealed: Option<u64>,
+    /// Steps of the backlog whose upload has failed.
+    pub(super) failed: BTreeSet<u64>,
     /// Saves that are due for the bucket and not decided yet.
     pub(super) saves: BTreeMap<u64, Save>,
     /// Steps that were chosen, perhaps under an earlier owner. If no record says what became of one,

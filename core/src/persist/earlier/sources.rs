@@ -76,8 +76,8 @@ impl PersistContext {
         };
         let ask = Ask::Holders(wire::Holders { attempt: self.record.attempt.dir(), rank: rank.0 });
         let answer = peers.cluster.led(&peers.site).map(|led| peers.ask_leader(&led.node, ask));
-        let Some(Ok(Answer::Places(said))) = answer else { return Vec::new() };
-        let mut nodes: Vec<String> = said.places.into_iter().map(|place| place.node).collect();
+        let Some(Ok(Answer::Places(found))) = answer else { return Vec::new() };
+        let mut nodes: Vec<String> = found.places.into_iter().map(|place| place.node).collect();
         nodes.sort();
         nodes.dedup();
         nodes

@@ -5,8 +5,8 @@
 //!
 //! - An adopted shard is protected like the rank's own: this node has it, and other nodes hold its replicas
 //!   or its parity.
-//! - Its copies in RAM are freed only after all ranks have the replicas of a newer step, or if a disk has
-//!   the shard and the job needs the memory (`agent::server::ram`).
+//! - Its copies in RAM are freed only after all ranks have the replicas of a newer step, or if the job
+//!   needs the memory and the step survives the loss of a node without them (`agent::server::ram`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,9 +83,9 @@ impl PeerLane {
             let (keep, attempt) = (vec![wire_key(key)], context.record.attempt.number);
             let release = Ask::Release(wire::Release { rank: rank.0, keep, attempt });
             for node in nodes {
-                let told =
+                let released =
                     self.peers.ask_batched(&node, "release".into(), Company::NONE, release.clone());
-                if let Err(e) = told {
+                if let Err(e) = released {
                     tracing::debug!("{node} keeps its replicas of {rank}: {}", e.chain());
                 }
             }

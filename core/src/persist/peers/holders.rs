@@ -44,15 +44,17 @@ impl PeerLane {
         who
     }
 
-    /// The nodes to ask next, at most `wanted`, in the order of the placement.
+    /// The nodes to ask next, at most `wanted`: those of `first`, then in the order of the placement.
     pub(super) fn next_holders(
         &self,
+        first: &[String],
         held: &[String],
         refused: &BTreeSet<String>,
         wanted: usize,
     ) -> Vec<String> {
         let partners = self.peers.members().partners(self.replicas, refused).into_iter();
-        partners.filter(|node| !held.contains(node)).take(wanted).collect()
+        let nodes = first.iter().cloned().chain(partners.filter(|node| !first.contains(node)));
+        nodes.filter(|node| !held.contains(node) && !refused.contains(node)).take(wanted).collect()
     }
 
     /// Stores the roster on this node, unless it is there. After a failure the next call tries again.

@@ -23,6 +23,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     persist::save::Level,
+    tier::memory::budget::is_temporary,
     util::{clock::Deadline, events::add, files::sweep_dead, notify::locked},
 };
 
@@ -55,6 +56,10 @@ impl PeerLane {
             };
             let trouble = match made {
                 Ok(digest) => return Ok(digest),
+                Err(e) if is_temporary(&e) => {
+                    pause = AGAIN;
+                    e
+                }
                 Err(e @ (Error::Damaged { .. } | Error::Budget { .. })) => return Err(e),
                 Err(e) => e,
             };

@@ -8,8 +8,8 @@
 //!   holders have confirmed again that they still have it. If one does not, they are asked once more
 //!   before the next step is sent. If it has lost its replica, the others keep the older step, and the
 //!   next step makes up for the loss.
-//! - A rank's former node may have the only copy of a kept step that waits for the disk. Holders keep such a
-//!   step for as long as the rank's own slot would.
+//! - A rank's former node may have the only copy of a kept step that waits for the disk or the bucket.
+//!   Holders keep such a step for as long as the rank's own slot would.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -76,10 +76,13 @@ impl PeerLane {
     /// Tells nodes that hold only steps older than `key` to free them, because `key` is
     /// safe on other nodes.
     pub(super) fn release_older(&self, key: &CheckpointKey) {
-        if !self.kept_for_disk(key.step.0).is_empty() {
+        if !self.kept_steps(key.step.0).is_empty() {
             return; // The next step releases them.
         }
-        self.release_adopted(key);
+        // The resumed step may be a kept one, and its adopted shards are in no slot.
+        if !self.backlog_in_ram().into_iter().any(|step| self.context.is_parent(step)) {
+            self.release_adopted(key);
+        }
         let before: Vec<String> = {
             let copies = locked(&self.state);
             // This node holds the shard in its own slots, not as a replica.
@@ -104,18 +107,25 @@ impl PeerLane {
         }
     }
 
+    /// The steps of the backlog that have yet to be copied from RAM.
+    fn backlog_in_ram(&self) -> Vec<u64> {
+        let context = &self.context;
+        let Some(bucket) = self.bucket.as_ref().filter(|_| context.is_bucket_only()) else {
+            return context.backlog_for_disk();
+        };
+        let steps = bucket.needed().into_iter().map(|key| key.step.0);
+        steps
+            .filter(|step| context.is_earlier(*step) && context.in_backlog(*step).is_some())
+            .collect()
+    }
+
     /// The steps of the backlog that must not make room for the replicas of `step`.
-    fn kept_for_disk(&self, step: u64) -> Vec<CheckpointKey> {
+    fn kept_steps(&self, step: u64) -> Vec<CheckpointKey> {
         let context = &self.context;
         let stays = |kept: &u64| {
             !context.is_parent(*kept) && (context.is_parent(step) || context.holds_slot(*kept))
         };
-        context
-            .backlog_for_disk()
-            .into_iter()
-            .filter(stays)
-            .map(|kept| context.key_of(kept))
-            .collect()
+        self.backlog_in_ram().into_iter().filter(stays).map(|kept| context.key_of(kept)).collect()
     }
 
     /// The step that holders must keep: the newest one of which all ranks have their replicas. If this start
@@ -149,7 +159,7 @@ impl PeerLane {
     /// The same as [`needed`](Self::needed) for one node. If a holder of the newest step has not confirmed
     /// it, this also names the step before, except for nodes that have confirmed the newest one.
     pub(super) fn needed_by(&self, node: &str) -> Vec<CheckpointKey> {
-        let kept = self.now().map(|step| self.kept_for_disk(step)).unwrap_or_default();
+        let kept = self.now().map(|step| self.kept_steps(step)).unwrap_or_default();
         let state = locked(&self.state);
         let mut needed: Vec<CheckpointKey> = self.needed(&state).into_iter().chain(kept).collect();
         if let Some((older, confirmed)) = &state.unsure

@@ -125,12 +125,19 @@ impl LocalSession {
                 is_over = false;
             }
             let durable = persister.newest().is_some() && persister.is_durable();
-            let only_copy = parent.filter(|parent| persister.newest().as_ref() == Some(parent));
+            // Its older shards are those of kept steps.
+            let is_only_copy = |key: &CheckpointKey| {
+                let is_kept =
+                    |it: &CheckpointKey| !self.storage.config.saves() && key.step < it.step;
+                (parent.as_ref() == Some(key) && persister.newest() == parent)
+                    || parent.as_ref().is_some_and(is_kept)
+            };
             if matches!(ending, CloseMode::Done | CloseMode::Failed)
                 && durable
                 && current
                 && stopped.is_ok()
-                && let Err(e) = self.storage.pool.give_back_but(only_copy.as_ref())
+                && let Err(e) =
+                    self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {
                 let text = format!("could not free the memory: {}", e.chain());
                 self.storage.observer.warn("give_back_failed", None, text);

@@ -21,6 +21,7 @@ use crate::{
     persist::{Persister, save::Save, shards::Shard},
     session::{Asked, FilledSlot},
     tier::memory::{
+        budget::await_room,
         slot::SlotPayload,
         slots::{Memory, SlotGuard},
     },
@@ -71,7 +72,18 @@ impl LocalSession {
             }
             Ok(None)
         };
-        let mut filling = self.with_room(acquire)?;
+        let go_on = || match interrupted.is_some_and(|interrupted| interrupted()) {
+            true => {
+                let why = "the wait for a free slot was interrupted".into();
+                Err(Error::Skipped { step: Step(save.step()), why })
+            }
+            false => Ok(()),
+        };
+        let deadline = Deadline::after(&*storage.clock, storage.config.slot_wait);
+        let mut filling = await_room((&*storage.clock, &deadline), &go_on, &|| {
+            storage.check_closed()?;
+            self.with_room(acquire)
+        })?;
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         let wish = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), wish)? == Saving::Skip {
@@ -85,7 +97,6 @@ impl LocalSession {
             save.skip(why);
             return Ok(None);
         }
-        let deadline = Deadline::after(&*storage.clock, storage.config.slot_wait);
         let stragglers = Deadline::after(&*storage.clock, storage.config.stragglers_wait);
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
@@ -95,10 +106,7 @@ impl LocalSession {
                 break;
             }
             if ask.left(&*storage.clock).is_none() {
-                if interrupted.is_some_and(|interrupted| interrupted()) {
-                    let why = "the wait for a free slot was interrupted".into();
-                    return Err(Error::Skipped { step: Step(save.step()), why });
-                }
+                go_on()?;
                 ask = Deadline::after(&*storage.clock, ASK);
             }
             if stragglers.left(&*storage.clock).is_none() && persister.give_up_straggler()? {

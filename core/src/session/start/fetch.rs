@@ -41,6 +41,7 @@ use crate::{
     tier::{
         Payload, Tier, TierKind,
         memory::{
+            budget::await_room,
             slot::{Slot, SlotPayload},
             slots::{Memory, SlotGuard},
         },
@@ -306,12 +307,16 @@ fn acquire(storage: &RankStorage, key: &CheckpointKey, len: u64) -> Result<SlotG
     // The resume decision is recorded. All other checkpoints in this rank's slots are older or outside
     // of the lineage.
     let may_go = |held: &CheckpointKey| held != key;
-    let mut fetched_into = locked(&storage.fetched_into);
-    storage.check_closed()?;
-    let filling = storage.pool.acquire(len, Memory::AsWritten, &may_go)?;
-    let filling = filling.ok_or_else(|| Error::Bug("no slot is free before a restore".into()))?;
-    *fetched_into = Some(filling.slot().path());
-    Ok(filling)
+    let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
+    await_room((&*storage.clock, &deadline), &|| Ok(()), &|| {
+        let mut fetched_into = locked(&storage.fetched_into);
+        storage.check_closed()?;
+        let filling = storage.pool.acquire(len, Memory::AsWritten, &may_go)?;
+        let filling =
+            filling.ok_or_else(|| Error::Bug("no slot is free before a restore".into()))?;
+        *fetched_into = Some(filling.slot().path());
+        Ok(filling)
+    })
 }
 
 /// Publishes a fetched slot as this rank's shard of `key`.

@@ -63,6 +63,29 @@ pub(crate) trait Evictor: std::fmt::Debug + Send + Sync {
     fn make_room(&self, retry: &mut dyn FnMut() -> Option<Shortage>) -> Option<String>;
 }
 
+/// An [`Evictor`]'s sentence begins with this if the memory is free as soon as a running copy ends.
+pub(crate) const COPY_PENDING: &str = "a checkpoint has to be copied out of RAM first";
+
+/// Whether a request that was refused with `error` should wait and try again.
+pub(crate) fn is_temporary(error: &Error) -> bool {
+    matches!(error, Error::Budget { sum } if sum.starts_with(COPY_PENDING))
+}
+
+/// Runs `request` again while its refusal [`is_temporary`], until `deadline` or until `go_on` fails.
+pub(crate) fn await_room<T>(
+    (clock, deadline): (&dyn Clock, &Deadline),
+    go_on: &dyn Fn() -> Result<()>,
+    request: &dyn Fn() -> Result<T>,
+) -> Result<T> {
+    loop {
+        match request() {
+            Err(e) if is_temporary(&e) && deadline.left(clock).is_some() => go_on()?,
+            result => return result,
+        }
+        clock.pause(Duration::from_secs(1));
+    }
+}
+
 /// By how much a request exceeds a limit.
 #[derive(Debug)]
 pub(crate) struct Shortage {
@@ -203,12 +226,17 @@ impl Budget {
         }
     }
 
+    /// The smallest of `limit` and the quotas.
+    pub(crate) fn within_quotas(&self, limit: u64) -> u64 {
+        self.quotas.iter().map(|quota| quota.bytes_max).fold(limit, u64::min)
+    }
+
     /// What `more` bytes lack. `None`: they would not fit even if everything else were freed.
     fn shortage(&self, more: u64) -> Result<Option<Shortage>> {
         let Usage { used, reserved } = self.usage()?;
         let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;
         let limit = self.limit(used)?.0.min(used.saturating_add(free.saturating_sub(reserved)));
-        if more > self.quotas.iter().map(|quota| quota.bytes_max).fold(limit, u64::min) {
+        if more > self.within_quotas(limit) {
             return Ok(None);
         }
         let excess = |used: u64, limit: u64| used.saturating_add(more).saturating_sub(limit);

@@ -25,6 +25,7 @@ use crate::{
     error::{Error, Result},
     format::paths::AttemptDir,
     ids::Id,
+    persist::{earlier::progress::PROGRESS, peers::room::ROOM},
 };
 
 /// How long one request may wait for new decisions.
@@ -166,6 +167,16 @@ impl PeerService {
         check_decision(name, decide.text.as_deref())?;
         if name == FLUSH {
             return self.flush(site, &decide.attempt);
+        }
+        if name == ROOM {
+            let text = Some(self.room_for(site)?.to_string());
+            return Ok(Answer::Decided(wire::Decided { text }));
+        }
+        if let Some(step) = name.strip_prefix(PROGRESS).and_then(|step| step.parse().ok()) {
+            let running = self.leader(site, &decide.attempt)?.0.session.running();
+            let (_, persister) = running.ok_or_else(|| Error::invalid("this job has ended"))?;
+            let text = Some(persister.earlier_progress(step)?.text());
+            return Ok(Answer::Decided(wire::Decided { text }));
         }
         // An agent of release 0.1 sends each report as a decision.
         if let Some(((topic, rank), text)) = as_report(name).zip(decide.text.clone()) {

@@ -140,6 +140,20 @@ impl PeerService {
         }
     }
 
+    /// The bytes of the budget that a run can have: what other live jobs on this node need is left out.
+    pub(super) fn room_for(&self, site: &RunLocation) -> Result<u64> {
+        let ram_dir = self.ram_dir(site);
+        let needs = |hosted: &Arc<HostedRank>| {
+            let storage = &hosted.session.storage;
+            let size = storage.pool.bytes().checked_div(storage.pool.inodes().len() as u64)?;
+            let is_other = hosted.trainer().is_some() && storage.config.ram_dir() != ram_dir;
+            is_other.then(|| size * (storage.config.slots + 2 * storage.replicas()) as u64)
+        };
+        let others = self.hosted_ranks().iter().filter_map(needs).sum();
+        let budget = self.budget(site, false)?;
+        Ok(budget.within_quotas(budget.limit(budget.used()?)?.0.saturating_sub(others)))
+    }
+
     /// Forgets the stores that have no memory, unless a request is using them.
     pub(in crate::agent::server) fn drop_empty_stores(&self) {
         let is_used = |store: &Arc<ReplicaStore>| Arc::strong_count(store) > 1 || store.bytes() > 0;

@@ -32,11 +32,13 @@ use crate::{
         decisions::{Decisions, local::LocalDecisions},
         inventory::{Inventory, NO_TRAINER, PeersTier, numbers},
         notice::delete_pointers,
+        parity::Stem,
         replica::ReplicaStore,
     },
     error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
+    persist::earlier::progress::{EarlierProgress, PROGRESS},
     restore::origin::Origin,
     tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier, object::address::is_url},
 };
@@ -75,32 +77,39 @@ pub(super) struct Evidence {
     on_disks: Option<CheckpointKey>,
     /// The nodes that run ranks in the newest attempt, if they are needed and known.
     runs_on: BTreeMap<u32, String>,
-    /// Kept steps of earlier attempts that the newest one has taken over (`persist::earlier`).
-    kept: BTreeSet<u64>,
-    /// Steps of earlier attempts of which that is not known.
-    maybe_kept: BTreeSet<u64>,
+    /// The same, and two nodes' disks have each of them.
+    is_on_two_disks: bool,
+    /// The resumed step and older ones, as far as they are in question. `None`: the leader cannot tell now.
+    earlier: BTreeMap<CheckpointKey, Option<EarlierProgress>>,
     disk: DiskTier,
     is_bucket_only: bool,
     others: Option<(Peers, Arc<Inventory>)>,
 }
 
 impl Evidence {
-    /// Asks the nodes of `scope`. `stores` have the shards in question.
+    /// Asks the nodes of `scope`. `stores` and `parity` have the steps in question.
     pub(super) fn gather(
         run: &RunMemory,
         mut history: History,
         (scope, is_awaited): (Scope, bool),
         stores: &[(u32, Arc<ReplicaStore>)],
+        parity: &[(CheckpointKey, Stem)],
     ) -> Result<Self> {
         let ram = MemoryTier::reader(&run.ram_dir);
         history.protected = marked_on_peers(&[&ram])?;
+        let keys = stores.iter().flat_map(|(_, store)| store.held());
+        let earlier = keys
+            .chain(parity.iter().map(|(key, _)| key.clone()))
+            .filter(|key| history.parent().is_some_and(|parent| age(key) <= age(&parent)))
+            .map(|key| (key, None))
+            .collect();
         let mut all = Self {
             history,
             is_deleted: false,
             on_disks: None,
             runs_on: BTreeMap::new(),
-            kept: BTreeSet::new(),
-            maybe_kept: BTreeSet::new(),
+            is_on_two_disks: false,
+            earlier,
             disk: DiskTier::reader(&run.service.home(&run.site)),
             is_bucket_only: run.site.destination.to_str().is_some_and(is_url),
             others: None,
@@ -108,11 +117,7 @@ impl Evidence {
         let Some(peers) = run.peers() else {
             all.is_deleted = Origin::was_deleted(&run.ram_dir)
                 && stored_in(&[&all.disk]).is_ok_and(|records| records.is_empty());
-            if let Some(newest) = &all.history.newest {
-                let decisions =
-                    Decisions::new(&run.service.home(&run.site), &newest.attempt, false);
-                all.kept.extend(decisions.backlog().into_iter().flatten().map(|(step, _)| step));
-            }
+            all.ask_about_earlier(|all, key| all.progress_without_peers(run, key));
             all.on_disks = newest_complete(&all.disk, &ram);
             return Ok(all);
         };
@@ -125,14 +130,6 @@ impl Evidence {
         if is_awaited {
             let ranks: Vec<u32> = stores.iter().map(|(rank, _)| *rank).collect();
             all.runs_on = all.nodes_of(&peers, &ranks).unwrap_or_default();
-            let keys: BTreeSet<_> = stores.iter().flat_map(|(_, store)| store.held()).collect();
-            for key in keys {
-                match all.is_kept(run, &peers, &key) {
-                    Some(false) => {}
-                    Some(true) => all.kept.extend([key.step.0]),
-                    None => all.maybe_kept.extend([key.step.0]),
-                }
-            }
         }
         nodes.extend(all.runs_on.values().cloned().chain([peers.network.me()]));
         nodes.extend(members.partners(1, &BTreeSet::new()));
@@ -157,7 +154,31 @@ impl Evidence {
             all.on_disks = newest_complete(&disks, &rams);
         }
         all.others = Some((peers, inventory));
+        all.is_on_two_disks = !parity.is_empty() && all.has_disk_replicas(&ram);
+        all.ask_about_earlier(|all, key| all.progress(run, key));
         Ok(all)
+    }
+
+    fn ask_about_earlier(
+        &mut self,
+        ask: impl Fn(&Self, &CheckpointKey) -> Option<EarlierProgress>,
+    ) {
+        self.earlier = self.earlier.keys().map(|key| (key.clone(), ask(self, key))).collect();
+    }
+
+    /// Whether the disks of two nodes have each shard of the newest step on disk.
+    fn has_disk_replicas(&self, ram: &dyn Tier) -> bool {
+        let Some(key) = &self.on_disks else { return false };
+        let record = Attempts::load(&[ram]).ok().and_then(|all| all.find_or_rebuild(&key.attempt));
+        record.is_some_and(|it| it.savers.iter().all(|rank| self.disks_with(key, *rank) >= 2))
+    }
+
+    fn disks_with(&self, key: &CheckpointKey, rank: u32) -> usize {
+        let Some((peers, inventory)) = &self.others else { return 0 };
+        let (members, copies) = (peers.members(), inventory.copies_of(key, Rank(rank)).into_iter());
+        copies
+            .filter(|(node, tier)| *tier == TierKind::Disk && !members.leaving.contains(*node))
+            .count()
     }
 
     /// Asks the leader of the newest attempt where these ranks run, if that attempt has resumed.
@@ -178,24 +199,63 @@ impl Evidence {
         Some(nodes)
     }
 
-    /// Whether the newest attempt has taken over `key` as a kept step. `None`: its leader cannot tell now.
-    fn is_kept(&self, run: &RunMemory, peers: &Peers, key: &CheckpointKey) -> Option<bool> {
-        if self.history.parent().is_none_or(|parent| age(key) >= age(&parent)) {
-            return Some(false);
-        }
-        let attempt = &self.history.newest.as_ref()?.attempt;
-        if peers.cluster.led(&peers.site).is_some_and(|led| led.record.attempt == *attempt) {
-            return match ask_leader(peers, Decisions::backlog_name(key.step.0))? {
-                Ok(decided) => Some(decided.text.is_some()),
-                Err(e) => e.is_not_found().then_some(false), // The job has closed.
+    /// Asks the leader of the newest attempt about `key`. `None`: it cannot tell now.
+    fn progress(&self, run: &RunMemory, key: &CheckpointKey) -> Option<EarlierProgress> {
+        let ((peers, _), newest) = (self.others.as_ref()?, self.history.newest.as_ref()?);
+        let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == newest.attempt);
+        if let Some(led) = led {
+            return match ask_leader(peers, format!("{PROGRESS}{}", key.step.0))? {
+                Ok(decided) => Some(EarlierProgress::parse(&decided.text.unwrap_or_default())),
+                // A leader that has closed has freed its slots. Otherwise its agent is restarting.
+                Err(e) => (e.is_not_found()
+                    && !self.has_in_ram(&led.node, *newest.savers.first()?))
+                .then(EarlierProgress::default),
             };
         }
         // A leader on this node restores its shard before it announces the attempt.
-        let here = LocalDecisions::sole([self.disk.root(), &run.ram_dir], attempt, 0);
+        let here = LocalDecisions::sole([self.disk.root(), &run.ram_dir], &newest.attempt, 0);
         let here = Decisions::spread_from(Arc::new(here));
-        let is_whole = here.has_whole_backlog().ok()?;
-        let has_it = here.backlog().ok()?.iter().any(|(step, _)| *step == key.step.0);
-        is_whole.then_some(has_it)
+        here.has_whole_backlog().ok()?.then(|| recorded_in(&here, key))?
+    }
+
+    /// The same for an agent that knows no other ones.
+    fn progress_without_peers(
+        &self,
+        run: &RunMemory,
+        key: &CheckpointKey,
+    ) -> Option<EarlierProgress> {
+        let (attempt, sessions) = (&self.history.newest.as_ref()?.attempt, run.sessions());
+        let saving = sessions.iter().filter(|hosted| hosted.session.storage.config.saves());
+        let mut running = saving.filter_map(|hosted| hosted.session.running());
+        match running.find(|(record, _)| record.attempt == *attempt) {
+            Some((_, persister)) => persister.earlier_progress(key.step.0).ok(),
+            None if sessions.is_empty() && self.is_bucket_only => Some(EarlierProgress::default()),
+            None => recorded_in(&Decisions::new(self.disk.root(), attempt, false), key),
+        }
+    }
+
+    /// What the leader has reported about `key`.
+    pub(super) fn reported(&self, key: &CheckpointKey) -> EarlierProgress {
+        self.earlier.get(key).copied().flatten().unwrap_or_default()
+    }
+
+    /// Whether one of the earlier steps in question is on its way to disk or to the bucket.
+    pub(super) fn is_copy_pending(&self) -> bool {
+        self.earlier.values().flatten().any(|progress| progress.is_pending)
+    }
+
+    /// The place of a replica (with its `rank`) or of a parity of `key`, which protects a live job.
+    pub(super) fn place_of_protection(&self, key: &CheckpointKey, rank: Option<u32>) -> Reason {
+        let in_bucket = self.history.parent().is_some_and(|it| self.reported(&it).is_in_bucket);
+        let on_two_disks = match rank {
+            Some(rank) => self.disks_with(key, rank) >= 2,
+            None => self.is_on_two_disks && self.is_covered(key),
+        };
+        match () {
+            () if self.reported(key).is_kept => Reason::Kept,
+            () if in_bucket || on_two_disks => Reason::Redundant,
+            () => Reason::Resumed,
+        }
     }
 
     /// Asks the leader of the newest attempt to write its newest step to disk. False if it cannot be asked.
@@ -246,7 +306,7 @@ impl Evidence {
                 reason = reason.min(Reason::Duplicate);
             }
         }
-        if self.is_bucket_only && reason > Reason::Durable {
+        if self.is_bucket_only && reason > Reason::Durable && !self.reported(key).is_kept {
             let leader = peers.cluster.led(&peers.site);
             let leader =
                 leader.as_ref().and_then(|led| Some((&*led.node, *led.record.savers.first()?)));
@@ -262,29 +322,31 @@ impl Evidence {
     /// The place of this node's parity of `key`. `has_slots`: this node still has shards of the run.
     pub(super) fn place_of_parity(&self, key: &CheckpointKey, has_slots: bool) -> Result<Reason> {
         match self.others.as_ref().filter(|_| self.is_bucket_only && !has_slots) {
+            _ if self.reported(key).is_kept => Ok(self.place_of_step(key)),
             Some((peers, _)) if self.has_uploaded(&peers.network.me(), key)? => Ok(Reason::Durable),
             _ => Ok(self.place_of_step(key)),
         }
     }
 
-    /// What holds for all shards of a checkpoint.
-    fn place_of_step(&self, key: &CheckpointKey) -> Reason {
-        let covers = |newest: &CheckpointKey| {
+    /// Whether the disks have all shards of `key` or of a newer step.
+    fn is_covered(&self, key: &CheckpointKey) -> bool {
+        self.on_disks.as_ref().is_some_and(|newest| {
             age(key) <= age(newest)
                 && (key.attempt == newest.attempt || key.attempt.number < newest.attempt.number)
-        };
-        if self.is_deleted {
-            Reason::Deleted
-        } else if self.kept.contains(&key.step.0) && key.attempt.number < self.history.number() {
-            Reason::Kept
-        } else if self.on_disks.as_ref().is_some_and(covers) {
-            Reason::Durable
-        } else if self.maybe_kept.contains(&key.step.0)
-            && key.attempt.number < self.history.number()
-        {
-            Reason::Kept
-        } else {
-            self.history.replaces(key).unwrap_or(Reason::LastCopy)
+        })
+    }
+
+    /// What holds for all shards of a checkpoint.
+    fn place_of_step(&self, key: &CheckpointKey) -> Reason {
+        let reason = self.history.replaces(key).unwrap_or(Reason::LastCopy);
+        match self.earlier.get(key) {
+            _ if self.is_deleted => Reason::Deleted,
+            _ if self.on_disks.as_ref() == Some(key) => Reason::Durable,
+            Some(Some(progress)) if progress.is_kept => reason.max(Reason::Kept),
+            _ if self.is_covered(key) => Reason::Durable,
+            Some(Some(progress)) if progress.is_in_bucket => reason.min(Reason::OnDisk),
+            Some(None) => reason.max(Reason::Kept),
+            _ => reason,
         }
     }
 
@@ -299,10 +361,19 @@ impl Evidence {
         let [ram, _] =
             PeersTier::both(&Inventory::take_within(peers, &[node.into()], REQUEST_WITHIN).0);
         // If a newer attempt has resumed from `key`, the node may have freed it for that attempt's memory.
+        // The same holds for an older step that may be a kept one.
         let is_parent = self.history.parent().as_ref() == Some(key);
-        let first = if is_parent { self.history.number() } else { key.attempt.number };
+        let may_be_kept = matches!(self.earlier.get(key), Some(None));
+        let first =
+            if is_parent || may_be_kept { self.history.number() } else { key.attempt.number };
         Ok(marked_on_peers(&[&ram])?.iter().any(|mark| mark.attempt.number >= first))
     }
+}
+
+/// What the leader has recorded about `key` at its start.
+fn recorded_in(decisions: &Decisions, key: &CheckpointKey) -> Option<EarlierProgress> {
+    let is_kept = decisions.backlog().ok()?.iter().any(|(step, _)| *step == key.step.0);
+    Some(EarlierProgress { is_kept, ..EarlierProgress::default() })
 }
 
 /// Whether all nodes of the newest attempt that are `alive` have answered.

@@ -3,8 +3,9 @@
 //! # Invariants
 //!
 //! - Two nodes never both free a shard because the other one has it. A copy in RAM counts only on the node
-//!   that runs the rank now, or on the node that this copy came from.
+//!   that runs the rank now, or on the node that sent this copy in the start that saved it.
 //! - The step that a resume would choose never loses its last copy.
+//! - A kept step, and the step that protects a restarted job, leave a node's RAM only for that node's disk.
 //! - An idle run loses no protection: it gives up only what no resume would read from RAM, even after the
 //!   loss of a node that is already away.
 
@@ -23,7 +24,7 @@ pub(super) enum Reason {
     Durable,
     /// A newer step has all its replicas, or a newer start has resumed from one.
     Outdated,
-    /// The disk of a live node has this shard.
+    /// The disk of a live node, or the bucket, has this shard.
     OnDisk,
     /// A newer start has resumed from an older step, or has started over.
     Abandoned,
@@ -31,11 +32,13 @@ pub(super) enum Reason {
     Duplicate,
     /// The attempt records and marks of a run that has nothing else here. A reboot deletes them too.
     Records,
+    /// It protects a live job, whose resumed step is also in the bucket or on the disks of two nodes.
+    Redundant,
     /// It protects a restarted job until the step that it resumed from has its replicas or parity again.
     Fallback,
-    /// A live job's replica of an earlier start's step, which a disk has or a newer step has replaced.
+    /// It protects a live job until a newer step than the resumed one has its replicas or parity.
     Resumed,
-    /// A kept step that a restarted job has not written to disk yet. It goes to this node's disk first.
+    /// A kept step that a restarted job has not copied to disk or to the bucket yet.
     Kept,
     /// Never evicted.
     LastCopy,
@@ -49,35 +52,29 @@ impl Reason {
 
     /// Whether the step may be gone for good afterwards, although no newer one is as safe.
     pub(super) fn may_lose_step(self) -> bool {
-        matches!(self, Self::Abandoned | Self::Fallback | Self::Kept)
+        matches!(self, Self::Abandoned | Self::Fallback)
     }
 
-    /// The place of a live job's replica of an earlier start's step, if that job needs the memory. `None`: it
-    /// stays. A copy in RAM does not count, because the node of an adopted shard may free its own.
-    pub(super) fn of_live_replica(self, is_parent: bool) -> Option<Self> {
-        match self {
-            _ if self > Self::Abandoned => None,
-            _ if is_parent || self == Self::OnDisk => Some(Self::Resumed),
-            _ => Some(self),
-        }
+    /// Whether a shard is written to this node's disk before it is evicted.
+    pub(super) fn needs_disk(self) -> bool {
+        matches!(self, Self::Fallback | Self::Resumed | Self::Kept)
     }
 
-    /// For messages.
+    /// For messages: why it goes or, from `Resumed` on, why it stays.
     pub(super) fn text(self) -> &'static str {
         match self {
             Self::Empty => "it is not in use",
             Self::Deleted => "the run was deleted",
             Self::Durable => "this step or a newer one is on disk or in the bucket",
             Self::Outdated => "a newer step has replaced it",
-            Self::OnDisk => "a disk has it",
+            Self::OnDisk => "a disk or the bucket has it",
             Self::Abandoned => "a newer start of the run did not resume from it",
             Self::Duplicate => "another node has it",
             Self::Records => "the run has no checkpoint on this node",
-            Self::Fallback => "the job has restarted, and its new replicas need the memory",
-            Self::Resumed => {
-                "its job needs the memory, and a disk has it or a newer step has replaced it"
-            }
-            Self::Kept => "no disk takes this kept step, and a live job needs the memory",
+            Self::Redundant => "the bucket or the disks of two nodes have it",
+            Self::Fallback => "the job has restarted from a newer step, and needs the memory",
+            Self::Resumed => "it protects a restarted job against the loss of a node",
+            Self::Kept => "it may be the last copy of a kept step (pinned, best or keep_every)",
             Self::LastCopy => "no disk and no other node is known to have it",
         }
     }
@@ -105,6 +102,15 @@ impl History {
     /// The checkpoint that the newest attempt resumed from.
     pub(super) fn parent(&self) -> Option<CheckpointKey> {
         Some(self.newest.as_ref()?.parent?.key())
+    }
+
+    /// Whether the newest attempt would resume from `key` after the loss of a node, although an earlier one
+    /// has saved it.
+    pub(super) fn relies_on(&self, key: &CheckpointKey) -> bool {
+        match self.replaces(key) {
+            None => self.parent().as_ref() == Some(key),
+            Some(reason) => reason == Reason::Fallback,
+        }
     }
 
     /// Why the run has no more use for `key`. `None`: a resume may choose it.

@@ -19,16 +19,15 @@ use crate::{
     catalog::{
         attempt::Attempts,
         commit::{TierListing, publish_shard},
-        retention::drop_shard,
     },
     cluster::{parity, replica::ReplicaStore, replica_owner::ReplicaOwner},
     config::node_disk::bytes_to_leave,
-    error::{Context, Result},
+    error::{Context, Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     restore::{origin::Origin, reader::Reader},
     tier::{Tier, disk::DiskTier, memory::MemoryTier, object::address::is_url, quota::bytes_below},
-    util::{lock::LIVE, notify::locked},
+    util::lock::LIVE,
 };
 
 /// Something that takes memory.
@@ -76,6 +75,16 @@ impl fmt::Display for Holding {
     }
 }
 
+/// What has become of a holding that was to be freed.
+pub(super) enum Eviction {
+    /// It is freed, or in use again.
+    Done,
+    /// It has to go to disk first, and that is under way for it or for another one.
+    Writing,
+    /// It stays. The sentence says why, and what to do.
+    Refused(String),
+}
+
 /// What a run holds and no live job needs.
 #[derive(Debug, Default)]
 pub(super) struct Assessment {
@@ -84,6 +93,10 @@ pub(super) struct Assessment {
     pub(super) is_writing: bool,
     /// The attempt with this number is expected to make another copy of a last one.
     pub(super) awaits: Option<u32>,
+    /// The run asks for the memory itself, and is copying a step of an earlier start that has some of it.
+    pub(super) is_copying: bool,
+    /// Only an answer of all nodes can show that the run's parity may go.
+    pub(super) needs_all: bool,
 }
 
 impl Assessment {
@@ -105,7 +118,7 @@ impl RunMemory {
     }
 
     /// The ranks of this node, with or without a trainer.
-    fn sessions(&self) -> Vec<Arc<HostedRank>> {
+    pub(super) fn sessions(&self) -> Vec<Arc<HostedRank>> {
         let entries = self.service.rank_entries().into_iter();
         let of_run = entries.filter(|((dir, _), _)| *dir == self.key.0);
         of_run.filter_map(|(_, entry)| entry.seen()).filter(|at| at.who.uid == self.key.1).collect()
@@ -149,18 +162,23 @@ impl RunMemory {
         }
         let scope =
             if live.is_empty() && Origin::was_deleted(&self.ram_dir) { Scope::All } else { scope };
-        let evidence = Evidence::gather(self, history, (scope, requester.is_some()), &stores)?;
+        let evidence =
+            Evidence::gather(self, history, (scope, requester.is_some()), &stores, &parity)?;
         if evidence.is_deleted && !gone.is_empty() {
             self.hand_over(|_| true); // A flush would create the directory again.
             stores = service.adopt_stores(&self.site, !live.is_empty())?;
         }
 
-        let mut found = Assessment::default();
+        let is_copying = is_own && evidence.is_copy_pending();
+        let mut found = Assessment { is_copying, ..Assessment::default() };
         for hosted in gone.iter().filter(|_| !evidence.is_deleted && live.is_empty()) {
             self.assess_session(hosted, &evidence, &mut found)?;
         }
         let parent = evidence.history.parent();
         let is_read = self.may_read_others(&live, &evidence.history, requester.filter(|_| is_own));
+        let is_running = !live.is_empty() || evidence.may_be_led();
+        let wants_replicas = live.iter().any(|hosted| hosted.session.storage.replicas() > 0);
+        let savers = evidence.history.newest.as_ref().map_or(&[][..], |newest| &newest.savers);
         for (rank, store) in stores {
             let (owner, source) = (store.owner(), store.source());
             let protects = |owner: &ReplicaOwner| {
@@ -170,6 +188,12 @@ impl RunMemory {
             if is_live && !is_own {
                 continue;
             }
+            // The replicas of the start before protect a job until it has made its own. An adopted shard is
+            // in no slot, so any copy may be the one that the rank in charge relies on.
+            let is_protection = is_live
+                || (is_running && owner.is_some() && requester.is_some() && !is_own)
+                || (wants_replicas && savers.binary_search(&rank).is_err());
+            let sent_in = owner.as_ref().map_or(0, |owner| owner.attempt);
             let holder = Holder::Store(rank, store.clone(), owner);
             if !is_live {
                 service.end_stalled_arrivals(&(self.key.0.clone(), rank));
@@ -179,7 +203,9 @@ impl RunMemory {
             for key in
                 store.held().into_iter().filter(|key| !is_live || key.attempt.number < number)
             {
-                let shard = Shard { key: &key, rank, source: source.as_deref() };
+                // The sender of an earlier start's step may hold it as a replica for this very node.
+                let source = source.as_deref().filter(|_| sent_in <= key.attempt.number);
+                let shard = Shard { key: &key, rank, source };
                 let reason = evidence.place_of_shard(&shard)?;
                 // A run does not make room at the cost of its own newest step, as in a prefetch.
                 let is_newest =
@@ -192,14 +218,13 @@ impl RunMemory {
                 if (is_own && is_newest) || is_needed {
                     continue;
                 }
-                match if is_live { reason.of_live_replica(is_parent) } else { Some(reason) } {
-                    Some(reason) => {
-                        let holder = holder.clone();
-                        found.holdings.push(Holding { reason, key: Some(key), holder });
+                let reason = match is_protection && evidence.history.relies_on(&key) {
+                    true if reason != Reason::Deleted => {
+                        evidence.place_of_protection(&key, Some(rank))
                     }
-                    None if is_parent => found.awaits = Some(number), // It is on its way to disk.
-                    None => {}
-                }
+                    _ => reason,
+                };
+                found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
             }
         }
         let has_slots = !live.is_empty() || found.holdings.iter().any(|held| held.key.is_some());
@@ -207,21 +232,29 @@ impl RunMemory {
             let mut reason = evidence.place_of_parity(key, has_slots)?;
             if parity[index + 1..].iter().any(|(other, _)| other == key) {
                 reason = reason.min(Reason::Fallback); // Other groups have made parity of this step since.
-            } else if !live.is_empty() && parent.as_ref() == Some(key) && reason != Reason::Outdated
+            } else if !live.is_empty()
+                && parent.as_ref() == Some(key)
+                && evidence.history.relies_on(key)
             {
-                continue;
+                if !is_own {
+                    continue;
+                }
+                reason = evidence.place_of_protection(key, None);
+                let is_on_disk = evidence.reported(key).is_on_disk;
+                found.needs_all |= reason == Reason::Resumed && is_on_disk && scope != Scope::All;
             }
             let holder = Holder::Parity(stem.clone());
             found.holdings.push(Holding { reason, key: Some(key.clone()), holder });
         }
+        // Only the job itself may give up what protects it.
+        let fallbacks = found.holdings.iter_mut().filter(|held| held.reason == Reason::Fallback);
+        fallbacks.filter(|_| !is_own).for_each(|held| held.reason = Reason::Resumed);
 
         // The ranks of a new start fetch their shards, and the leader of a dead one writes them to disk.
         let has = |reason: Reason| found.holdings.iter().any(|held| held.reason == reason);
         let (has_last, has_duplicate) = (has(Reason::LastCopy), has(Reason::Duplicate));
         let is_flushed = live.is_empty() && (has_last || has_duplicate) && evidence.ask_to_flush();
-        let is_fetched = |held: &Holding| {
-            held.reason == Reason::Kept || (held.reason == Reason::LastCopy && held.key == parent)
-        };
+        let is_fetched = |held: &Holding| held.reason == Reason::LastCopy && held.key == parent;
         let is_starting = evidence.may_be_led() && found.holdings.iter().any(is_fetched);
         if (has_last && is_flushed) || is_starting {
             found.awaits = Some(number);
@@ -315,15 +348,25 @@ impl RunMemory {
         Ok(())
     }
 
-    /// Frees `holding`, unless it has come into use since it was assessed.
-    pub(super) fn evict(&self, holding: &Holding) -> Result<()> {
+    /// Frees `holding`, unless it has come into use since it was assessed. If it has to go to disk first and
+    /// cannot, returns why it stays.
+    pub(super) fn evict(&self, holding: &Holding) -> Result<Eviction> {
         let (service, key, mut reason) = (&self.service, holding.key.as_ref(), holding.reason);
-        if let (Reason::Kept, Holder::Store(rank, ..), Some(key)) = (reason, &holding.holder, key) {
-            match self.write_to_disk(key, Rank(*rank)) {
-                Ok(true) => reason = Reason::OnDisk,
-                Ok(false) => {}
+        // The session itself decides about its slots.
+        if reason.needs_disk() && !matches!(holding.holder, Holder::Session(_)) {
+            let Ok(_writing) = self.writing.try_lock() else { return Ok(Eviction::Writing) };
+            match self.write_to_disk(holding) {
+                Ok(()) => reason = Reason::OnDisk,
+                // A job has to restart although its disk is broken, and its newer step is complete.
+                Err(e) if reason == Reason::Fallback => tracing::debug!("{self}: {}", e.chain()),
                 Err(e) => {
-                    tracing::warn!("{self}: could not write {holding} to disk: {}", e.chain())
+                    return Ok(Eviction::Refused(format!(
+                        "the agent keeps {holding} of {self}, because {}, and it cannot go to this \
+                         node's disk ({}): repair the run's disk or bucket, restart the job on its \
+                         former nodes, or raise ram_bytes_max",
+                        reason.text(),
+                        e.chain()
+                    )));
                 }
             }
         }
@@ -346,27 +389,32 @@ impl RunMemory {
         } else if is_freed && reason != Reason::Empty {
             tracing::info!("{self}: freed {holding}, because {why}");
         }
-        Ok(())
+        Ok(Eviction::Done)
     }
 
-    /// Copies a shard to this node's disk, where the rank in charge finds it. False if the run has none here.
-    fn write_to_disk(&self, key: &CheckpointKey, rank: Rank) -> Result<bool> {
-        let home = self.service.home(&self.site);
+    /// Copies a shard to this node's disk, where the rank in charge and the next start find it.
+    fn write_to_disk(&self, holding: &Holding) -> Result<()> {
+        let (Holder::Store(rank, ..), Some(key)) = (&holding.holder, &holding.key) else {
+            return Err(Error::invalid("parity is stored in RAM only"));
+        };
+        let (home, rank) = (self.service.home(&self.site), Rank(*rank));
         // A write would create the directory of a deleted run again.
         if self.site.destination.to_str().is_some_and(is_url) || !home.exists() {
-            return Ok(false);
+            return Err(Error::invalid("the run has no directory there"));
         }
         let quotas = self.service.disk_quotas(&self.site);
         let disk = DiskTier::reader(&home).leaving(bytes_to_leave(&home)?).within(quotas);
-        let _writing = locked(&self.writing);
-        if !TierListing::of(&disk, key)?.has(rank) {
+        let listing = TierListing::of(&disk, key)?;
+        if listing.deleted {
+            return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+        }
+        if !listing.has(rank) {
             let shard = Reader::of(vec![Arc::new(self.ram())]).shard(key, rank)?;
             let identity = &shard.manifest().identity;
-            drop_shard(&disk, key, rank)?;
             let receipt = disk.put(&key.file(&identity.payload_name()), &shard.payload())?;
             publish_shard(&disk, identity, shard.manifest_bytes(), receipt)?;
         }
-        Ok(true)
+        disk.confirm(&key.dir()) // Another thread may have written the shard a moment ago.
     }
 
     fn evict_slot(&self, rank: u32, key: Option<&CheckpointKey>, reason: Reason) -> Result<bool> {

@@ -1,0 +1,24 @@
+//! Without a disk tier, other nodes keep the shards of a kept step until the bucket has them.
+
+use crate::{
+    common::time::simulated_time,
+    peers::{kept_in_ram::KEPT, last_copies::BucketOnly, world::World},
+};
+
+#[test]
+fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_bucket() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
+    run.crash(&world, &["a"]);
+    *world.slow_step.lock().unwrap() = Some(KEPT);
+    run.restart(&world, &["b"], 1, KEPT);
+}
+
+#[test]
+fn a_kept_step_that_fewer_ranks_resume_from_stays_until_the_bucket_has_it() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
+    run.crash(&world, &["a", "b"]);
+    *world.bucket_rate.lock().unwrap() = Some(200_000);
+    run.restart(&world, &["a"], 1, 4);
+}
