@@ -33,7 +33,7 @@
 ##   make sanitize the tests of the unsafe code under AddressSanitizer
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
-##   make bench    measure against the bars in benches/RESULTS.md, into build/measured.md; minutes, wants a
+##   make bench    measure the first table of benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-peers
 ##                 tierkeep beside torch.save, DCP, safetensors, Orbax, DLRover and others, into

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import runpy
 import subprocess
@@ -36,3 +37,8 @@ def test_python_reference_has_every_public_name() -> None:
     documented = set(re.findall(r"^::: tierkeep\.(\w+)", pages, re.M))
     assert set(tierkeep.__all__) - set(tierkeep.errors.__all__) <= documented
     assert "errors" in documented
+
+
+def test_settings_page_has_every_argument() -> None:
+    arguments = set(inspect.signature(tierkeep.Checkpointer).parameters) - {"destination"}
+    assert arguments <= set(re.findall(r"`(\w+)`", (DOCS / "settings.md").read_text()))
