@@ -19,7 +19,7 @@ use super::{
     RunReplicas,
     client::{Outcome, exchange},
     message::{Reply, Request, Summary},
-    rescue::rescue,
+    rescue::{JobWatch, rescue},
     spawn,
 };
 use crate::{
@@ -54,10 +54,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// For so long after its last request, a job of other nodes may still have newer steps in their RAM.
 const RUNNING_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// So many nodes of a job watch all its nodes. A node that was lost early, or whose disk was broken, is
-/// nobody's peer.
-const JOB_WATCHERS: usize = 3;
-
 /// With more peers than this, those that are gone are forgotten.
 const PEERS_MAX: usize = 32;
 
@@ -78,8 +74,7 @@ struct State {
     watched: BTreeMap<String, (bool, bool)>,
     /// Since when the copies of a peer do not count.
     away: BTreeMap<String, Duration>,
-    /// An attempt, and its nodes if this node is among the [`JOB_WATCHERS`].
-    job: (u32, BTreeSet<String>),
+    job: JobWatch,
     /// The lost nodes whose last step needs no rescue any more.
     rescued: BTreeSet<String>,
     /// On the leader's node: the pins, and the nodes of the job that have them.
@@ -92,7 +87,7 @@ impl Repair {
     /// True if a check is due. The caller then has to run it.
     pub(super) fn begin_if_due(&self, members: &Members) -> bool {
         let mut state = locked(&self.0);
-        let mut has_changed = false;
+        let mut has_changed = state.job.has_changed(members);
         for (node, last) in &mut state.watched {
             let now = (members.alive.contains(node), members.staying.contains(node));
             has_changed |= std::mem::replace(last, now) != now;
@@ -249,9 +244,7 @@ impl<'a> Check<'a> {
             }
         }
         if is_staying && self.answers.contains_key(&node) {
-            let mut state = locked(&run.repair.0);
-            state.away.remove(&node);
-            state.rescued.remove(&node);
+            locked(&run.repair.0).away.remove(&node);
         } else if !run.repair.is_lost(&node, grace) {
             self.waits = true;
         }
@@ -317,42 +310,25 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// The nodes of the job that this node watches besides its peers.
-    fn watch_job(&self, attempt: u32) -> Result<BTreeSet<String>> {
-        let (run, members) = (self.run, &self.members);
-        if locked(&run.repair.0).job.0 < attempt
-            && let Some(roster) = Roster::newest(&[&run.folder.ram(), &run.folder.disk])?
-        {
-            let (mut nodes, me) = (roster.missing(&BTreeSet::new()), run.peers.network.me());
-            if !nodes.iter().take(JOB_WATCHERS).any(|node| *node == me) {
-                nodes.clear();
-            }
-            // An older roster serves until this attempt has stored its own.
-            let attempt = if roster.is_of(attempt) { attempt } else { 0 };
-            locked(&run.repair.0).job = (attempt, nodes.into_iter().collect());
-        }
-        let mut state = locked(&run.repair.0);
-        let nodes = state.job.1.clone();
-        for node in nodes.iter().filter(|node| !self.record.peers.contains_key(*node)) {
-            let is_alive = members.alive.contains(node);
-            state.watched.insert(node.clone(), (is_alive, members.staying.contains(node)));
-            if is_alive {
-                state.away.remove(node);
-                state.rescued.remove(node);
-            }
-        }
-        Ok(nodes)
-    }
-
     /// Writes the newest step to disk if a node is lost that had ranks of the newest attempt.
     fn rescue_lost(&self, own: &Summary) -> Result<()> {
-        let (repair, mut lost) = (&self.run.repair, self.watch_job(own.rules.attempt)?);
+        let (repair, alive) = (&self.run.repair, &self.members.alive);
+        if !locked(&repair.0).job.is_of(own.rules.attempt) {
+            let job = JobWatch::read(self.run, own.rules.attempt)?;
+            locked(&repair.0).job = job;
+        }
+        let mut lost = {
+            let mut state = locked(&repair.0);
+            state
+                .away
+                .retain(|node, _| !alive.contains(node) || self.record.peers.contains_key(node));
+            state.rescued.retain(|node| !alive.contains(node));
+            state.job.missing(&self.members)
+        };
         let savers =
             self.record.peers.iter().filter(|(_, saved_in)| **saved_in >= own.rules.attempt);
         lost.extend(savers.map(|(node, _)| node.clone()));
-        lost.retain(|node| {
-            !self.members.alive.contains(node) && repair.is_lost(node, REPAIR_AFTER)
-        });
+        lost.retain(|node| !alive.contains(node) && repair.is_lost(node, REPAIR_AFTER));
         lost.retain(|node| !locked(&repair.0).rescued.contains(node));
         if !lost.is_empty() {
             let active_at = locked(&self.run.repair.0).active_at;
@@ -415,10 +391,7 @@ impl<'a> Check<'a> {
             None => is_crowded,
         };
         let over: BTreeSet<&String> = self.record.peers.keys().filter(is_over).collect();
-        {
-            let State { watched, job, .. } = &mut *locked(&self.run.repair.0);
-            watched.retain(|node, _| !over.contains(node) || job.1.contains(node));
-        }
+        locked(&self.run.repair.0).watched.retain(|node, _| !over.contains(node));
         self.run.folder.update(|record| record.peers.retain(|node, _| !over.contains(node)))
     }
 }

@@ -25,10 +25,14 @@ use crate::{
     catalog::{
         attempt::Attempts,
         commit::TierListing,
+        nodes::Roster,
         resume_point::{ResumeRequest, decide},
         survey::{CheckpointListing, survey},
     },
-    cluster::inventory::{Inventory, PeersTier},
+    cluster::{
+        inventory::{Inventory, PeersTier},
+        members::Members,
+    },
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -38,6 +42,46 @@ use crate::{
 
 /// How many nodes write at the same time.
 const NODES_AT_ONCE: usize = 256;
+
+/// So many nodes of a job watch all its nodes. A node that was lost early, or whose disk was broken, is
+/// nobody's peer.
+const JOB_WATCHERS: usize = 3;
+
+/// The nodes of the job that this node watches besides its peers.
+#[derive(Debug, Default)]
+pub(super) struct JobWatch {
+    /// `None` while an older roster stands in for that of the newest attempt.
+    attempt: Option<u32>,
+    nodes: BTreeSet<String>,
+    last_missing: BTreeSet<String>,
+}
+
+impl JobWatch {
+    pub(super) fn read(run: &RunReplicas, attempt: u32) -> Result<Self> {
+        let Some(roster) = Roster::newest(&[&run.folder.ram(), &run.folder.disk])? else {
+            return Ok(Self::default());
+        };
+        let (nodes, me) = (roster.missing(&BTreeSet::new()), run.peers.network.me());
+        let watches = nodes.iter().take(JOB_WATCHERS).any(|node| *node == me);
+        let nodes: BTreeSet<String> = nodes.into_iter().filter(|_| watches).collect();
+        let last_missing = &nodes - &run.peers.members().alive;
+        Ok(Self { attempt: roster.is_of(attempt).then_some(attempt), nodes, last_missing })
+    }
+
+    pub(super) fn is_of(&self, attempt: u32) -> bool {
+        self.attempt == Some(attempt)
+    }
+
+    pub(super) fn missing(&self, members: &Members) -> BTreeSet<String> {
+        &self.nodes - &members.alive
+    }
+
+    /// Whether a node has come or gone since the last call.
+    pub(super) fn has_changed(&mut self, members: &Members) -> bool {
+        let missing = self.missing(members);
+        std::mem::replace(&mut self.last_missing, missing) != self.last_missing
+    }
+}
 
 /// `own` is what this node's disk has. `was_running`: the job has been active since this agent started.
 pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Result<()> {
