@@ -17,7 +17,7 @@ use std::{
 use tierkeep_proto::trainer::Opened;
 
 use crate::{
-    catalog::{attempt, nodes::Roster},
+    catalog::{attempt, disk_replicas::ReplicaRecord, nodes::Roster},
     config::{Config, default_ram_root, token_file},
     error::{Context, Error, Result},
     tier::disk::DiskTier,
@@ -166,8 +166,10 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
 
 fn has_used_peers(config: &Config) -> Result<bool> {
     let disk = DiskTier::reader(&config.home());
-    let last = attempt::stored_in(&[&disk])?.pop_last();
-    Ok(Roster::newest(&[&disk])?.zip(last).is_some_and(|(roster, last)| roster.is_of(last)))
+    let Some(last) = attempt::stored_in(&[&disk])?.pop_last() else { return Ok(false) };
+    // A job of one rank has no roster, and neither has a node that only holds disk replicas.
+    Ok(Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last))
+        || ReplicaRecord::read(&disk)?.is_some_and(|record| record.rules.attempt >= last))
 }
 
 /// Whether an agent listens at a default socket now.
@@ -232,4 +234,30 @@ fn has_own_users() -> bool {
 pub(super) fn ram_root(opened: &Opened, ours: PathBuf) -> PathBuf {
     let dir = Path::new(OsStr::from_bytes(&opened.ram_dir));
     dir.parent().map_or(ours, Into::into)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tier::Tier;
+
+    #[test]
+    fn a_job_of_one_rank_waits_for_the_agent_until_it_has_run_without_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = dir.path().join("run");
+        let (config, disk) = (Config::new(&run).unwrap(), DiskTier::open(&run).unwrap());
+        let add_attempt = |number: u32| {
+            for ending in ["json", "copy"] {
+                disk.create(&format!("attempts/{number:08}.{ending}"), b"").unwrap();
+            }
+        };
+        add_attempt(1);
+        assert!(!has_used_peers(&config).unwrap());
+        let mut record = ReplicaRecord::default();
+        record.rules.attempt = 1;
+        record.write(&run).unwrap();
+        assert!(has_used_peers(&config).unwrap());
+        add_attempt(2);
+        assert!(!has_used_peers(&config).unwrap());
+    }
 }
