@@ -146,3 +146,17 @@ fn a_side_that_misses_more_nodes_than_may_be_lost_decides_nothing() {
     let job = Job::start(&world, &NODES, 4, 1);
     assert_eq!(job.resume(), 2);
 }
+
+#[test]
+fn a_node_that_most_live_nodes_do_not_answer_resumes_nothing_by_itself() {
+    let Some(_time) = common::time::simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = Job::start(&world, &["a"], 4, 1);
+    job.resume();
+    job.train([1], Level::Peer);
+    drop(job);
+    world.hanging.lock().unwrap().extend(["b", "c", "d"].map(String::from));
+    let error = lead(&world, "a", false).0.unwrap_err();
+    assert_eq!(error.hint(), Some(Hint::AcceptOlder), "{}", error.chain());
+    assert_eq!(lead(&world, "a", true).0.unwrap(), Some(1));
+}

@@ -133,8 +133,10 @@ impl Situation<'_> {
                 unheard > nodes.answering.len()
             }
         };
+        // If most live nodes are out of reach, the fault is here, and the run may have gone on there.
+        let is_cut_off = nodes.silent.len() > nodes.answering.len();
         let who = nodes.who();
-        if is_blind || nodes.is_unsettled {
+        if is_blind || is_cut_off || nodes.is_unsettled {
             let older = chosen.cloned();
             return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
         }
