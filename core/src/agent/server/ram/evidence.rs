@@ -141,7 +141,7 @@ impl Evidence {
         all.history.protected.extend(marked_on_peers(&[&PeersTier::both(&inventory)[0]])?);
         if scope == Scope::All && !all.is_bucket_only {
             all.is_deleted = inventory.is_deleted()
-                && (silent.is_empty() || has_all_of_job(&inventory, &members.alive)?);
+                && (silent.is_empty() || has_all_of_job(&peers, &inventory)?);
             if all.is_deleted {
                 delete_pointers(&peers, &inventory, &all.disk);
             }
@@ -376,9 +376,13 @@ fn recorded_in(decisions: &Decisions, key: &CheckpointKey) -> Option<EarlierProg
     Some(EarlierProgress { is_kept, ..EarlierProgress::default() })
 }
 
-/// Whether all nodes of the newest attempt that are `alive` have answered.
-fn has_all_of_job(inventory: &Arc<Inventory>, alive: &BTreeSet<String>) -> Result<bool> {
-    let answering = inventory.nodes().iter().cloned().collect();
+/// Whether all nodes of the newest attempt that are alive have answered.
+fn has_all_of_job(peers: &Peers, inventory: &Arc<Inventory>) -> Result<bool> {
+    let answering: BTreeSet<String> = inventory.nodes().iter().cloned().collect();
+    if let Some(led) = peers.cluster.led(&peers.site).filter(|led| led.record.savers.len() == 1) {
+        return Ok(answering.contains(&led.node)); // A job of one rank has no roster.
+    }
+    let alive = &peers.members().alive;
     let roster = Roster::newest(&[&PeersTier::both(inventory)[0]])?;
     Ok(roster.is_some_and(|all| !all.missing(&answering).iter().any(|node| alive.contains(node))))
 }
