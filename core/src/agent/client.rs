@@ -102,7 +102,8 @@ struct State {
     stop_after: Option<u64>,
     /// Steps whose saves failed on this rank for good. True: an agent knows.
     failed: BTreeMap<u64, bool>,
-    /// The agent is still copying something of this rank.
+    /// The agent is still copying something of this rank. Only notifications change this, because the agent
+    /// sends one only if the value differs from its last.
     busy: bool,
     /// Set while only the answer to `Begin` has reported that. A notification that the agent has written
     /// before may be read after it, and must not let `close` return.
@@ -390,7 +391,6 @@ impl Session for AgentSession {
         state.stop_after = None;
         let until = Deadline::after(&*self.shared.context.clock, NOTIFIED_WITHIN);
         state.busy_until = (begun.busy && !state.busy).then_some(until);
-        state.busy = begun.busy;
         drop(state);
         self.shared.context.check_closed()?;
         let shard = begun.shard.as_ref();
