@@ -97,10 +97,6 @@ fn assert_kept(world: &World, nodes: &[&str]) {
     }
 }
 
-fn delete_run(world: &World, node: &str) {
-    std::fs::remove_dir_all(world.machine(node).destination()).unwrap();
-}
-
 #[test]
 fn replicas_of_a_closed_job_are_freed_after_idle() {
     let world = idle_at_once(&TWO);
@@ -147,7 +143,7 @@ fn parity_is_freed_by_a_restarted_agent() {
 fn a_deleted_run_is_freed_and_a_new_job_with_its_name_starts_at_step_0() {
     let world = World::new(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
-    TWO.iter().for_each(|node| delete_run(&world, node));
+    TWO.iter().for_each(|node| world.machine(node).delete_run());
     restart_as_idle(&world, &TWO);
     until_freed(&world, &TWO);
     finish(&world, start(&world, &TWO, |_| ()));
@@ -159,7 +155,7 @@ fn a_deleted_run_is_freed_although_an_idle_node_does_not_answer() {
     finish(&world, start(&world, &TWO, |_| ()));
     world.begin("idle");
     world.hanging.lock().unwrap().insert("idle".into());
-    TWO.iter().for_each(|node| delete_run(&world, node));
+    TWO.iter().for_each(|node| world.machine(node).delete_run());
     restart_as_idle(&world, &TWO);
     until_freed(&world, &TWO);
 }
@@ -190,6 +186,18 @@ fn replicas_of_a_live_job_stay_although_its_step_is_on_disk() {
 }
 
 #[test]
+fn replicas_of_a_step_that_a_live_job_has_resumed_from_disk_stay() {
+    let Some(_time) = common::time::simulated_time() else { return };
+    let world = idle_at_once(&TWO);
+    finish(&world, start(&world, &["a"], |_| ()));
+    until_freed(&world, &TWO);
+    let job = start(&world, &["a"], |_| ());
+    assert_eq!(job.resume(), 2);
+    std::thread::sleep(Duration::from_secs(10));
+    assert_eq!(world.holders(2), ["b"]);
+}
+
+#[test]
 fn replicas_of_all_ranks_stay_while_a_node_is_lost_or_has_lost_its_disk() {
     let world = World::without_disk_replicas(&THREE);
     finish(&world, start(&world, &THREE, |_| ()));
@@ -216,7 +224,7 @@ fn a_replaced_node_without_the_directory_does_not_make_the_run_deleted() {
 fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
-    delete_run(&world, "b");
+    world.machine("b").delete_run();
     restart_as_idle(&world, &TWO);
     assert_kept(&world, &TWO);
     assert_eq!(start(&world, &TWO, |_| ()).resume(), 2);

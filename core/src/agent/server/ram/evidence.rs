@@ -268,8 +268,10 @@ impl Evidence {
     pub(super) fn may_be_alive(&self, node: &str, rank: u32) -> bool {
         let Some((peers, inventory)) = &self.others else { return true };
         let has_answered = inventory.nodes().iter().any(|other| other == node);
-        // Older agents do not report their trainers. A live rank always has a shard in RAM.
-        let may_train = !inventory.has_file(node, NO_TRAINER) && self.has_in_ram(node, rank);
+        // Older agents do not report their trainers. A live rank has a shard in RAM, unless it has
+        // resumed from a disk and saved nothing since.
+        let is_running = !inventory.live_leaders().is_empty() || self.has_in_ram(node, rank);
+        let may_train = is_running && !inventory.has_file(node, NO_TRAINER);
         peers.members().alive.contains(node) && (!has_answered || may_train)
     }
 
