@@ -14,7 +14,7 @@ use tierkeep::{
 };
 
 use crate::{
-    cluster::{Cluster, GOSSIP},
+    cluster::{Cluster, GOSSIP, NEVER},
     common,
     job::{Calls, Job, NO_ANSWER, Outcome},
     oracle::{Nodes, Oracle, Permission},
@@ -259,7 +259,8 @@ impl Run {
                 let others = self.cluster.running().into_iter();
                 self.oracle.is_known_to(others.filter(|node| !self.nodes.contains(node)).collect());
             }
-            if level == Level::Peer {
+            // Once a trainer is gone, idle holders may free its replicas of a step that is on disk.
+            if level == Level::Peer && (self.job.is_alive() || self.setup.idle == NEVER) {
                 let wanted = (1 + self.setup.replicas).saturating_sub(self.oracle.losses());
                 self.check_copies(wanted)?;
             }

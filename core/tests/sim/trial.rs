@@ -496,7 +496,10 @@ impl Trial {
     }
 
     fn check_memory_comes_back(&self) -> Outcome<()> {
-        if self.setup.idle == NEVER || self.setup.has_older_agents {
+        // Of two histories, no agent may free either before the user has chosen.
+        let mut runs = self.others.iter().chain([&self.run]);
+        let is_undecided = runs.any(|run| run.oracle.choice_of_history(&self.away).is_some());
+        if self.setup.idle == NEVER || self.setup.has_older_agents || is_undecided {
             return Ok(());
         }
         let shards_of = |node| {
