@@ -164,6 +164,12 @@ def is_written(run: Run, nodes: list[Node]) -> bool:
     return is_sealed and len(shards) >= 2 * run.nodes * run.ranks_per_node
 
 
+def delete(folder: Path) -> bool:
+    """False if the folder is still there, because the agent has just written a record into it."""
+    shutil.rmtree(folder, ignore_errors=True)
+    return not folder.exists()
+
+
 def new_run(rng: random.Random, path: Path) -> Run:
     per_node = rng.choice((1, 1, 2))
     step_bytes = rng.choice((STEP_BYTES, rng.randrange(STEP_BYTES // 4, STEP_BYTES)))
@@ -201,7 +207,7 @@ def test_jobs_in_a_row_get_their_replicas_and_leave_ram_empty(
                 # The agents write the last step after `close` has returned.
                 until(functools.partial(is_written, run, nodes), 10)
                 for node in nodes:
-                    shutil.rmtree(node.disk / run.path.name, ignore_errors=True)
+                    assert until(functools.partial(delete, node.disk / run.path.name), 10)
             else:
                 runs.append(run)
 

@@ -280,7 +280,7 @@ fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     assert_two_copies(&world, 1, &[2, 4]);
     // The same for the whole run.
     let holder = holder(&world);
-    std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
+    world.machine("a").delete_run();
     std::thread::sleep(10 * REPAIRED_WITHIN);
     assert!(!world.machine(&holder).destination().exists());
     assert_two_copies(&world, 1, &[]);

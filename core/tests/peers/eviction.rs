@@ -173,9 +173,8 @@ fn a_deleted_run_gives_way_although_a_late_write_has_created_its_directory_again
     let has_ended = |node| world.machine(node).host.ranks().is_empty();
     until("the ranks have ended", || has_ended("a") && has_ended("b"));
     for node in ["a", "b"] {
-        let run = world.machine(node).destination();
-        std::fs::remove_dir_all(&run).unwrap();
-        std::fs::create_dir_all(run.join("_decisions")).unwrap();
+        world.machine(node).delete_run();
+        std::fs::create_dir_all(world.machine(node).destination().join("_decisions")).unwrap();
     }
     resume_and_train(&start(&world, "next", &["a", "b"], |_| ()), 0, Level::Peer);
 }

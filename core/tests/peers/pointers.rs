@@ -31,7 +31,7 @@ fn the_next_start_deletes_the_pointers_of_a_deleted_run() {
     let world = World::new(&ALL);
     train(&world);
     cut_power(&world);
-    std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
+    world.machine("a").delete_run();
     assert_eq!(begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap(), None);
     assert_eq!(count(&world), 0);
 }
@@ -44,7 +44,7 @@ fn an_agent_that_sees_the_deletion_of_a_run_deletes_its_pointers() {
     ALL.iter().for_each(|node| world.begin(node));
     train(&world);
     std::thread::sleep(Duration::from_secs(5));
-    std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
+    world.machine("a").delete_run();
     std::thread::sleep(Duration::from_secs(120));
     assert_eq!(count(&world), 0);
 }

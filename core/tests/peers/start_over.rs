@@ -76,7 +76,7 @@ fn a_fresh_start_on_spares_still_counts_when_the_nodes_return() {
 #[test]
 fn a_run_that_was_deleted_on_its_own_nodes_starts_at_step_0() {
     let world = saved_once(&["a"], 0);
-    std::fs::remove_dir_all(world.machine("a").destination()).unwrap();
+    world.machine("a").delete_run();
     assert_eq!(Job::start(&world, &["b"], 1, 0).resume(), 0);
 }
 

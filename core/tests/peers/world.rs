@@ -34,6 +34,12 @@ impl Machine {
     pub(crate) fn destination(&self) -> PathBuf {
         self.disk.path().join("run")
     }
+
+    /// Deletes the run's folder. The agent may be writing a last record into it.
+    pub(crate) fn delete_run(&self) {
+        let is_gone = || std::fs::remove_dir_all(self.destination()).is_ok();
+        super::expiry::until("the run's folder is deleted", is_gone);
+    }
 }
 
 /// All of them.
