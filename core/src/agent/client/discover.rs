@@ -20,7 +20,7 @@ use crate::{
     catalog::{attempt, disk_replicas::ReplicaRecord, nodes::Roster},
     config::{Config, default_ram_root, token_file},
     error::{Context, Error, Result},
-    tier::disk::DiskTier,
+    tier::{Tier, disk::DiskTier},
     util::{
         clock::{Clock, Deadline, SystemClock},
         events::EventLog,
@@ -167,9 +167,14 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
 fn has_used_peers(config: &Config) -> Result<bool> {
     let disk = DiskTier::reader(&config.home());
     let Some(last) = attempt::stored_in(&[&disk])?.pop_last() else { return Ok(false) };
-    // A job of one rank has no roster, and neither has a node that only holds disk replicas.
-    Ok(Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last))
-        || ReplicaRecord::read(&disk)?.is_some_and(|record| record.rules.attempt >= last))
+    let (replicas, claims) = (ReplicaRecord::read(&disk)?, disk.list("_claims")?);
+    // Only an agent brings the record of an attempt that ran on other nodes.
+    let has_moved = (replicas.is_some() || !claims.is_empty())
+        && !claims.iter().any(|claim| claim.name.starts_with(&format!("{last:08}-")));
+    // A job of one rank has no roster.
+    Ok(has_moved
+        || replicas.is_some_and(|record| record.rules.attempt >= last)
+        || Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last)))
 }
 
 /// Whether an agent listens at a default socket now.
@@ -239,7 +244,6 @@ pub(super) fn ram_root(opened: &Opened, ours: PathBuf) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tier::Tier;
 
     #[test]
     fn a_job_of_one_rank_waits_for_the_agent_until_it_has_run_without_one() {
@@ -258,6 +262,8 @@ mod tests {
         record.write(&run).unwrap();
         assert!(has_used_peers(&config).unwrap());
         add_attempt(2);
+        assert!(has_used_peers(&config).unwrap(), "it ran on other nodes");
+        disk.create("_claims/00000002-00000000/rank-000000", b"").unwrap();
         assert!(!has_used_peers(&config).unwrap());
     }
 }

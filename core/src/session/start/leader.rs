@@ -22,6 +22,7 @@ use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
+        disk_replicas::DISK_REPLICAS,
         nodes::marked_on_peers,
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
         survey::{InBucket, in_bucket, survey},
@@ -147,6 +148,9 @@ pub(super) fn record_decision(
     let mut info = StartInfo { job: identity.job, ..StartInfo::default() };
     if storage.peers.is_some() {
         info.knew = attempts.newest_first().take(StartInfo::KNEW_MAX).collect();
+    }
+    // A start without its agent does not see the steps of other nodes either.
+    if storage.peers.is_some() || storage.config.home().join(DISK_REPLICAS).exists() {
         info.took_newest = takes_newest && !goes_back;
     }
     let record = match (draft.rollback || goes_back) && may_stay_in_ram {
