@@ -71,6 +71,28 @@ fn a_job_restarts_on_a_disk_that_is_read_only_or_full() {
 }
 
 #[test]
+fn the_memory_of_a_job_that_started_on_a_broken_disk_is_freed_after_it_has_moved() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&[]);
+    *world.idle.lock().unwrap() = Some(Duration::from_secs(30));
+    NODES.iter().for_each(|node| world.begin(node));
+    let broken = break_disk(&world, "b", Health::ReadOnly);
+    let job = start(&world, &["a", "b"]);
+    assert_eq!(job.resume(), 0);
+    disk::set_health(broken, Health::Good);
+    job.train([1], Level::Disk);
+    drop(job);
+    let job = Job::start(&world, &["a", "c"], 2, 0);
+    assert_eq!(job.resume(), 1);
+    job.train([2], Level::Disk);
+    job.each(common::close);
+    std::thread::sleep(Duration::from_secs(120));
+    let files = common::files(world.machine("b").ram.path()).into_iter();
+    let is_shard = |file: &std::path::PathBuf| file.extension().is_some_and(|e| e == "safetensors");
+    assert_eq!(files.filter(is_shard).count(), 0);
+}
+
+#[test]
 fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
     let Some(_time) = simulated_time() else { return };
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };

@@ -18,10 +18,11 @@ use super::{
 use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
+    ids::Rank,
     session::{CloseMode, context::RankStorage, wait_for_late_ranks},
     util::{
         clock::Deadline,
-        lock::{Ownership, start_lock_path},
+        lock::{Ownership, live_lock, start_lock_path},
         notify::locked,
     },
 };
@@ -146,6 +147,13 @@ impl LocalSession {
         // After Ctrl-C, a resume decision may still be running on its thread, and may still record an
         // attempt. Then keep the locks.
         if is_over && self.resume_decisions.try_lock().is_ok() {
+            if self.storage.is_hosted && self.ownership.is_current() {
+                // The lock that replaces a broken disk's would mark the slots as those of a trainer without
+                // an agent, and the agent would never free them.
+                let config = &self.storage.config;
+                let _ =
+                    crate::util::files::remove(&live_lock(&config.ram_dir(), Rank(config.rank)));
+            }
             self.live.iter().for_each(Ownership::release);
             self.ownership.release();
             if self.storage.config.is_lone() {
