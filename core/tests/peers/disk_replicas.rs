@@ -180,6 +180,25 @@ fn kept_steps_survive_the_loss_of_the_leaders_disk_and_the_next_retention() {
 }
 
 #[test]
+fn the_best_step_stays_while_a_node_with_its_only_copy_of_a_shard_is_away() {
+    let Some(_time) = simulated_time() else { return };
+    for (away, rank) in [("a", 1), ("b", 0)] {
+        let world = World::new(&NODES);
+        let start = |nodes: &[&str], step| {
+            let job = open(&world, nodes, Some(false), keep_some);
+            assert_eq!(job.each(|ckpt| common::resume(ckpt, &SMALL).unwrap()), [step; 2]);
+            job
+        };
+        train(&start(&["a", "b"], 0), 1..=4, Level::Disk);
+        disconnect(&world, &[away.into()]);
+        let other = NODES[rank as usize];
+        train(&start(&["c", other], 4), 6..=7, Level::Disk);
+        settle();
+        assert_eq!(steps_on(&world, other, rank).first(), Some(&2), "without {away}");
+    }
+}
+
+#[test]
 fn a_holder_without_ranks_follows_retention_also_after_an_absence() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);

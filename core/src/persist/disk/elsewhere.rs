@@ -25,10 +25,13 @@ use crate::{
 /// What the leader has found on other nodes. It asks once for an attempt.
 #[derive(Debug, Default)]
 pub(super) struct Elsewhere {
-    /// The complete checkpoints whose metrics are not on this node.
+    /// The sealed checkpoints whose metrics are not on this node.
     found: Vec<CheckpointListing>,
     pub(super) values: Values,
-    /// Their node has stopped answering, so they may be among the best.
+    /// The values of those that lack shards, whose nodes may come back. Such a checkpoint stays if it would
+    /// be among the best, and displaces no other one.
+    pub(super) partial: Values,
+    /// The node with their metrics does not answer, so they may be among the best.
     pub(super) unknown: BTreeSet<CheckpointKey>,
 }
 
@@ -51,13 +54,19 @@ impl Elsewhere {
             found.listings.extend(own.cloned());
             let missing =
                 |ranks: Vec<u32>| found.listings.iter().fold(ranks, |left, l| l.missing(&left));
-            let is_complete =
-                found.sealed() && savers.is_some_and(|savers| missing(savers).is_empty());
+            let missing = missing(savers.unwrap_or_default());
             // This node may have written the resumed checkpoint itself, without its notes.
             let is_known = own.is_some_and(|own| own.has(first)) && !context.is_parent(key.step.0);
-            if !is_complete || is_known || context.is_own(&key) {
+            if !found.sealed() || is_known || context.is_own(&key) {
                 continue;
             }
+            if missing.contains(&first.0) {
+                // A bucket gets the best steps too. There each lost node would leave these shards for ever.
+                let may_stay = !found.deleted() && context.config.bucket.is_none();
+                all.unknown.extend(may_stay.then_some(key));
+                continue;
+            }
+            let values = if missing.is_empty() { &mut all.values } else { &mut all.partial };
             let places = inventory.places(&key).remove(&first.0).unwrap_or_default();
             let value = read_manifest(&disks, &key, first, None).and_then(|(manifest, _)| {
                 let (mut meta, names) = (manifest.meta, notes::first_names(&key, first));
@@ -69,7 +78,7 @@ impl Elsewhere {
                 Ok(meta.metrics.get(metric).copied())
             });
             match value {
-                Ok(value) => all.values.extend(value.map(|value| (key, value))),
+                Ok(value) => values.extend(value.map(|value| (key, value))),
                 Err(e) if e.kind() == ErrorKind::Unavailable => drop(all.unknown.insert(key)),
                 Err(e) => tracing::debug!("could not read the metrics of {key}: {}", e.chain()),
             }

@@ -219,7 +219,10 @@ impl DiskLane {
                 values.insert(key.clone(), *value);
             }
         }
-        let stays = merit::stays(Some(&best), &elsewhere.with(found), lineage, &values);
+        let found = elsewhere.with(found);
+        let mut stays = merit::stays(Some(&best), &found, lineage, &values);
+        values.extend(elsewhere.partial.clone());
+        stays.extend(merit::stays(Some(&best), &found, lineage, &values));
         Ok(&stays | &elsewhere.unknown)
     }
 }
