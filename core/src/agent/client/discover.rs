@@ -167,14 +167,14 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
 fn has_used_peers(config: &Config) -> Result<bool> {
     let disk = DiskTier::reader(&config.home());
     let Some(last) = attempt::stored_in(&[&disk])?.pop_last() else { return Ok(false) };
-    let (replicas, claims) = (ReplicaRecord::read(&disk)?, disk.list("_claims")?);
-    // Only an agent brings the record of an attempt that ran on other nodes.
-    let has_moved = (replicas.is_some() || !claims.is_empty())
-        && !claims.iter().any(|claim| claim.name.starts_with(&format!("{last:08}-")));
-    // A job of one rank has no roster.
-    Ok(has_moved
-        || replicas.is_some_and(|record| record.rules.attempt >= last)
-        || Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last)))
+    if Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last)) {
+        return Ok(true);
+    }
+    // A job of one rank has no roster. Only agents write this record.
+    let Some(replicas) = ReplicaRecord::read(&disk)? else { return Ok(false) };
+    let prefix = format!("{last:08}-");
+    let has_run_here = disk.list("_claims")?.iter().any(|claim| claim.name.starts_with(&prefix));
+    Ok(replicas.rules.attempt >= last || !has_run_here)
 }
 
 /// Whether an agent listens at a default socket now.
@@ -255,8 +255,9 @@ mod tests {
                 disk.create(&format!("attempts/{number:08}.{ending}"), b"").unwrap();
             }
         };
+        disk.create("_claims/00000000-00000000/rank-000000", b"").unwrap();
         add_attempt(1);
-        assert!(!has_used_peers(&config).unwrap());
+        assert!(!has_used_peers(&config).unwrap(), "its leader has not claimed its rank yet");
         let mut record = ReplicaRecord::default();
         record.rules.attempt = 1;
         record.write(&run).unwrap();
