@@ -138,8 +138,9 @@ fn all_ranks_restore_the_step_that_was_decided_though_more_shards_appear_meanwhi
     let new_lead = open(0);
     let found = new_lead.begin(&StartOptions::default()).unwrap().unwrap();
     assert_eq!(found.step(), Step(1));
-    match Model::at(1, &SMALL, 2).save(&late, 2) {
-        Ok(save) => assert!(save.poll(Level::Ram, true, Duration::from_secs(5)).unwrap()),
+    let saved = Model::at(1, &SMALL, 2).save(&late, 2);
+    match saved.and_then(|save| save.poll(Level::Ram, true, Duration::from_secs(5))) {
+        Ok(is_in_ram) => assert!(is_in_ram),
         Err(e) => assert_eq!(e.kind(), ErrorKind::Fenced), // It has seen the new attempt already.
     }
     drop(late);
