@@ -99,6 +99,9 @@ class Run(RuleBasedStateMachine):
             self.keep(self.on_disk)
 
     def start(self, options, fresh=False, **wish):
+        if self.contents and os.path.exists(self.ram) and not self.options["keep_every"]:
+            # A new keep_every may rescue a deleted step from a slot, and the model has no slots.
+            options = {**options, "keep_every": None}
         self.options, step = options, max(self.contents, default=None)
         expected = step and (step, self.contents[step], {self.contents[step]})
         assert self.call("start", wish, fresh=fresh, **options) == expected

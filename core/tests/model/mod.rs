@@ -93,12 +93,16 @@ fn play(first: Settings, actions: &[Action]) {
                     End::Kill | End::Reboot => {}
                 }
                 drop(job);
+                let mut next = *next;
                 if let End::Reboot = end {
                     places.wipe_ram();
                     run.lose_memory();
+                } else {
+                    // A new `keep_every` may rescue a deleted step from a slot, and the model has no slots.
+                    next.keep_every = run.settings.keep_every.and(next.keep_every);
                 }
                 let to = to.as_ref().and_then(choose);
-                run.restart(*next, to);
+                run.restart(next, to);
                 job = Job::start(&places, &run, to);
             }
         }
