@@ -8,6 +8,8 @@
 
 use std::{os::unix::process::CommandExt as _, process::Command};
 
+use tracing_subscriber::{EnvFilter, fmt::format::Writer};
+
 /// Set in the child process that runs the test.
 const CHILD: &str = "TIERKEEP_TEST_SIMULATED";
 
@@ -31,6 +33,7 @@ pub fn simulated_time() -> Option<SimulatedTime> {
         // This seeds the names of temporary directories from the real clock. From the simulated one,
         // all tests would get the same names.
         drop(tempfile::tempdir());
+        log_if_asked();
         tierkeep_test_os::boot(seed);
         return Some(SimulatedTime(()));
     }
@@ -52,4 +55,14 @@ pub fn simulated_time() -> Option<SimulatedTime> {
         output.status
     );
     None
+}
+
+/// If `TIERKEEP_LOG` is set, prints the log with the simulated time and node.
+pub fn log_if_asked() {
+    let Ok(filter) = EnvFilter::try_from_env("TIERKEEP_LOG") else { return };
+    let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
+        let (now, node) = (tierkeep_test_os::now(), tierkeep_test_os::machine());
+        write!(line, "{:10.6}     node {}", now.as_secs_f64(), node.unwrap_or(0))
+    };
+    tracing_subscriber::fmt().with_env_filter(filter).with_timer(stamp).with_target(false).init();
 }

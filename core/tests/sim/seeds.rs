@@ -11,7 +11,6 @@ use std::{
 };
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 
 use crate::{cluster::Cluster, job::Outcome, os};
 
@@ -130,16 +129,7 @@ pub fn run_if_child(trial: Trial) {
         println!("violation: {}", panic.to_string().replace('\n', " "));
         std::process::exit(0);
     }));
-    if let Ok(filter) = EnvFilter::try_from_env("TIERKEEP_LOG") {
-        let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
-            write!(line, "{:10.6}     node {}", os::now().as_secs_f64(), os::machine().unwrap_or(0))
-        };
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_timer(stamp)
-            .with_target(false)
-            .init();
-    }
+    crate::common::time::log_if_asked();
     // Since Linux 6.17 a process on one core has 16 lists for all its waiting threads, by default.
     const PR_FUTEX_HASH: libc::c_int = 78;
     let lists = (4 * number("TIERKEEP_SIM_NODES").unwrap_or(256)).next_power_of_two();
