@@ -48,7 +48,11 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{Payload, fallback::is_broken, payload::ObservedPayload},
+    tier::{
+        Payload,
+        fallback::{has_refused_records, is_broken},
+        payload::ObservedPayload,
+    },
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
@@ -228,6 +232,17 @@ impl DiskLane {
             locked(&self.state).joined = true;
         }
         Ok(is_due)
+    }
+
+    /// Offers the disk the attempt records that it has refused. Until it has them, a deletion of the run's
+    /// directory cannot be noticed (`session::start::deleted`).
+    pub(super) fn store_refused_records(&self) {
+        if self.peers.is_some()
+            && has_refused_records(&self.context.config.ram_dir())
+            && let Err(e) = self.context.disk.confirm(ATTEMPTS)
+        {
+            tracing::debug!("the disk still refuses the attempt records: {}", e.chain());
+        }
     }
 
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.

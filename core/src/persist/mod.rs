@@ -335,6 +335,7 @@ impl Persister {
     /// Checks which of this rank's shards are complete in RAM now, because all other ranks have theirs.
     fn watch_ram(&self) -> Result<bool> {
         if std::mem::take(&mut self.shards.lock().unchecked) {
+            self.disk.store_refused_records();
             self.disk.check_fence()?;
         }
         self.shards.report_shards()?;

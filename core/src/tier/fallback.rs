@@ -41,6 +41,11 @@ pub(crate) fn is_broken(error: &Error) -> bool {
     is_full(error) || matches!(error, Error::Io { source, .. } if has_failed(source))
 }
 
+/// Whether attempt records may be waiting in the run's RAM directory, because the disk has refused them.
+pub(crate) fn has_refused_records(ram_dir: &Path) -> bool {
+    !MemoryTier::reader(&ram_dir.join(FALLBACK)).list(ATTEMPTS).is_ok_and(|all| all.is_empty())
+}
+
 /// Whether a file or a directory may be in RAM.
 fn may_fall_back(name: &str) -> bool {
     name.split('/').next().is_some_and(|top| !top.is_empty() && parse_step_dir(top).is_none())
@@ -127,6 +132,9 @@ impl<T: Tier> Tier for FallbackTier<T> {
     }
 
     fn confirm(&self, dir: &str) -> Result<()> {
+        if dir == ATTEMPTS {
+            self.write_back(dir)?;
+        }
         self.disk.confirm(dir)
     }
 

@@ -175,3 +175,37 @@ fn without_replicas_a_broken_disk_is_an_error_at_the_start() {
     let error = Checkpointer::open(world.config("a", 0, 1, 0)).unwrap_err().chain();
     assert!(error.contains("Read-only file system"), "{error}");
 }
+
+#[test]
+fn the_deletion_of_a_run_that_started_on_a_broken_disk_is_noticed() {
+    let Some(_time) = simulated_time() else { return };
+    for (disk_every, level) in [(1, Level::Disk), (1000, Level::Peer)] {
+        let world = World::new(&NODES);
+        let broken = break_disk(&world, "a", Health::ReadOnly);
+        let config = tierkeep::Config { disk_every, ..world.config("a", 0, 1, 1) };
+        let job = Job { ckpts: vec![("a".into(), Checkpointer::open(config).unwrap())] };
+        assert_eq!(job.resume(), 0);
+        disk::set_health(broken, Health::Good);
+        job.train([1], level);
+        drop(job);
+        std::thread::sleep(Duration::from_secs(2));
+        for machine in NODES.map(|node| world.machine(node)) {
+            if machine.destination().exists() {
+                machine.delete_run();
+            }
+        }
+        assert_eq!(start(&world, &["a"]).resume(), 0, "after a save to {level:?}");
+    }
+}
+
+#[test]
+fn a_run_that_its_disk_has_never_taken_does_not_count_as_deleted() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    break_disk(&world, "a", Health::ReadOnly);
+    for (node, step) in [("a", 0), ("a", 1), ("b", 2)] {
+        let job = start(&world, &[node]);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Peer);
+    }
+}

@@ -2,8 +2,8 @@
 //! path does not resume from them.
 //!
 //! A missing directory proves nothing, because the node may be new or its disk may have failed. So each node
-//! of an attempt notes in RAM on which file system it has stored the attempt's record. A node has seen the
-//! deletion if that file system is still mounted, and has no record any more.
+//! of an attempt notes in RAM on which file system it stores the attempt's record. A node has seen the
+//! deletion if that file system is still mounted, has had a record, and has none any more.
 //!
 //! # Invariants
 //!
@@ -29,13 +29,16 @@ use crate::{
     error::{Context, Error, ErrorKind, Result},
     format::paths::ATTEMPTS,
     ids::AttemptRef,
-    tier::{Tier, disk::DiskTier},
+    tier::{Tier, disk::DiskTier, fallback::has_refused_records},
 };
 
 /// A symbolic link in the run's RAM directory, whose text is `<attempt> <file system>`.
 const NOTE: &str = "_disk";
 
-/// Notes that this node's disk has the record of an attempt.
+/// Ends the note if the disk had refused all records. It has had one as soon as none waits in RAM any more.
+const REFUSED: &str = " refused";
+
+/// Notes which disk of this node has the record of an attempt, or will get it.
 ///
 /// # Errors
 /// RAM has refused the note. Without it, the next job would resume from a deleted run.
@@ -45,8 +48,8 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
         return Ok(());
     }
     let is_on_disk = has_records(&DiskTier::reader(&home)).unwrap_or(false);
-    let note =
-        file_system(&home).filter(|_| is_on_disk).map(|id| format!("{} {id}", attempt.dir()));
+    let ending = if is_on_disk { "" } else { REFUSED };
+    let note = file_system(&home).map(|id| format!("{} {id}{ending}", attempt.dir()));
     if note.is_some() && fs::read_link(&link).ok() == note.as_ref().map(Into::into) {
         return Ok(());
     }
@@ -65,6 +68,10 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
 pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
     let note = fs::read_link(ram_dir.join(NOTE)).ok()?;
     let (attempt, noted) = note.to_str()?.split_once(' ')?;
+    let noted = match noted.strip_suffix(REFUSED) {
+        Some(_) if has_refused_records(ram_dir) => return None,
+        id => id.unwrap_or(noted),
+    };
     let is_deleted = file_system(home)? == noted && !has_records(&DiskTier::reader(home)).ok()?;
     is_deleted.then(|| attempt.into())
 }
