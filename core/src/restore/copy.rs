@@ -38,6 +38,29 @@ use crate::{
     util::{clock::SystemClock, lock::Ownership, parallel::try_parallel_map},
 };
 
+/// Copies one shard from a node's RAM to its disk, so that the memory can be reused. Seals nothing.
+///
+/// # Errors
+/// The disk does not take the shard, or RAM has no good copy.
+pub(crate) fn spill_shard(
+    ram: Arc<dyn Tier>,
+    disk: &dyn Tier,
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<()> {
+    let listing = TierListing::of(disk, key)?;
+    if listing.deleted {
+        return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+    }
+    if !listing.has(rank) {
+        let shard = Reader::of(vec![ram]).shard(key, rank)?;
+        let identity = &shard.manifest().identity;
+        let receipt = disk.put(&key.file(&identity.payload_name()), &shard.payload())?;
+        publish_shard(disk, identity, shard.manifest_bytes(), receipt)?;
+    }
+    disk.confirm(&key.dir()) // Another thread may have written the shard a moment ago.
+}
+
 /// The result of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copied {

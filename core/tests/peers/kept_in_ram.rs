@@ -8,7 +8,7 @@ use crate::{
     common::{self, read_whole, time::simulated_time},
     peers::{
         eviction::{STATE, cluster, resume_and_train, start},
-        world::World,
+        world::{Job, World},
     },
 };
 
@@ -27,15 +27,22 @@ pub(super) fn crash(world: &World, nodes: &[&str]) {
     }
 }
 
-/// Restarts the job, which trains on and closes. Then each rank's disk must have its shard of the kept step.
-pub(super) fn restart(world: &World, nodes: &[&str], replicas: u32) {
-    let keep = |config: &mut Config| {
+fn start_keeping(world: &World, nodes: &[&str], replicas: u32) -> Job {
+    start(world, "run", nodes, |config: &mut Config| {
         (config.disk_every, config.keep_every) = (KEPT, Some(KEPT));
         (config.replicas, config.slot_wait) = (Some(replicas), Duration::from_secs(60));
         config.disk_wait = Duration::from_secs(120);
-    };
-    let job = start(world, "run", nodes, keep);
-    resume_and_train(&job, KEPT + 1, if replicas == 0 { Level::Ram } else { Level::Peer });
+    })
+}
+
+/// Restarts the job, which trains on and closes. Then each rank's disk must have its shard of the kept step.
+pub(super) fn restart(world: &World, nodes: &[&str], replicas: u32) {
+    restart_from(KEPT + 1, world, nodes, replicas);
+}
+
+fn restart_from(step: u64, world: &World, nodes: &[&str], replicas: u32) {
+    let job = start_keeping(world, nodes, replicas);
+    resume_and_train(&job, step, if replicas == 0 { Level::Ram } else { Level::Peer });
     job.each(common::close);
     for (rank, node) in (0..).zip(nodes) {
         let reader = Reader::open(&world.machine(node).destination(), None).unwrap();
@@ -82,4 +89,19 @@ fn a_rank_that_no_longer_saves_does_not_free_its_shard_of_a_kept_step() {
     let reader = Reader::open(&world.machine("a").destination(), None).unwrap();
     let found = reader.steps().unwrap().into_iter().find(|info| info.key.step.0 == KEPT);
     read_whole(&reader.shard(&found.unwrap().key, Rank(1)).unwrap(), &STATE).unwrap();
+}
+
+#[test]
+fn a_rank_that_returns_to_its_node_does_not_fetch_over_a_kept_step() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b", "c", "d"]);
+    crash(&world, &["a", "b"]);
+    *world.slow_step.lock().unwrap() = Some(KEPT);
+    start_keeping(&world, &["c", "d"], 0).each(|ckpt| {
+        assert_eq!(common::resume(ckpt, &STATE).unwrap(), KEPT + 1);
+        let model = common::Model::at(ckpt.config().rank, &STATE, KEPT + 2);
+        model.save(ckpt, KEPT + 2).unwrap();
+    });
+    *world.slow_step.lock().unwrap() = None; // The copies that have begun stay slow.
+    restart_from(KEPT + 2, &world, &["a", "b"], 0);
 }

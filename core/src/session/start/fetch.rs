@@ -5,8 +5,10 @@
 //!
 //! - A fetch may outlive its session. Then it publishes nothing, and its slot has no name any more, so the
 //!   rank's next session does not find a slot that is still written to.
+//! - A kept step that is not in its tier yet gives up its slot only after this node's disk has the shard.
 
 use std::{
+    collections::BTreeSet,
     os::unix::fs::FileExt,
     sync::{
         Arc, Mutex,
@@ -27,6 +29,7 @@ use crate::{
     },
     cluster::{
         IncomingShard, Peers, convert,
+        decisions::Decisions,
         fetch::fetch,
         inventory::{Inventory, PeersTier},
         remote_tier::{PeerTier, list_places},
@@ -36,7 +39,11 @@ use crate::{
     error::{Context, Error, ErrorKind, Result},
     format::{chunk::CHUNK_BYTES, manifest::ShardManifest, paths::CheckpointKey},
     ids::{Id, Rank},
-    restore::shard::{READERS, ShardReader, run_on},
+    persist::earlier::progress::{EarlierProgress, PROGRESS},
+    restore::{
+        copy::spill_shard,
+        shard::{READERS, ShardReader, run_on},
+    },
     session::context::RankStorage,
     tier::{
         Payload, Tier, TierKind,
@@ -84,7 +91,38 @@ impl KnownLocations<'_> {
         places.retain(|(node, _)| *node != me); // This node was searched before.
         places
     }
+
+    /// Whether `key` may be a kept step that the attempt `record` still has to copy to disk or to the bucket.
+    fn may_be_kept(
+        &self,
+        storage: &RankStorage,
+        record: &AttemptRecord,
+        key: &CheckpointKey,
+    ) -> bool {
+        let step = key.step.0;
+        match (self, &storage.peers) {
+            (Self::Here(seen), _) => seen.backlog.iter().any(|kept| kept.key == *key),
+            (Self::Asked(node, _), Some(peers)) => {
+                let (attempt, name) = (record.attempt.dir(), format!("{PROGRESS}{step}"));
+                let ask = wire::Decide { attempt, name, text: None, remove: false };
+                match peers.ask(node, Ask::Decide(ask)) {
+                    Ok(Answer::Decided(progress)) => {
+                        EarlierProgress::parse(&progress.text.unwrap_or_default()).is_kept
+                    }
+                    _ => true,
+                }
+            }
+            _ => {
+                let backlog =
+                    Decisions::new(&storage.config.home(), &record.attempt, false).backlog();
+                !backlog.is_ok_and(|all| all.iter().all(|(kept, _)| *kept != step))
+            }
+        }
+    }
 }
+
+/// The attempt for which a shard is fetched.
+pub(super) type Start<'a> = (&'a AttemptRecord, &'a KnownLocations<'a>);
 
 fn asked(
     peers: &Peers,
@@ -126,7 +164,7 @@ pub(super) fn fetch_shard(
         let known = seen.places(peers, record, rank);
         if !known.is_empty() {
             let looked = list_places(peers, &known, Some(key));
-            tried = fetch_now(storage, peers, record, (key, rank), looked);
+            tried = fetch_now(storage, peers, (record, seen), (key, rank), looked);
         }
         // If the leader saw the shard nowhere, it is in the bucket. All ranks of a large job would ask all
         // nodes for nothing.
@@ -134,10 +172,12 @@ pub(super) fn fetch_shard(
             is_first && known.is_empty() && storage.config.redundancy == Redundancy::Copies;
         if !is_in_bucket && !matches!(tried, Ok(true)) {
             let (inventory, looked) = list_holders(peers, key, rank);
-            tried = fetch_now(storage, peers, record, (key, rank), looked);
+            tried = fetch_now(storage, peers, (record, seen), (key, rank), looked);
             if !matches!(tried, Ok(true)) {
                 tried = match from_parity(storage, &inventory, (key, rank), &record.run_id) {
-                    Ok(Some(rebuilt)) => rebuild_here(storage, &rebuilt).map(|()| true),
+                    Ok(Some(rebuilt)) => {
+                        rebuild_here(storage, (record, seen), &rebuilt).map(|()| true)
+                    }
                     Ok(None) => tried,
                     Err(e) => Err(e),
                 };
@@ -188,8 +228,8 @@ pub(super) fn from_parity(
         .then(|| ShardReader::of(key.clone(), rank, vec![tier], (good, bad), observer)))
 }
 
-fn rebuild_here(storage: &RankStorage, rebuilt: &ShardReader) -> Result<()> {
-    let bytes = copy_from(storage, rebuilt, "the parity of its group")?;
+fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) -> Result<()> {
+    let bytes = copy_from(storage, start, rebuilt, "the parity of its group")?;
     add(&storage.observer.counters.peer_fetched_bytes, bytes);
     Ok(())
 }
@@ -255,17 +295,29 @@ fn copy_beside(storage: &RankStorage, there: &ShardReader) -> Result<u64> {
 ///
 /// # Errors
 /// The bucket does not answer, the shard is damaged there, or this node has no room for it.
-pub(super) fn bring_here(storage: &RankStorage, there: &ShardReader) -> Result<()> {
-    add(&storage.observer.counters.object_fetched_bytes, copy_from(storage, there, "the bucket")?);
+pub(super) fn bring_here(
+    storage: &RankStorage,
+    start: Start<'_>,
+    there: &ShardReader,
+) -> Result<()> {
+    add(
+        &storage.observer.counters.object_fetched_bytes,
+        copy_from(storage, start, there, "the bucket")?,
+    );
     Ok(())
 }
 
 /// The same from any `source`. Returns the length of the payload.
-fn copy_from(storage: &RankStorage, there: &ShardReader, source: &str) -> Result<u64> {
+fn copy_from(
+    storage: &RankStorage,
+    start: Start<'_>,
+    there: &ShardReader,
+    source: &str,
+) -> Result<u64> {
     let begun = storage.clock.monotonic();
     let (key, payload) = (&there.key, &there.manifest().payload);
     if there.rank.0 == storage.config.rank {
-        let slot = acquire(storage, key, payload.length)?;
+        let slot = acquire(storage, start, key, payload.length)?;
         fill(slot.slot(), &there.payload())?;
         keep(storage, there.manifest(), there.manifest_bytes(), key, slot)?;
     } else {
@@ -302,21 +354,52 @@ fn fill(slot: &Slot, payload: &dyn Payload) -> Result<()> {
     trouble.map_or(Ok(()), Err)
 }
 
-/// A slot for a shard of this rank.
-fn acquire(storage: &RankStorage, key: &CheckpointKey, len: u64) -> Result<SlotGuard> {
-    // The resume decision is recorded. All other checkpoints in this rank's slots are older or outside
-    // of the lineage.
-    let may_go = |held: &CheckpointKey| held != key;
+/// A slot for this rank's shard of `key`: a free one, or else that of the oldest checkpoint that may go.
+fn acquire(
+    storage: &RankStorage,
+    (record, seen): Start<'_>,
+    key: &CheckpointKey,
+    len: u64,
+) -> Result<SlotGuard> {
     let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
-    await_room((&*storage.clock, &deadline), &|| Ok(()), &|| {
-        let mut fetched_into = locked(&storage.fetched_into);
-        storage.check_closed()?;
-        let filling = storage.pool.acquire(len, Memory::AsWritten, &may_go)?;
-        let filling =
-            filling.ok_or_else(|| Error::Bug("no slot is free before a restore".into()))?;
-        *fetched_into = Some(filling.slot().path());
-        Ok(filling)
-    })
+    let take = |old: Option<&CheckpointKey>| {
+        await_room((&*storage.clock, &deadline), &|| Ok(()), &|| {
+            let mut fetched_into = locked(&storage.fetched_into);
+            storage.check_closed()?;
+            let filling =
+                storage.pool.acquire(len, Memory::AsWritten, &|held| Some(held) == old)?;
+            *fetched_into = filling.as_ref().map(|filling| filling.slot().path());
+            Ok(filling)
+        })
+    };
+    if let Some(filling) = take(None)? {
+        return Ok(filling);
+    }
+    let rank = Rank(storage.config.rank);
+    let spill = |old| match storage.config.is_bucket_only() {
+        true => Err(Error::invalid("the run has no directory there")),
+        false => spill_shard(storage.ram.clone(), &*storage.disk, old, rank),
+    };
+    // The resume decision is recorded, so all other checkpoints are older or outside of the lineage.
+    let held = BTreeSet::from_iter(storage.pool.holds());
+    let mut error = Error::Bug("no slot is free before a restore".into());
+    for old in held.iter().filter(|old| *old != key) {
+        if old.step < key.step
+            && seen.may_be_kept(storage, record, old)
+            && let Err(e) = spill(old)
+        {
+            error = Error::invalid(format!(
+                "{rank} has no slot for {key}, because its slots may have the last copies of kept \
+                 steps, and {} cannot go to this node's disk ({}): repair the run's disk or bucket, \
+                 or raise `slots`",
+                old.step,
+                e.chain()
+            ));
+        } else if let Some(filling) = take(Some(old))? {
+            return Ok(filling);
+        }
+    }
+    Err(error)
 }
 
 /// Publishes a fetched slot as this rank's shard of `key`.
@@ -359,7 +442,7 @@ fn report_fetched(
 fn fetch_now(
     storage: &RankStorage,
     peers: &Peers,
-    record: &AttemptRecord,
+    start @ (record, _): Start<'_>,
     (key, rank): (&CheckpointKey, Rank),
     (remotes, silent): Listed,
 ) -> Result<bool> {
@@ -389,7 +472,7 @@ fn fetch_now(
         return copy_here(storage, key, rank, (&remotes, good)).map(|()| true);
     }
     let length = manifest.payload.length;
-    let filling = acquire(storage, key, length)?;
+    let filling = acquire(storage, start, key, length)?;
     let incoming = IncomingShard::new(filling, manifest.clone(), first.bytes.to_vec(), false);
     // A silent node may have a good copy.
     let told = fetch(peers, key, &holders, &incoming)

@@ -106,7 +106,7 @@ fn find_shard_of(
             && let Ok(there) = &found
         {
             // If the shard turns out to be damaged during this copy, it is lost, and is marked below.
-            found = bring_here(storage, there).and_then(|()| find(&near));
+            found = bring_here(storage, (record, seen), there).and_then(|()| find(&near));
         }
     }
     if matches!(found, Err(Error::Lost { .. })) && storage.config.saves() {

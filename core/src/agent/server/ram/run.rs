@@ -16,17 +16,14 @@ use super::{
 };
 use crate::{
     agent::server::rank::HostedRank,
-    catalog::{
-        attempt::Attempts,
-        commit::{TierListing, publish_shard},
-    },
+    catalog::attempt::Attempts,
     cluster::{parity, replica::ReplicaStore, replica_owner::ReplicaOwner},
     config::node_disk::bytes_to_leave,
     error::{Context, Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    restore::{origin::Origin, reader::Reader},
-    tier::{Tier, disk::DiskTier, memory::MemoryTier, object::address::is_url, quota::bytes_below},
+    restore::{copy::spill_shard, origin::Origin},
+    tier::{disk::DiskTier, memory::MemoryTier, object::address::is_url, quota::bytes_below},
     util::lock::LIVE,
 };
 
@@ -404,17 +401,7 @@ impl RunMemory {
         }
         let quotas = self.service.disk_quotas(&self.site);
         let disk = DiskTier::reader(&home).leaving(bytes_to_leave(&home)?).within(quotas);
-        let listing = TierListing::of(&disk, key)?;
-        if listing.deleted {
-            return Err(Error::Fenced { why: format!("{key} is being deleted there") });
-        }
-        if !listing.has(rank) {
-            let shard = Reader::of(vec![Arc::new(self.ram())]).shard(key, rank)?;
-            let identity = &shard.manifest().identity;
-            let receipt = disk.put(&key.file(&identity.payload_name()), &shard.payload())?;
-            publish_shard(&disk, identity, shard.manifest_bytes(), receipt)?;
-        }
-        disk.confirm(&key.dir()) // Another thread may have written the shard a moment ago.
+        spill_shard(Arc::new(self.ram()), &disk, key, rank)
     }
 
     fn evict_slot(&self, rank: u32, key: Option<&CheckpointKey>, reason: Reason) -> Result<bool> {
