@@ -112,6 +112,11 @@ impl Roster {
         self.attempt == attempt
     }
 
+    /// Whether this is the roster of an earlier attempt than the one with this number.
+    pub(crate) fn is_before(&self, attempt: u32) -> bool {
+        self.attempt < attempt
+    }
+
     /// Whether one of these tiers has this roster.
     ///
     /// # Errors

@@ -193,3 +193,20 @@ fn a_asks_b(world: &World, ask: Ask) {
     let request = wire::Request { from: "a".into(), site, ask: Some(ask) };
     std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
 }
+
+#[test]
+fn a_job_that_has_shrunk_to_one_node_resumes_after_the_loss_of_that_node() {
+    let Some(_time) = crate::common::time::simulated_time() else { return };
+    for ranks in [1, 2] {
+        let world = World::new(&["a", "b", "c"]);
+        for (step, nodes, ranks, lost) in
+            [(0, &["a", "b", "c"][..], 3, "b"), (1, &["c"], ranks, "c")]
+        {
+            let job = Job::start(&world, nodes, ranks, 1);
+            assert_eq!(job.resume(), step);
+            job.train([step + 1], Level::Peer);
+            world.lose(lost);
+        }
+        assert_eq!(Job::start(&world, &["a"], ranks, 1).resume(), 2);
+    }
+}

@@ -19,6 +19,7 @@ mod priority;
 mod heal;
 mod identity;
 mod next_start;
+mod no_agent;
 mod off_schedule;
 mod older;
 mod pointers;

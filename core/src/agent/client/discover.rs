@@ -17,10 +17,10 @@ use std::{
 use tierkeep_proto::trainer::Opened;
 
 use crate::{
-    catalog::{attempt, disk_replicas::ReplicaRecord, nodes::Roster},
+    catalog::last_start::LastStart,
     config::{Config, default_ram_root, token_file},
     error::{Context, Error, Result},
-    tier::{Tier, disk::DiskTier},
+    tier::disk::DiskTier,
     util::{
         clock::{Clock, Deadline, SystemClock},
         events::EventLog,
@@ -153,7 +153,7 @@ pub fn agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
 /// The same, but waits for an agent if the run's last attempt on this node had one that gossips.
 pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
     let found = agent_of(config, wish)?;
-    if !matches!(found, Agent::None { .. }) || !has_used_peers(config).unwrap_or(false) {
+    if !matches!(found, Agent::None { .. }) || !has_used_peers(config) {
         return Ok(found);
     }
     // The other ranks wait for this one for all of `attempt_wait`.
@@ -164,17 +164,8 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
     agent_of(config, wish)
 }
 
-fn has_used_peers(config: &Config) -> Result<bool> {
-    let disk = DiskTier::reader(&config.home());
-    let Some(last) = attempt::stored_in(&[&disk])?.pop_last() else { return Ok(false) };
-    if Roster::newest(&[&disk])?.is_some_and(|roster| roster.is_of(last)) {
-        return Ok(true);
-    }
-    // A job of one rank has no roster. Only agents write this record.
-    let Some(replicas) = ReplicaRecord::read(&disk)? else { return Ok(false) };
-    let prefix = format!("{last:08}-");
-    let has_run_here = disk.list("_claims")?.iter().any(|claim| claim.name.starts_with(&prefix));
-    Ok(replicas.rules.attempt >= last || !has_run_here)
+fn has_used_peers(config: &Config) -> bool {
+    LastStart::on(&DiskTier::reader(&config.home())).is_ok_and(|at| at != LastStart::WithoutPeers)
 }
 
 /// Whether an agent listens at a default socket now.
@@ -239,32 +230,4 @@ fn has_own_users() -> bool {
 pub(super) fn ram_root(opened: &Opened, ours: PathBuf) -> PathBuf {
     let dir = Path::new(OsStr::from_bytes(&opened.ram_dir));
     dir.parent().map_or(ours, Into::into)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_job_of_one_rank_waits_for_the_agent_until_it_has_run_without_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let run = dir.path().join("run");
-        let (config, disk) = (Config::new(&run).unwrap(), DiskTier::open(&run).unwrap());
-        let add_attempt = |number: u32| {
-            for ending in ["json", "copy"] {
-                disk.create(&format!("attempts/{number:08}.{ending}"), b"").unwrap();
-            }
-        };
-        disk.create("_claims/00000000-00000000/rank-000000", b"").unwrap();
-        add_attempt(1);
-        assert!(!has_used_peers(&config).unwrap(), "its leader has not claimed its rank yet");
-        let mut record = ReplicaRecord::default();
-        record.rules.attempt = 1;
-        record.write(&run).unwrap();
-        assert!(has_used_peers(&config).unwrap());
-        add_attempt(2);
-        assert!(has_used_peers(&config).unwrap(), "it ran on other nodes");
-        disk.create("_claims/00000002-00000000/rank-000000", b"").unwrap();
-        assert!(!has_used_peers(&config).unwrap());
-    }
 }

@@ -65,6 +65,8 @@ impl DiskLane {
     pub(super) fn record_complete(&self, key: &CheckpointKey) -> Result<()> {
         if self.context.decisions.is_spread() {
             self.mark_complete(key)?;
+        } else {
+            self.keep_roster();
         }
         self.peers.iter().for_each(|peers| peers.point_to(key.step.0));
         Ok(())

@@ -70,17 +70,10 @@ impl PeerLane {
     /// # Errors
     /// The leader's agent does not answer, or the job has parity and its groups are not known yet.
     pub(super) fn protection(&self) -> Result<Protection> {
-        let led = self.peers.cluster.led(&self.peers.site);
-        let Some(led) = led.filter(|_| self.context.decisions.is_spread()) else {
-            return Ok(Protection::Copies);
-        };
         if let Some(known) = locked(&self.node.protection).clone() {
             return Ok(known);
         }
-        let roster = wire::Roster { attempt: self.context.record.attempt.dir(), by_node: true };
-        let Answer::Ranks(said) = self.peers.ask_leader(&led.node, Ask::Roster(roster))? else {
-            return Err(unexpected_answer(&led.node));
-        };
+        let Some(said) = self.nodes_of_ranks()? else { return Ok(Protection::Copies) };
         let mut known = locked(&self.node.protection);
         if let Some(known) = &*known {
             return Ok(known.clone());
@@ -102,6 +95,21 @@ impl PeerLane {
             *known = Some(protection.clone());
         }
         Ok(protection)
+    }
+
+    /// Where the ranks run that have joined. `None`: the leader is not known.
+    fn nodes_of_ranks(&self) -> Result<Option<wire::Ranks>> {
+        let config = &self.context.config;
+        if config.is_lone() {
+            let ranks = vec![wire::RankAt { rank: config.rank, node: self.peers.network.me() }];
+            return Ok(Some(wire::Ranks { ranks, ..Default::default() }));
+        }
+        let Some(led) = self.peers.cluster.led(&self.peers.site) else { return Ok(None) };
+        let roster = wire::Roster { attempt: self.context.record.attempt.dir(), by_node: true };
+        match self.peers.ask_leader(&led.node, Ask::Roster(roster))? {
+            Answer::Ranks(ranks) => Ok(Some(ranks)),
+            _ => Err(unexpected_answer(&led.node)),
+        }
     }
 
     /// False if some ranks have not joined yet.

@@ -20,7 +20,7 @@ use super::{
     evidence::{Evidence, has_shards},
 };
 use crate::{
-    catalog::{attempt::Attempts, pointer::Pointer, survey::InBucket},
+    catalog::{attempt::Attempts, nodes::Roster, pointer::Pointer, survey::InBucket},
     error::{Error, Hint},
     format::paths::{CheckpointKey, ranks},
 };
@@ -49,6 +49,12 @@ pub(super) struct Risk {
 }
 
 impl Risk {
+    /// For a start without agents, after the attempt `number` has run on other nodes.
+    pub(super) fn of_other_nodes(number: u32, host: &str, older: Option<CheckpointKey>) -> Self {
+        let who = not_asked(&format!("the nodes of attempt {number} (its leader ran on {host})"));
+        Self { who, may_appear: false, key: None, older }
+    }
+
     /// Makes an error of the risk and of what the user can do.
     pub(super) fn advise(&self, error: impl FnOnce(String) -> Error) -> Error {
         let again = if self.may_appear { ". Start the job again when they are back" } else { "" };
@@ -105,7 +111,10 @@ impl Situation<'_> {
     /// The doubt about a start that says itself which checkpoints it leaves behind.
     pub(super) fn doubt_of_nodes(&self) -> Option<Doubt> {
         let Self { nodes, evidence, attempts, chosen } = *self;
-        let roster = nodes.roster.as_ref();
+        // If all nodes of a later attempt are gone, so is its roster. An older one does not name its nodes.
+        let is_outdated =
+            |all: &Roster| chosen.is_some_and(|key| all.is_before(key.attempt.number));
+        let roster = nodes.roster.as_ref().filter(|roster| !is_outdated(roster));
         let exceeds = roster.is_some_and(|roster| roster.may_hide_replicas(nodes.missing.len()));
         let is_of_last =
             roster.zip(attempts.newest()).is_some_and(|(r, n)| r.is_of(n.attempt.number));

@@ -23,7 +23,7 @@ use crate::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
         disk_replicas::DISK_REPLICAS,
-        nodes::marked_on_peers,
+        nodes::{ROSTER, marked_on_peers},
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
         survey::{InBucket, in_bucket, survey},
     },
@@ -150,7 +150,9 @@ pub(super) fn record_decision(
         info.knew = attempts.newest_first().take(StartInfo::KNEW_MAX).collect();
     }
     // A start without its agent does not see the steps of other nodes either.
-    if storage.peers.is_some() || storage.config.home().join(DISK_REPLICAS).exists() {
+    let has_had_peers =
+        || [ROSTER, DISK_REPLICAS].iter().any(|name| storage.config.home().join(name).exists());
+    if storage.peers.is_some() || has_had_peers() {
         info.took_newest = takes_newest && !goes_back;
     }
     let record = match (draft.rollback || goes_back) && may_stay_in_ram {

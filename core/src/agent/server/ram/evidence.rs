@@ -381,9 +381,6 @@ fn recorded_in(decisions: &Decisions, key: &CheckpointKey) -> Option<EarlierProg
 /// Whether all nodes of the newest attempt that are alive have answered.
 fn has_all_of_job(peers: &Peers, inventory: &Arc<Inventory>) -> Result<bool> {
     let answering: BTreeSet<String> = inventory.nodes().iter().cloned().collect();
-    if let Some(led) = peers.cluster.led(&peers.site).filter(|led| led.record.savers.len() == 1) {
-        return Ok(answering.contains(&led.node)); // A job of one rank has no roster.
-    }
     let alive = &peers.members().alive;
     let roster = Roster::newest(&[&PeersTier::both(inventory)[0]])?;
     Ok(roster.is_some_and(|all| !all.missing(&answering).iter().any(|node| alive.contains(node))))
