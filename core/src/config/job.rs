@@ -51,6 +51,17 @@ impl JobNames {
         }
     }
 
+    /// Whether two ranks with these names belong to different jobs. The pods of one job may have names with
+    /// different roles in them, so those prove nothing.
+    pub(crate) fn contradict(&self, other: &Self) -> bool {
+        let both = |has: &dyn Fn(&Self) -> bool| has(self) && has(other);
+        let are_from =
+            |source| both(&|job| job.derived.as_ref().is_some_and(|name| name.starts_with(source)));
+        let are_comparable =
+            both(&|job| job.given.is_some()) || are_from("slurm:") || are_from("torchrun:");
+        are_comparable && !self.matches(other)
+    }
+
     /// These names, completed by those of `other`.
     pub(crate) fn or(self, other: &Self) -> Self {
         Self {

@@ -17,13 +17,18 @@ use crate::{
 
 /// A job of one rank. A name with a colon is that of a scheduler, and an empty one is none.
 fn open(world: &World, node: &str, name: &str) -> Job {
+    open_rank(world, node, name, (0, 1))
+}
+
+fn open_rank(world: &World, node: &str, name: &str, (rank, ranks): (u32, u32)) -> Job {
     let mut extra = ExtraConfig::default();
     match name {
         "" => {}
         _ if name.contains(':') => extra.job.derived = Some(name.into()),
         _ => extra.job.given = Some(name.into()),
     }
-    let ckpt = Checkpointer::open_with(world.config(node, 0, 1, 1), extra).unwrap();
+    let config = tierkeep::Config { attempt_id: None, ..world.config(node, rank, ranks, 1) };
+    let ckpt = Checkpointer::open_with(config, extra).unwrap();
     Job { ckpts: vec![(node.into(), ckpt)] }
 }
 
@@ -130,5 +135,18 @@ fn a_job_whose_path_another_job_has_taken_gets_an_error_and_then_its_own_step() 
         let mut how = StartOptions { rollback: true, ..StartOptions::default() };
         (how.wish.step, how.wish.attempt) = (Some(Step(2)), Some(1));
         assert_eq!(begin(&open(&world, "a", "slurm:one"), &how).unwrap(), Some(2));
+    }
+}
+
+#[test]
+fn a_rank_does_not_join_the_leader_of_another_job() {
+    let Some(_time) = simulated_time() else { return };
+    for (first, second) in [("one", "two"), ("slurm:sweep[1]", "slurm:sweep[2]")] {
+        let (world, how) = (World::new(&ALL), StartOptions::default());
+        let leader = open_rank(&world, "a", first, (0, 2));
+        assert_eq!(begin(&leader, &how).unwrap(), None);
+        let error = begin(&open_rank(&world, "c", second, (1, 2)), &how).unwrap_err().chain();
+        assert!(error.contains(&format!("is in use by job {first:?}")), "{error}");
+        assert_eq!(begin(&open_rank(&world, "b", first, (1, 2)), &how).unwrap(), None);
     }
 }

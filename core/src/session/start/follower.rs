@@ -8,11 +8,11 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{
     KnownReplicas, ParentDurability, Started, check_same,
     fetch::{KnownLocations, places_of},
-    locate_shard, other_job,
+    identity, locate_shard, other_job,
 };
 use crate::{
     catalog::{
-        attempt::{self, Attempts},
+        attempt::{self, Attempts, StartInfo},
         history::History,
         survey::survey,
     },
@@ -87,7 +87,7 @@ pub(super) fn join_elsewhere(
     // Without the id of its start, a rank cannot tell its own leader from that of another job. Its own one
     // refuses the start, or replaces a job that is exiting.
     let may_be_other =
-        storage.config.attempt_id.is_none() && check_same(storage, &led.record).is_err();
+        storage.config.attempt_id.is_none() && check_same_job(storage, &led).is_err();
     if may_be_other {
         let now = storage.clock.monotonic();
         if now < *asking.differs_since.get_or_insert(now) + other_job::decided_within(storage) {
@@ -104,14 +104,18 @@ pub(super) fn join_elsewhere(
     joined
 }
 
+fn check_same_job(storage: &RankStorage, led: &LeaderInfo) -> Result<()> {
+    identity::check_leader(storage, StartInfo::of(&led.bytes).as_ref())?;
+    check_same(storage, &led.record)
+}
+
 fn join(storage: &RankStorage, peers: &Peers, led: &LeaderInfo) -> Result<Option<Started>> {
     let rank = Rank(storage.config.rank);
     let own = [&*storage.disk, &*storage.ram];
     let history = History::of(&led.record, &Attempts::default());
     let mut foreign = history.foreign_in(own[0])?;
     foreign.extend(history.foreign_in(own[1])?);
-    let fits =
-        check_same(storage, &led.record).and_then(|()| check_history(storage, led, &foreign));
+    let fits = check_same_job(storage, led).and_then(|()| check_history(storage, led, &foreign));
     // The record may be that of a dead start, which says nothing about this one.
     if (fits.is_err() || !foreign.is_empty()) && !is_alive(peers, led) {
         return Ok(None);

@@ -17,13 +17,14 @@
 use super::{StartOptions, around::Around};
 use crate::{
     catalog::{
-        attempt::{self, Attempts, Parent},
+        attempt::{self, Attempts, Parent, StartInfo},
         commit::TierListing,
         disk_replicas::DISK_REPLICAS,
     },
     config::job::JobNames,
     error::{Error, Result},
     ids::AttemptRef,
+    session::context::RankStorage,
 };
 
 /// The result of the check.
@@ -111,6 +112,25 @@ pub(super) fn check(
         )
     });
     Ok(Identity { job: own.clone().or(&theirs), warning })
+}
+
+/// Checks that a rank may follow the leader that has recorded `start`.
+///
+/// # Errors
+/// The leader belongs to another job.
+pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> Result<()> {
+    // A rank that knows the id of its start finds no other leader than its own.
+    let start = start.filter(|_| storage.config.attempt_id.is_none());
+    let Some(other) = start.filter(|start| storage.job.contradict(&start.job)) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "{} is in use by {}, and this rank belongs to {}: give each job a path of its own, and all \
+         ranks of a job the same job= or TIERKEEP_JOB",
+        storage.config.destination.display(),
+        describe(&other.job),
+        describe(&storage.job),
+    )))
 }
 
 /// Whether the path itself leads to the run, without other nodes. `recent` are its last attempts.
