@@ -417,7 +417,7 @@ class Checkpointer(Resuming):
     # -- pins, waits, stops ------------------------------------------------------------------
 
     def pin(self, step: int) -> None:
-        """Keeps the checkpoint of `step` for ever. On several nodes, call it on every rank.
+        """Keeps the checkpoint of `step` for ever. One rank or all ranks may call it.
 
         Raises:
             CheckpointNotFoundError: there is no complete checkpoint of that step.

@@ -22,6 +22,7 @@ mod next_start;
 mod no_agent;
 mod off_schedule;
 mod older;
+mod pins;
 mod pointers;
 mod prefetch;
 mod racks;

@@ -10,7 +10,7 @@ use crate::{
     format::{manifest::Meta, paths::CheckpointKey},
     ids::{Rank, Step},
     persist::{Persister, save::Save},
-    restore::{reader::Reader, shard::ShardReader},
+    restore::shard::ShardReader,
     session::{
         Asked, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease, context::SessionContext,
         start::StartOptions,
@@ -59,11 +59,7 @@ impl Session for Arc<LocalSession> {
     }
 
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
-        if !(pinned && self.storage.is_spread() && self.pin_among_nodes(Step(step))?) {
-            Reader::of(self.tiers()).pin(Step(step), None, pinned)?;
-        }
-        self.running().iter().for_each(|(_, persister)| persister.was_pinned(step, pinned));
-        self.pin_on_earlier_nodes(Step(step), pinned)
+        self.set_pin(Step(step), pinned)
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {

@@ -26,6 +26,7 @@ use crate::{
     },
     config::redundancy::Redundancy,
     error::{Context, ErrorKind, Result},
+    ids::Step,
     session::{
         context::{RankStorage, SessionContext},
         start::KnownReplicas,
@@ -56,6 +57,8 @@ pub(crate) struct Leading {
     records: Mutex<Option<Arc<StoredRecords>>>,
     /// Made once, after all saving ranks have joined.
     roster: Mutex<Option<wire::Ranks>>,
+    /// For each step whose pin was sent to the other nodes: whether it is pinned.
+    pub(super) sent_pins: Mutex<BTreeMap<Step, bool>>,
     /// The leader's trainer is gone.
     pub(super) has_ended: AtomicBool,
 }

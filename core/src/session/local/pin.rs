@@ -1,6 +1,12 @@
-//! Pins a checkpoint of a job on several nodes, where no node has all its shards.
+//! Pins a checkpoint. In a job on several nodes no node has all its shards, and each disk's retention reads
+//! only its own pins.
+//!
+//! # Invariants
+//!
+//! - A call on any rank reaches all nodes of the job, and all others that have shards of the step.
+//! - Only the leader sends to those nodes, so a call on all ranks costs a few requests for each node.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::LocalSession;
 use crate::{
@@ -10,19 +16,47 @@ use crate::{
         survey::{CheckpointListing, survey},
     },
     cluster::{
+        Peers,
         inventory::{Inventory, PeersTier},
         notice::Notice,
     },
     error::Result,
     format::paths::CheckpointKey,
     ids::Step,
+    restore::reader::Reader,
     tier::{Tier, TierKind},
+    util::notify::locked,
 };
 
 impl LocalSession {
+    /// Adds or removes the pin of `step`.
+    pub(super) fn set_pin(&self, step: Step, is_pinned: bool) -> Result<()> {
+        let storage = &self.storage;
+        let pin_here = || -> Result<Option<CheckpointKey>> {
+            let pins = storage.is_spread().then(|| retention::pins(&*storage.disk)).transpose()?;
+            Ok(pins.into_iter().flatten().rfind(|key| key.step == step))
+        };
+        let before = pin_here()?;
+        if !(is_pinned && storage.is_spread() && self.pin_among_nodes(step)?) {
+            Reader::of(self.tiers()).pin(step, None, is_pinned)?;
+        }
+        self.running().iter().for_each(|(_, persister)| persister.was_pinned(step.0, is_pinned));
+        let after = pin_here()?;
+        let (is_news, key) = (before != after, after.or(before));
+        let Some(peers) = &storage.peers else { return Ok(()) };
+        if storage.config.leads() {
+            locked(&self.leading().sent_pins).remove(&step); // The user may be trying again.
+            return self.share_pin(step, key, is_pinned);
+        }
+        if let Some((key, led)) = key.filter(|_| is_news).zip(peers.cluster.led(&peers.site)) {
+            self.send_pin(peers, std::slice::from_ref(&led.node), key, is_pinned);
+        }
+        Ok(())
+    }
+
     /// Pins `step` on this node's disk and in the bucket, if it is complete by what the nodes know. False: it
     /// is not, or the job has no other nodes.
-    pub(super) fn pin_among_nodes(&self, step: Step) -> Result<bool> {
+    fn pin_among_nodes(&self, step: Step) -> Result<bool> {
         let storage = &self.storage;
         let (Some(peers), Some((record, persister))) = (&storage.peers, self.running()) else {
             return Ok(false);
@@ -45,32 +79,56 @@ impl LocalSession {
         tiers.try_for_each(|tier| retention::pin(&**tier, &key)).map(|()| true)
     }
 
-    /// For the leader: adds or removes the pin of a step of an earlier start on the nodes that have its
-    /// shards. They may be outside the job now, and each disk's retention reads only its own pins.
-    pub(super) fn pin_on_earlier_nodes(&self, step: Step, is_pinned: bool) -> Result<()> {
-        let storage = &self.storage;
+    /// If this rank is the leader: sends a changed pin to the other nodes, unless it has done so. `key` is
+    /// the checkpoint of `step`, if the caller knows it.
+    pub(crate) fn share_pin(
+        &self,
+        step: Step,
+        key: Option<CheckpointKey>,
+        is_pinned: bool,
+    ) -> Result<()> {
+        let (storage, leading) = (&self.storage, self.leading());
         let (Some(peers), Some((record, _))) = (&storage.peers, self.running()) else {
             return Ok(());
         };
-        if !storage.config.leads() || record.parent.is_none_or(|parent| parent.step < step.0) {
+        let is_current = peers.cluster.led(&peers.site).is_some_and(|led| led.record == *record);
+        let mut sent = locked(&leading.sent_pins);
+        if !storage.config.leads() || !is_current || sent.get(&step) == Some(&is_pinned) {
             return Ok(());
         }
-        let lineage = Attempts::load(&[&*storage.disk, &*storage.ram])?.lineage_of(&record.attempt);
-        let (inventory, _) = Inventory::of_others(peers);
-        let found = survey(&[&PeersTier::both(&inventory)[1]])?.into_iter().map(|found| found.key);
-        for key in found.filter(|key| key.step == step && lineage.contains(key)) {
-            let places = inventory.places(&key).into_values().flatten();
-            let nodes = places.filter(|(_, kind)| *kind == TierKind::Disk).map(|(node, _)| node);
-            let nodes = Vec::from_iter(BTreeSet::from_iter(nodes));
-            let failures = Notice::Pin { key, is_pinned }.failures_at(peers, &nodes);
-            if is_pinned && !failures.is_empty() {
-                let text = format!(
-                    "{step} is pinned, but not on {}, where retention may delete its shards: pin it again",
-                    failures.join(", ")
-                );
-                storage.observer.warn("not_kept", Some(step.0), text);
+        let mut targets = BTreeMap::from_iter(key.map(|key| (key, locked(&leading.nodes).clone())));
+        if record.parent.is_some_and(|parent| step.0 <= parent.step) {
+            // The nodes of an earlier start may be outside the job now.
+            let lineage =
+                Attempts::load(&[&*storage.disk, &*storage.ram])?.lineage_of(&record.attempt);
+            let (inventory, _) = Inventory::of_others(peers);
+            let found =
+                survey(&[&PeersTier::both(&inventory)[1]])?.into_iter().map(|found| found.key);
+            for key in found.filter(|key| key.step == step && lineage.contains(key)) {
+                let places = inventory.places(&key).into_values().flatten();
+                let nodes =
+                    places.filter(|(_, kind)| *kind == TierKind::Disk).map(|(node, _)| node);
+                targets.entry(key).or_default().extend(nodes);
             }
         }
+        for (key, mut nodes) in targets {
+            nodes.remove(&peers.network.me());
+            self.send_pin(peers, &Vec::from_iter(nodes), key, is_pinned);
+        }
+        sent.insert(step, is_pinned);
         Ok(())
+    }
+
+    fn send_pin(&self, peers: &Peers, nodes: &[String], key: CheckpointKey, is_pinned: bool) {
+        let step = key.step;
+        let failures = Notice::Pin { key, is_pinned }.failures_at(peers, nodes);
+        if is_pinned && !failures.is_empty() {
+            let text = format!(
+                "{step} is pinned, but perhaps not on {}, where retention may delete its shards: pin it \
+                 again, on all ranks",
+                failures.join(", ")
+            );
+            self.storage.observer.warn("not_kept", Some(step.0), text);
+        }
     }
 }

@@ -45,7 +45,12 @@ impl PeerService {
         lead: wire::Lead,
     ) -> Result<Answer> {
         if let Some(notice) = Notice::of(&lead) {
-            notice.receive(&self.cluster, site, (&self.ram_dir(site), &self.home(site)))?;
+            notice.clone().receive(&self.cluster, site, (&self.ram_dir(site), &self.home(site)))?;
+            if let Notice::Pin { key, is_pinned } = notice {
+                for hosted in self.ranks_of(site).iter().filter(|at| at.who.uid == site.uid) {
+                    hosted.session.share_pin(key.step, Some(key.clone()), is_pinned)?;
+                }
+            }
             return Ok(Answer::Done(wire::Done {}));
         }
         let record = convert::record_of(&lead.record)?;
