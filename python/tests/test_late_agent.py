@@ -101,3 +101,15 @@ def test_a_full_or_read_only_disk_does_not_keep_the_agent_from_starting(
     doctor = (node.program, "doctor", "--ram-dir", f"{nodes.here}/ram/doctor", f"{disk}/.doctor")
     assert subprocess.run(node.command(*doctor), capture_output=True, check=False).returncode == 1
     assert re.search(r"^warning +disk +could not", node.run(*doctor, "--for-agent"), re.MULTILINE)
+
+
+def test_a_job_with_replicas_does_not_resume_without_its_agent_unasked(nodes: Lab) -> None:
+    node = nodes.nodes[0]
+    nodes.start_agents()
+    assert train(node, "disk").wait(60) == 0
+    node.lose()
+    node.reboot()
+    refused = train(node, "disk", wait_s=0.2)
+    read_until(refused, "start the agents before the job")
+    assert refused.wait(60) == 1
+    read_until(train(node, "disk", "TIERKEEP_AGENT=off"), "resumed from 1 embedded")

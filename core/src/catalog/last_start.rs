@@ -17,7 +17,7 @@ pub(crate) enum LastStart {
     /// There is none, or it had no agents that gossip.
     WithoutPeers,
     /// With agents that gossip, and with a rank that used this directory.
-    Here,
+    Here { had_replicas: bool },
     /// With agents that gossip, and only on other nodes. `host` is that of its leader.
     Elsewhere { number: u32, host: String },
 }
@@ -33,15 +33,16 @@ impl LastStart {
         let attempts = Attempts::load(&[disk])?;
         let Some(last) = attempts.newest() else { return Ok(Self::WithoutPeers) };
         let number = last.attempt.number;
+        let had_replicas = roster.as_ref().is_some_and(|roster| roster.may_lose(1));
         if roster.is_some_and(|roster| roster.is_of(number)) {
-            return Ok(Self::Here);
+            return Ok(Self::Here { had_replicas });
         }
         let had_peers = replicas.is_some_and(|record| record.rules.attempt >= number)
             || attempts.start_info(&last.attempt).is_some_and(|info| !info.knew.is_empty());
         let claims = disk.list(&format!("_claims/{}", last.attempt.dir()))?;
         Ok(match (had_peers, claims.is_empty()) {
             (false, _) => Self::WithoutPeers,
-            (true, false) => Self::Here,
+            (true, false) => Self::Here { had_replicas },
             (true, true) => Self::Elsewhere { number, host: last.host.clone() },
         })
     }

@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A pointer counts only while a node that it names does not answer. If they all answer and have nothing,
-//!   the run was deleted, and so is the pointer.
+//! - A pointer is deleted only after a node has seen the deletion of its run. An empty disk proves nothing,
+//!   because it may not be mounted.
 //! - A node has one pointer for a path. A late one never replaces a newer one of the same run.
 
 use serde::{Deserialize, Serialize};

@@ -31,6 +31,7 @@ pub(crate) mod other_ranks;
 mod overtaken;
 mod rescue;
 mod waiting;
+mod without_peers;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -363,6 +364,7 @@ fn leaders_record(storage: &RankStorage, decision: u32) -> Result<Option<Attempt
         || is_held(&start_lock_path(&storage.config.home(), &record.attempt.id))?;
     let stands = known
         && attempt::is_claimed(&*storage.disk, &record.attempt, Rank(storage.config.leader()))?;
+    identity::check_leader(storage, attempts.start_info(&record.attempt).filter(|_| stands))?;
     Ok(stands.then(|| record.clone()))
 }
 

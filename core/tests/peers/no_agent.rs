@@ -7,7 +7,8 @@ use tierkeep::{Config, Hint, StartOptions, persist::save::Level};
 use crate::{
     common::time::simulated_time,
     peers::{
-        late::{accept_older, begin},
+        eviction::{resume_and_train, start},
+        late::{ALL, accept_older, begin, cut_power},
         world::{Job, World},
     },
 };
@@ -21,8 +22,13 @@ fn moved(nodes: &[&str], replicas: u32) -> (Config, Arc<tempfile::TempDir>) {
         job.train([step + 1], Level::Disk);
     }
     std::thread::sleep(Duration::from_secs(2));
-    let (config, disk) = (world.config(nodes[0], 0, 1, 0), world.machine(nodes[0]).disk.clone());
-    world.lose(nodes[0]);
+    without_agent(&world, nodes[0])
+}
+
+/// The node reboots, and its agent does not start.
+fn without_agent(world: &World, node: &str) -> (Config, Arc<tempfile::TempDir>) {
+    let (config, disk) = (world.config(node, 0, 1, 0), world.machine(node).disk.clone());
+    world.lose(node);
     (Config { agent: None, ram_root: disk.path().join("ram"), ..config }, disk)
 }
 
@@ -45,4 +51,33 @@ fn a_start_without_an_agent_resumes_if_the_last_attempt_ran_on_this_node() {
     let Some(_time) = simulated_time() else { return };
     let (config, _disk) = moved(&["a", "b", "a"], 1);
     assert_eq!(begin(config, &StartOptions::default()).unwrap(), Some(3));
+}
+
+#[test]
+fn a_start_without_an_agent_does_not_go_back_behind_a_pointer() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    for (step, node) in [(0, "a"), (1, "b")] {
+        let job = Job::start(&world, &[node], 1, 0);
+        assert_eq!(job.resume(), step);
+        job.train([step + 1], Level::Disk);
+        drop(job);
+        cut_power(&world);
+    }
+    let (config, _disk) = without_agent(&world, "a");
+    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
+    assert!(error.contains("b (needed for step 2 "), "{error}");
+}
+
+#[test]
+fn a_start_without_an_agent_does_not_start_over_while_other_nodes_have_replicas() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);
+    let (config, _disk) = without_agent(&world, "a");
+    let error = begin(config, &accept_older()).unwrap_err().chain();
+    assert!(
+        error.contains("replicas of the last start") && error.contains("fresh=True"),
+        "{error}"
+    );
 }

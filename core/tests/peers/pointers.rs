@@ -8,7 +8,7 @@ use crate::{
     common::{self, time::simulated_time},
     peers::{
         identity::logged,
-        late::{ALL, begin, cut_power, disconnect, leader},
+        late::{ALL, assert_needs_fresh, begin, cut_power, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -30,10 +30,25 @@ fn the_next_start_deletes_the_pointers_of_a_deleted_run() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     train(&world);
-    cut_power(&world);
     world.machine("a").delete_run();
     assert_eq!(begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap(), None);
     assert_eq!(count(&world), 0);
+}
+
+#[test]
+fn an_empty_disk_after_a_power_cut_is_not_taken_for_a_deleted_run() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    train(&world);
+    cut_power(&world);
+    world.machine("a").delete_run();
+    for node in ["a", "b"] {
+        assert_needs_fresh(&leader(&world, node, 1, 0), "the disks of those nodes are mounted");
+    }
+    for fresh in [true, false] {
+        let how = StartOptions { fresh, ..StartOptions::default() };
+        assert_eq!(begin(leader(&world, "a", 1, 0), &how).unwrap(), None);
+    }
 }
 
 #[test]

@@ -73,13 +73,6 @@ fn a_fresh_start_on_spares_still_counts_when_the_nodes_return() {
     assert_eq!(Job::start(&world, &["a"], 1, 0).resume(), 1);
 }
 
-#[test]
-fn a_run_that_was_deleted_on_its_own_nodes_starts_at_step_0() {
-    let world = saved_once(&["a"], 0);
-    world.machine("a").delete_run();
-    assert_eq!(Job::start(&world, &["b"], 1, 0).resume(), 0);
-}
-
 /// Nodes a, b and c have step 2. A new spare, which could not reach them, has step 1 of another history.
 fn two_histories() -> Arc<World> {
     let world = saved_once(&NODES, 0);

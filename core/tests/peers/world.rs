@@ -228,6 +228,8 @@ impl World {
         config.agent = Some(ram.join("agent.sock"));
         config.replicas = Some(replicas);
         config.peer_wait = Duration::from_secs(5);
+        // Replicas that fail free their slot, and that must not tie with the wait of the next save.
+        config.slot_wait = Duration::from_secs(7);
         config.bucket = self.bucket.lock().unwrap().as_ref().map(|url| Bucket {
             bytes_per_second_max: *self.bucket_rate.lock().unwrap(),
             grace: Duration::ZERO,

@@ -11,21 +11,20 @@ use super::{
     StartOptions,
     around::Around,
     deleted::is_deleted,
-    doubt::{Doubt, Risk, Situation},
+    doubt::{Doubt, Situation},
     evidence::Evidence,
     histories::{Conflict, SET_ASIDE_MAX},
     identity::{self, Identity},
     overtaken, rescue,
     waiting::Waiting,
+    without_peers::{self, has_had_peers},
 };
 use crate::{
     catalog::{
         attempt::Attempts,
-        last_start::LastStart,
         resume_point::{ResumePoint, ResumeRequest, Wholes, decide, decide_before, decide_once},
     },
     error::{Error, ErrorKind, Hint, Result},
-    format::paths::CheckpointKey,
     ids::Id,
     session::context::RankStorage,
     tier::{Tier, TierKind},
@@ -195,7 +194,12 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let evidence = match evidence {
         Some(evidence) => evidence,
         // Without other nodes, a sealed checkpoint that cannot be restored is named by the decision.
-        None if decided.parent.is_some() && decided.passed_over.is_empty() => Evidence::default(),
+        None if decided.parent.is_some()
+            && decided.passed_over.is_empty()
+            && !has_had_peers(storage) =>
+        {
+            Evidence::default()
+        }
         None => Evidence::gather(around, &how.wish)?,
     };
     let chosen = decided.parent.map(|parent| parent.key());
@@ -210,7 +214,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         overtaken::refusal(around, &evidence, &attempts, chosen.as_ref()).filter(|_| !is_named);
     let doubt = match is_named {
         true => situation.doubt_of_nodes(),
-        false => situation.doubt().or_else(|| doubt_without_peers(storage, chosen.clone())),
+        false => situation.doubt().or_else(|| without_peers::doubt(storage, chosen.clone())),
     };
     // The attempt continues the numbers of absent nodes, so that there is one history when they return.
     let pointer = evidence.pointers.iter().max_by_key(|pointer| pointer.age());
@@ -233,25 +237,6 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         refusal,
     };
     Ok(Round::Chosen(choice.into(), doubt))
-}
-
-/// The doubt about a start that cannot ask other nodes, although the run's last start could.
-fn doubt_without_peers(storage: &RankStorage, chosen: Option<CheckpointKey>) -> Option<Doubt> {
-    if storage.peers.is_some() {
-        return None;
-    }
-    // A disk that does not answer has been reported by the decision.
-    match LastStart::on(&*storage.disk).ok()? {
-        LastStart::WithoutPeers => None,
-        LastStart::Here => {
-            let why = "the other nodes, which may have a newer step: the run's last start had agents \
-                       that gossip, and this one has none";
-            Some(Doubt::Minor { why: why.into(), waits: false })
-        }
-        LastStart::Elsewhere { number, host } => {
-            Some(Doubt::Serious(Risk::of_other_nodes(number, &host, chosen)))
-        }
-    }
 }
 
 /// Fails if the chosen checkpoint is not the newest, because only a rollback may go back.

@@ -49,10 +49,9 @@ pub(super) struct Risk {
 }
 
 impl Risk {
-    /// For a start without agents, after the attempt `number` has run on other nodes.
-    pub(super) fn of_other_nodes(number: u32, host: &str, older: Option<CheckpointKey>) -> Self {
-        let who = not_asked(&format!("the nodes of attempt {number} (its leader ran on {host})"));
-        Self { who, may_appear: false, key: None, older }
+    /// For a start without agents, if `nodes` may have a newer checkpoint.
+    pub(super) fn of_unasked(nodes: &str, older: Option<CheckpointKey>) -> Self {
+        Self { who: not_asked(nodes), may_appear: false, key: None, older }
     }
 
     /// Makes an error of the risk and of what the user can do.
@@ -208,8 +207,9 @@ impl Situation<'_> {
         let Self { nodes, evidence, attempts, chosen } = *self;
         let is_named = nodes.roster.as_ref().is_some_and(|all| all.is_of(key.attempt.number));
         let pointer = evidence.pointers.iter().find(|one| key.attempt.is(&one.checkpoint.attempt));
-        if let Some(pointer) = pointer.filter(|_| !is_named && !nodes.answering.is_empty()) {
-            return Some(self.needs(key, &self.away(pointer)));
+        let away = pointer.map(|pointer| self.away(pointer)).unwrap_or_default();
+        if !away.is_empty() && !is_named && !nodes.answering.is_empty() {
+            return Some(self.needs(key, &away));
         }
         if nodes.roster.as_ref().is_some_and(|all| all.may_hide_replicas(nodes.missing.len())) {
             return Some(self.risk(key, format!("{}, needed for {key}", nodes.who()), true));
@@ -256,7 +256,17 @@ impl Situation<'_> {
             // A run that has steps of its own, or was started over, is not held up by an earlier one.
             _ => head.is_none(),
         };
-        let risk = Some(self.needs(&key, &self.away(pointer))).filter(|_| is_ahead)?;
+        let away = is_ahead.then(|| self.away(pointer))?;
+        if away.is_empty() {
+            let why = format!(
+                "{key} was complete on {}, but is not there now: unless the run was deleted, check that \
+                 the disks of those nodes are mounted",
+                names(&pointer.nodes)
+            );
+            // Its disk replicas may be on a node that is late.
+            return Some(self.risk(&key, why, self.nodes.may_grow()));
+        }
+        let risk = self.needs(&key, &away);
         Some(match self.nodes.answering.is_empty() {
             true => self.risk(&key, not_asked(&risk.who), false),
             false => risk,

@@ -32,7 +32,7 @@ pub(super) struct Evidence {
     pub(super) sealed: BTreeSet<CheckpointKey>,
     /// Checkpoints that had all their replicas.
     pub(super) on_peers: BTreeSet<CheckpointKey>,
-    /// Pointers to checkpoints of nodes that do not answer.
+    /// Pointers to checkpoints whose nodes do not answer, or have no seal of them.
     pub(super) pointers: Vec<Pointer>,
     /// A node has the newest roster in RAM. RAM loses its roster, its marks and its shards together, so that
     /// node knows of every step that was complete since.
@@ -76,7 +76,10 @@ impl Evidence {
         };
         all.pointers =
             Pointer::newest(&disks, |key| age(key) > known || is_unnamed(key.attempt.number))?;
-        all.pointers.retain(|pointer| !pointer.nodes.iter().all(|at| nodes.answering.contains(at)));
+        all.pointers.retain(|pointer| {
+            !all.sealed.contains(&pointer.checkpoint.key())
+                || !pointer.nodes.iter().all(|at| nodes.answering.contains(at))
+        });
         if around.remotes.is_some() {
             all.sealed.extend(marked_on_disks(&disks)?);
             all.on_peers = marked_on_peers(&rams)?;

@@ -484,7 +484,7 @@ fn fetch_now(
     keep(storage, &manifest, &first.bytes, key, filling)?;
     add(&storage.observer.counters.peer_fetched_bytes, length);
     let took = storage.clock.monotonic().saturating_sub(begun);
-    let from: Vec<&str> = holders.iter().map(|holder| holder.node.as_str()).collect();
+    let from = Vec::from_iter(BTreeSet::from_iter(holders.iter().map(|holder| &*holder.node)));
     report_fetched(storage, key, length, &from.join(" and "), took);
     Ok(true)
 }

@@ -17,13 +17,13 @@ use super::{
     KnownReplicas, StartOptions,
     around::Around,
     choice::{Choice, choose},
+    without_peers::has_had_peers,
 };
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
-        disk_replicas::DISK_REPLICAS,
-        nodes::{ROSTER, marked_on_peers},
+        nodes::marked_on_peers,
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
         survey::{InBucket, in_bucket, survey},
     },
@@ -150,9 +150,7 @@ pub(super) fn record_decision(
         info.knew = attempts.newest_first().take(StartInfo::KNEW_MAX).collect();
     }
     // A start without its agent does not see the steps of other nodes either.
-    let has_had_peers =
-        || [ROSTER, DISK_REPLICAS].iter().any(|name| storage.config.home().join(name).exists());
-    if storage.peers.is_some() || has_had_peers() {
+    if storage.peers.is_some() || has_had_peers(storage) {
         info.took_newest = takes_newest && !goes_back;
     }
     let record = match (draft.rollback || goes_back) && may_stay_in_ram {
@@ -175,7 +173,7 @@ pub(super) fn record_decision(
     identity.warning.into_iter().for_each(|text| storage.observer.warn("other_job", step, text));
     report_choice(&around, how, &attempts, &found);
     if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref())
-        && (is_deleted || !found.has_history)
+        && is_deleted
     {
         delete_pointers(peers, inventory, &*storage.disk);
     }

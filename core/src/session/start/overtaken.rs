@@ -38,7 +38,7 @@ pub(super) fn refusal(
         )
     };
     Some(Error::invalid(format!(
-        "{} has 2 histories, because attempt {} went on saving while {head} could not reach it. {}. {}",
+        "{} has 2 histories, because attempt {} has saved steps that {head} could not reach. {}. {}",
         around.storage.config.destination.display(),
         unseen.attempt.number,
         keep(unseen),
