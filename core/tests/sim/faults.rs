@@ -161,7 +161,7 @@ impl Trial {
         self.cluster.power_off(node);
     }
 
-    fn lose(&mut self, node: usize) {
+    pub fn lose(&mut self, node: usize) {
         self.power_off(node);
         self.runs().for_each(|run| run.oracle.loses_disk(node));
         self.replace(node);

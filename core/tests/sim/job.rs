@@ -173,8 +173,10 @@ impl Job {
         Calls(self.ranks.iter().map(wait).collect())
     }
 
-    pub fn pin(&self, step: u64) -> Calls<()> {
-        self.each(move |ckpt| ckpt.pin(step, true))
+    /// Pins a step on all ranks, or `only` on one.
+    pub fn pin(&self, step: u64, only: Option<u32>) -> Calls<()> {
+        let ranks = self.ranks.iter().filter(|rank| only.is_none_or(|one| one == rank.number));
+        Calls(ranks.map(|rank| rank.call(move |ckpt| ckpt.pin(step, true))).collect())
     }
 
     /// Each rank returns whether it has closed within `time`.

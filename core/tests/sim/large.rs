@@ -53,7 +53,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     };
     trial.nodes = (0..count).map(|at| trial.add_node(at * whole % count < whole)).collect();
     println!("measured: {count} nodes of {} ranks, {whole} of them whole", trial.ranks_a_node);
-    os::sleep(GOSSIP);
+    os::sleep(2 * GOSSIP); // The first start is not to wait for gossip.
     trial.live()
 }
 

@@ -68,6 +68,8 @@ struct Step {
     has_met_bad_disk: bool,
     /// All nodes have lost their RAM since its save began.
     has_left_ram: bool,
+    /// The record of a start names it, which is evidence that it was complete.
+    was_resumed: bool,
 }
 
 impl Step {
@@ -276,7 +278,10 @@ impl Oracle {
         let may_be_missed = |step: &Step| {
             step.disk.losses(away) > 0 || (step.ram.losses(away) > 0 && !step.has_left_ram)
         };
-        let is_in_doubt = is_unknown || (!is_routine && newer.iter().any(may_be_missed));
+        let starts_over = floor.is_none()
+            && self.history(self.head).into_iter().any(|step| self.steps[step].was_resumed);
+        let is_in_doubt =
+            is_unknown || starts_over || (!is_routine && newer.iter().any(may_be_missed));
         match permission {
             Permission::None => is_in_doubt,
             Permission::AcceptOlder => floor.is_none(),
@@ -312,7 +317,7 @@ impl Oracle {
                 return Err(format!("{what} unasked, and a node knows of step {known}"));
             }
         }
-        let is_noticed = !self.bystanders.is_subset(away) && !away.is_empty();
+        let is_noticed = !self.bystanders.is_subset(away);
         if step.is_none() && is_noticed && permission != Permission::Fresh {
             return Err(format!("{what} unasked, and a node outside the job knows of the run"));
         }
@@ -320,6 +325,7 @@ impl Oracle {
             && permission != Permission::Fresh
             && self.head.is_some()
             && !away.is_empty();
+        step.into_iter().for_each(|step| self.steps[step].was_resumed = true);
         self.goes_back_to(step);
         Ok(())
     }

@@ -316,7 +316,10 @@ impl Run {
     /// Pins the last step.
     pub fn pin(&mut self) -> Outcome<()> {
         let step = self.oracle.head();
-        let pinned: Outcome<()> = self.job.pin(step).within(SAVE_WITHIN).into_iter().collect();
+        let is_one = !self.setup.has_older_agents && os::below(2) == 0;
+        let only = is_one.then(|| os::below(self.job.ranks.len()) as u32);
+        let pinned: Outcome<()> =
+            self.job.pin(step, only).within(SAVE_WITHIN).into_iter().collect();
         note!("{}: step {step} is pinned: {pinned:?}", self.name);
         pinned.map_err(|e| format!("step {step} cannot be pinned: {e}"))?;
         self.oracle.keep();
@@ -338,8 +341,10 @@ impl Run {
         let mut all = BTreeSet::new();
         for (rank, events) in self.job.events().into_iter().enumerate() {
             // That is so by the settings.
-            let is_due =
-                |event: &Event| event.kind == "no_disk_replicas" && self.setup.replicas == 0;
+            let is_due = |event: &Event| match &*event.kind {
+                "no_disk_replicas" => self.setup.replicas == 0,
+                kind => kind == "replicas_in_same_domain" && self.setup.is_ram_tight,
+            };
             for event in events.into_iter().filter(|event| !is_due(event)) {
                 if event.kind == "disk_failed" && event.severity == Severity::Error {
                     self.disk_errors.push(rank);

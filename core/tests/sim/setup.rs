@@ -108,7 +108,7 @@ impl Setup {
         }
         // A parity group has at least three nodes.
         let shards = if self.has_parity() { 3 } else { 2 + 2 * self.replicas };
-        let is_uneven = self.replicas > 0 && (self.racks > 1 || self.has_stale_node);
+        let is_uneven = self.replicas > 0 && self.has_stale_node;
         let shards = self.ranks_a_node * (shards + if is_uneven { 2 } else { 0 });
         let jobs = 1 + usize::from(self.has_neighbor);
         (jobs * shards * LARGE_SHARD + LARGE_SHARD / 8 * 7) as u64

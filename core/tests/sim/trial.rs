@@ -280,7 +280,12 @@ impl Trial {
             }
         }
         self.run.is_stuck = true; // Nothing is promised about its next steps.
-        self.strike(Fault::NodesLost);
+        // The newer steps lack only the replicas of the node that has grown.
+        let grown = self.run.job.ranks.iter().max_by_key(|rank| rank.bytes).unwrap().node;
+        match self.dice.once_in(3) {
+            true => self.strike(Fault::NodesLost),
+            false => self.lose(grown),
+        }
         self.heal();
         Ok(())
     }
