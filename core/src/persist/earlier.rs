@@ -50,7 +50,8 @@ pub(crate) struct BacklogStep {
 #[derive(Debug, Default)]
 struct Backlog {
     steps: BTreeMap<u64, BacklogStep>,
-    /// The steps of earlier starts that the disk is not done with.
+    /// The steps that the disk is not done with. After a restart of its agent, those of a single rank include
+    /// steps of this start.
     waiting: BTreeSet<u64>,
 }
 

@@ -79,3 +79,23 @@ fn kept_steps_reach_the_bucket_after_the_agents_have_restarted() {
         assert_eq!(finish(&job, bucket.path()), [3, 4, 8, 11], "{nodes:?}");
     }
 }
+
+#[test]
+fn a_kept_step_that_has_left_its_slot_before_its_seal_is_sealed_by_the_next_agent() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a"]);
+    let job = start_changed(&world, &["a"], "copies", |config| {
+        (config.disk_every, config.keep_every, config.replicas) = (3, Some(3), Some(0));
+    });
+    assert_eq!(resume(&job), 0);
+    train(&job, 3..=3, Level::Disk);
+    train(&job, 4..=5, Level::Ram);
+    let step = world.machine("a").destination().join(format!("{:020}", 3));
+    let seal = common::files(&step).into_iter().find(|file| file.ends_with("CHECKPOINT.json"));
+    let seal = step.join(seal.unwrap());
+    // As if the agent had died while the step waited for its disk replica.
+    world.restart("a", |_| std::fs::remove_file(&seal).unwrap());
+    train(&job, 6..=6, Level::Disk);
+    job.each(common::close);
+    assert!(seal.exists());
+}

@@ -84,8 +84,9 @@ impl DiskLane {
             self.was_skipped(step);
             return Ok(true);
         }
+        let needs_slot = !self.context.is_earlier(step) && self.context.in_backlog(step).is_none();
         let mut shards = self.shards.lock();
-        if leads && !self.context.is_earlier(step) && !shards.shards.contains_key(&step) {
+        if leads && needs_slot && !shards.shards.contains_key(&step) {
             // The slot was reused at this very moment, because a newer step is complete. The other ranks
             // have not read the choice yet, or fail the step too.
             drop(shards);

@@ -65,7 +65,7 @@ impl PersistContext {
             let number = step.key.step.0;
             self.kept.add(number, step.reason);
             let mut backlog = locked(&self.earlier.backlog);
-            if step.for_disk && self.is_earlier(number) {
+            if step.for_disk {
                 backlog.waiting.insert(number);
             }
             backlog.steps.insert(number, step);
