@@ -36,6 +36,8 @@ struct RankState {
     signal: Arc<Notifier>,
     /// The step that the rank has written and that is not sealed yet.
     step: Option<(CheckpointKey, Stage)>,
+    /// The last step that the rank has finished with.
+    finished: Option<CheckpointKey>,
 }
 
 #[derive(Debug)]
@@ -79,7 +81,7 @@ impl SavingRank {
         } else if run.folder.record()?.is_none() {
             return Ok(None);
         }
-        let state = RankState { signal: signal.clone(), step: None };
+        let state = RankState { signal: signal.clone(), step: None, finished: None };
         let is_first = {
             let mut ranks = locked(&run.new_steps.0);
             ranks.insert(id, state);
@@ -135,7 +137,9 @@ impl SavingRank {
         };
         let has_written =
             |rank: &RankState| rank.step.as_ref().is_some_and(|(step, _)| step == key);
-        let all_have = ranks.iter().all(|(id, rank)| id.0 != self.id.0 || has_written(rank));
+        // A rank may finish the resumed step before the others of its node have joined.
+        let is_ready = |rank: &RankState| has_written(rank) || rank.finished.as_ref() == Some(key);
+        let all_have = ranks.iter().all(|(id, rank)| id.0 != self.id.0 || is_ready(rank));
         if !all_have && now.saturating_sub(since) < TOGETHER_WITHIN {
             return None;
         }
@@ -180,7 +184,11 @@ impl SavingRank {
             let is_over = |(key, stage): &(CheckpointKey, Stage)| {
                 Some(key) != current && !matches!(stage, Stage::Asked)
             };
-            ranks.get_mut(&self.id).and_then(|rank| rank.step.take_if(|step| is_over(step)));
+            if let Some(rank) = ranks.get_mut(&self.id)
+                && let Some((key, _)) = rank.step.take_if(|step| is_over(step))
+            {
+                rank.finished = Some(key);
+            }
             !ranks
                 .iter()
                 .any(|(id, rank)| id.0 == self.id.0 && rank.step.as_ref().is_some_and(is_over))
