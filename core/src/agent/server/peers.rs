@@ -39,6 +39,7 @@ use crate::{
         reply_of,
     },
     error::{Error, Result},
+    format::manifest::decode,
     format::{
         chunk::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN},
         paths::{ATTEMPTS, AttemptDir, BAD, CheckpointKey, parse_payload_name, parse_step_dir},
@@ -329,6 +330,14 @@ impl PeerService {
         // Only the rank itself says which of its older shards may go. If another node offers this one,
         // all stay.
         let keep = Some(&*keep).filter(|_| offer.owner.is_empty());
+        // A node that was cut off may send steps before it hears of the attempt that has replaced its own.
+        if let Some(led) = self.cluster.led(site).filter(|_| offer.owner.is_empty())
+            && led.record.attempt.number > offer.attempt
+            && led.record.run_id == decode(&offer.manifest, "an offer", &key, rank)?.identity.run_id
+        {
+            let why = format!("a newer start of this run has begun ({})", led.record.attempt);
+            return Err(Error::Fenced { why });
+        }
         let owner = ReplicaOwner {
             node: if offer.owner.is_empty() { from } else { offer.owner },
             attempt: offer.attempt,
