@@ -90,6 +90,15 @@ pub fn check(count: u64, at_once: usize, trial: Trial) {
     );
 }
 
+/// Runs these seeds, and fails at the first violation.
+pub fn replay(seeds: &[u64], trial: Trial) {
+    run_if_child(trial);
+    for seed in seeds {
+        let story = story(*seed, 0);
+        assert!(story.ends_with(PASSED), "seed {seed}: {story}");
+    }
+}
+
 /// Runs the calling test in a child process, and returns what that printed.
 pub fn story(seed: u64, worker: usize) -> String {
     let root = root(seed);

@@ -100,12 +100,13 @@ pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Res
     }
     let (inventory, _) = Inventory::take(peers, &Vec::from_iter(members.alive.iter().cloned()));
     let [rams, disks] = PeersTier::both(&inventory);
-    let attempts = Attempts::load(&[&disks, &rams])?;
+    // Other nodes may have another history under the same path, with the same attempt numbers.
+    let attempts = Attempts::load(&[&run.folder.disk, &disks, &rams])?;
+    let foreign = attempts.records().iter().filter(|record| Some(record.run_id) != own.run_id);
+    let foreign = foreign.map(|record| record.attempt).collect();
+    let attempts = attempts.without(&foreign);
     let newest = decide(&[&rams, &disks], &disks, &attempts, &ResumeRequest::default())?;
-    let is_same_run = attempts.newest().map(|record| record.run_id) == own.run_id;
-    let Some(key) = newest.parent.filter(|_| is_same_run).map(|parent| parent.key()) else {
-        return Ok(());
-    };
+    let Some(key) = newest.parent.map(|parent| parent.key()) else { return Ok(()) };
     let on_disks = TierListing::of(&disks, &key)?;
     if on_disks.sealed && on_disks.missing(&newest.savers).is_empty() {
         return Ok(());
