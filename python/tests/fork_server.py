@@ -98,7 +98,7 @@ def _report_exits(children: dict[int, int]) -> None:
 def _enter_namespaces(pid: int) -> None:
     """As `nsenter --target PID --net --mount` does."""
     libc = ctypes.CDLL(None, use_errno=True)
-    for kind in ("net", "mnt"):
+    for kind in ("net", "uts", "mnt"):
         with open(f"/proc/{pid}/ns/{kind}") as namespace:
             if libc.setns(namespace.fileno(), 0) != 0:
                 raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")

@@ -1,4 +1,4 @@
-"""A cluster on one machine: each node is a network namespace with memory and a disk of its own.
+"""A cluster on one machine: each node has its own network, host name, /dev/shm and disk.
 
     python python/tests/lab.py --nodes 4
 
@@ -75,11 +75,12 @@ class Node:
         # A process that holds the mounts for as long as the node is there.
         hold = (
             f"mount --make-rprivate / && mount --bind {self.root} {self.lab.here} && "
+            f"hostname {self.name} && mount --bind {self.lab.hosts} /etc/hosts && "
             f"mkdir -p {self.lab.here}/ram {self.lab.here}/disk && {self._mount()} && "
             f"{self._mount_disk()} && echo ready && exec sleep infinity"
         )
         self._holder = subprocess.Popen(
-            ["ip", "netns", "exec", self.namespace, "unshare", "--mount", "sh", "-c", hold],
+            ["ip", "netns", "exec", self.namespace, "unshare", "-mu", "sh", "-c", hold],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -91,7 +92,8 @@ class Node:
 
     def _mount(self) -> str:
         size = f"size={self.lab.ram_mib}m"
-        return f"mount -t tmpfs -o {size} tierkeep-lab {self.lab.here}/ram"
+        mount = f"mount -t tmpfs -o {size} tierkeep-lab"
+        return f"{mount} {self.lab.here}/ram && {mount} /dev/shm"
 
     def _mount_disk(self) -> str:
         """A new file system for its disk, if the lab's disks have a size."""
@@ -111,7 +113,7 @@ class Node:
 
     def command(self, *command: str) -> list[str]:
         """The words that run a command on this node."""
-        return ["nsenter", "--target", str(self.pid), "--mount", "--net", "--", *command]
+        return ["nsenter", "--target", str(self.pid), "--mount", "--net", "--uts", "--", *command]
 
     def start(self, *command: str, **options: Any) -> subprocess.Popen[Any]:
         """Starts a process on it."""
@@ -217,6 +219,18 @@ class Node:
             process.wait(20)
         self.processes.clear()
 
+    def pids(self) -> list[int]:
+        """All processes on it, also those that a job has started."""
+        return sorted({*map(int, run("ip", "netns", "pids", self.namespace).split())} - {self.pid})
+
+    def kill_all(self) -> None:
+        """Kills those, as a power cut or the end of a control group does."""
+        while pids := self.pids():
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        self.kill()
+
     def lose(self) -> None:
         """It is gone, with memory and disk: the others hear nothing of it, not even its end."""
         self.cut()
@@ -224,7 +238,7 @@ class Node:
 
     def reboot(self) -> None:
         """It comes back after `lose`, with its disk and with empty memory."""
-        self.run("sh", "-c", f"umount {self.lab.here}/ram && {self._mount()}")
+        self.run("sh", "-c", f"umount {self.lab.here}/ram && umount -l /dev/shm && {self._mount()}")
         self.mend()
 
     def replace(self) -> None:
@@ -237,6 +251,7 @@ class Node:
     def end(self) -> None:
         self.kill()
         if self._holder is not None:
+            self.kill_all()
             self._holder.kill()
             self._holder.wait(20)
         with contextlib.suppress(LabUnavailableError):
@@ -263,6 +278,9 @@ class Lab:
         self.root = Path(tempfile.mkdtemp(prefix="tierkeep-lab-"))
         self.here = self.root / "here"
         self.here.mkdir()
+        # The nodes' /etc/hosts.
+        self.hosts = self.root / "hosts"
+        self.hosts.write_text("127.0.0.1 localhost\n")
         self.nodes: list[Node] = []
         self._count = nodes
 
@@ -295,6 +313,8 @@ class Lab:
         new = [Node(self, len(self.nodes) + index) for index in range(count)]
         for node in new:
             self.nodes.append(node)
+            with self.hosts.open("a") as hosts:
+                hosts.write(f"{node.address} {node.name}\n")
             node.begin()
         return new
 
