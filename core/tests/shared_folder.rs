@@ -374,3 +374,38 @@ fn ranks_on_one_node_stop_reporting_their_shards_in_the_folder() {
     let report = format!("inram-{:020}-1", 2);
     assert!(!decisions.iter().any(|p| p.ends_with(&report) || p.ends_with("nodes")));
 }
+
+#[test]
+fn all_ranks_raise_the_error_of_the_leaders_start_once() {
+    let cluster = Cluster::new();
+    cluster.kill_after(&[0, 1], 3);
+    let ranks =
+        cluster.open_with(&[0, 1], |config| config.attempt_id = Some(tierkeep::ids::Id([7; 16])));
+    let without_restore = StartOptions { only_new: true, ..StartOptions::default() };
+    for error in on_all(&ranks, |ckpt| ckpt.begin(&without_restore).map(drop).unwrap_err()) {
+        assert!(error.chain().contains("already has checkpoints"), "{}", error.chain());
+    }
+    assert_eq!(resume_all(&ranks), 3);
+}
+
+#[test]
+fn the_ranks_of_a_node_report_together_and_a_late_one_is_named() {
+    let cluster = Cluster::new();
+    let ranks = cluster.open(&[0, 0, 1, 1, 1]);
+    assert_eq!(resume_all(&ranks), 0);
+    let saves = save_all(&ranks[..4], 1);
+    let reports = || {
+        let attempt =
+            cluster.run().join("_decisions").join(ranks[0].attempt().unwrap().attempt.dir());
+        let names = std::fs::read_dir(attempt).unwrap().map(|it| it.unwrap().file_name());
+        let of = |name: std::ffi::OsString| {
+            Some(name.to_str()?.strip_prefix("inram-")?[21..].to_owned())
+        };
+        names.filter_map(of).collect::<std::collections::BTreeSet<_>>()
+    };
+    assert!(reports().contains("0-1"), "{:?}", reports());
+    crate::agent::world::until("the second node reports without rank 4", || {
+        reports().contains("2-3")
+    });
+    save_all(&ranks[4..], 1).iter().chain(&saves).for_each(|save| wait(save, Level::Ram));
+}

@@ -149,6 +149,9 @@ pub(crate) enum AgentCommand {
     /// may write to the kubelet's folder (root), and no other right.
     #[command(after_help = "Example: tierkeep agent device-plugin --places 64")]
     DevicePlugin(DevicePlugin),
+    /// Run the agent that a job has set up for itself in this directory
+    #[command(hide = true)]
+    Job { dir: PathBuf },
 }
 
 #[derive(Clone, Debug, Args)]

@@ -33,7 +33,10 @@ use std::{
 
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
-pub use self::discover::{Agent, NO_AGENT_ON_KUBERNETES, agent_of, default_sockets, find_agent};
+pub use self::discover::{
+    Agent, NO_AGENT_ON_KUBERNETES, agent_of, ask_for_peers, default_sockets, find_agent,
+    has_used_peers,
+};
 pub(crate) use self::discover::{has_default_agent, wait_for_agent_of};
 use self::{attempt::AgentAttempt, connection::AgentConnection, tier::AgentTier};
 pub use crate::config::token_file;

@@ -21,6 +21,7 @@
 
 mod connection;
 mod drain;
+mod job;
 mod maintenance;
 mod notify;
 mod other_ranks;
@@ -61,6 +62,7 @@ use self::{
 };
 pub use self::{
     drain::Drained,
+    job::JobWork,
     peers::leader::Listener,
     peers::{
         Outgoing,
@@ -137,6 +139,8 @@ pub struct AgentServer {
 #[derive(Debug)]
 struct NodeState {
     settings: Settings,
+    /// Set if a job has started this agent for itself.
+    job: Option<job::JobRun>,
     shares: OnceLock<Shares>,
     runs_in_ram: RunsInRam,
     users: Users,
@@ -169,7 +173,14 @@ impl AgentServer {
     ///
     /// # Errors
     /// Another agent has one of the two, or a directory cannot be used.
-    pub fn open(mut settings: Settings) -> Result<(Arc<Self>, UnixListener)> {
+    pub fn open(settings: Settings) -> Result<(Arc<Self>, UnixListener)> {
+        Self::open_with(settings, None)
+    }
+
+    fn open_with(
+        mut settings: Settings,
+        job: Option<job::JobRun>,
+    ) -> Result<(Arc<Self>, UnixListener)> {
         crate::util::sys::keep_little_memory();
         let clock = SystemClock;
         let users = Users::new(&settings);
@@ -182,9 +193,10 @@ impl AgentServer {
         let ram_root = users.own_root();
         let ram = format!("the ram tier at {}", ram_root.display());
         let beside = settings.socket.with_extension("lock");
+        let of_run = job.as_ref().map(|job| crate::config::job::agent_lock(&job.ram_dir));
         let locks = [
             lock(&beside, &format!("the socket {}", settings.socket.display()))?,
-            lock(&ram_root.join(".agent.lock"), &ram)?,
+            lock(&of_run.unwrap_or(ram_root.join(".agent.lock")), &ram)?,
         ];
         // We have the lock, so an existing socket belongs to a dead agent.
         crate::util::files::remove(&settings.socket)?;
@@ -196,6 +208,7 @@ impl AgentServer {
         std::fs::set_permissions(&settings.socket, mode).at("set the mode of", &settings.socket)?;
         let node = Arc::new(NodeState {
             settings,
+            job,
             shares: OnceLock::new(),
             runs_in_ram: RunsInRam::default(),
             users,
@@ -301,6 +314,7 @@ impl AgentServer {
         start: Id,
         nonce: Id,
     ) -> Result<LocalSession> {
+        self.node.job.iter().try_for_each(|job| job.admit(&config))?;
         if let Some(bucket) = &config.bucket {
             self.node.users.check_bucket(who.uid, bucket, &self.node.settings.buckets)?;
         }

@@ -92,7 +92,8 @@ pub type Saved = BTreeMap<CheckpointKey, u64>;
 /// # Errors
 /// The tier did not answer. A damaged manifest is no error: its checkpoint gets no time, and so stays.
 pub fn learn_times(tier: &dyn Tier, found: &[CheckpointListing], saved: &mut Saved) -> Result<()> {
-    saved.retain(|key, _| found.iter().any(|f| f.key == *key));
+    let keys: BTreeSet<_> = found.iter().map(|f| &f.key).collect();
+    saved.retain(|key, _| keys.contains(key));
     for found in found.iter().filter(|f| f.sealed()) {
         if saved.contains_key(&found.key) {
             continue;
@@ -279,10 +280,10 @@ pub fn collect(
             continue; // The next collector finds the tombstone and deletes the payloads.
         }
         let payloads = listing.payloads.values().flatten().map(|file| key.file(file));
-        match tier.kind() {
-            // There are no disk blocks to keep.
-            TierKind::Object => tier.delete_all(&payloads.collect::<Vec<_>>())?,
-            _ => payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?,
+        match tier.kind() == TierKind::Object || tier.is_shared() {
+            // No file is reused there.
+            true => tier.delete_all(&payloads.collect::<Vec<_>>())?,
+            false => payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?,
         }
         tier.delete(&key.file(TOMBSTONE))?;
         tier.delete(&key.dir())?;

@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result},
     format::{
         manifest::Seal,
-        paths::{AttemptDir, BAD, CheckpointKey, TOMBSTONE, parse_step_dir},
+        paths::{AttemptDir, BAD, CheckpointKey, TOMBSTONE, parse_step_dir, step_dir},
         record,
     },
     ids::{Rank, Step},
@@ -71,6 +71,53 @@ pub fn survey(tiers: &[&dyn Tier]) -> Result<Vec<CheckpointListing>> {
         }
     }
     Ok(all.into_iter().map(|(key, listings)| CheckpointListing { key, listings }).collect())
+}
+
+/// The surveys that retention takes of one tier after each save. It remembers the steps in which nothing
+/// changes any more, so that its requests do not grow with the number of kept steps.
+#[derive(Debug, Default)]
+pub(crate) struct RepeatedSurvey {
+    /// Without the names of payloads.
+    sealed: BTreeMap<Step, Vec<CheckpointListing>>,
+    rounds: usize,
+}
+
+impl RepeatedSurvey {
+    /// So many of the newest steps are always listed, because older ones are deleted on their account.
+    const NEWEST: usize = 4;
+
+    /// The same as [`survey`]. The caller adds no checkpoint to the steps before `open`.
+    pub(crate) fn take(&mut self, tier: &dyn Tier, open: Step) -> Result<Vec<CheckpointListing>> {
+        let names = tier.list("")?;
+        let steps: Vec<Step> = names.iter().filter_map(|it| parse_step_dir(&it.name)).collect();
+        let settled = &steps[..steps.partition_point(|it| *it < open).saturating_sub(Self::NEWEST)];
+        // One step in turn is listed again, in case that somebody else has changed it.
+        self.rounds += 1;
+        let again = settled.get(self.rounds % settled.len().max(1));
+        self.sealed.retain(|step, _| Some(step) != again && settled.binary_search(step).is_ok());
+        let unknown: Vec<_> = steps.iter().filter(|it| !self.sealed.contains_key(it)).collect();
+        let mut all: Vec<_> = self.sealed.values().flatten().cloned().collect();
+        let list = |step: &&Step| list_step(tier, &step_dir(**step));
+        for listed in try_parallel_map(parallel_requests(tier), &unknown, list)? {
+            let of_tier = |(key, listing)| CheckpointListing { key, listings: vec![listing] };
+            let mut found: Vec<_> = listed.into_iter().map(of_tier).collect();
+            all.extend(found.iter().cloned());
+            if let Some(step) = found.first().map(|it| it.key.step)
+                && settled.binary_search(&step).is_ok()
+                && found.iter().all(|it| it.sealed() && !it.deleted())
+            {
+                found.iter_mut().for_each(|it| it.listings[0].payloads.clear());
+                self.sealed.insert(step, found);
+            }
+        }
+        all.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(all)
+    }
+
+    /// Called before a checkpoint of `step` is deleted.
+    pub(crate) fn forget(&mut self, step: Step) {
+        self.sealed.remove(&step);
+    }
 }
 
 /// Lists the attempts that have files of one step in a tier.

@@ -15,21 +15,27 @@
 
 pub(crate) mod claims;
 pub(crate) mod local;
+mod node;
 mod progress;
 mod reports;
 pub(crate) mod remote;
+mod topic;
 mod worth;
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, sync::Arc, time::Duration};
 
-use self::{local::LocalDecisions, remote::RemoteDecisions};
+use self::{
+    local::LocalDecisions,
+    node::NodeView,
+    remote::RemoteDecisions,
+    topic::{Expiry, Name, Topic, has_expired, step_of},
+};
 use crate::{
+    config::Config,
     error::{Error, Result},
     ids::AttemptRef,
 };
 
-/// The name of the decision after which step the job stops.
-const STOP: &str = "stop";
 /// The decision about a step that may go to disk or to the bucket: the leader chose it,
 /// or a rank skipped it.
 const CARRY: &str = "carry";
@@ -43,6 +49,8 @@ pub struct Decisions {
     at: At,
     /// The ranks run on several nodes and do not see each other's shards.
     spread: bool,
+    /// Set on a running rank, if the ranks share a directory.
+    node: Option<NodeView>,
 }
 
 #[derive(Debug)]
@@ -68,17 +76,6 @@ pub(crate) enum RankProgress {
     InBucket,
 }
 
-impl RankProgress {
-    fn prefix(self) -> &'static str {
-        match self {
-            Self::InRam => "inram-",
-            Self::OnDisk => "ondisk-",
-            Self::Held => "held-",
-            Self::InBucket => "inbucket-",
-        }
-    }
-}
-
 /// A way to copy steps to another tier. A lane takes one step at a time, which the leader chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
@@ -88,21 +85,12 @@ pub enum Lane {
     Bucket,
 }
 
-impl Lane {
-    fn of(self, step: u64) -> String {
-        format!("{}{step:020}", self.prefix())
-    }
-
-    fn prefix(self) -> &'static str {
-        match self {
-            Self::Disk => "carry-",
-            Self::Bucket => "send-",
-        }
-    }
+/// How often a rank looks into a shared directory while it waits for other ranks. The directory grows with
+/// the job, so larger jobs look less often.
+pub(crate) fn poll_interval(config: &Config) -> Duration {
+    let ranks = u32::try_from(config.savers.len()).unwrap_or(u32::MAX);
+    Duration::from_millis(5) * ranks.div_ceil(16)
 }
-
-/// How the names of reports from a rank to the leader begin. Other agents do not receive these.
-const OWN: [&str; 6] = ["inram-", "ondisk-", "held-", "inbucket-", "alike-", "bye-"];
 
 /// Whether a due step is saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,17 +130,31 @@ impl Decisions {
     pub fn new(shared: &Path, attempt: &AttemptRef, lone: bool) -> Self {
         let board = || Arc::new(LocalDecisions::new(LocalDecisions::dir(shared, attempt)));
         let at = if lone { At::Nobody } else { At::Here(board()) };
-        Self { at, spread: false }
+        Self { at, spread: false, node: None }
+    }
+
+    /// The same for a running rank, which shares its reads and reports with the others of its node.
+    pub(crate) fn of_rank(config: &Config, attempt: &AttemptRef) -> Self {
+        let mut all = Self::new(&config.home(), attempt, config.is_lone());
+        if let At::Here(shared) = &all.at {
+            all.node = Some(NodeView::join(shared.clone(), config, attempt));
+        }
+        all
+    }
+
+    /// Set once it is known that the ranks of a shared directory are on several nodes.
+    fn view(&self) -> Option<&NodeView> {
+        self.node.as_ref().filter(|node| node.spans_nodes())
     }
 
     /// Decisions for ranks on several nodes. This node is the leader's and keeps them.
     pub(crate) fn spread_from(board: Arc<LocalDecisions>) -> Self {
-        Self { at: At::Here(board), spread: true }
+        Self { at: At::Here(board), spread: true, node: None }
     }
 
     /// Decisions for ranks on several nodes. The agent of another node keeps them.
     pub(crate) fn at_home(home: RemoteDecisions) -> Self {
-        Self { at: At::Home(home), spread: true }
+        Self { at: At::Home(home), spread: true, node: None }
     }
 
     /// True if the ranks run on several nodes and do not see each other's shards.
@@ -165,7 +167,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn seal(&self, step: u64) -> Result<()> {
-        self.record(&format!("sealed-{step:020}"), WHOLE).map(drop)
+        self.record(&Topic::Sealed.at(step), WHOLE).map(drop)
     }
 
     /// Whether the leader has recorded that `step` is sealed on disk.
@@ -173,7 +175,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn was_sealed(&self, step: u64) -> Result<bool> {
-        Ok(self.get(&format!("sealed-{step:020}"))?.is_some())
+        Ok(self.get(&Topic::Sealed.at(step))?.is_some())
     }
 
     /// Whether all ranks save `step`. The first rank that asks decides, by its `wish`.
@@ -185,7 +187,7 @@ impl Decisions {
             Saving::Save => "save",
             Saving::Skip => "skip",
         };
-        match self.record(&format!("save-{step:020}"), word)?.as_deref() {
+        match self.record(&Topic::Saving.at(step), word)?.as_deref() {
             None => Ok(wish),
             Some("save") => Ok(Saving::Save),
             Some("skip") => Ok(Saving::Skip),
@@ -200,7 +202,7 @@ impl Decisions {
     /// The directory did not answer.
     pub(crate) fn due(&self, step: u64, wish: bool) -> Result<bool> {
         let word = if wish { "save" } else { "skip" };
-        Ok(self.record(&format!("due-{step:020}"), word)?.map_or(wish, |said| said == "save"))
+        Ok(self.record(&Topic::Due.at(step), word)?.map_or(wish, |said| said == "save"))
     }
 
     /// Records `seen` as the outcome of `step` in RAM, and returns the outcome that counts: if another rank
@@ -210,7 +212,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_ram(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&format!("ram-{step:020}"), &seen.word())?;
+        let said = self.record(&Topic::InRam.at(step), &seen.word())?;
         Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
@@ -219,7 +221,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_saving(&self, step: u64) -> Result<Option<Saving>> {
-        let said = self.get(&format!("save-{step:020}"))?;
+        let said = self.get(&Topic::Saving.at(step))?;
         Ok(said.map(|word| if word == "skip" { Saving::Skip } else { Saving::Save }))
     }
 
@@ -228,7 +230,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_in_ram(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&format!("ram-{step:020}"))?.map(|word| StepOutcome::of(&word)))
+        Ok(self.get(&Topic::InRam.at(step))?.map(|word| StepOutcome::of(&word)))
     }
 
     /// Records the digest of the replicated tensors that `rank` holds at `step` (`replicated::words`).
@@ -236,7 +238,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn say_alike(&self, step: u64, rank: u32, words: &str) -> Result<()> {
-        let (name, text) = (format!("alike-{step:020}-{rank}"), format!("!{words}"));
+        let (name, text) = (Topic::Digest.at(step).with(rank), format!("!{words}"));
         let said = self.record(&name, &text)?;
         if said.is_some_and(|said| said != text) {
             // An earlier save of this step failed and is tried again. Nobody has relied on the old digest.
@@ -251,7 +253,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn said_alike(&self, step: u64, rank: u32) -> Result<Option<String>> {
-        let said = self.get(&format!("alike-{step:020}-{rank}"))?;
+        let said = self.get(&Topic::Digest.at(step).with(rank))?;
         Ok(said.map(|text| reason_in(&text)))
     }
 
@@ -261,7 +263,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn choose(&self, lane: Lane, step: u64) -> Result<bool> {
-        let said = self.record(&lane.of(step), CARRY)?;
+        let said = self.record(&Topic::Chosen(lane).at(step), CARRY)?;
         Ok(said.is_none_or(|word| word == CARRY))
     }
 
@@ -271,7 +273,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn pass_over(&self, lane: Lane, step: u64) -> Result<bool> {
-        let said = self.record(&lane.of(step), PASS)?;
+        let said = self.record(&Topic::Chosen(lane).at(step), PASS)?;
         Ok(said.is_none_or(|word| word == PASS))
     }
 
@@ -280,7 +282,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_passed_over(&self, lane: Lane, step: u64) -> Result<bool> {
-        Ok(self.get(&lane.of(step))?.as_deref() == Some(PASS))
+        Ok(self.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(PASS))
     }
 
     /// The newest step that the leader has chosen for this lane.
@@ -288,10 +290,10 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn chosen(&self, lane: Lane) -> Result<Option<u64>> {
-        let mut steps = self.steps(lane.prefix())?;
+        let mut steps = self.steps(Topic::Chosen(lane))?;
         steps.sort_unstable();
         for step in steps.into_iter().rev() {
-            if self.get(&lane.of(step))?.as_deref() == Some(CARRY) {
+            if self.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(CARRY) {
                 return Ok(Some(step));
             }
         }
@@ -303,7 +305,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn give_up(&self, step: u64, why: &str) -> Result<()> {
-        self.record(&format!("gaveup-{step:020}"), &reason(why)).map(drop)
+        self.record(&Topic::FailedOnDisk.at(step), &reason(why)).map(drop)
     }
 
     /// For the leader: deletes the record that `step` failed on disk, so that it may be copied once more.
@@ -311,7 +313,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn try_again(&self, step: u64) -> Result<()> {
-        self.remove(&format!("gaveup-{step:020}"))
+        self.remove(&Topic::FailedOnDisk.at(step))
     }
 
     /// Why the copy of `step` to disk failed, if it did.
@@ -319,7 +321,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn gave_up(&self, step: u64) -> Result<Option<String>> {
-        let found = self.get(&format!("gaveup-{step:020}"))?;
+        let found = self.get(&Topic::FailedOnDisk.at(step))?;
         Ok(found.map(|text| reason_in(&text)))
     }
 
@@ -328,7 +330,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn copy(&self, step: u64) -> Result<()> {
-        self.record(&format!("copy-{step:020}"), CARRY).map(drop)
+        self.record(&Topic::ChosenForPeers.at(step), CARRY).map(drop)
     }
 
     /// The newest step that the leader has chosen for other nodes.
@@ -336,7 +338,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn copied(&self) -> Result<Option<u64>> {
-        Ok(self.steps("copy-")?.into_iter().max())
+        Ok(self.steps(Topic::ChosenForPeers)?.into_iter().max())
     }
 
     /// Records `seen` as the outcome of `step` on other nodes, and returns the outcome that counts: if
@@ -345,7 +347,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn on_peers(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&format!("peers-{step:020}"), &seen.word())?;
+        let said = self.record(&Topic::OnPeers.at(step), &seen.word())?;
         Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
@@ -354,14 +356,14 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_on_peers(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&format!("peers-{step:020}"))?.map(|word| StepOutcome::of(&word)))
+        Ok(self.get(&Topic::OnPeers.at(step))?.map(|word| StepOutcome::of(&word)))
     }
 
     /// The newest step that is recorded as complete on other nodes.
     pub(crate) fn newest_on_peers(&self) -> Result<Option<u64>> {
         let is_whole =
             |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Whole)));
-        Ok(self.steps("peers-")?.into_iter().rfind(is_whole))
+        Ok(self.steps(Topic::OnPeers)?.into_iter().rfind(is_whole))
     }
 
     /// Deletes the decisions about other nodes for steps before `step`.
@@ -369,7 +371,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_copies_before(&self, step: u64) -> Result<()> {
-        self.forget(&["copy-", "peers-", "held-"], step)
+        self.forget(&[Expiry::Peers], step)
     }
 
     /// Records `seen` as the outcome of `step` in the bucket, and returns the outcome that counts: if
@@ -378,7 +380,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_bucket(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&format!("bucket-{step:020}"), &seen.word())?;
+        let said = self.record(&Topic::InBucket.at(step), &seen.word())?;
         Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
@@ -387,7 +389,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_in_bucket(&self, step: u64) -> Result<Option<StepOutcome>> {
-        Ok(self.get(&format!("bucket-{step:020}"))?.map(|word| StepOutcome::of(&word)))
+        Ok(self.get(&Topic::InBucket.at(step))?.map(|word| StepOutcome::of(&word)))
     }
 
     /// Deletes the decisions about the bucket for steps before `step`.
@@ -395,7 +397,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_sent_before(&self, step: u64) -> Result<()> {
-        self.forget(&["send-", "bucket-", "inbucket-"], step)
+        self.forget(&[Expiry::Bucket], step)
     }
 
     /// The step after which all ranks stop. If none is recorded, records `wish`, unless that is `None`.
@@ -406,11 +408,14 @@ impl Decisions {
     pub fn stop(&self, wish: Option<u64>) -> Result<Option<u64>> {
         let said = match (&self.at, wish) {
             (At::Nobody, wish) => return Ok(wish),
-            (_, Some(step)) => self.record(STOP, &step.to_string())?,
-            (At::Here(board), None) => board.get(STOP)?,
+            (_, Some(step)) => self.record(&Topic::Stop.name(), &step.to_string())?,
+            (At::Here(_), None) => {
+                self.view().inspect(|node| node.before_stop_check());
+                self.get(&Topic::Stop.name())?
+            }
             // Ask the leader's agent instead of the copy here, so that ranks which ask one
             // after the other agree.
-            (At::Home(home), None) => home.ask_for(STOP)?,
+            (At::Home(home), None) => home.ask_for(&Topic::Stop.name())?,
         };
         let step = |text: String| {
             let step = text.parse();
@@ -425,7 +430,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn init(&self, wish: &str) -> Result<String> {
-        Ok(self.record("init", wish)?.unwrap_or_else(|| wish.to_owned()))
+        Ok(self.record(&Topic::Init.name(), wish)?.unwrap_or_else(|| wish.to_owned()))
     }
 
     /// Deletes the decisions about steps before `step`. The decision where the job stops is kept.
@@ -433,75 +438,96 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn forget_before(&self, step: u64) -> Result<()> {
-        self.forget_saves_before(step)?;
-        self.forget(&["sealed-", "nonfinite-", "stays-"], step)
+        self.forget(&[Expiry::Disk, Expiry::Seal], step)
     }
 
     /// The same, but what is recorded about sealed and kept steps stays.
     pub(crate) fn forget_saves_before(&self, step: u64) -> Result<()> {
-        let of_saves =
-            ["save-", "due-", "ram-", "carry-", "gaveup-", "alike-", "inram-", "ondisk-"];
-        self.forget(&of_saves, step)
+        self.forget(&[Expiry::Disk], step)
     }
 
-    fn forget(&self, prefixes: &[&str], step: u64) -> Result<()> {
+    fn forget(&self, passed: &[Expiry], step: u64) -> Result<()> {
+        let is_old = |name: &str| has_expired(name, passed, step);
         if let Some(local) = self.kept_here() {
-            let step_of = |topic: &str| {
-                prefixes.iter().find_map(|p| topic.strip_prefix(p)?.parse::<u64>().ok())
-            };
-            local.forget_topics(|topic| step_of(topic).is_some_and(|own| own < step))?;
+            local.forget_topics(is_old)?;
         }
-        for prefix in prefixes {
-            let upto = format!("{prefix}{step:020}");
-            for name in self.names(prefix)?.into_iter().take_while(|name| *name < upto) {
-                match &self.at {
-                    At::Nobody => {}
-                    At::Here(board) => board.forget(&name)?,
-                    At::Home(home) => home.remove(&name)?,
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The recorded names that begin with `prefix`, sorted.
-    fn names(&self, prefix: &str) -> Result<Vec<String>> {
+        let old = |names: Vec<String>| names.into_iter().filter(|name| is_old(name));
         match &self.at {
-            At::Nobody => Ok(Vec::new()),
-            At::Here(board) => board.names(prefix),
-            At::Home(home) => Ok(home.names(prefix)),
+            At::Nobody => Ok(()),
+            At::Here(local) => old(local.names("")?).try_for_each(|name| local.forget(&name)),
+            At::Home(home) => old(home.names("")).try_for_each(|name| home.remove(&name)),
         }
     }
 
-    fn steps(&self, prefix: &str) -> Result<Vec<u64>> {
-        let names = self.names(prefix)?.into_iter();
-        Ok(names.filter_map(|n| n.strip_prefix(prefix)?.parse().ok()).collect())
+    /// The recorded names that add something to `name`, sorted.
+    fn names(&self, name: &Name) -> Result<Vec<String>> {
+        let prefix = &*name.with("");
+        match (&self.at, self.view_of(name)) {
+            (_, Some(node)) => Ok(node
+                .snapshot()?
+                .texts
+                .keys()
+                .filter(|it| it.starts_with(prefix))
+                .cloned()
+                .collect()),
+            (At::Nobody, _) => Ok(Vec::new()),
+            (At::Here(local), _) => local.names(prefix),
+            (At::Home(home), _) => Ok(home.names(prefix)),
+        }
+    }
+
+    /// Snapshots leave out the digests, which only the leader reads.
+    fn view_of(&self, name: &Name) -> Option<&NodeView> {
+        self.view().filter(|_| Topic::of(name) != Some(Topic::Digest))
+    }
+
+    fn steps(&self, topic: Topic) -> Result<Vec<u64>> {
+        Ok(self.names(&topic.name())?.iter().filter_map(|name| Some(step_of(name)?.0)).collect())
     }
 
     /// The recorded text, if there is one.
-    fn get(&self, name: &str) -> Result<Option<String>> {
+    fn get(&self, name: &Name) -> Result<Option<String>> {
+        if let Some(node) = self.view_of(name) {
+            match node.snapshot()?.texts.get(&**name) {
+                Some(None) => {}
+                known => return Ok(known.cloned().flatten()),
+            }
+        }
         match &self.at {
             At::Nobody => Ok(None),
-            At::Here(board) => board.get(name),
+            At::Here(local) => local.get(name),
             At::Home(home) => Ok(home.get(name)),
         }
     }
 
     /// Records `text`, and returns the text that counts: if somebody recorded another one before, that one.
     /// `None`: the job has a single rank, so nothing is recorded.
-    fn record(&self, name: &str, text: &str) -> Result<Option<String>> {
+    fn record(&self, name: &Name, text: &str) -> Result<Option<String>> {
         match &self.at {
             At::Nobody => Ok(None),
-            At::Here(board) => board.record(name, text).map(Some),
+            At::Here(local) => {
+                local.record(name, text).inspect(|_| self.was_changed(name)).map(Some)
+            }
             At::Home(home) => home.record(name, text).map(Some),
         }
     }
 
-    fn remove(&self, name: &str) -> Result<()> {
+    fn remove(&self, name: &Name) -> Result<()> {
         match &self.at {
             At::Nobody => Ok(()),
-            At::Here(board) => board.remove(name),
+            At::Here(local) => local.remove(name).inspect(|()| self.was_changed(name)),
             At::Home(home) => home.remove(name),
+        }
+    }
+
+    fn was_changed(&self, name: &Name) {
+        match (&self.node, Topic::of(name)) {
+            // Every rank records these, and none reads them back.
+            (Some(node), Some(Topic::Due | Topic::Saving | Topic::Digest | Topic::Report(_))) => {
+                node.expect_news();
+            }
+            (Some(node), _) => node.outdate(),
+            (None, _) => {}
         }
     }
 }

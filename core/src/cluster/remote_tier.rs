@@ -154,6 +154,12 @@ impl PeerTier {
 
 #[deny(clippy::missing_trait_methods)]
 impl Tier for PeerTier {
+    fn set_shared(&self) {}
+
+    fn is_shared(&self) -> bool {
+        false
+    }
+
     fn kind(&self) -> TierKind {
         TierKind::Peer
     }

@@ -1,10 +1,31 @@
 //! The names by which a start tells its own job's run from that of another job with the same path.
 
+use std::path::{Path, PathBuf};
+
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
 const NAME_BYTES_MAX: usize = 512;
+
+/// A file in the directory of a run whose jobs start their own agents.
+pub(crate) const JOB_AGENTS: &str = "_job_agents";
+
+/// How the directories of such agents begin.
+pub const AGENT_DIR_PREFIX: &str = ".job-";
+
+/// The directory of the agent that a job starts for the run in `ram_dir`. Its name is short, because the path
+/// of a socket must be.
+#[must_use]
+pub fn agent_dir(ram_dir: &Path) -> PathBuf {
+    let name = ram_dir.file_name().unwrap_or_default().as_encoded_bytes();
+    ram_dir.with_file_name(format!("{AGENT_DIR_PREFIX}{:08x}", crc32fast::hash(name)))
+}
+
+/// The lock that this agent holds.
+pub(crate) fn agent_lock(ram_dir: &Path) -> PathBuf {
+    agent_dir(ram_dir).join("run.lock")
+}
 
 /// The names of a job. They stay the same over its restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

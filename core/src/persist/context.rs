@@ -4,6 +4,7 @@
 //! Owns no shard (`persist::shards`) and no step that is being copied (the lanes).
 
 use std::{
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     catalog::attempt::AttemptRecord,
-    cluster::decisions::{Decisions, Lane},
+    cluster::decisions::{Decisions, Lane, poll_interval},
     config::Config,
     error::{Error, Result},
     format::paths::CheckpointKey,
@@ -32,12 +33,11 @@ use crate::{
     },
 };
 
-/// How often a rank checks what other ranks did, while it waits for them. Each check lists a file of every
-/// rank, so in a job of more than [`POLLED_OFTEN`] ranks it is less often.
-const POLL: Duration = Duration::from_millis(5);
-const POLLED_OFTEN: u32 = 16;
-/// The same interval if the ranks run on several nodes. Progress of other ranks then arrives as a message,
-/// so this interval only has to notice deadlines.
+/// In a directory of several nodes, a rank that waits for others looks less often as time goes on: at least
+/// this often.
+const POLL_MAX: Duration = Duration::from_millis(500);
+/// With agents, the progress of other ranks arrives as a message, so this interval only has to notice
+/// deadlines.
 const POLL_SPREAD: Duration = Duration::from_millis(100);
 /// How often a thread checks for work while nothing is being copied.
 pub(super) const IDLE: Duration = Duration::from_secs(1);
@@ -47,6 +47,8 @@ pub(crate) struct PersistContext {
     pub(crate) config: Config,
     pub(crate) record: AttemptRecord,
     pub(crate) ram: Arc<dyn Tier>,
+    /// [`Config::ram_dir`], which asks the disk each time.
+    pub(crate) ram_dir: PathBuf,
     pub(crate) disk: Arc<dyn Tier>,
     pub(crate) decisions: Decisions,
     pub(crate) observer: EventLog,
@@ -185,7 +187,7 @@ impl PersistContext {
     /// Takes turns until the `Persister` is stopped. An error that persists is reported once, not at every
     /// turn.
     pub(super) fn run(&self, report: impl Fn(String), turn: impl Fn() -> Result<Turn>) {
-        let mut reported: Option<String> = None;
+        let (mut reported, mut waited) = (None::<String>, Duration::ZERO);
         loop {
             let seen = self.signal.seen();
             if self.lifecycle.is_stopped() {
@@ -195,13 +197,16 @@ impl PersistContext {
             if found.is_ok() {
                 reported = None;
             }
+            if !matches!(found, Ok(Turn::Waits)) {
+                waited = Duration::ZERO;
+            }
             let pause = match found {
                 Ok(Turn::Moved) => continue,
                 Ok(Turn::Waits) if self.decisions.is_spread() => POLL_SPREAD,
-                Ok(Turn::Waits) => {
-                    let ranks = u32::try_from(self.config.savers.len()).unwrap_or(u32::MAX);
-                    POLL * ranks.div_ceil(POLLED_OFTEN)
+                Ok(Turn::Waits) if self.decisions.spans_nodes() => {
+                    (waited / 8).min(POLL_MAX).max(poll_interval(&self.config))
                 }
+                Ok(Turn::Waits) => poll_interval(&self.config),
                 Ok(Turn::Idle) => IDLE,
                 Err(_) if self.lifecycle.is_stopped() => return,
                 Err(e) => {
@@ -214,7 +219,16 @@ impl PersistContext {
                 }
             };
             self.signal.wait(seen, pause);
+            waited = if self.signal.seen() == seen { waited + pause } else { Duration::ZERO };
         }
+    }
+
+    /// Called at each save: finds out whether other nodes use the run's directory.
+    pub(super) fn look_for_other_nodes(&self) -> Result<()> {
+        if self.decisions.look_for_other_nodes()? {
+            self.disk.set_shared();
+        }
+        Ok(())
     }
 
     /// The other ranks that save.

@@ -39,6 +39,7 @@ use crate::{
         attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
         retention::{drop_shard, merit::Metas},
+        survey::RepeatedSurvey,
     },
     cluster::decisions::{Lane, RankProgress},
     error::{Error, Result},
@@ -71,7 +72,7 @@ struct DiskTransfer {
     /// This rank has reported to the leader that its shard is on disk. Used only if the ranks run on several
     /// nodes.
     reported: bool,
-    /// When the leader saw that all shards are written.
+    /// Since when the seal waits: for replicas on the leader, and for the leader on other ranks.
     written_at: Option<Duration>,
 }
 
@@ -100,6 +101,7 @@ struct DiskState {
     retry_pause: Duration,
     /// Metrics and tags of complete checkpoints on disk, as far as they were read.
     metas: Metas,
+    survey: RepeatedSurvey,
     /// The same for the disks of other nodes, once the leader has asked them.
     elsewhere: Option<Arc<elsewhere::Elsewhere>>,
     /// The newest step that the leader's decision covered, if retention has found newer ones.
@@ -238,7 +240,7 @@ impl DiskLane {
     /// directory cannot be noticed (`session::start::deleted`).
     pub(super) fn store_refused_records(&self) {
         if self.peers.is_some()
-            && has_refused_records(&self.context.config.ram_dir())
+            && has_refused_records(&self.context.ram_dir)
             && let Err(e) = self.context.disk.confirm(ATTEMPTS)
         {
             tracing::debug!("the disk still refuses the attempt records: {}", e.chain());
@@ -248,6 +250,9 @@ impl DiskLane {
     /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
     pub(super) fn check_fence(&self) -> Result<()> {
         let (disk, own) = (&*self.context.disk, self.context.record.attempt);
+        if self.context.decisions.relies_on_leader()? {
+            return Ok(());
+        }
         // Look at the names first: this check runs often, and there is almost never a newer start.
         let names = match disk.list(ATTEMPTS) {
             // An agent stores each record in RAM too.
@@ -357,8 +362,10 @@ impl DiskLane {
     fn write(&self, shard: &Shard) -> Result<()> {
         let disk = &*self.context.disk;
         let rank = Rank(shard.identity.rank);
-        if !TierListing::of(disk, &shard.key)?.has(rank) {
-            drop_shard(disk, &shard.key, rank)?;
+        // A listing names the files of all ranks. Without it, a second write finds its own bytes.
+        let lists = !(self.context.is_own(&shard.key) && self.context.decisions.spans_nodes());
+        if !(lists && TierListing::of(disk, &shard.key)?.has(rank)) {
+            lists.then(|| drop_shard(disk, &shard.key, rank)).transpose()?;
             let begun = self.context.clock.monotonic();
             let name = shard.key.file(&shard.identity.payload_name());
             let chunks = shard.chunks.as_deref().map(|chunks| ChunkCheck::new(&shard.key, chunks));
@@ -382,6 +389,7 @@ impl DiskLane {
             add(&counters.disk_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
         shard.save.reach(Level::Disk, true);
+        self.context.decisions.expect_news();
         Ok(())
     }
 
@@ -404,6 +412,9 @@ impl DiskLane {
         let key = self.context.key_of(step);
         if decisions.is_spread() {
             return self.watch_spread(step, &key, &deadline);
+        }
+        if self.waits_for_leader(step, &deadline)? {
+            return Ok(false);
         }
         if self.is_sealed(&key)? {
             return self.was_sealed(step, &key).map(|()| true);
@@ -498,6 +509,12 @@ impl DiskLane {
     /// directory yet, so it is synced here before anybody learns of the seal.
     pub(super) fn is_sealed(&self, key: &CheckpointKey) -> Result<bool> {
         let (disk, decisions) = (&*self.context.disk, &self.context.decisions);
+        if decisions.spans_nodes()
+            && self.context.is_own(key)
+            && decisions.was_sealed(key.step.0)?
+        {
+            return Ok(true);
+        }
         if !TierListing::of(disk, key)?.sealed {
             return Ok(decisions.is_spread()
                 && self.context.key_of(key.step.0) == *key
@@ -514,6 +531,8 @@ impl DiskLane {
             // Mark it beside this node's shards. Retention needs the mark, because a node does not see other
             // nodes' shards.
             self.mark_complete(key)?;
+        } else if config.leads() {
+            let _ = decisions.seal(step); // Without it, other nodes find the seal later.
         }
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();

@@ -16,7 +16,7 @@ use crate::{
     catalog::commit::TierListing,
     cluster::decisions::{Lane, Saving, StepOutcome},
     error::{Error, Result},
-    format::paths::ranks,
+    format::paths::{CheckpointKey, ranks},
     ids::Step,
     persist::save::{Level, Save},
 };
@@ -46,6 +46,7 @@ impl Persister {
     /// Checks every save that is waited for; true if one of them changed.
     pub(super) fn watch(&self) -> Result<bool> {
         if std::mem::take(&mut self.shards.lock().unchecked) {
+            self.context.look_for_other_nodes()?;
             self.disk.check_fence()?;
         }
         let open: Vec<Save> =
@@ -75,6 +76,14 @@ impl Persister {
         Ok(moved)
     }
 
+    /// `is_past`: the saving ranks have gone on, and may have deleted their decisions about the step.
+    fn is_sealed(&self, key: &CheckpointKey, is_past: bool) -> Result<bool> {
+        let decisions = &self.context.decisions;
+        let is_recorded = decisions.relies_on_leader()? && self.context.is_own(key);
+        Ok((is_recorded && decisions.was_sealed(key.step.0)?)
+            || ((is_past || !is_recorded) && self.disk.is_sealed(key)?))
+    }
+
     fn watch_in_ram(&self, save: &Save) -> Result<bool> {
         if !save.is_pending(Level::Ram) {
             return Ok(false);
@@ -90,7 +99,7 @@ impl Persister {
         let key = self.context.key_of(step);
         let missing = self.shards.missing_in_ram(&key)?;
         let outcome = match self.shards.outcome_in_ram(&key, &missing)? {
-            None if self.disk.is_sealed(&key)? => Some(StepOutcome::Whole),
+            None if self.is_sealed(&key, newer.is_some())? => Some(StepOutcome::Whole),
             outcome => outcome,
         };
         let why = match (outcome, newer) {
@@ -126,7 +135,7 @@ impl Persister {
         if save.is_pending(Level::Ram) || !save.is_pending(Level::Disk) {
             return Ok(false);
         }
-        if self.disk.is_sealed(&key)? {
+        if self.is_sealed(&key, carried > Some(step))? {
             save.set_waiting_for(String::new());
             self.disk.saw_sealed(step);
             save.reach(Level::Disk, false);
@@ -150,7 +159,7 @@ impl Persister {
                 self.context.skip_disk(save, newer);
                 return Ok(true);
             }
-            Some(same) if same == step => {
+            Some(same) if same == step && !self.context.decisions.relies_on_leader()? => {
                 let listing = TierListing::of(&*self.context.disk, &key)?;
                 let missing = listing.missing(&self.context.config.savers);
                 if !missing.is_empty() {

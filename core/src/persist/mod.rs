@@ -336,6 +336,7 @@ impl Persister {
     fn watch_ram(&self) -> Result<bool> {
         if std::mem::take(&mut self.shards.lock().unchecked) {
             self.disk.store_refused_records();
+            self.context.look_for_other_nodes()?;
             self.disk.check_fence()?;
         }
         self.shards.report_shards()?;
@@ -368,7 +369,7 @@ impl Persister {
             }
             if shard.reported {
                 // A report that stays is deleted with the step's other decisions.
-                let _ = self.context.decisions.forget_in_ram(step.0, self.context.config.rank);
+                let _ = self.context.decisions.forget_in_ram(step.0);
             }
             moved = true;
         }

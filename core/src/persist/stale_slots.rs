@@ -19,7 +19,7 @@ use crate::{
     tier::{Tier, memory::slots::SLOTS},
     util::{
         clock::Clock,
-        lock::{Ownership, live_lock, rank_lock},
+        lock::{Ownership, is_held, live_lock, rank_lock},
     },
 };
 
@@ -58,9 +58,9 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
         Ok(found.iter().flat_map(|found| &found.listings).any(|listing| listing.has(rank)))
     };
     for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {
-        let lock = live_lock(&config.ram_dir(), rank);
+        let lock = live_lock(&context.ram_dir, rank);
         // A rank without this file belongs to an agent.
-        if !lock.exists() {
+        if !lock.exists() || is_held(&lock)? {
             continue;
         }
         match Ownership::take(&lock, "its memory", Duration::ZERO, &*context.clock) {

@@ -21,11 +21,12 @@ use crate::{
     ids::{AttemptRef, Rank, Step},
     restore::reader::Reader,
     tier::{
-        TierKind,
+        Tier, TierKind,
         disk::{DiskTier, is_full},
     },
     util::{
         clock::{Clock, SystemClock},
+        files::sweep_dead,
         lock::{Ownership, is_held, start_lock_path},
     },
 };
@@ -95,10 +96,11 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     };
     let own = found.iter().filter(|f| newest.is_some_and(|r| f.key.attempt.is(&r.attempt)));
     let sealed_own = own.clone().filter(|f| f.sealed()).map(|f| f.key.step).max();
-    // A bucket has no locks that show whether the job runs. So treat unsealed checkpoints that are newer than
-    // everything the newest attempt sealed as being written.
+    // In a bucket or a shared folder, no lock shows for certain whether the job runs. So treat unsealed
+    // checkpoints that are newer than everything the newest attempt sealed as being written.
     let may_grow = |f: &&CheckpointListing| {
-        live || (disk.kind() == TierKind::Object && Some(f.key.step) > sealed_own)
+        live || ((disk.kind() == TierKind::Object || disk.is_shared())
+            && Some(f.key.step) > sealed_own)
     };
     let unsealed_of_live = own.filter(|f| !f.sealed()).filter(may_grow);
     let in_flight: BTreeSet<_> = unsealed_of_live.map(|f| f.key.clone()).collect();
@@ -176,6 +178,11 @@ pub fn collect(reader: &Reader, plan: &Plan, grace: Duration) -> Result<(Collect
             Err(e) if is_full(&e) => {} // Then no replica fits here either.
             other => other?,
         }
+    }
+    if disk.is_shared() {
+        // The locks of other hosts may not show here.
+        disk.drop_retired()?;
+        return sweep_dead(disk.root(), Duration::from_secs(600)).map(|()| (collected, 0));
     }
     for rank in &plan.ranks {
         let path = Path::new(&root).join(format!("_locks/rank-{rank:06}"));

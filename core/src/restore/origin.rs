@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    config::Config,
+    config::{Config, job::AGENT_DIR_PREFIX},
     error::{Context, Result},
     format::paths::parse_step_dir,
     ids::Step,
@@ -138,7 +138,11 @@ pub fn runs_in_memory(ram_root: &Path) -> Result<Vec<InMemory>> {
         other => other.at("list", ram_root)?,
     };
     let mut runs = Vec::new();
-    for dir in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
+    let is_run =
+        |entry: &fs::DirEntry| !entry.file_name().to_string_lossy().starts_with(AGENT_DIR_PREFIX);
+    for dir in
+        entries.flatten().filter(is_run).map(|entry| entry.path()).filter(|path| path.is_dir())
+    {
         let steps = fs::read_dir(&dir).into_iter().flatten().flatten();
         let newest = steps
             .filter_map(|step| Some((parse_step_dir(step.file_name().to_str()?)?, step)))

@@ -88,6 +88,8 @@ pub(crate) struct RankStorage {
     pub(crate) pool: Arc<SlotPool>,
     /// The slot that a shard is being fetched into. Locked while a fetch takes or publishes a slot.
     pub(crate) fetched_into: Mutex<Option<PathBuf>>,
+    /// The name of the leader's error that this rank has raised last (`start::failure`).
+    pub(crate) raised_failure: Mutex<Option<String>>,
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
     pub(crate) job: JobNames,

@@ -139,7 +139,8 @@ impl LocalSession {
         };
         let home = Home::open(&config, peers.is_some(), disk_quotas)?;
         let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
-        let ownership = home.lock(&config, &clock)?;
+        let ownership =
+            home.lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;
@@ -184,6 +185,7 @@ impl LocalSession {
             is_starting: false.into(),
             pool,
             fetched_into: Mutex::default(),
+            raised_failure: Mutex::default(),
             peers,
             job: JobNames::default(),
             disk_replicas: None,
@@ -304,9 +306,9 @@ impl LocalSession {
 
     fn decisions(&self, record: &AttemptRecord) -> Result<Decisions> {
         let storage = &self.storage;
-        let (shared, lone) = (&storage.config.home(), storage.config.is_lone());
+        let lone = storage.config.is_lone();
         let Some(peers) = storage.peers.as_ref().filter(|_| !lone) else {
-            return Ok(Decisions::new(shared, &record.attempt, lone));
+            return Ok(Decisions::of_rank(&storage.config, &record.attempt));
         };
         let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == record.attempt);
         let node = match led {

@@ -20,6 +20,7 @@ mod choice;
 pub(crate) mod deleted;
 mod doubt;
 mod evidence;
+mod failure;
 pub(crate) mod fetch;
 mod follower;
 mod histories;
@@ -139,7 +140,7 @@ impl KnownReplicas {
     }
 }
 
-/// How often a rank looks for the leader's record in a shared directory.
+/// How often a rank looks for the leader's record in a shared directory, at first.
 const POLL: Duration = Duration::from_millis(10);
 
 /// The same if the leader is on another node. Its agent then sends the record, so looking is only a
@@ -149,11 +150,12 @@ const POLL_TOLD: Duration = Duration::from_millis(50);
 pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) -> Result<Started> {
     let mut deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return lead(storage, how, decision, &deadline).inspect_err(|e| {
-            if storage.check_closed().is_ok() {
-                notify_ranks(storage, Notice::failed(storage.start, e));
-            }
-        });
+        return failure::recording(storage, || lead(storage, how, decision, &deadline))
+            .inspect_err(|e| {
+                if storage.check_closed().is_ok() {
+                    notify_ranks(storage, Notice::failed(storage.start, e));
+                }
+            });
     }
     let begun = storage.clock.monotonic();
     let (mut refused, mut asking) = (None, Asking::default());
@@ -181,6 +183,7 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
                 other => return other,
             }
         }
+        failure::check(storage)?;
         let is_shut_out = refused.is_some() || asking.has_differed();
         if let Some(e) = leaders_error(storage, begun, is_shut_out) {
             return Err(e);
@@ -201,7 +204,10 @@ pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) ->
         }
         match storage.is_spread() {
             true => storage.signal.wait(seen, POLL_TOLD),
-            false => storage.clock.pause(POLL),
+            false => {
+                let waited = storage.clock.monotonic().saturating_sub(begun);
+                storage.clock.pause((waited / 8).clamp(POLL, 50 * POLL));
+            }
         }
         // After Ctrl-C, this call may still run on its thread although the handle is closed.
         storage.check_closed()?;

@@ -142,6 +142,12 @@ impl Tier for Faulty {
     fn kind(&self) -> TierKind {
         self.inner.kind()
     }
+    fn set_shared(&self) {
+        self.inner.set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        self.inner.is_shared()
+    }
     fn address(&self) -> String {
         self.inner.address()
     }

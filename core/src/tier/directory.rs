@@ -19,7 +19,8 @@ use crate::{
     format::chunk::CHUNK_BYTES,
     util::{
         buffer::{ALIGN, AlignedBuf, padded},
-        files::{create_staged, publish, remove, staging_path},
+        files::{create_staged, publish_in, remove, staging_path},
+        mount,
     },
 };
 
@@ -51,10 +52,21 @@ impl PosixDir {
             self.confirm_parent(&dest)?;
             return Ok(Created::Exists);
         }
-        let staged = staging_path(&self.root, "record");
+        self.create_new(name, bytes, None)
+    }
+
+    /// The same for a name that is most likely free. `dir` is its directory, if that is open.
+    pub(crate) fn create_new(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        mut dir: Option<File>,
+    ) -> Result<Created> {
+        let (dest, staged) = (self.path(name)?, staging_path(&self.root, "record"));
         let file = create_staged(&staged)?;
         let written = file.write_all_at(bytes, 0).at("write", &staged);
-        let published = written.and_then(|()| publish(Some(file), &staged, &dest, self.durable));
+        let published =
+            written.and_then(|()| publish_in(&mut dir, Some(file), (&staged, &dest), self.durable));
         if published.is_err() {
             // Return the first error. A staged file that is left behind is deleted by a later sweep.
             let _ = remove(&staged);
@@ -64,7 +76,8 @@ impl PosixDir {
 
     pub(crate) fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let path = self.path(name)?;
-        let file = match File::open(&path) {
+        let open = |path: &Path| File::open(path);
+        let file = match if self.durable { mount::uncached(&path, &open) } else { open(&path) } {
             Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
                 return Err(Error::NotFound { what: path.display().to_string() });
             }
@@ -75,13 +88,8 @@ impl PosixDir {
 
     pub(crate) fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let path = if dir.is_empty() { self.root.clone() } else { self.path(dir)? };
-        let read = match fs::read_dir(&path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.at("list", &path)?,
-        };
         let mut entries = Vec::new();
-        for entry in read {
-            let entry = entry.at("list", &path)?;
+        for entry in mount::entries(&path, self.durable).at("list", &path)? {
             // Names that are not UTF-8 are not ours.
             let Ok(name) = entry.file_name().into_string() else { continue };
             match entry.file_type() {
@@ -130,6 +138,14 @@ impl PosixDir {
         Ok(())
     }
 
+    /// Syncs each directory once.
+    pub(crate) fn delete_all(&self, names: &[String]) -> Result<()> {
+        let mut paths = names.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
+        paths.iter().try_for_each(|path| remove(path))?;
+        paths.dedup_by(|a, b| a.parent() == b.parent());
+        paths.iter().try_for_each(|path| self.confirm_parent(path))
+    }
+
     pub(crate) fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let path = self.path(name)?;
         let file = fs::OpenOptions::new().write(true).open(&path).at("open", &path)?;
@@ -143,7 +159,7 @@ impl PosixDir {
 
 /// Wraps a file that is open for reading. `path` is for messages.
 pub(crate) fn source(file: File, path: PathBuf, may_direct: bool) -> Result<Box<dyn Source>> {
-    let meta = file.metadata().at("stat", &path)?;
+    let meta = file.metadata().map_err(|e| mount::if_deleted(e, &path)).at("stat", &path)?;
     if !meta.is_file() {
         return Err(Error::damaged(path.display().to_string(), "it is not a file"));
     }
@@ -222,14 +238,16 @@ impl Source for PosixSource {
             match read_direct(direct, offset, into, want) {
                 Ok(()) => return Ok(()),
                 Err(Errno::INVAL) => {} // Needs more alignment, or the file shrank. Use a plain read.
-                Err(e) => return Err(io::Error::from(e)).at("read", &self.path),
+                Err(e) => {
+                    return Err(mount::if_deleted(e.into(), &self.path)).at("read", &self.path);
+                }
             }
         }
         match self.file.read_exact_at(&mut into[..want], offset) {
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(Error::damaged(self.path.display().to_string(), "it is shorter than it was"))
             }
-            other => other.at("read", &self.path),
+            other => other.map_err(|e| mount::if_deleted(e, &self.path)).at("read", &self.path),
         }
     }
 }

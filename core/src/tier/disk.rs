@@ -9,7 +9,7 @@
 //!
 //! - A retired file is reused only after it was moved away from its name, if it has no other hard link
 //!   and if the kernel grants a write lease on it. So no process has it open or mapped, and no
-//!   hard-linked backup shares it.
+//!   hard-linked backup shares it. A lease says nothing about other hosts, so the disk must be local.
 //! - A payload that is visible has its exact length, because the padding of its last block is cut off first.
 
 use std::{
@@ -18,13 +18,16 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use rustix::{fs::FallocateFlags, io::Errno};
+use rustix::{
+    fs::{FallocateFlags, OFlags, fcntl_setfl},
+    io::Errno,
+};
 
 use super::{
     Created, Entry, Payload, Receipt, Source, Tier, TierKind,
@@ -39,8 +42,8 @@ use crate::{
     },
     util::{
         buffer::{AlignedBuf, padded},
-        files::{STAGING, create_staged, move_file, publish, remove, staging_path, sweep_dead},
-        free_name::is_by_program,
+        files::{STAGING, create_staged, move_file, publish_in, remove, staging_path, sweep_dead},
+        mount::is_local,
         notify::locked,
         sys,
     },
@@ -71,6 +74,11 @@ pub struct DiskTier {
     /// Bytes that must stay free on the file system.
     leaves: u64,
     quotas: Arc<[Quota]>,
+    /// Other hosts are known to use the directory.
+    has_other_hosts: AtomicBool,
+    is_local: OnceLock<bool>,
+    /// Then a payload's directory stays open for its manifest.
+    open_dir: Mutex<Option<(PathBuf, File)>>,
 }
 
 impl DiskTier {
@@ -87,7 +95,8 @@ impl DiskTier {
     #[must_use]
     pub fn reader(root: &Path) -> Self {
         let dir = PosixDir { root: root.into(), durable: true };
-        Self { dir, kind: TierKind::Disk, leaves: 0, quotas: Arc::default() }
+        let (quotas, has_other_hosts, is_local, open_dir) = Default::default();
+        Self { dir, kind: TierKind::Disk, leaves: 0, quotas, has_other_hosts, is_local, open_dir }
     }
 
     /// Opens a directory on a file system that all nodes share, to be used in place of a bucket. The first
@@ -224,7 +233,9 @@ impl DiskTier {
 
     /// Takes a retired file of the same rank for reuse, if no other process uses the file.
     fn reuse(&self, file_name: &str, staged: &Path) -> Result<Option<File>> {
-        let Some(rank) = parse_payload_name(file_name) else { return Ok(None) };
+        let Some(rank) = parse_payload_name(file_name).filter(|_| !self.is_shared()) else {
+            return Ok(None);
+        };
         let prefix = format!("free-rank-{:06}-", rank.0);
         for entry in self.dir.list(STAGING)?.iter().filter(|e| e.name.starts_with(&prefix)) {
             let free = self.dir.path(&format!("{STAGING}/{}", entry.name))?;
@@ -256,7 +267,9 @@ impl Tier for DiskTier {
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
         let dest = self.dir.path(name)?;
         let receipt = Receipt { tier: self.kind, name: name.into(), length: payload.len() };
-        if std::fs::symlink_metadata(&dest).is_ok() {
+        // The rename finds a taken name too. That is rare, so spare the file server the question.
+        if !self.has_other_hosts.load(Ordering::Relaxed) && std::fs::symlink_metadata(&dest).is_ok()
+        {
             return self.dir.put_before(name, payload).map(|()| receipt);
         }
         let file_name = name.rsplit('/').next().unwrap_or(name);
@@ -274,7 +287,13 @@ impl Tier for DiskTier {
             close_behind(file);
             return written.map(|()| receipt);
         }
-        match written.and_then(|()| publish(Some(file), &staged, &dest, true)) {
+        let mut dir = None;
+        let published =
+            written.and_then(|()| publish_in(&mut dir, Some(file), (&staged, &dest), true));
+        if self.has_other_hosts.load(Ordering::Relaxed) {
+            *locked(&self.open_dir) = dest.parent().map(Into::into).zip(dir);
+        }
+        match published {
             Ok(Created::New) => Ok(receipt),
             Ok(Created::Exists) => self.dir.put_before(name, payload).map(|()| receipt),
             Err(e) => {
@@ -286,7 +305,12 @@ impl Tier for DiskTier {
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
-        match self.dir.create(name, bytes) {
+        let (dest, open) = (self.dir.path(name)?, locked(&self.open_dir).take());
+        let created = match open.filter(|(path, _)| dest.parent() == Some(path)) {
+            Some((_, dir)) => self.dir.create_new(name, bytes, Some(dir)),
+            None => self.dir.create(name, bytes),
+        };
+        match created {
             Err(e) if is_full(&e) => self.rename_to_tombstone(name)?.ok_or(e),
             other => other,
         }
@@ -308,6 +332,19 @@ impl Tier for DiskTier {
         self.dir.delete(name)
     }
 
+    fn delete_all(&self, names: &[String]) -> Result<()> {
+        self.dir.delete_all(names)
+    }
+
+    fn set_shared(&self) {
+        self.has_other_hosts.store(true, Ordering::Relaxed);
+    }
+
+    fn is_shared(&self) -> bool {
+        self.has_other_hosts.load(Ordering::Relaxed)
+            || !*self.is_local.get_or_init(|| is_local(&self.dir.root))
+    }
+
     fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         self.dir.mend(name, offset, bytes)
     }
@@ -315,9 +352,7 @@ impl Tier for DiskTier {
     fn retire(&self, name: &str) -> Result<()> {
         let path = self.dir.path(name)?;
         let file_name = name.rsplit('/').next().unwrap_or(name);
-        // On FUSE a lease does not show who has a renamed file open, so never reuse files there.
-        let is_kept = !is_by_program(&self.dir.root);
-        if let Some(rank) = parse_payload_name(file_name).filter(|_| is_kept) {
+        if let Some(rank) = parse_payload_name(file_name).filter(|_| !self.is_shared()) {
             let prefix = format!("free-rank-{:06}-", rank.0);
             let free = self.dir.list(STAGING)?;
             if free.iter().filter(|e| e.name.starts_with(&prefix)).count() < FREE_FILES_MAX {
@@ -345,17 +380,17 @@ fn close_behind(file: File) {
 
 /// Writes the payload to an open file of any length, and cuts the file to the payload's length.
 fn write_payload(file: &File, staged: &Path, payload: &dyn Payload) -> Result<()> {
-    let direct = open_direct(staged)?;
-    match write_blocks(direct.as_ref().unwrap_or(file), staged, payload) {
-        // Some file systems accept `O_DIRECT` at open, and refuse the first write.
+    let is_direct = fcntl_setfl(file, OFlags::DIRECT).is_ok();
+    match write_blocks(file, staged, payload) {
+        // Some file systems accept `O_DIRECT`, and refuse the first write.
         Err(Error::Io { source, .. })
-            if direct.is_some() && source.raw_os_error() == Some(libc::EINVAL) =>
+            if is_direct && source.raw_os_error() == Some(libc::EINVAL) =>
         {
+            fcntl_setfl(file, OFlags::empty()).at("set up", staged)?;
             write_blocks(file, staged, payload)?;
         }
         other => other?,
     }
-    drop(direct);
     file.set_len(payload.len()).at("set the length of", staged)
 }
 

@@ -85,6 +85,12 @@ impl<T: Tier> Tier for FallbackTier<T> {
     fn kind(&self) -> TierKind {
         self.disk.kind()
     }
+    fn set_shared(&self) {
+        self.disk.set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        self.disk.is_shared()
+    }
 
     fn address(&self) -> String {
         self.disk.address()

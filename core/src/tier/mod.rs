@@ -229,6 +229,16 @@ pub trait Tier: Send + Sync + fmt::Debug {
     fn delete_all(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.delete(name))
     }
+
+    /// Notes that other hosts use this tier's directory.
+    #[doc(hidden)]
+    fn set_shared(&self) {}
+
+    /// Whether other hosts may have its files open.
+    #[doc(hidden)]
+    fn is_shared(&self) -> bool {
+        false
+    }
     /// Repairs damaged bytes of a payload by overwriting them. If the process dies meanwhile, only bytes that
     /// were damaged before can be damaged.
     ///
@@ -255,6 +265,12 @@ pub trait Tier: Send + Sync + fmt::Debug {
 impl Tier for std::sync::Arc<dyn Tier> {
     fn kind(&self) -> TierKind {
         (**self).kind()
+    }
+    fn set_shared(&self) {
+        (**self).set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        (**self).is_shared()
     }
     fn address(&self) -> String {
         (**self).address()

@@ -80,6 +80,12 @@ impl<T: Tier> Tier for RetryTier<T> {
     fn kind(&self) -> TierKind {
         self.inner.kind()
     }
+    fn set_shared(&self) {
+        self.inner.set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        self.inner.is_shared()
+    }
     fn address(&self) -> String {
         self.inner.address()
     }
@@ -156,6 +162,12 @@ impl<T: Tier> ThrottledTier<T> {
 impl<T: Tier> Tier for ThrottledTier<T> {
     fn kind(&self) -> TierKind {
         self.inner.kind()
+    }
+    fn set_shared(&self) {
+        self.inner.set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        self.inner.is_shared()
     }
     fn address(&self) -> String {
         self.inner.address()
@@ -237,6 +249,12 @@ impl<T: Tier> Metered<T> {
 impl<T: Tier> Tier for Metered<T> {
     fn kind(&self) -> TierKind {
         self.inner.kind()
+    }
+    fn set_shared(&self) {
+        self.inner.set_shared();
+    }
+    fn is_shared(&self) -> bool {
+        self.inner.is_shared()
     }
     fn address(&self) -> String {
         self.inner.address()

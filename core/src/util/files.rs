@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use super::free_name::rename_to_free_name;
+use super::{free_name::rename_to_free_name, mount::if_deleted};
 use crate::error::{Context, Error, Result};
 
 /// The directory in which files are written before they get their names. It lies in the root of a tier.
@@ -83,6 +83,16 @@ pub(crate) fn publish(
     dest: &Path,
     durable: bool,
 ) -> Result<Created> {
+    publish_in(&mut None, file, (staged, dest), durable)
+}
+
+/// The same for several files in a row. `dir` is their directory, once it is open.
+pub(crate) fn publish_in(
+    dir: &mut Option<File>,
+    file: Option<File>,
+    (staged, dest): (&Path, &Path),
+    durable: bool,
+) -> Result<Created> {
     if let Some(file) = file {
         if durable {
             file.sync_data().at("sync", staged)?;
@@ -102,7 +112,7 @@ pub(crate) fn publish(
     if durable {
         // Sync also if another process created the name a moment ago, because the caller relies on it
         // from now on.
-        sync_dir(parent)?;
+        sync_open_dir(dir, parent)?;
     }
     Ok(created)
 }
@@ -289,7 +299,14 @@ fn broken_link(path: &Path, refused: &io::Error) -> Option<io::Error> {
 
 /// Syncs the entries of a directory.
 pub(crate) fn sync_dir(path: &Path) -> Result<()> {
-    match File::open(path).and_then(|dir| dir.sync_all()) {
+    sync_open_dir(&mut None, path)
+}
+
+fn sync_open_dir(dir: &mut Option<File>, path: &Path) -> Result<()> {
+    let opened = dir.take().map_or_else(|| File::open(path), Ok);
+    match opened.and_then(|opened| dir.insert(opened).sync_all()).map_err(|e| if_deleted(e, path)) {
+        // SMB and some FUSE mounts cannot sync a directory. Their servers store a name before they answer.
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)) => Ok(()),
         // Garbage collection has removed the directory, which was empty after our file left it. There is
         // nothing to sync.
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -317,7 +334,7 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
         }
         other => other,
     };
-    match answer {
+    match answer.map_err(|e| if_deleted(e, path)) {
         Err(e)
             if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) =>
         {

@@ -28,6 +28,7 @@ use crate::{
     util::{
         clock::{Clock, Deadline},
         files::make_dirs,
+        free_name::mount_of,
         notify::locked,
         sys,
     },
@@ -153,7 +154,7 @@ impl Ownership {
         let mut open = OpenOptions::new();
         open.read(true).write(true).create(true).truncate(false);
         let file = sys::open_regular(&mut open, path).at("open", path)?;
-        if let sys::Lock::HeldBy(pid) = sys::lock(&file).at("lock", path)? {
+        if let sys::Lock::HeldBy(pid) = sys::lock(&file).map_err(|e| refused(e, path))? {
             return Ok(Err(pid));
         }
         let id = id_of(&file.metadata().at("stat", path)?);
@@ -210,6 +211,19 @@ impl Ownership {
 impl Drop for Ownership {
     fn drop(&mut self) {
         self.release();
+    }
+}
+
+fn refused(source: std::io::Error, path: &Path) -> Error {
+    match source.raw_os_error() {
+        Some(libc::ENOSYS | libc::ENOLCK | libc::EOPNOTSUPP) => Error::invalid(format!(
+            "could not lock {}, because {} has no file locks ({source}): mount Lustre with `flock` or \
+             `localflock`, and NFS with `vers=4` or `local_lock=posix`. Or give the run as a file:// URL, \
+             which needs no locks there",
+            path.display(),
+            mount_of(path),
+        )),
+        _ => Error::Io { what: format!("lock {}", path.display()), source },
     }
 }
 

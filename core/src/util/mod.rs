@@ -10,6 +10,8 @@ pub mod files;
 pub(crate) mod free_name;
 pub mod glob;
 pub mod lock;
+#[doc(hidden)]
+pub mod mount;
 pub mod notify;
 pub(crate) mod parallel;
 pub(crate) mod random;

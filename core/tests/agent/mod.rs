@@ -10,4 +10,4 @@ mod outlives;
 mod runs;
 mod through;
 mod users;
-mod world;
+pub mod world;

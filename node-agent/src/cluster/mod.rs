@@ -18,7 +18,7 @@ pub(crate) mod swim;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -106,6 +106,8 @@ pub struct Cluster {
     has_seeds: bool,
     /// Gossip keys of the labels from the settings, which never change.
     given: BTreeSet<String>,
+    /// The names of all agents, if they are known in advance.
+    expected: OnceLock<Vec<String>>,
 }
 
 impl Cluster {
@@ -133,7 +135,16 @@ impl Cluster {
         let refused = Refused::default();
         let running = Running::start(settings, keys, refused.clone(), gossip_max).await?;
         let live = running.live();
-        Ok(Self { running, live, name, cluster, refused, has_seeds, given })
+        Ok(Self {
+            running,
+            live,
+            name,
+            cluster,
+            refused,
+            has_seeds,
+            given,
+            expected: OnceLock::new(),
+        })
     }
 
     /// The live agents by name, this one among them.
@@ -159,10 +170,22 @@ impl Cluster {
         }
     }
 
+    /// Names all agents of a small cluster, so that this one need not wait for others to appear.
+    pub(crate) fn expect(&self, names: Vec<String>) {
+        self.expected.get_or_init(|| names);
+        self.running.is_small.notify_one();
+    }
+
     /// Whether the list of members is complete, as far as this agent can know.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let now = SystemClock.monotonic();
+        if let Some(names) = self.expected.get()
+            && (now >= self.running.began() + ALONE_AFTER
+                || names.iter().all(|name| self.member(name).is_some()))
+        {
+            return true;
+        }
         let up = now.saturating_sub(self.running.began());
         let changed = self.running.unrest();
         let is_alone = self.live.borrow().keys().all(|(name, _)| *name == self.name);

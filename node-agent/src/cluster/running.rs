@@ -81,6 +81,8 @@ pub(super) struct Running {
     sends: Notify,
     /// Who is alive may have changed.
     changed: Notify,
+    /// Gossip can start without waiting for the answer of a large cluster.
+    pub(super) is_small: Notify,
 }
 
 struct Now {
@@ -131,7 +133,16 @@ impl Running {
         });
         let (live, sends, changed) =
             (watch::Sender::new(Live::new()), Notify::new(), Notify::new());
-        let running = Arc::new(Self { settings, gossip_max, endpoint, now, live, sends, changed });
+        let running = Arc::new(Self {
+            settings,
+            gossip_max,
+            endpoint,
+            now,
+            live,
+            sends,
+            changed,
+            is_small: Notify::new(),
+        });
         running.changed.notify_one();
         tokio::spawn(running.clone().run_swim(messages));
         tokio::spawn(Self::ask_seeds(Arc::downgrade(&running)));
@@ -261,7 +272,7 @@ impl Running {
 
     /// Runs gossip while it is needed, and restarts it if it ends by itself.
     async fn run_gossip(self: Arc<Self>) {
-        sleep(ANSWER).await;
+        let _ = tokio::time::timeout(ANSWER, self.is_small.notified()).await;
         let mut pause = PAUSE;
         let mut is_first = true;
         while !self.now().left {

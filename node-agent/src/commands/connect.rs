@@ -10,6 +10,7 @@ use std::{
 use tierkeep::{
     Error,
     agent::client::{Agent, find_agent},
+    config::{default_ram_root, job::AGENT_DIR_PREFIX},
 };
 use tierkeep_proto::control::{
     ClusterReply, ClusterRequest, DrainReply, DrainRequest, PrefetchReply, PrefetchRequest,
@@ -156,6 +157,20 @@ fn control_socket(named: Option<&Path>) -> Result<PathBuf, Failure> {
     match find_agent(named.as_deref())? {
         Agent::At { socket, .. } => Ok(socket_beside(&socket)),
         Agent::None { looked, .. } => {
+            match &job_agents()[..] {
+                [] => {}
+                [socket] => return Ok(socket_beside(socket)),
+                all => {
+                    let all: Vec<_> =
+                        all.iter().map(|at| format!("--agent {}", at.display())).collect();
+                    let why = "several jobs have started an agent on this node";
+                    return Err(Failure::own(
+                        FAILED,
+                        why,
+                        format!("choose one: {}", all.join(" or ")),
+                    ));
+                }
+            }
             let looked: Vec<String> = looked.iter().map(|p| p.display().to_string()).collect();
             let hint = format!("looked at {}; {START_OR_NAME}", looked.join(", "));
             Err(Failure::own(FAILED, "no agent runs on this node", hint))
@@ -166,6 +181,14 @@ fn control_socket(named: Option<&Path>) -> Result<PathBuf, Failure> {
             START_OR_NAME,
         )),
     }
+}
+
+/// The sockets of the agents that this user's jobs have started.
+fn job_agents() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(default_ram_root()).into_iter().flatten().flatten();
+    let dirs = entries.filter(|dir| starts_with(&dir.file_name(), AGENT_DIR_PREFIX));
+    let sockets = dirs.map(|dir| dir.path().join("agent.sock"));
+    sockets.filter(|socket| std::os::unix::net::UnixStream::connect(socket).is_ok()).collect()
 }
 
 /// Makes a path from the command line absolute, because `find_agent` takes no relative one.

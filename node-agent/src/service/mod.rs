@@ -10,6 +10,8 @@ mod node_drain;
 mod history;
 pub mod http;
 mod identity;
+#[doc(hidden)]
+pub mod job;
 mod last_steps;
 mod leaving;
 mod status;
@@ -25,7 +27,7 @@ mod transport;
 
 use std::{collections::BTreeMap, io, io::Write, path::Path, sync::Arc, time::Duration};
 
-use tierkeep::{Error, agent::server::AgentServer};
+use tierkeep::{Error, agent::server::AgentServer, util::lock::Ownership};
 use tokio::{
     net::TcpListener,
     runtime::Runtime,
@@ -35,7 +37,9 @@ use tokio::{
 };
 use tracing_subscriber::EnvFilter;
 
-use self::{leaving::Leaving, node_drain::Departure, notices::Notices, settings::Settings};
+use self::{
+    job::Job, leaving::Leaving, node_drain::Departure, notices::Notices, settings::Settings,
+};
 use crate::{
     cli::AgentArgs,
     cluster::{self, Cluster},
@@ -56,7 +60,7 @@ pub(crate) fn run(
         return Ok(OK);
     }
     log();
-    serve(&settings)
+    serve(&settings, None)
 }
 
 /// Starts the log: to stderr, filtered by `TIERKEEP_LOG`.
@@ -69,9 +73,12 @@ pub(crate) fn log() {
     let _ = log.with_writer(io::stderr).try_init();
 }
 
-fn serve(settings: &Settings) -> Result<i32, Failure> {
+fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
     settings.relabel(); // Before the agent makes files there.
-    let (host, listener) = AgentServer::open(settings.host())?;
+    let (host, listener) = match job {
+        Some(job) => AgentServer::open_for_job(settings.host(), &job.destination)?,
+        None => AgentServer::open(settings.host())?,
+    };
     host.limit(settings.shares);
     let (used, limit) = host.memory()?;
     tracing::info!(
@@ -108,6 +115,9 @@ fn serve(settings: &Settings) -> Result<i32, Failure> {
         host.end();
         return Ok(OK);
     };
+    if let Some((job, (cluster, _))) = job.zip(around.met.as_ref()) {
+        cluster.expect(job.nodes.clone());
+    }
     // Accept client processes only after the agent has joined its peers. A trainer that connects earlier
     // would start as if there were no other nodes.
     let serving = host.clone();
@@ -115,11 +125,13 @@ fn serve(settings: &Settings) -> Result<i32, Failure> {
         .name("tierkeep-accept".into())
         .spawn(move || serving.serve(&listener))
         .map_err(failed("start a thread"))?;
-    let ended = runtime.block_on(attend(&host, settings, around, &mut ends, (end, ending)));
+    let ended = runtime.block_on(attend(&host, (settings, job), around, &mut ends, (end, ending)));
     // Checkpoints in RAM stay for the next agent.
     host.end();
     let served = trainers.join();
-    ended?;
+    if let Some((job, lease)) = job.zip(ended?) {
+        job.clear(&host, &lease);
+    }
     served
         .unwrap_or_else(|_| Err(Error::Bug("the thread that lets trainers in panicked".into())))?;
     tracing::info!("stopped; checkpoints in RAM stay for the next agent");
@@ -187,14 +199,15 @@ async fn arrive(
     Ok(Around { departure, met })
 }
 
-/// Runs all servers until a signal arrives or one of them fails.
+/// Runs all servers until a signal arrives or one of them fails. A job's own agent also ends with its job,
+/// and then returns the job's lease.
 async fn attend(
     host: &Arc<AgentServer>,
-    settings: &Settings,
+    (settings, job): (&Settings, Option<&Job>),
     Around { departure, met }: Around,
     ends: &mut Ends,
     (end, ending): (watch::Sender<bool>, watch::Receiver<bool>),
-) -> Result<(), Failure> {
+) -> Result<Option<Ownership>, Failure> {
     let mut servers = JoinSet::new();
     let control = settings.control.clone();
     let cluster = met.as_ref().map(|(cluster, _)| cluster.clone());
@@ -223,8 +236,18 @@ async fn attend(
             Ok(())
         });
     }
+    let mut lease = None;
+    let stop = async {
+        let Some((job, cluster)) = job.zip(cluster.as_deref()) else { return ends.come().await };
+        tokio::select! {
+            _ = ends.interrupted.recv() => {}
+            taken = job.until_over((host, cluster), settings.idle, &mut ends.terminated) => {
+                lease = Some(taken);
+            }
+        }
+    };
     tokio::select! {
-        () = ends.come() => {}
+        () = stop => {}
         () = notices.watch(&leaving) => {}
         served = servers.join_next() => {
             let ended = || Error::Bug("a server of the agent ended by itself".into());
@@ -250,7 +273,7 @@ async fn attend(
         cluster.leave();
         let _ = serving.await; // An error means that the task panicked; it has ended too.
     }
-    Ok(())
+    Ok(lease)
 }
 
 /// Joins the other agents by gossip and starts to answer them. Returns `None` if the agent does not gossip.

@@ -174,6 +174,18 @@ impl Settings {
         Self::of(&all)
     }
 
+    /// The settings of a job's own agent. The environment is the trainer's, so only its limits count.
+    pub(super) fn of_job(path: &Path) -> Result<Self, Failure> {
+        let mut all = file(path, "written by the job")?;
+        for (key, variable) in KEYS {
+            let counts = matches!(key, "idle" | "peer_rate" | "peer_connections");
+            if let Some(value) = std::env::var_os(variable).filter(|v| counts && !v.is_empty()) {
+                all.push((key, Given { text: utf8(key, variable, value)?, from: variable.into() }));
+            }
+        }
+        Self::of(&all)
+    }
+
     pub(crate) fn of(all: &[(&'static str, Given)]) -> Result<Self, Failure> {
         let last = |key: &str| all.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         let path = |key: &str, default: PathBuf| match last(key) {

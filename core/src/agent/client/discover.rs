@@ -14,11 +14,13 @@ use std::{
     time::Duration,
 };
 
-use tierkeep_proto::trainer::Opened;
+use tierkeep_proto::trainer::{Greeting, GreetingReply, Hello, Opened};
 
 use crate::{
+    agent::protocol::{PROTOCOLS, program, receive, send},
     catalog::last_start::LastStart,
-    config::{Config, default_ram_root, token_file},
+    cluster::convert::FRAME_BYTES_MAX,
+    config::{Config, default_ram_root, job::JOB_AGENTS, token_file},
     error::{Context, Error, Result},
     tier::disk::DiskTier,
     util::{
@@ -101,7 +103,7 @@ const UPGRADE: Duration = Duration::from_secs(3);
 /// The named socket is not an absolute path.
 pub fn find_agent(wish: Option<&OsStr>) -> Result<Agent> {
     let variable = std::env::var_os("TIERKEEP_AGENT").filter(|value| !value.is_empty());
-    if let Some(named) = wish.map(OsStr::to_owned).or(variable) {
+    if let Some(named) = wish.map(OsStr::to_owned).or(variable).filter(|named| named != "job") {
         if matches!(named.as_bytes(), b"off" | b"0" | b"none") {
             return Ok(Agent::Off);
         }
@@ -164,8 +166,28 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
     agent_of(config, wish)
 }
 
-fn has_used_peers(config: &Config) -> bool {
-    LastStart::on(&DiskTier::reader(&config.home())).is_ok_and(|at| at != LastStart::WithoutPeers)
+/// Whether the run's last attempt on this node had an installed agent that gossips.
+#[doc(hidden)]
+#[must_use]
+pub fn has_used_peers(config: &Config) -> bool {
+    let home = config.home();
+    LastStart::on(&DiskTier::reader(&home)).is_ok_and(|at| at != LastStart::WithoutPeers)
+        && !home.join(JOB_AGENTS).exists()
+}
+
+/// The name of the agent at `socket` and, with `all`, those of the live agents that it knows. Empty if it
+/// does not gossip. `None` if it does not answer, or is too old for the question.
+#[doc(hidden)]
+#[must_use]
+pub fn ask_for_peers(socket: &Path, token_file: Option<&Path>, all: bool) -> Option<Vec<String>> {
+    let stream = UnixStream::connect(socket).ok()?;
+    check_host_of(&stream, socket, token_file.is_some()).ok()?;
+    stream.set_read_timeout(Some(UPGRADE)).ok()?;
+    let (token, (oldest, newest)) = (super::token::read(token_file).ok()?, PROTOCOLS);
+    let hello = Some(Hello { oldest, newest, program: program(), token, process: String::new() });
+    send(&stream, &Greeting { id: 1, hello, all_nodes: Some(all), ..Default::default() }, &[])
+        .ok()?;
+    Some(receive::<GreetingReply>(&stream, FRAME_BYTES_MAX).ok()??.0.nodes?.lines)
 }
 
 /// Whether an agent listens at a default socket now.

@@ -41,6 +41,12 @@ impl AgentTier {
 
 #[deny(clippy::missing_trait_methods)]
 impl Tier for AgentTier {
+    fn set_shared(&self) {}
+
+    fn is_shared(&self) -> bool {
+        false
+    }
+
     fn kind(&self) -> TierKind {
         self.kind
     }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use tierkeep_proto::trainer::{
-    Greeting, GreetingReply, Reply, Request, Welcome, reply::Answer, request::Call,
+    Greeting, GreetingReply, Lines, Reply, Request, Welcome, reply::Answer, request::Call,
 };
 
 use super::{
@@ -154,7 +154,14 @@ impl Connection {
             )));
         }
         let welcome = Some(Welcome { protocol, program: program() });
-        let reply = GreetingReply { id: request.id, failure: None, welcome, checks_job: true };
+        let nodes = request.all_nodes.map(|all| {
+            let network = self.host.node.network.get();
+            let live = network.filter(|_| all).into_iter().flat_map(|network| network.nodes());
+            let me = network.map(|network| network.me());
+            Lines { lines: me.into_iter().chain(live.map(|node| node.name)).collect() }
+        });
+        let reply =
+            GreetingReply { id: request.id, failure: None, welcome, checks_job: true, nodes };
         Ok(send(&self.socket, &reply, &[]).is_ok())
     }
 

@@ -50,7 +50,7 @@ impl AgentServer {
             for (place, rank_entry) in self.node.rank_entries() {
                 let Some(hosted) = rank_entry.seen() else { continue };
                 if hosted.has_lost_trainer(&self.clock)
-                    || hosted.is_done(&self.clock, self.node.settings.idle)
+                    || hosted.is_done(&self.clock, self.node.idle())
                 {
                     let host = self.clone();
                     let care = move || host.retire_or_recover(&place, &rank_entry, &hosted);
@@ -82,7 +82,7 @@ impl AgentServer {
             return;
         }
         hosted.check_trainer(&self.clock);
-        if !hosted.is_done(&self.clock, self.node.settings.idle) {
+        if !hosted.is_done(&self.clock, self.node.idle()) {
             return;
         }
         let begun = hosted.has_begun();

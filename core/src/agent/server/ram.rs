@@ -233,10 +233,8 @@ impl RamManager {
 
     /// Finds the runs that earlier agents have left in RAM.
     pub(super) fn recover(service: &Arc<PeerService>) {
-        let roots = service.users.roots().into_iter();
-        for entry in roots.flat_map(|root| std::fs::read_dir(root).into_iter().flatten().flatten())
-        {
-            let (service, dir) = (service.clone(), entry.path());
+        for dir in service.run_dirs() {
+            let service = service.clone();
             spawn(move || {
                 if let Err(e) = service.ram.track_dir(&service, &dir) {
                     tracing::warn!("could not find the run of {}: {}", dir.display(), e.chain());
@@ -275,7 +273,7 @@ impl RamManager {
                 Some(_) if is_first => (Scope::Local, Duration::ZERO),
                 _ => (Scope::All, turn),
             };
-            let is_due = now >= run.due(service.settings.idle, turn, pause_min);
+            let is_due = now >= run.due(service.idle(), turn, pause_min);
             if !is_due || run.records.is_some() || Arc::strong_count(&run.threads[0]) > 1 {
                 continue;
             }

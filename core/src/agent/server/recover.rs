@@ -123,7 +123,7 @@ impl NodeState {
 impl AgentServer {
     /// Recovers the ranks of earlier agents, each on a thread of its own.
     pub(super) fn recover_ranks(self: &Arc<Self>) {
-        for file in self.node.users.roots().iter().flat_map(|root| kept_below(root, DIR)) {
+        for file in files_in(&self.node, DIR) {
             self.start_recovery(file);
         }
     }
@@ -214,11 +214,8 @@ fn read_words(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// All files in the directories named `dir` of the runs below a user's ram tier.
-pub(super) fn kept_below(root: &Path, dir: &str) -> Vec<PathBuf> {
-    let list = |at: &Path| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(at).into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
-    };
-    list(root).iter().flat_map(|run| list(&run.join(dir))).collect()
+/// All files in the directories named `dir` of the runs that this agent takes over.
+pub(super) fn files_in(node: &NodeState, dir: &str) -> Vec<PathBuf> {
+    let listings = node.run_dirs().into_iter().flat_map(|run| std::fs::read_dir(run.join(dir)));
+    listings.flatten().flatten().map(|entry| entry.path()).collect()
 }

@@ -40,7 +40,8 @@ pub fn learn_values(
     best: &KeepBest,
     metas: &mut Metas,
 ) -> Result<Values> {
-    metas.retain(|key, _| found.iter().any(|f| f.key == *key));
+    let keys: BTreeSet<_> = found.iter().map(|f| &f.key).collect();
+    metas.retain(|key, _| keys.contains(key));
     let notes = Notes::of(&[tier])?;
     let mut values = Values::new();
     for found in found.iter().filter(|f| f.sealed() && !f.deleted()) {

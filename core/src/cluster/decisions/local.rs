@@ -20,8 +20,8 @@ use std::{
 };
 
 use super::{
-    OWN,
     reports::{Reports, Topic, unless_broken},
+    topic,
 };
 use crate::{
     error::{Context, Error, Result},
@@ -30,6 +30,7 @@ use crate::{
     util::{
         clock::{Clock, Deadline},
         files::{make_dirs, remove},
+        mount::{entries, uncached},
         notify::{Notifier, locked},
     },
 };
@@ -356,7 +357,7 @@ impl LocalDecisions {
 
 /// Whether this is a report to the leader, which listeners do not receive.
 fn is_own(name: &str) -> bool {
-    OWN.iter().any(|own| name.starts_with(own))
+    topic::Topic::of(name).is_some_and(topic::Topic::is_report)
 }
 
 /// The topic and the rank, if this is the name of a report.
@@ -366,14 +367,8 @@ pub(crate) fn as_report(name: &str) -> Option<(&str, u32)> {
 }
 
 fn listed(dir: &Path) -> Result<Vec<String>> {
-    let entries = match fs::read_dir(dir) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other.at("list", dir)?,
-    };
-    let name = |entry: io::Result<fs::DirEntry>| {
-        Ok(entry.at("list", dir)?.file_name().to_string_lossy().into_owned())
-    };
-    entries.map(name).collect()
+    let entries = entries(dir, true).at("list", dir)?;
+    Ok(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
 }
 
 /// Creates the link of a decision. If there is one already, returns its text.
@@ -395,7 +390,7 @@ fn link(dir: &Path, name: &str, text: &str) -> Result<Option<String>> {
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read_link(path) {
+    match uncached(path, &|path| fs::read_link(path)) {
         Ok(text) => {
             let text = text.to_string_lossy();
             // A link without the mark was created by somebody else. Its text is returned as it is, and

@@ -3,18 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Decisions, WHOLE};
+use super::{
+    Decisions, WHOLE,
+    topic::{Expiry, Topic, step_of},
+};
 use crate::{
     error::Result,
     format::paths::{AttemptDir, CheckpointKey},
     ids::Step,
 };
-
-const STAYS: &str = "stays-";
-const NON_FINITE: &str = "nonfinite-";
-const KEEP: &str = "keep-";
-const BACKLOG: &str = "backlog-";
-const BACKLOG_END: &str = "backlog-end";
 
 impl Decisions {
     /// Records that no lane may skip `step`. `reason` is one word.
@@ -22,7 +19,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_mark(&self, step: u64, reason: &str) -> Result<()> {
-        self.record(&format!("{KEEP}{step:020}-{reason}"), WHOLE).map(drop)
+        self.record(&Topic::Mark.at(step).with(reason), WHOLE).map(drop)
     }
 
     /// The steps and reasons that [`record_mark`](Self::record_mark) has recorded.
@@ -30,11 +27,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn marks(&self) -> Result<Vec<(u64, String)>> {
-        let mark = |name: &String| {
-            let (step, reason) = name.strip_prefix(KEEP)?.split_once('-')?;
-            Some((step.parse().ok()?, reason.to_owned()))
-        };
-        Ok(self.names(KEEP)?.iter().filter_map(mark).collect())
+        let mark = |name: &String| step_of(name).map(|(step, reason)| (step, reason.to_owned()));
+        Ok(self.names(&Topic::Mark.name())?.iter().filter_map(mark).collect())
     }
 
     /// Deletes the marks of steps before `step`, which the last lane has passed.
@@ -42,7 +36,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn forget_marks_before(&self, step: u64) -> Result<()> {
-        self.forget(&[KEEP], step)
+        self.forget(&[Expiry::AllLanes], step)
     }
 
     /// For the leader: records what is left to do for `step` of an earlier start.
@@ -50,22 +44,17 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_backlog(&self, step: u64, text: &str) -> Result<()> {
-        self.record(&Self::backlog_name(step), text).map(drop)
-    }
-
-    /// The name of that decision.
-    fn backlog_name(step: u64) -> String {
-        format!("{BACKLOG}{step:020}")
+        self.record(&Topic::Backlog.at(step), text).map(drop)
     }
 
     /// For the leader: records that the backlog has no further steps.
     pub(crate) fn end_backlog(&self) -> Result<()> {
-        self.record(BACKLOG_END, WHOLE).map(drop)
+        self.record(&Topic::Backlog.name().with("end"), WHOLE).map(drop)
     }
 
     /// Whether [`end_backlog`](Self::end_backlog) was called.
     pub(crate) fn has_whole_backlog(&self) -> Result<bool> {
-        Ok(self.get(BACKLOG_END)?.is_some())
+        Ok(self.get(&Topic::Backlog.name().with("end"))?.is_some())
     }
 
     /// The steps and texts that [`record_backlog`](Self::record_backlog) has recorded.
@@ -73,8 +62,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn backlog(&self) -> Result<Vec<(u64, String)>> {
-        let read = |step| Ok(self.get(&Self::backlog_name(step))?.map(|text| (step, text)));
-        self.steps(BACKLOG)?.into_iter().filter_map(|step| read(step).transpose()).collect()
+        let read = |step| Ok(self.get(&Topic::Backlog.at(step))?.map(|text| (step, text)));
+        self.steps(Topic::Backlog)?.into_iter().filter_map(|step| read(step).transpose()).collect()
     }
 
     /// Records that a rank's weights at `step` have NaN or infinity. The rank calls this before it reports
@@ -83,7 +72,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_non_finite(&self, step: u64) -> Result<()> {
-        self.record(&format!("{NON_FINITE}{step:020}"), WHOLE).map(drop)
+        self.record(&Topic::NonFinite.at(step), WHOLE).map(drop)
     }
 
     /// Whether a rank has recorded NaN or infinity at `step`.
@@ -91,7 +80,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn is_non_finite(&self, step: u64) -> Result<bool> {
-        Ok(self.get(&format!("{NON_FINITE}{step:020}"))?.is_some())
+        Ok(self.get(&Topic::NonFinite.at(step))?.is_some())
     }
 
     /// For the leader: records which checkpoints up to `step` stay whatever their age. Returns them
@@ -106,8 +95,7 @@ impl Decisions {
     ) -> Result<BTreeSet<CheckpointKey>> {
         let words: Vec<String> =
             keys.iter().map(|key| format!("{}.{}", key.step.0, key.attempt)).collect();
-        let said =
-            self.record(&format!("{STAYS}{:020}", step.0), &format!("!{}", words.join(" ")))?;
+        let said = self.record(&Topic::Retained.at(step.0), &format!("!{}", words.join(" ")))?;
         Ok(said.iter().flat_map(|text| parse(text)).chain(keys.iter().cloned()).collect())
     }
 
@@ -116,8 +104,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn kept(&self) -> Result<Option<(Step, BTreeSet<CheckpointKey>)>> {
-        let Some(step) = self.steps(STAYS)?.into_iter().max() else { return Ok(None) };
-        let said = self.get(&format!("{STAYS}{step:020}"))?;
+        let Some(step) = self.steps(Topic::Retained)?.into_iter().max() else { return Ok(None) };
+        let said = self.get(&Topic::Retained.at(step))?;
         Ok(said.map(|text| (Step(step), parse(&text).collect())))
     }
 }

@@ -171,6 +171,12 @@ fn entries(names: impl IntoIterator<Item = String>, is_dir: bool) -> Vec<Entry> 
 
 #[deny(clippy::missing_trait_methods)]
 impl Tier for PeersTier {
+    fn set_shared(&self) {}
+
+    fn is_shared(&self) -> bool {
+        false
+    }
+
     fn kind(&self) -> TierKind {
         TierKind::Peer
     }

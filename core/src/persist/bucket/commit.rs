@@ -18,7 +18,7 @@ use crate::{
         notes,
         resume_point::lineage_of,
         retention::{self, merit},
-        survey::{look_for_seals, survey},
+        survey::look_for_seals,
     },
     error::{Error, Result},
     format::{
@@ -105,7 +105,8 @@ impl BucketLane {
     pub(super) fn retain(&self, ended: u64) -> Result<()> {
         let is_later = |key: &CheckpointKey| self.context.is_own(key) && key.step.0 > ended;
         let tier = &*self.tier;
-        let mut found = survey(&[tier])?;
+        let mut survey = std::mem::take(&mut locked(&self.state).survey);
+        let mut found = survey.take(tier, crate::ids::Step(ended))?;
         look_for_seals(tier, &mut found)?;
         let attempts = Attempts::load(&[tier])?;
         let newest = attempts.newest().map_or(0, |r| r.attempt.number);
@@ -147,6 +148,8 @@ impl BucketLane {
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
         let victims = retention::plan(&policy, &known);
+        victims.iter().for_each(|victim| survey.forget(victim.key.step));
+        locked(&self.state).survey = survey;
         if retention::collect(tier, &victims, newest, grace)? == retention::Collected::Superseded {
             return Ok(()); // Unfinished uploads may be those of the newer start.
         }

@@ -86,6 +86,7 @@ pub(super) struct BucketProgress {
     pub(super) saved: Saved,
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.
     pub(super) metas: Metas,
+    pub(super) survey: crate::catalog::survey::RepeatedSurvey,
     /// When a step was last chosen.
     pub(super) chosen_at: Option<Duration>,
     /// The newest step whose upload has ended, until the leader has deleted old checkpoints after it.

@@ -12,14 +12,33 @@ use std::time::Duration;
 
 use super::DiskLane;
 use crate::{
-    catalog::nodes::mark_on_disks, error::Result, format::paths::CheckpointKey,
-    util::notify::locked,
+    catalog::nodes::mark_on_disks,
+    error::Result,
+    format::paths::CheckpointKey,
+    util::{clock::Deadline, notify::locked},
 };
 
 /// How long a step that is on disk waits for its replicas.
 const REPLICAS_WITHIN: Duration = Duration::from_secs(30);
 
+/// How often a rank looks for the seal itself, in case that the leader has died.
+const LEADER_WITHIN: Duration = Duration::from_secs(30);
+
 impl DiskLane {
+    /// Whether this rank leaves the seal of `step` in a shared directory to the leader. Otherwise each rank
+    /// would read the manifests of all.
+    pub(super) fn waits_for_leader(&self, step: u64, deadline: &Deadline) -> Result<bool> {
+        let (decisions, clock) = (&self.context.decisions, &*self.context.clock);
+        if !decisions.relies_on_leader()? || decisions.was_sealed(step)? {
+            return Ok(false);
+        }
+        let (mut state, now) = (locked(&self.state), clock.monotonic());
+        let Some(transfer) = &mut state.now else { return Ok(false) };
+        transfer.written_at.get_or_insert(now);
+        let is_due = transfer.written_at.take_if(|since| now >= *since + LEADER_WITHIN).is_some();
+        Ok(!is_due && deadline.left(clock).is_some())
+    }
+
     /// Whether the leader delays the seal of `step`, because its replicas are on their way.
     pub(super) fn waits_for_replicas(&self, step: u64) -> bool {
         let context = &self.context;

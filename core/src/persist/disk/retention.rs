@@ -19,7 +19,7 @@ use crate::{
         notes,
         resume_point::lineage_of,
         retention::{self, merit},
-        survey::{CheckpointListing, survey},
+        survey::CheckpointListing,
     },
     error::{Error, Result},
     format::{manifest::head::Head, paths::CheckpointKey},
@@ -89,14 +89,16 @@ impl DiskLane {
 
     fn retain_here(&self) -> Result<()> {
         let disk = &*self.context.disk;
-        let mut found = survey(&[disk])?;
+        let mut survey = std::mem::take(&mut locked(&self.state).survey);
+        let open = Step(self.sealed().unwrap_or(0));
+        let mut found = survey.take(disk, open)?;
         let attempts = Attempts::load(&[disk, &*self.context.ram])?;
         let newest = attempts.newest().map_or(0, |r| r.attempt.number);
         if newest != self.context.record.attempt.number {
             return Ok(()); // A newer start has begun, and its leader deletes.
         }
         if self.mark_missed_seals(&found)? {
-            found = survey(&[disk])?;
+            found = survey.take(disk, open)?;
         }
         let lineage = lineage_of(&[disk], &found, &attempts)?;
         let uploaded = self.bucket.iter().flat_map(|bucket| bucket.needed());
@@ -139,6 +141,8 @@ impl DiskLane {
         let is_newer =
             |f: &CheckpointListing| f.sealed() && f.key.step > upto && lineage.contains(&f.key);
         locked(&self.state).decided_upto = found.iter().any(is_newer).then_some(upto);
+        victims.iter().for_each(|victim| survey.forget(victim.key.step));
+        locked(&self.state).survey = survey;
         retention::collect(disk, &victims, newest, retention::Grace::default())?;
         notes::forget(disk, &found)
     }

@@ -85,7 +85,7 @@ impl RamShards {
         if let Some(said) = decisions.was_in_ram(key.step.0)? {
             return Ok(Some(said));
         }
-        if !missing.is_empty() {
+        if !missing.is_empty() || decisions.relies_on_leader()? {
             return Ok(None);
         }
         let mut seen = StepOutcome::Whole;

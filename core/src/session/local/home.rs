@@ -7,11 +7,11 @@
 //! - A wrong path or a missing permission is always an error. So is a new run of one rank that would have
 //!   only this node's RAM, because its path is most likely wrong.
 
-use std::{fs, sync::Arc};
+use std::{fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use crate::{
-    config::{Config, node_disk::bytes_to_leave},
-    error::{Context, Result},
+    config::{Config, job::agent_lock, node_disk::bytes_to_leave},
+    error::{Context, Error, Result},
     ids::Rank,
     tier::{
         Tier,
@@ -22,7 +22,10 @@ use crate::{
     },
     util::{
         clock::SharedClock,
-        lock::{Ownership, live_lock, rank_lock},
+        files::{remove, staging_path},
+        free_name::{is_by_program, mount_of},
+        lock::{Ownership, is_held, live_lock, rank_lock},
+        mount::is_local,
     },
 };
 
@@ -51,6 +54,9 @@ impl Home {
                 _ => {}
             }
         }
+        if !config.is_lone() {
+            check_links(&root)?;
+        }
         Ok(Self { disk: home.disk.leaving(bytes_to_leave(&root)?).within(quotas), ..home })
     }
 
@@ -62,11 +68,30 @@ impl Home {
         }
     }
 
-    /// Takes the rank's lock.
-    pub(super) fn lock(&self, config: &Config, clock: &SharedClock) -> Result<Ownership> {
+    /// Whether the agent of the rank's former node has its lock in a shared directory. That agent keeps it
+    /// until it hears of the next attempt.
+    fn is_locked_elsewhere(&self, config: &Config) -> Result<bool> {
+        let (rank, ram_dir) = (Rank(config.rank), config.ram_dir());
+        let may_be_shared = !is_local(self.disk.root()) || is_held(&agent_lock(&ram_dir))?;
+        Ok(may_be_shared
+            && is_held(&rank_lock(self.disk.root(), rank))?
+            && !is_held(&live_lock(&ram_dir, rank))?)
+    }
+
+    /// Takes the rank's lock. `node` is the name of its agent, if that gossips.
+    pub(super) fn lock(
+        &self,
+        config: &Config,
+        node: Option<String>,
+        clock: &SharedClock,
+    ) -> Result<Ownership> {
         let (rank, wait) = (Rank(config.rank), config.lock_wait);
         let what = format!("{rank} of {}", config.destination.display());
-        let on_disk = Ownership::take_over(&rank_lock(&config.home(), rank), &what, wait, &**clock);
+        let mut path = rank_lock(&config.home(), rank);
+        if let Some(node) = node.filter(|_| self.is_locked_elsewhere(config).unwrap_or(false)) {
+            path.as_mut_os_string().push(format!(".{node}"));
+        }
+        let on_disk = Ownership::take_over(&path, &what, wait, &**clock);
         let in_ram =
             || Ownership::beside_slots(&live_lock(&config.ram_dir(), rank), &what, wait, &**clock);
         self.tolerate(on_disk)?.map_or_else(in_ram, Ok)
@@ -84,5 +109,26 @@ impl Home {
             true => Arc::new(FallbackTier::new(disk, &config.ram_dir())),
             false => Arc::new(disk),
         }
+    }
+}
+
+/// Refuses a directory in which several ranks could not record their decisions.
+fn check_links(root: &Path) -> Result<()> {
+    let probe = staging_path(root, "probe");
+    match symlink("probe", &probe) {
+        Ok(()) => remove(&probe),
+        // rclone returns an I/O error.
+        Err(e)
+            if matches!(e.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EPERM | libc::ENOSYS))
+                || (e.raw_os_error() == Some(libc::EIO) && is_by_program(root)) =>
+        {
+            Err(Error::invalid(format!(
+                "a job with several ranks needs symbolic links in {path}, and {} has none ({e}): mount SMB \
+                 with `mfsymlinks`, or give the run as file://{path}, which needs no links there",
+                mount_of(root),
+                path = root.display(),
+            )))
+        }
+        Err(_) => Ok(()), // A broken disk is reported by the first step that needs it.
     }
 }

@@ -103,6 +103,7 @@ impl LocalSession {
             config: storage.config.clone(),
             record: record.clone(),
             ram: storage.ram.clone(),
+            ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
             decisions,
             observer: storage.observer.clone(),

@@ -64,7 +64,7 @@ fn decisions_of(storage: &RankStorage, record: &AttemptRecord) -> Decisions {
     Decisions::new(&storage.config.home(), &record.attempt, false)
 }
 
-fn messages(storage: &RankStorage) -> LocalDecisions {
+pub(super) fn messages(storage: &RankStorage) -> LocalDecisions {
     LocalDecisions::new(storage.config.home().join("_decisions/rescue"))
 }
 

@@ -224,7 +224,7 @@ impl PeerService {
 
     /// Finds out for whom earlier agents held replicas. Reads each file on a thread of its own.
     pub(in crate::agent::server) fn recover_replicas(self: &Arc<Self>) {
-        for file in self.users.roots().iter().flat_map(|root| recover::kept_below(root, NOTES)) {
+        for file in recover::files_in(self, NOTES) {
             let host = self.clone();
             let know = move || {
                 if let Err(e) = host.recover_store(&file) {

@@ -1,0 +1,168 @@
+//! An agent that a job has started for itself. It serves one run, in the RAM tier that the user's other jobs
+//! and the `tierkeep` command use too.
+//!
+//! # Invariants
+//!
+//! - It touches no other run, and no other agent recovers its run while it is alive.
+//! - At its end it frees memory only as an idle agent would, so the last copy of a step stays.
+
+use std::{
+    fs,
+    os::unix::net::UnixListener,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use super::{AgentServer, NodeState, Settings};
+use crate::{
+    catalog::{
+        nodes::ROSTER,
+        survey::{InBucket, in_bucket, survey},
+    },
+    cluster::parity,
+    config::{self, Config, bucket::Bucket, job::agent_lock},
+    error::{Context, Error, Result},
+    tier::{Tier, disk::DiskTier, memory::MemoryTier},
+    util::{
+        clock::{SharedClock, SystemClock},
+        lock::is_held,
+        notify::locked,
+    },
+};
+
+/// The run of a job's own agent.
+#[derive(Debug)]
+pub(super) struct JobRun {
+    pub(super) ram_dir: PathBuf,
+    home: PathBuf,
+    /// The bucket of the last trainer.
+    bucket: Mutex<Option<Bucket>>,
+    is_over: AtomicBool,
+}
+
+/// What keeps a job's own agent from ending.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct JobWork {
+    pub has_trainer: bool,
+    /// A step is on its way to disk or to the bucket.
+    pub is_copying: bool,
+    /// RAM has shards or parity.
+    pub holds_steps: bool,
+}
+
+impl JobRun {
+    /// Refuses a trainer of another run.
+    pub(super) fn admit(&self, config: &Config) -> Result<()> {
+        if config.ram_dir() != self.ram_dir {
+            return Err(Error::invalid(format!(
+                "another job has started this agent for itself, so it does not serve {}: leave out \
+                 agent= and TIERKEEP_AGENT",
+                config.destination.display()
+            )));
+        }
+        locked(&self.bucket).clone_from(&config.bucket);
+        Ok(())
+    }
+
+    fn holds_steps(&self) -> Result<bool> {
+        let ram = MemoryTier::reader(&self.ram_dir);
+        let has_shards = survey(&[&ram])?.iter().any(|at| !at.listings[0].manifests.is_empty());
+        Ok(has_shards || !parity::held(&ram)?.is_empty())
+    }
+
+    /// Whether the bucket has the last checkpoint that was sealed on `disk`.
+    fn is_in_bucket(&self, disk: &DiskTier) -> Result<bool> {
+        let Some(bucket) = locked(&self.bucket).clone() else { return Ok(false) };
+        let sealed = survey(&[disk])?.into_iter().filter(|at| at.sealed()).map(|at| at.key);
+        let Some(last) = sealed.max_by_key(|key| (key.attempt.number, key.step)) else {
+            return Ok(false);
+        };
+        let clock: SharedClock = Arc::new(SystemClock);
+        Ok(in_bucket(&*bucket.open(&clock)?, &last, &[])? == InBucket::Sealed)
+    }
+}
+
+impl NodeState {
+    /// The RAM directories of the runs that this agent takes over at its start.
+    pub(super) fn run_dirs(&self) -> Vec<PathBuf> {
+        if let Some(job) = &self.job {
+            return vec![job.ram_dir.clone()];
+        }
+        let entries = self.users.roots().into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let has_agent = |dir: &PathBuf| is_held(&agent_lock(dir)).unwrap_or(false);
+        entries.map(|entry| entry.path()).filter(|dir| !has_agent(dir)).collect()
+    }
+
+    /// How long a run without trainers keeps its memory.
+    pub(super) fn idle(&self) -> Duration {
+        match &self.job {
+            Some(job) if job.is_over.load(Ordering::Acquire) => Duration::ZERO,
+            _ => self.settings.idle,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl AgentServer {
+    /// The same as [`open`](Self::open), for the run at `destination` only.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_for_job(
+        settings: Settings,
+        destination: &Path,
+    ) -> Result<(Arc<Self>, UnixListener)> {
+        let job = JobRun {
+            ram_dir: config::ram_dir(&settings.ram_root, destination),
+            home: config::home(&settings.ram_root, destination),
+            bucket: Mutex::default(),
+            is_over: AtomicBool::new(false),
+        };
+        Self::open_with(settings, Some(job))
+    }
+
+    /// While `is_over`, the agent writes the newest step to disk and frees the run's memory.
+    #[must_use]
+    pub fn job_work(&self, is_over: bool) -> JobWork {
+        let Some(job) = &self.node.job else { return JobWork::default() };
+        if job.is_over.swap(is_over, Ordering::AcqRel) != is_over {
+            self.node.changed.notify();
+        }
+        let ranks = self.node.hosted_ranks();
+        JobWork {
+            has_trainer: ranks.iter().any(|rank| rank.trainer().is_some()),
+            is_copying: ranks.iter().any(|rank| rank.is_busy() || rank.is_sending()),
+            holds_steps: !is_over || job.holds_steps().unwrap_or(true),
+        }
+    }
+
+    /// After [`end`](Self::end): deletes the run's RAM directory. False if that has steps, and so stays.
+    /// `is_shared`: all nodes have the same directory on disk.
+    ///
+    /// # Errors
+    /// RAM, disk or bucket did not answer.
+    pub fn clear_job(&self, is_shared: bool) -> Result<bool> {
+        let Some(job) = &self.node.job else { return Ok(false) };
+        if job.holds_steps()? {
+            return Ok(false);
+        }
+        match fs::remove_dir_all(&job.ram_dir).at("delete", &job.ram_dir) {
+            Err(e) if !e.is_not_found() => return Err(e),
+            _ => {}
+        }
+        // The next job may get other nodes, and need not wait for these.
+        let disk = DiskTier::reader(&job.home);
+        if is_shared || job.is_in_bucket(&disk)? {
+            for entry in disk.list(ROSTER)? {
+                disk.delete(&format!("{ROSTER}/{}", entry.name))?;
+            }
+        }
+        Ok(true)
+    }
+}

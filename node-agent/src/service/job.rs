@@ -1,0 +1,196 @@
+//! `tierkeep agent job DIR`: the life of an agent that a job has started for itself.
+//!
+//! The job (`python/tierkeep/_nodes/job_agent.py`) and the agent share these files in `DIR`:
+//!
+//! | file | meaning |
+//! |---|---|
+//! | `agent.toml` | the settings |
+//! | `job.json` | the run, and the nodes of the job's last start |
+//! | `lease` | locked by a trainer that uses the agent or is about to |
+//! | `closed` | that trainer has closed cleanly, so no restart is expected |
+//! | `ending` | no node expects a restart any more |
+//!
+//! # Invariants
+//!
+//! - The agent takes the lease before it ends. So a trainer that has the lease can rely on a live agent.
+//! - The agents of a job end together, because each frees its memory only on the evidence of the others.
+//! - Schedulers signal all processes of a job. SIGTERM only means that no restart will come, and the
+//!   trainers can still save. SIGINT stops the agent at once, and leaves its memory to the next one.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tierkeep::{
+    Error,
+    agent::server::{AgentServer, JobWork},
+    util::{
+        clock::{Clock, SystemClock},
+        lock::{Ownership, is_held},
+    },
+};
+use tokio::{signal::unix::Signal, time::timeout};
+
+use super::settings::Settings;
+use crate::{cluster::Cluster, exit::Failure};
+
+const ROUND: Duration = Duration::from_millis(100);
+
+/// The label by which the other agents know this one's [`Phase`].
+const PHASE: &str = "job";
+
+/// Steps that are neither copied nor freed for this long are last copies, and stay in RAM.
+const FREED_WITHIN: Duration = Duration::from_secs(15);
+
+/// A node has left the job if others have trained without it for this long.
+const LEFT_AFTER: Duration = Duration::from_secs(30);
+
+/// A label reaches the other agents within this time.
+const GOSSIP: Duration = Duration::from_millis(500);
+
+/// The content of `job.json`.
+#[derive(Debug, serde::Deserialize)]
+pub(super) struct Job {
+    #[serde(skip)]
+    dir: PathBuf,
+    pub(super) destination: PathBuf,
+    pub(super) nodes: Vec<String>,
+    is_shared: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Training,
+    /// This node has no trainers, but other nodes do, or the job may be restarted.
+    Waiting,
+    /// The job is over.
+    Finishing,
+    Done,
+}
+
+impl Phase {
+    fn label(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+/// Runs the agent.
+pub(crate) fn run(dir: &Path) -> Result<i32, Failure> {
+    let settings = Settings::of_job(&dir.join("agent.toml"))?;
+    super::log();
+    super::serve(&settings, Some(&Job::read(dir)?))
+}
+
+/// A new certificate and its key, in PEM. All agents of a job use it, and trust no other.
+///
+/// # Errors
+/// The system has no random numbers.
+pub fn certificate() -> tierkeep::Result<(String, String)> {
+    let made = rcgen::generate_simple_self_signed(["tierkeep".to_owned()]);
+    let made = made.map_err(|e| Error::Bug(format!("could not make a certificate: {e}")))?;
+    Ok((made.cert.pem(), made.signing_key.serialize_pem()))
+}
+
+impl Job {
+    fn read(dir: &Path) -> tierkeep::Result<Self> {
+        let path = dir.join("job.json");
+        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let what = format!("read {}", path.display());
+        Ok(Self { dir: dir.into(), ..read.map_err(|source| Error::Io { what, source })? })
+    }
+
+    /// Returns the lease when the job is over. `idle` is how long the agent waits for a restart.
+    pub(super) async fn until_over(
+        &self,
+        (host, cluster): (&Arc<AgentServer>, &Cluster),
+        idle: Duration,
+        terminated: &mut Signal,
+    ) -> Ownership {
+        let (lease, start) = (self.dir.join("lease"), SystemClock.monotonic());
+        // When this node last trained, last was part of the job, last had work, and last was not done.
+        let (mut trained, mut belonged, mut worked, mut undone) = (start, start, start, start);
+        let (mut phase, mut announced) = (Phase::Training, None);
+        let (mut is_terminated, mut is_over) = (false, false);
+        loop {
+            is_terminated |= timeout(ROUND, terminated.recv()).await.is_ok();
+            let (now, members) = (SystemClock.monotonic(), cluster.members());
+            let others = || members.iter().filter(|member| member.name != cluster.own());
+            let count = |phase: Phase| {
+                others().filter(|member| member.labels.get(PHASE) == Some(&phase.label())).count()
+            };
+            let JobWork { has_trainer, is_copying, holds_steps, .. } = host.job_work(is_over);
+            let is_training = has_trainer || is_held(&lease).unwrap_or(false);
+            let is_closed = self.dir.join("closed").exists();
+            if is_training {
+                trained = now;
+                is_terminated &= phase == Phase::Training;
+            }
+            if is_training || count(Phase::Training) == 0 {
+                belonged = now;
+            }
+            let has_waited = now.saturating_sub(trained) >= idle;
+            let has_left = now.saturating_sub(belonged) >= LEFT_AFTER;
+            // A node that has left the job waits for no restart after the others have finished.
+            let has_finished = count(Phase::Finishing) + count(Phase::Done) > 0;
+            let is_final = has_waited || is_closed || is_terminated || has_finished;
+            let is_alone = has_left && has_waited;
+            is_over = !is_training && is_final && (count(Phase::Training) == 0 || is_alone);
+            // A copy never ends if it needs the shard of a lost node.
+            let has_all = |job: Self| job.nodes.iter().all(|node| cluster.member(node).is_some());
+            let is_copying = is_over && is_copying && Self::read(&self.dir).is_ok_and(has_all);
+            if !is_over || is_copying {
+                worked = now;
+            }
+            let is_stuck = now.saturating_sub(worked) >= FREED_WITHIN;
+            phase = match is_over && !is_copying && (!holds_steps || is_stuck) {
+                true => Phase::Done,
+                false if is_training => Phase::Training,
+                false if is_over => Phase::Finishing,
+                false => Phase::Waiting,
+            };
+            if announced.replace((phase, has_left)) != Some((phase, has_left)) {
+                // The launcher may kill this agent at any moment now, and give the next start other nodes.
+                host.leave((!is_training && !is_closed).then_some("the job's trainers have ended"));
+                let labels = BTreeMap::from([(PHASE.to_owned(), phase.label())]);
+                cluster.say(has_left.then_some("the job has left it"), Some(&labels)).await;
+                if is_over {
+                    let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
+                }
+            }
+            if phase != Phase::Done {
+                undone = now;
+            } else if now.saturating_sub(undone) >= GOSSIP
+                && (is_alone || count(Phase::Done) == others().count())
+                && let Ok(lease) = Ownership::take(&lease, "it", Duration::ZERO, &SystemClock)
+            {
+                return lease;
+            }
+        }
+    }
+
+    /// Deletes the agent's files after its end. The log stays if steps stay in RAM.
+    pub(super) fn clear(&self, host: &AgentServer, _lease: &Ownership) {
+        let is_shared = Self::read(&self.dir).is_ok_and(|job| job.is_shared);
+        let cleared = host.clear_job(is_shared);
+        match &cleared {
+            Ok(true) => {}
+            Ok(false) => {
+                tracing::warn!("steps that no other tier has stay in RAM for the next start")
+            }
+            Err(e) => tracing::warn!("could not clean up after the job: {}", e.chain()),
+        }
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            let (name, path) = (entry.file_name(), entry.path());
+            if name != "lease" && (name != "agent.log" || matches!(cleared, Ok(true))) {
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            }
+        }
+        // From here on, a new job may be using the directory.
+        let _ = fs::remove_file(self.dir.join("lease"));
+        let _ = fs::remove_dir(&self.dir);
+    }
+}
