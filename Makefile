@@ -333,7 +333,7 @@ system-python: system-tools develop
 	$(call python-tests,system,--numprocesses 2 --dist loadfile)
 
 lab-tools:
-	@scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl
+	@scripts/apt-install.sh "a lab of several nodes" iproute2 iperf3 util-linux openssl bindfs
 
 faketime:
 	@scripts/apt-install.sh "moving the clocks of agents" libfaketime

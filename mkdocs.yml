@@ -72,6 +72,7 @@ nav:
           - Migrating: docs/migrating.md
           - Buckets: docs/buckets.md
       - Clusters:
+          - Several nodes: docs/several-nodes.md
           - The agent: node-agent/AGENT.md
           - Slurm: docs/slurm.md
           - Helm chart: charts/tierkeep/README.md

@@ -18,6 +18,7 @@ mod found;
 mod reader;
 mod gathered;
 mod places;
+mod nodes;
 mod command;
 
 use pyo3::prelude::*;
@@ -31,6 +32,7 @@ mod _tierkeep {
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},
+        nodes::{agent_peers, is_local_folder, job_certificate, node_facts},
         places::{similar_runs, size_in_bytes},
         reader::Reader,
         save::{Progress, Save},

@@ -1,4 +1,4 @@
-"""A Slurm cluster of one node, on this machine: Slurm's own daemons, on ports of their own.
+"""A Slurm cluster on the nodes of a lab: a slurmd on each, and the controller on the first.
 
 Partition `low` is preempted by `high`, as on clusters that share their GPUs: jobs get the signal
 that they ask for, and a minute to end.
@@ -8,26 +8,24 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-import ports
 import pytest
 from agents import COMMAND
+from lab import Lab, Node
 
 DAEMONS = ("munged", "slurmctld", "slurmd")
 
 SETTINGS = """\
 ClusterName=tierkeep
-SlurmctldHost={host}(127.0.0.1)
-SlurmctldPort={ports[0]}
+SlurmctldHost=n0
 SlurmUser=root
 StateSaveLocation={place}/state
-SlurmdSpoolDir={place}/spool
-SlurmdPidFile={place}/slurmd.pid
+SlurmdSpoolDir={place}/spool/%n
+SlurmdPidFile={place}/slurmd-%n.pid
 SlurmctldPidFile={place}/slurmctld.pid
 AuthInfo=socket={place}/munge/socket
 ProctrackType=proctrack/linuxproc
@@ -42,7 +40,7 @@ PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 KillWait=2
 {preempt}
-NodeName=node NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=16
+NodeName={nodes} CPUs=16
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1 GraceTime=60
 PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF
 """
@@ -57,8 +55,9 @@ def why_not() -> str | None:
 
 
 class Slurm:
-    def __init__(self, place: Path) -> None:
-        self.place = place
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
+        self.place = place = lab.root / "slurm"
         for name in ("munge", "state", "spool"):
             (place / name).mkdir(parents=True)
         (place / "munge" / "key").write_bytes(os.urandom(64))
@@ -68,36 +67,37 @@ class Slurm:
         preempt = "PreemptParameters=send_user_signal"
         if year < 23:
             preempt = "SlurmctldParameters=preempt_send_user_signal"
-        host = socket.gethostname().split(".")[0]
-        two = [ports.reserve(), ports.reserve()]
-        text = SETTINGS.format(host=host, ports=two, place=place, preempt=preempt)
+        nodes = ",".join(node.name for node in lab.nodes)
+        text = SETTINGS.format(nodes=nodes, place=place, preempt=preempt)
         (place / "slurm.conf").write_text(text)
+        # The nodes have no control groups, and only this plugin does not look for them.
+        (place / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         munge = place / "munge"
         files = {name: munge / name for name in ("key", "socket", "pid", "log", "seed")}
         words = [f"--{name}-file={path}" for name, path in files.items() if name != "socket"]
-        self._daemons: list[subprocess.Popen[bytes]] = []
-        try:
-            self._start("munged", "--foreground", "--force", f"--socket={files['socket']}", *words)
-            self.until(files["socket"].exists, "munged listens")
-            self._start("slurmctld", "-D")
-            self._start("slurmd", "-D", "-N", "node")
-            self.until(lambda: "idle" in self.ask("sinfo", "--noheader"), "the node is idle")
-        except BaseException:
-            self._end_daemons()
-            raise
+        first = lab.nodes[0]
+        self._start(
+            first, "munged", "--foreground", "--force", f"--socket={files['socket']}", *words
+        )
+        self.until(files["socket"].exists, "munged listens")
+        self._start(first, "slurmctld", "-D")
+        for node in lab.nodes:
+            self._start(node, "slurmd", "-D")
+        self.until(lambda: self.ask("sinfo", "--noheader", "--format=%t") == "idle", "idle nodes")
 
     def _env(self) -> dict[str, str]:
         """Jobs get it too, from `sbatch`."""
         path = f"{Path(COMMAND).parent}:{os.environ['PATH']}"
-        return os.environ | {"PATH": path, "SLURM_CONF": str(self.place / "slurm.conf")}
+        home = {"TIERKEEP_STATE_DIR": str(self.place / "home")}
+        return os.environ | home | {"PATH": path, "SLURM_CONF": str(self.place / "slurm.conf")}
 
-    def _start(self, *words: str) -> None:
-        with (self.place / f"{words[0]}.out").open("w") as out:
-            daemon = subprocess.Popen(words, env=self._env(), stdout=out, stderr=out)
-        self._daemons.append(daemon)
+    def _start(self, node: Node, *words: str) -> None:
+        with (self.place / f"{words[0]}-{node.name}.out").open("w") as out:
+            node.start(*words, env=self._env(), stdout=out, stderr=out)
 
     def ask(self, *words: str) -> str:
-        done = subprocess.run(words, env=self._env(), capture_output=True, text=True, timeout=60)
+        command = self.lab.nodes[0].command(*words)
+        done = subprocess.run(command, env=self._env(), capture_output=True, text=True, timeout=60)
         return done.stdout.strip()
 
     def until(self, so: Callable[[], bool], what: str, within: float = 120) -> None:
@@ -114,19 +114,6 @@ class Slurm:
         number = self.ask(*words, str(script))
         assert number.isdigit(), number
         return Job(self, number)
-
-    def end(self) -> None:
-        """Ends all jobs, then the daemons."""
-        try:
-            self.ask("scancel", "--user=root")
-            self.until(lambda: self.ask("squeue", "--noheader") == "", "all jobs have ended")
-        finally:
-            self._end_daemons()
-
-    def _end_daemons(self) -> None:
-        for daemon in reversed(self._daemons):
-            daemon.terminate()
-            daemon.wait(30)
 
 
 class Job:

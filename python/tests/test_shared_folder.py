@@ -1,21 +1,19 @@
-"""The README's training under torchrun, on two nodes that share only a folder and have no agents.
-
-Each node has its own network, /dev/shm and host name, so this needs root.
+"""The README's training under torchrun, on nodes that have nothing but the package: two that share
+a folder, and four with their own disks. The second also with JAX.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from lab import Lab, LabUnavailableError, Node, check
+from lab import Node
+from nodes_job import assert_nothing_is_left, cluster
 
 README = Path(__file__).parents[2] / "README.md"
 
@@ -33,6 +31,7 @@ CHANGES = {
 #: Keeps a job from finishing before the test has killed it.
 PAUSE = """\
         if step == int(os.environ["PAUSE_AT"]):
+            ckpt.save(step, state).wait(os.environ["PAUSE_LEVEL"])
             print("paused")
             signal.pause()
 """
@@ -48,61 +47,67 @@ def training_script() -> str:
     return f"import os, signal\n{script}{PAUSE}torch.distributed.destroy_process_group()\n"
 
 
-@pytest.fixture
-def nodes() -> Iterator[list[Node]]:
-    try:
-        check()
-    except LabUnavailableError as e:
-        if os.environ.get("TIERKEEP_LAB") == "require":
-            raise
-        pytest.skip(f"NOT TESTED: nodes that share a folder: {e}")
-    with Lab(2) as lab:
-        hosts = "".join(f"{node.address} {node.name}\n" for node in lab.nodes)
-        (lab.root / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
-        for node in lab.nodes:
-            node.run("mount", "--bind", str(lab.root / "hosts"), "/etc/hosts")
-            node.run("mount", "-t", "tmpfs", "shm", "/dev/shm")
-        try:
-            yield lab.nodes
-        finally:
-            kill(lab.nodes)
+JAX = """
+import os, signal, sys
+import jax, numpy as np, tierkeep
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+jax.config.update("jax_cpu_collectives_implementation", "gloo")
+jax.distributed.initialize("n0:29500", int(sys.argv[1]), int(sys.argv[2]))
+sharding = NamedSharding(Mesh(np.array(jax.devices()), "x"), PartitionSpec("x"))
+state = {"w": jax.make_array_from_callback((64,), sharding, lambda at: np.arange(64.0)[at])}
+
+@jax.jit
+def update(w, step):
+    loss, gradient = jax.value_and_grad(lambda w: ((w - jax.numpy.sin(step)) ** 2).mean())(w)
+    return loss, w - 0.1 * gradient
+
+with tierkeep.Checkpointer("ckpt/gpt", every=10) as ckpt:
+    found = ckpt.restore(state)
+    start, state = (found.step, found.state) if found else (0, state)
+    print(f"starting after step {start}")
+    for step in range(start + 1, 601):
+        loss, state["w"] = jax.block_until_ready(update(state["w"], step))
+        ckpt.step(step, state)
+        if step % 200 == 0:
+            print(f"step {step}: loss {float(loss):.9f}")
+"""
 
 
-def kill(nodes: list[Node]) -> None:
-    """Kills torchrun and its workers, which have sessions of their own."""
-    for node in nodes:
-        for process in (process for process in node.processes if process.poll() is None):
-            for children in Path(f"/proc/{process.pid}/task").glob("*/children"):
-                with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-                    for pid in children.read_text().split():
-                        os.kill(int(pid), signal.SIGKILL)
-        node.kill()
-
-
-def train(nodes: list[Node], folder: Path, pause_at: int = 0) -> list[list[str]]:
+def train(
+    nodes: list[Node], folder: Path, pause_at: int = 0, framework: str = "torch", **variables: str
+) -> list[list[str]]:
     """Runs the job with one rank on each node, and returns the lines that each rank printed.
-    With `pause_at`, kills it after that step.
+    With `pause_at`, kills all processes of the nodes after that step.
     """
-    folder.mkdir(exist_ok=True)
-    (folder / "train.py").write_text(training_script())
+    script = nodes[0].lab.root / "train.py"
+    script.write_text(training_script() if framework == "torch" else JAX + PAUSE)
     env = {name: value for name, value in os.environ.items() if not name.startswith("TIERKEEP_")}
-    env |= {"TIERKEEP_AGENT": "off", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
-    env |= {"PAUSE_AT": str(pause_at)}
+    env |= {
+        "HOME": str(script.parent),
+        "PAUSE_AT": str(pause_at),
+        "PAUSE_LEVEL": "ram",
+        **variables,
+    }
     jobs = []
     for rank, node in enumerate(nodes):
-        enter = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && cd "$1" && shift && exec "$@"')
-        torchrun = (sys.executable, "-m", "torch.distributed.run", "--nnodes=2")
-        place = (f"--node-rank={rank}", f"--master-addr={nodes[0].address}")
-        command = (*enter, node.name, str(folder), *torchrun, *place, "train.py")
+        enter = ("sh", "-c", 'mkdir -p "$0" && cd "$0" && exec "$@"', str(folder), sys.executable)
+        torchrun = ("-m", "torch.distributed.run", f"--nnodes={len(nodes)}", f"--node-rank={rank}")
+        launch = (*torchrun, "--master-addr=n0") if framework == "torch" else ("-u",)
+        command = (*enter, *launch, str(script), str(len(nodes)), str(rank))
         jobs.append(node.start(*command, env=env, stdout=subprocess.PIPE, text=True))
     lines: list[list[str]] = []
     for job in jobs:
         assert job.stdout
         lines.append([])
         while (line := job.stdout.readline().rstrip()) not in ("", "paused"):
-            lines[-1].append(line)
+            lines[-1] += [line] * ("step" in line)
         assert line == "paused" if pause_at else job.wait() == 0, lines
-    kill(nodes)
+    if pause_at:
+        for pid in [pid for node in nodes for pid in node.pids()]:
+            os.kill(pid, signal.SIGSTOP)  # Or an agent would notice the others' end.
+        for node in nodes:
+            node.kill_all()
     for job in jobs:
         assert job.stdout
         job.stdout.close()
@@ -116,6 +121,12 @@ def resumed_step(lines: list[list[str]]) -> int:
     return int(first.removeprefix("starting after step "))
 
 
+@pytest.fixture
+def nodes():
+    with cluster(2) as lab:
+        yield lab.nodes
+
+
 def test_a_job_on_two_nodes_is_killed_and_ends_with_the_same_loss(
     nodes: list[Node], tmp_path: Path
 ) -> None:
@@ -127,9 +138,29 @@ def test_a_job_on_two_nodes_is_killed_and_ends_with_the_same_loss(
     assert resumed_step(train(nodes, tmp_path / "killed", pause_at=250)) == 0
     for node in nodes:
         assert ".safetensors" in node.run("find", "/dev/shm")
-        node.run("sh", "-c", "umount --lazy /dev/shm && mount -t tmpfs shm /dev/shm")
+        node.reboot()
 
     print("RAM wiped, resumed:")
     resumed = train(nodes, tmp_path / "killed")
     assert 0 < resumed_step(resumed) <= 250
     assert [lines[-1] for lines in resumed] == [lines[-1] for lines in expected]
+
+
+@pytest.mark.parametrize("framework", [pytest.param("torch", marks=pytest.mark.long), "jax"])
+def test_a_job_on_four_nodes_loses_one_and_resumes_from_ram_with_the_same_loss(framework):
+    with cluster(5) as lab:
+        (*nodes, spare), disk = lab.nodes, lab.here / "disk"
+        only_ram = {"framework": framework, "TIERKEEP_DISK_EVERY": "600", "PAUSE_LEVEL": "peer"}
+        print("uninterrupted:")
+        expected = train(nodes, disk / "uninterrupted", **only_ram)
+        assert expected[0][-1].startswith("step 600: loss ")
+
+        print("n2 is lost with its disk after step 250:")
+        train(nodes, disk / "killed", 250, **only_ram)
+        nodes[2].cut()
+        assert not list(lab.root.glob("n*/disk/killed/**/rank-*.json")), "no disk has a shard"
+        nodes[2] = spare
+        resumed = train(nodes, disk / "killed", **only_ram)
+        assert resumed_step(resumed) == 250
+        assert [lines[-1] for lines in resumed] == [lines[-1] for lines in expected]
+        assert_nothing_is_left(nodes)

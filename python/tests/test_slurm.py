@@ -1,18 +1,19 @@
-"""Jobs of a real Slurm: the batch script of docs/slurm.md, and an agent of the node."""
+"""Jobs of a real Slurm on two nodes: the batch script of docs/slurm.md, that of the last release,
+and agents that outlive jobs.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import ports
 import pytest
-from agents import COMMAND
 from chart import ROOT
+from lab import Lab
+from nodes_job import assert_nothing_is_left
 from slurm_cluster import Slurm, why_not
 
 TRAIN = """
@@ -22,6 +23,7 @@ import numpy, tierkeep
 batches = range(10**6)
 if "RANK" in os.environ:  # Under torchrun. The signal must not kill a loader's worker.
     import torch
+    torch.distributed.init_process_group("gloo")
     batches = torch.utils.data.DataLoader(batches, num_workers=1)
 
 state = {"x": numpy.zeros(1000)}
@@ -34,6 +36,8 @@ with tierkeep.Checkpointer(
     print(f"rank {rank} from {step}", flush=True)
     for _ in batches:
         step += 1
+        if "RANK" in os.environ:
+            torch.distributed.barrier()
         state["x"][:] = step
         ckpt.step(step, state)
         if step % 100 == 0:
@@ -45,47 +49,62 @@ with tierkeep.Checkpointer(
 """
 
 
+RELEASED = r"""#!/bin/bash
+#SBATCH --nodes=4 --exclusive --ntasks-per-node=1 --signal=B:USR1@300 --requeue --open-mode=append
+trap 'stopped=yes; scancel --signal=USR1 "$SLURM_JOB_ID.1"' USR1
+export TIERKEEP_AGENT=/dev/shm/tierkeep-$UID/agent.sock
+rm -f "$TIERKEEP_AGENT"
+srun --overlap tierkeep agent --drain-on-sigterm 20s &
+until [ -S "$TIERKEEP_AGENT" ]; do sleep 0.1; kill -0 $! || exit 1; done
+srun --overlap sh -c 'trap "" USR1; exec "$@"' sh \
+    torchrun --nnodes="$SLURM_NNODES" --nproc-per-node=8 --rdzv-backend=c10d \
+    --rdzv-endpoint="$(hostname):29500" --rdzv-id="$SLURM_JOB_ID" train.py &
+wait $!; wait $!; code=$?
+[ -z "$stopped" ] || scontrol requeue "$SLURM_JOB_ID"
+exit $code
+"""
+
+
 @pytest.fixture
-def slurm(tmp_path: Path) -> Iterator[Slurm]:
+def slurm() -> Iterator[Slurm]:
     if why := why_not():
         if os.environ.get("TIERKEEP_LAB") == "require":
             pytest.fail(why)
         pytest.skip(why)
-    cluster = Slurm(tmp_path / "slurm")
-    try:
-        yield cluster
-    finally:
-        cluster.end()
+    with Lab(2) as lab:
+        yield Slurm(lab)
 
 
-def script(place: Path, text: str) -> Path:
+def script(place: Path, text: str, run: Path) -> Path:
     (place / "train.py").write_text(TRAIN)
     text = text.replace("python ", f"{sys.executable} ")
-    text = text.replace("train.py", f"{place}/train.py {place}/run")
-    (place / "job.sh").write_text(text)
+    (place / "job.sh").write_text(text.replace("train.py", f"{place}/train.py {run}"))
     return place / "job.sh"
 
 
-def test_a_preempted_job_saves_its_last_step_and_goes_on_from_it(
-    slurm: Slurm, tmp_path: Path, ram: Path
-) -> None:
+def documented() -> str:
     page = (ROOT / "docs" / "slurm.md").read_text()
     found = re.search(r"<!-- batch script.*?-->\n\n((?: {4}.*\n)+)", page)
     assert found
-    text = re.sub(r"^ {4}", "", found[1], flags=re.M)
-    # Two trainers on one node.
-    for old, new in (
-        ("per-node=8", "per-node=2"),
-        ("$(hostname):29500", f"127.0.0.1:{ports.reserve()}"),
-    ):
-        assert old in text
-        text = text.replace(old, new)
-    text = text.replace("/dev/shm/tierkeep-$UID", str(ram))
-    job = slurm.submit(script(tmp_path, text), "--nodes=1")
+    return re.sub(r"^ {4}", "", found[1], flags=re.M)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_preempted_job_saves_its_last_step_and_goes_on_from_it(
+    slurm: Slurm, tmp_path: Path, is_released: bool
+) -> None:
+    """The released script needs a shared folder. The documented one runs on local disks here."""
+    text, disk = (RELEASED, tmp_path) if is_released else (documented(), slurm.lab.here / "disk")
+    assert "per-node=8" in text
+    text = text.replace("per-node=8", "per-node=1")
+    job = slurm.submit(script(tmp_path, text, disk / "run"), "--nodes=2")
     job.says("rank 1 at 100")
     urgent = tmp_path / "urgent.sh"
     urgent.write_text("#!/bin/sh\nsleep 1\n")
     slurm.submit(urgent, "--partition=high", "--exclusive")
+    slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
+    if not is_released:
+        assert_nothing_is_left(slurm.lab.nodes)
     job.start_again()
     [[step, other]] = [re.findall(r"rank \d stopped after (\d+)", job.said())]
     assert step == other and int(step) >= 100
@@ -96,26 +115,23 @@ def test_a_preempted_job_saves_its_last_step_and_goes_on_from_it(
 
 
 def test_a_job_that_crashed_and_is_queued_again_finds_its_state_in_the_memory_of_the_node(
-    slurm: Slurm, tmp_path: Path, ram: Path
+    slurm: Slurm, tmp_path: Path
 ) -> None:
-    env = os.environ | {"TIERKEEP_AGENT": str(ram / "agent.sock")}
-    agent = subprocess.Popen([COMMAND, "agent"], env=env, stderr=subprocess.DEVNULL)
-    try:
-        slurm.until((ram / "agent.sock").exists, "the agent listens")
-        text = (
-            "#!/bin/sh\n#SBATCH --open-mode=append\n"
-            f"export TIERKEEP_AGENT={ram}/agent.sock\n"
-            'srun --ntasks=2 python train.py || scontrol requeue "$SLURM_JOB_ID"\n'
-        )
-        job = slurm.submit(script(tmp_path, text), "--ntasks=2", "--requeue")
-        job.says("rank 1 at 100")
-        job.crash()
-        slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
-        assert not list((tmp_path / "run").glob("0*")), "its disk has nothing to go on from"
-        job.start_again()
-        slurm.until(lambda: len(re.findall(r"from \d+", job.said())) == 4, "both ranks are back")
-        steps = [int(step) for step in re.findall(r"from (\d+)", job.said())]
-        assert steps[2] == steps[3] >= 90, job.said()
-    finally:
-        agent.terminate()
-        agent.wait(30)
+    slurm.lab.start_agents()
+    text = (
+        "#!/bin/sh\n#SBATCH --open-mode=append\n"
+        f"export TIERKEEP_AGENT={slurm.lab.nodes[0].socket}\n"
+        'srun python train.py || scontrol requeue "$SLURM_JOB_ID"\n'
+    )
+    job = slurm.submit(
+        script(tmp_path, text, slurm.lab.here / "disk/run"), "--nodes=2", "--requeue"
+    )
+    job.says("rank 0 at 100")
+    job.says("rank 1 at 100")
+    job.crash()
+    slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
+    assert not list(slurm.lab.root.glob("n?/disk/run/0*")), "no disk has a step to resume from"
+    job.start_again()
+    slurm.until(lambda: len(re.findall(r"from \d+", job.said())) == 4, "both ranks are back")
+    steps = [int(step) for step in re.findall(r"from (\d+)", job.said())]
+    assert steps[2] == steps[3] >= 90, job.said()

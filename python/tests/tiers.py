@@ -18,7 +18,8 @@ SYSTEM_FILES = {
     "test_amazon", "test_chart", "test_chart_node", "test_chart_pods", "test_chart_upgrade",
     "test_lab", "test_node", "test_node_goes", "test_node_notices", "test_object", "test_page",
     "test_page_states", "test_panels", "test_platforms", "test_pod_examples", "test_pods",
-    "test_shared_folder", "test_slurm", "test_tenants",
+    "test_shared_folder", "test_slurm", "test_tenants", "test_job_agents", "test_setups",
+    "test_network_folders",
 }  # fmt: skip
 #: These run jobs under other trainers, whose imports alone take most of the time.
 SYSTEM_FILES |= {

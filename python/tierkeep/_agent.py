@@ -12,25 +12,33 @@ Wish = str | os.PathLike[str] | Literal[False] | None
 _OFF = ("off", "0", "none")
 
 
+def said(agent: Wish) -> str | None:
+    """What the argument or the variable says: a socket, "off", "job", or nothing."""
+    named = os.environ.get("TIERKEEP_AGENT") or None if agent is None else agent
+    if named is False or (isinstance(named, str) and named in _OFF):
+        return "off"
+    return None if named is None else os.fspath(named)
+
+
 def wish(
     agent: Wish,
     ram_dir: str | os.PathLike[str] | None,
     ram_bytes_max: int | None,
 ) -> str | None:
-    """The socket of the agent, "off" for no agent, or None to look for one.
+    """The socket of the installed agent, "off" for none, or None to look for one.
 
     A script that gives a directory or a size for the RAM tier wants a RAM tier of its
-    own, so it gets no agent.
+    own, so it gets no installed agent.
     """
-    named = os.environ.get("TIERKEEP_AGENT") or None if agent is None else agent
-    if named is False or (isinstance(named, str) and named in _OFF):
+    named = said(agent)
+    if named in ("off", "job"):
         return "off"
     own = "ram_dir" if ram_dir is not None else "ram_bytes_max" if ram_bytes_max else None
     if own is None:
-        return None if named is None else os.fspath(named)
+        return named
     if named is None:
         return "off"
     raise InvalidError(
-        f"{own}: with an agent ({os.fspath(named)}), the agent's own settings decide this. "
+        f"{own}: with an agent ({named}), the agent's own settings decide this. "
         f"Leave {own}= out, or use no agent (agent=False)"
     )

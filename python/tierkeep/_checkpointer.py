@@ -67,9 +67,8 @@ class Checkpointer(Resuming):
     name in capitals, as in `TIERKEEP_EVERY`; if there is none, the default applies.
 
     Args:
-        destination: the run, `<root>/<run>`: a directory that all ranks share, or one with the same
-            name on each node if the nodes' agents know each other; or a place in a bucket, as in
-            `s3://bucket/root/run` (`gs://`, `az://`; `file://` for a shared file system).
+        destination: the run, `<root>/<run>`: a directory, shared or on each node's own disk; or a
+            place in a bucket, as in `s3://bucket/root/run` (`gs://`, `az://`, `file://`).
         disk: only for a destination in a bucket: a directory on this node. Checkpoints go to
             `<disk>/<run>` first. Default: none; then they go from RAM straight to the bucket.
         storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
@@ -97,17 +96,15 @@ class Checkpointer(Resuming):
         job: a name that the job keeps over restarts; the run of another job is not resumed.
         attempt_id: 32 hex digits that name this start of the job (an "attempt"): new at each start,
             the same on all ranks. Default: sent over the process group, else found on the host.
-        agent: the socket of the node's agent, which then owns the RAM tier and carries on after
-            this process ended; False: use no agent. Default: the agent that listens on this node;
-            if none does, this process does the work itself. tierkeep chooses once: if the agent
-            stops later, training goes on and tierkeep looks for the agent again.
+        agent: the socket of the node's agent, which owns the RAM tier and outlives this process;
+            `"job"`: the job starts its own agents; False: none. Default: the agent that listens on
+            this node; else `"job"` on several nodes that share no folder or want `replicas`.
         ram_dir: the directory of the RAM tier, on a tmpfs; several jobs may share it. Default:
             /dev/shm/tierkeep-<uid>. With an agent, the agent's settings decide.
         ram_bytes_max: limit of all files below `ram_dir`, as in `"64GiB"`. Default: a share of the
             free memory.
         replicas: how many other nodes hold a copy of each rank's shard in RAM, so that this many
-            nodes can be lost at once; at most 16. Default: 1 if the agent knows other agents
-            (`gossip`), else none.
+            nodes can be lost at once; at most 16. Default: 1 with connected agents, else none.
         redundancy: `"copies"` (default), or `"xor:8"`: groups of 8 nodes hold parity in place of
             copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
         slots: how many snapshots RAM holds for this rank: at least 2, or 3 without a disk.
@@ -149,7 +146,7 @@ class Checkpointer(Resuming):
         timeouts_s: seconds by name, in place of the defaults: `lock_wait_s`, `attempt_wait_s`,
             `slot_wait_s`, `peer_wait_s`, `disk_wait_s`, `object_wait_s`, `object_grace_s`.
 
-    tierkeep creates no file and takes no lock before `restore` or the first save: a process that
+    tierkeep leaves no file and takes no lock before `restore` or the first save: a process that
     only looks (`steps`, `latest_step`, `restore(read_only=True)`) disturbs no job.
 
     Raises:
@@ -247,7 +244,9 @@ class Checkpointer(Resuming):
             **(timeouts_s or {}),
         }
         origin = None if init_from is None else absolute(expanded(os.fsdecode(init_from)))
-        session = Session(path, settings, pickled)
+        session = Session(path, settings, pickled, _agent.said(agent), fresh)
+        if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
+            session.nodes.meet(found)
         super().__init__(session, found, Beginning(fresh, origin, pickled))
         self._guarded = Guarded(self._session)
         self._saves = Saves()
@@ -381,6 +380,7 @@ class Checkpointer(Resuming):
         guarded = self._guarded.live() if self._capture == "overlap" else None
         self._left_out.tell(number, state)
         beside = self._script.beside(state)
+        self._session.nodes.will_save()
         save = self._handle.save(number, beside, said, self._skip_if_busy, guarded)
         self._saves.add(save)
         if self._publisher is not None:

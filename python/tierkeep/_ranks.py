@@ -4,6 +4,7 @@ jax.distributed if initialised, else from the launcher's environment variables (
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import operator
@@ -11,7 +12,7 @@ import os
 import sys
 import threading
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -126,15 +127,21 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
         return None
     group = distributed()
     drawn = [uuid.uuid4().hex if ranks.rank == 0 else None]
-    # If only rank 0 creates a Checkpointer, as scripts do for torch.save, it waits here for ever.
+    with warning_if_late(ranks):
+        group.broadcast_object_list(drawn, src=0)
+    return drawn[0]
+
+
+@contextlib.contextmanager
+def warning_if_late(ranks: Ranks) -> Iterator[None]:
+    """If only rank 0 creates a Checkpointer, as scripts do for torch.save, it waits in vain."""
     late = threading.Timer(_LATE_SECONDS, _tell_late, [ranks])
     late.daemon = True
     late.start()
     try:
-        group.broadcast_object_list(drawn, src=0)
+        yield
     finally:
         late.cancel()
-    return drawn[0]
 
 
 def _tell_late(ranks: Ranks) -> None:

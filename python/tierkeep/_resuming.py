@@ -297,10 +297,12 @@ class Resuming(RunView):
 
     def _check_begun(self) -> None:
         """Raises at the first step what the first save would raise, perhaps hours later."""
-        if self._begun or self._fresh or self._looked:
+        if self._begun or self._looked:
             return
         self._looked = True
-        if self._complete():
+        if self._session.nodes.may_refuse:
+            _ = self._handle
+        if not self._fresh and self._complete():
             self._begin_if_new()
 
     def _begin_if_new(self) -> None:

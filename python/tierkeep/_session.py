@@ -10,7 +10,7 @@ also survive the process.
 
 # Invariants
 
-- Before the first use of `handle`, no lock is taken and no file is created, so a process that
+- Before the first use of `handle`, no lock is taken and no file is left, so a process that
   only looks disturbs no job.
 - A forked child never opens the session.
 - The next start finds slots on disk again. A clean end deletes them.
@@ -23,6 +23,7 @@ import os
 import shutil
 import socket
 import threading
+import time
 import uuid
 from typing import Any
 
@@ -30,6 +31,7 @@ from tierkeep._address import is_url
 from tierkeep._cuda import Stager
 from tierkeep._events import Callback, Teller
 from tierkeep._job_name import derived
+from tierkeep._nodes import Nodes
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
 from tierkeep.errors import FencedError, InvalidError, UnavailableError
 
@@ -44,7 +46,14 @@ _HURRY_SECONDS = 5.0
 class Session:
     """One rank of the run at `path`."""
 
-    def __init__(self, path: str, settings: dict[str, Any], allow_pickle: set[str]) -> None:
+    def __init__(
+        self,
+        path: str,
+        settings: dict[str, Any],
+        allow_pickle: set[str],
+        agent: str | None,
+        fresh: bool,
+    ) -> None:
         if settings["attempt_id"] is None and settings["rank"] == min(settings["savers"]):
             # Choose the id of this start now, so that others can ask for it
             # before the rank is taken.
@@ -54,6 +63,8 @@ class Session:
         self._expected = settings_for(path, settings)
         # The script may change its working directory before the first use of `handle`.
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
+        self.nodes = Nodes(self._path, settings, agent, fresh)
+        self._is_set_up = False
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._teller: Teller | None = None
@@ -98,10 +109,15 @@ class Session:
             if self.opened is None:
                 if not is_url(self._path):
                     self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
+                if not self._is_set_up:
+                    self._path, self._given = self.nodes.set_up()
+                    self._expected = settings_for(self._path, self._given)
+                    self._is_set_up = True
                 lies_on_disk = os.path.isdir(self._on_disk) and self._may_lie_on_disk()
                 if lies_on_disk:
                     self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
                 self.opened = self._open()
+                self.nodes.was_opened()
                 if lies_on_disk:  # Not before the rank is ours: another process may use the slots.
                     _give_back(self._expected["ram_dir"])
         return self.opened
@@ -232,9 +248,10 @@ class Session:
         """Releases the rank after all saves have arrived in their tiers, or after `timeout_s`
         seconds. Returns False if a save had not arrived.
         """
-        done = False
+        done, end = False, time.monotonic() + timeout_s
         if self.opened is None:
             self.closed = True
+            self.nodes.close(0, is_final=not failed)
             return True
         try:
             done = self.opened.close(timeout_s, False, failed)
@@ -245,6 +262,7 @@ class Session:
             self.closed = True
             if self._teller is not None:
                 self._teller.join(hurry_s)
+            self.nodes.close(end - time.monotonic(), is_final=done and not failed)
         if done and not failed and self.has_slots_on_disk:
             # Everything is in checkpoints on disk, so the next start can choose a
             # place for its slots again.

@@ -329,6 +329,20 @@ def reader_for(destination: str | os.PathLike[str], settings: dict[str, Any]) ->
     where only the agent may read them.
     """
 
+def node_facts(destination: str | os.PathLike[str], settings: dict[str, Any]) -> dict[str, Any]:
+    """The fields of `_nodes.place.Place` that the core knows."""
+
+def agent_peers(socket: str | os.PathLike[str], all: bool) -> list[str] | None:
+    """The name of the agent and, with `all`, those of the live agents that it knows. Empty if it
+    does not gossip. None if it does not answer, or is too old for the question.
+    """
+
+def is_local_folder(path: str | os.PathLike[str]) -> bool:
+    """Whether `path` is on a file system that only this host has mounted."""
+
+def job_certificate() -> tuple[str, str]:
+    """A new certificate and its key for the agents of a job, in PEM."""
+
 def no_counters() -> dict[str, float]:
     """The counters of a rank that is not opened yet: each is 0."""
 

@@ -1,0 +1,50 @@
+//! What the ranks of a job on several nodes need to know about their own node (`tierkeep._nodes`).
+
+use std::path::PathBuf;
+
+use pyo3::{prelude::*, types::PyDict};
+use tierkeep::{
+    agent::client::{ask_for_peers, has_used_peers},
+    config::{job::agent_dir, token_file},
+    util::mount::is_local,
+};
+
+use crate::{errors::Raise, settings::configured, wait};
+
+/// Where a rank with these settings has its files on this node, and whether the run has used installed agents
+/// that gossip.
+#[pyfunction]
+pub(crate) fn node_facts<'py>(
+    py: Python<'py>,
+    destination: PathBuf,
+    settings: &Bound<'py, PyDict>,
+) -> PyResult<Bound<'py, PyDict>> {
+    let (config, ..) = configured(&destination, settings)?;
+    let facts = PyDict::new(py);
+    facts.set_item("home", config.home().as_os_str())?;
+    facts.set_item("ram_root", config.ram_root.as_os_str())?;
+    facts.set_item("agent_dir", agent_dir(&config.ram_dir()).as_os_str())?;
+    facts.set_item("has_token", config.token_file.is_some())?;
+    facts.set_item("wait_s", config.attempt_wait.as_secs_f64())?;
+    facts.set_item("lock_wait_s", config.lock_wait.as_secs_f64())?;
+    facts.set_item("had_installed", wait::apart(py, move || Ok(has_used_peers(&config)))?)?;
+    Ok(facts)
+}
+
+/// The name of the agent at `socket` and, with `all`, those of the live agents that it knows.
+#[pyfunction]
+pub(crate) fn agent_peers(py: Python<'_>, socket: PathBuf, all: bool) -> Option<Vec<String>> {
+    py.detach(move || ask_for_peers(&socket, token_file().as_deref(), all))
+}
+
+/// Whether `path` is on a file system that only this host has mounted.
+#[pyfunction]
+pub(crate) fn is_local_folder(py: Python<'_>, path: PathBuf) -> bool {
+    py.detach(move || is_local(&path))
+}
+
+/// A new certificate and its key for the agents of a job, in PEM.
+#[pyfunction]
+pub(crate) fn job_certificate(py: Python<'_>) -> PyResult<(String, String)> {
+    tierkeep_agent::service::job::certificate().raise(py)
+}

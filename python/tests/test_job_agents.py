@@ -1,0 +1,228 @@
+"""A job on several nodes that starts its own agents."""
+
+import os
+import re
+import signal
+import sys
+
+import pytest
+from lab import COMMAND
+from nodes_job import Job, agents, assert_nothing_is_left, cluster, store, until
+from servers import BUCKET
+
+#: Shortens the waits for what will not come.
+SOON = {"timeouts_s": {"attempt_wait_s": 24, "lock_wait_s": 0.2}}
+
+
+@pytest.fixture
+def lab():
+    with cluster(4) as lab:
+        lab.run = f"{lab.here}/disk/gpt"
+        yield lab
+
+
+def started(nodes, step=0, **variables):
+    job = Job(nodes, **variables)
+    assert job.restore(nodes[0].lab.run, disk_every=100) == step
+    return job
+
+
+def test_the_agents_serve_the_restarted_job_after_a_node_is_replaced_and_end_with_it(lab):
+    a, b, c, spare = lab.nodes
+    job = started([a, a, b, c])
+    (line,), *others = job.each("logged")
+    assert "n1 at 10.77.0.2:" in line and "TIERKEEP_AGENT=off" in line and not any(others)
+    assert "n2" in b.run(COMMAND, "status", "--cluster")
+    job.save(1, "peer")
+    before = [agents(b), agents(c)]
+    a.cut()
+    a.kill_all()
+    job.kill()
+    job = started([c, spare, b, b], 1)
+    assert [agents(b), agents(c)] == before and len(agents(spare)) == 1
+    job.save(2, "peer")
+    job.close()
+    assert_nothing_is_left([b, c, spare])
+    started([b, c, c, spare], 2).kill()
+
+
+def test_a_step_in_ram_survives_a_kill_of_all_processes_and_the_loss_of_a_node(lab):
+    a, b = nodes = lab.nodes[:2]
+    job = started(nodes)
+    job.save(1, "peer")
+    b.cut()
+    for node in nodes:
+        node.kill_all()
+    job.kill()
+    b.replace()
+    assert ".safetensors" not in a.run("find", lab.run)
+    started(nodes, 1).kill()
+
+
+def test_the_agents_of_a_dead_job_upload_its_last_step_and_end(lab):
+    with store(lab) as keys:
+        options = {"storage_options": dict(keys), "object_every": 100}
+        job = Job(lab.nodes[:2], TIERKEEP_AGENT_IDLE="1s")
+        assert job.restore(f"s3://{BUCKET}/gpt", **options) == 0
+        job.save(1, "ram")
+        job.kill()
+        assert_nothing_is_left(lab.nodes)
+        job = Job(lab.nodes[2:])
+        assert job.restore(f"s3://{BUCKET}/gpt", **options) == 1
+        job.kill()
+
+
+def test_a_second_start_during_an_upload_resumes_and_the_next_job_needs_no_old_node(lab):
+    run, disk = f"file://{lab.root}/gpt", f"{lab.here}/disk"
+    job = Job(lab.nodes[:3], NUMBERS="1000000")
+    assert job.restore(run, disk=disk, object_bytes_per_second_max="1MB") == 0
+    job.save(1, "disk")
+    job.kill()
+    job = Job(lab.nodes[:3], NUMBERS="1000000", AWS_SESSION_TOKEN="new")
+    assert job.restore(run, disk=disk) == 1
+    assert "3 started, 0 kept" in job.each("logged")[0][0]
+    job.save(2, "object")
+    job.close()
+    assert_nothing_is_left(lab.nodes)
+    job = Job([lab.nodes[0], lab.nodes[3], lab.nodes[3]], NUMBERS="1000000")
+    assert job.restore(run, disk=disk, **SOON) == 2
+    job.kill()
+
+
+def test_an_agent_outlasts_a_schedulers_signals_and_is_restarted_after_a_kill(lab):
+    job = started(nodes := lab.nodes[:2])
+    os.kill(*agents(nodes[1]), signal.SIGKILL)
+    job.save(1, "peer")
+    pids = [pid for node in nodes for pid in agents(node)]
+    for pid in pids:
+        for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGTERM):
+            os.kill(pid, number)
+    job.save(2, "peer")
+    assert [pid for node in nodes for pid in agents(node)] == pids
+    job.kill()
+    assert_nothing_is_left(nodes)  # After SIGTERM they wait for no restart.
+    started(nodes, 2).kill()
+
+
+STRANGER = """
+import socket, ssl, sys
+context = ssl._create_unverified_context()
+context.load_cert_chain(sys.argv[2] + "/tls_cert", sys.argv[2] + "/tls_key")
+with context.wrap_socket(socket.create_connection(sys.argv[1].split(":"))) as stream:
+    try:
+        stream.sendall(b"GET / HTTP/1.1\\r\\n\\r\\n")
+        print(stream.recv(4))
+    except OSError:
+        print("refused")
+"""
+
+
+def test_two_jobs_on_the_same_nodes_have_their_own_agents_and_keys(lab):
+    nodes = lab.nodes[:2]
+    first, second = started(nodes), Job(nodes)
+    assert second.restore(f"{lab.run}-2") == 0
+    Job(nodes).refuses(["in use by a live job on n0"], lab.run, **SOON)
+    address = re.search(r"n1 at ([\d.:]+)", first.each("logged")[0][0])[1]
+    for job, answer in ((first, "b'HTTP'"), (second, "refused")):
+        keys = job.each("os.path.dirname(ckpt.settings['agent'])")[0]
+        assert nodes[0].run("stat", "--format=%a", keys) == "700\n"
+        assert nodes[0].run(sys.executable, "-c", STRANGER, address, keys).strip() == answer
+    assert "tierkeep" not in str(
+        first.each("dist.distributed_c10d._get_default_store().list_keys()")
+    )
+    second.save(7, "peer")
+    second.close()
+    first.save(1, "peer")
+    first.close()
+    assert_nothing_is_left(nodes)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_a_firewall_is_named_on_all_ranks(lab, protocol):
+    nodes = lab.nodes[:2]
+    for node in nodes:
+        node.run("ip", "rule", "add", "ipproto", protocol, "dport", "9180", "prohibit")
+    words = [f"9180 by {protocol.upper()}", "TIERKEEP_JOB_PORTS"]
+    Job(nodes, TIERKEEP_JOB_PORTS="9180").refuses(words, lab.run)
+    assert_nothing_is_left(nodes)
+    started(nodes, TIERKEEP_JOB_PORTS="9181-9182").kill()
+
+
+def test_the_agents_use_the_jobs_interface_although_no_host_name_resolves(lab):
+    a, b = nodes = lab.nodes[:2]
+    lab.hosts.write_text("127.0.0.1 localhost\n")
+    a.run("ip", "link", "add", "ib0", "type", "veth", "peer", "ib0", "netns", str(b.pid))
+    for number, node in enumerate(nodes, 1):
+        node.run("sh", "-c", f"ip addr add 10.78.0.{number}/24 dev ib0 && ip link set ib0 up")
+    job = started(nodes, GLOO_SOCKET_IFNAME="ib0")
+    assert "n1 at 10.78.0.2:" in job.each("logged")[0][0]
+    job.save(1, "peer")
+    job.kill()
+    job = Job(nodes, GLOO_SOCKET_IFNAME="ib0", TIERKEEP_SOCKET_IFNAME="wlan")
+    job.refuses(["n0 has no such interface", "ib0"], lab.run)
+
+
+def test_installed_agents_on_only_some_nodes_are_refused_and_can_be_left_aside(lab):
+    a, b = nodes = lab.nodes[:2]
+    socket = "/dev/shm/tierkeep-0/agent.sock"
+
+    def install(node):
+        node.start_agent(cluster=node.name)
+        node.run("sh", "-c", f"mkdir -pm 700 /dev/shm/tierkeep-0 && ln -s {node.socket} {socket}")
+
+    install(a)
+    Job(nodes).refuses(["runs on n0, but none on n1"], lab.run, **SOON)
+    install(b)
+    Job(nodes).refuses(["n0 does not know the one on n1"], lab.run, **SOON)
+    job = started(nodes, TIERKEEP_AGENT="job")
+    job.save(1, "peer")
+    job.kill()
+
+
+def test_a_job_on_other_nodes_neither_starts_over_nor_goes_back(lab):
+    a, b, c, d = lab.nodes
+    for step, nodes, others in ((0, [a, b], [c, d]), (1, [b, c], [a, d])):
+        job = started(nodes, step)
+        job.save(step + 1, "peer")
+        job.close()
+        Job(others).refuses([f"--nodelist={nodes[0].name},{nodes[1].name}"], lab.run)
+    started([c], 2).kill()
+
+
+def test_replicas_in_a_shared_folder_follow_ranks_that_change_nodes(lab):
+    a, b, c, d = lab.nodes
+    for step, nodes in enumerate(([a, b], [b, a], [c, d])):
+        job = Job(nodes)
+        assert job.restore(lab.root / "gpt", replicas=1, disk_every=100, **SOON) == step
+        job.save(step + 1, "peer")
+        job.close() if step else job.kill()
+    assert_nothing_is_left(lab.nodes)
+
+
+def test_a_job_that_only_reads_starts_nothing_and_one_that_trains_is_refused_at_step_1(lab):
+    nodes = lab.nodes[:2]
+    job = Job(nodes)
+    assert job.each(f"tierkeep.Checkpointer({lab.run!r}).latest_step()") == [None, None]
+    assert not any(agents(node) or node.run("ls", "-A", f"{lab.here}/disk") for node in nodes)
+    errors = job.errors(f"tierkeep.Checkpointer({lab.run!r}, agent=False, every=9).step(1, state)")
+    assert all("agents are turned off" in error for error in errors)
+    job.refuses(["must be on a shared file system"], f"file://{lab.run}")
+
+
+def test_ranks_without_a_process_group_need_a_shared_folder(lab):
+    nodes = lab.nodes[:2]
+    Job(nodes, NO_GROUP="1").refuses(["do not share", "init_process_group"], lab.run, **SOON)
+    for run, level in ((lab.root / "gpt", "disk"), (f"file://{lab.root}/url", "object")):
+        job = Job(nodes, NO_GROUP="1")
+        assert job.restore(run) == 0
+        job.save(1, level)
+        job.close()
+
+
+def test_ranks_with_a_given_id_start_agents_too(lab):
+    """As those of torch.distributed.checkpoint."""
+    job = Job(nodes := lab.nodes[:2])
+    assert job.restore(lab.run, attempt_id="ab" * 16) == 0
+    job.save(1, "peer")
+    job.kill()
+    until(lambda: "_whole" in nodes[1].run("find", lab.run), "the agents finish the step")

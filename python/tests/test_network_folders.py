@@ -1,0 +1,126 @@
+"""A shared folder with caches and with locks of one node: each node mounts it with bindfs (FUSE).
+What bindfs cannot do is modelled by a library in front of libc.
+"""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from chart import ROOT
+from lab import COMMAND
+from nodes_job import Job, cluster
+
+
+@pytest.fixture
+def lab():
+    with cluster(2) as lab:
+        lab.run = f"{lab.here}/disk/gpt"
+        (lab.root / "server").mkdir()
+        yield lab
+
+
+def mount(lab, options):
+    for node in lab.nodes:
+        node.run("bindfs", "-o", options, str(lab.root / "server"), f"{lab.here}/disk")
+
+
+@pytest.mark.parametrize("ranks", [None, [0]])
+def test_a_job_saves_stops_and_resumes_through_caches(lab, ranks):
+    mount(lab, "attr_timeout=60,entry_timeout=60,negative_timeout=1")
+    a, b = lab.nodes
+    job = Job([a, a, b, b])
+    assert job.restore(lab.run, ranks=ranks, disk_every=2) == 0
+    assert job.each("ckpt.settings['agent']") == [None] * 4
+    for step in range(1, 10):
+        job.save(step, "ram" if step % 2 else "disk")
+    assert not list((lab.root / "server").rglob("free-*")), "no file is kept for reuse"
+    job.kill()
+    job = Job([b, a, b, a])
+    assert job.restore(lab.run, ranks=ranks) == 9
+    assert job.each("ckpt.stop_requested()") == [False] * 4
+    job.each("rank or os.kill(os.getpid(), 15)")
+    for step in (10, 11, 12):
+        job.save(step, "disk")
+        assert job.each("ckpt.stop_requested()") == [step == 12] * 4
+    assert job.each("[line for line in logged if 'stop' not in line]") == [[]] * 4
+    job.close()
+
+
+def test_gc_on_another_node_leaves_the_file_that_a_rank_is_writing(lab):
+    mount(lab, "negative_timeout=0")
+    job = Job(lab.nodes[:1])
+    assert job.restore(lab.run) == 0
+    job.save(1, "disk")
+    staged = lab.root / "server/gpt/_staging/rank-000000-0a.safetensors.4194305-00000000-0.part"
+    staged.touch()
+    lab.nodes[1].run(COMMAND, "gc", lab.run)
+    assert staged.exists()
+    job.kill()
+
+
+def test_a_mount_that_hides_new_files_is_refused_with_its_option(lab):
+    mount(lab, "negative_timeout=60")
+    Job(lab.nodes).refuses(["n1 still misses a file", "negative_timeout=0"], lab.run)
+
+
+def test_locks_of_one_node_are_refused_without_a_process_group(lab):
+    mount(lab, "attr_timeout=0")
+    Job(lab.nodes, NO_GROUP="1").refuses(["locks", "`localflock`"], lab.run)
+
+
+MODEL = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/stat.h>
+#define REAL(f) ((int (*)())dlsym(RTLD_NEXT, #f))
+#ifdef NO_LOCKS
+int fcntl(int fd, int command, ...) { return errno = ENOSYS, command == F_SETLK ? -1 : 0; }
+#elif NO_LINKS
+int symlink(const char *text, const char *path) { return errno = EOPNOTSUPP, -1; }
+#else
+int fsync(int fd) {
+    struct stat about;
+    return !fstat(fd, &about) && S_ISDIR(about.st_mode) ? (errno = EINVAL, -1) : REAL(fsync)(fd);
+}
+#endif
+"""
+
+RANK = """
+import sys, numpy, tierkeep
+ckpt = tierkeep.Checkpointer(sys.argv[1], rank=0, world_size=2, ranks=[0])
+ckpt.restore(state := {"w": numpy.ones(4)})
+print("started")
+ckpt.save(1, state).wait("disk")
+"""
+
+
+@pytest.mark.parametrize(
+    ("lack", "option"), [("NO_LOCKS", "`flock`"), ("NO_LINKS", "`mfsymlinks`"), ("NO_SYNC", "")]
+)
+def test_a_mount_that_lacks_a_call_works_or_is_refused_with_its_option(run, lack, option):
+    library = run.with_name("model.so")
+    cc = ["cc", "-std=gnu11", "-shared", "-fPIC", f"-D{lack}", "-xc", "-", "-o", library, "-ldl"]
+    subprocess.run(cc, input=MODEL, text=True, check=True)
+    env = os.environ | {"LD_PRELOAD": str(library)}
+    done = subprocess.run(
+        [sys.executable, "-c", RANK, run], env=env, capture_output=True, text=True
+    )
+    assert option in done.stderr
+    assert (done.returncode, done.stdout) == ((1, "") if option else (0, "started\n")), done.stderr
+
+
+def operations(*arguments):
+    command = [sys.executable, ROOT / "benches/shared_folder.py", "--count", *map(str, arguments)]
+    return json.loads(subprocess.check_output(command))["by_file"]
+
+
+def test_a_rank_touches_only_its_own_files_however_many_steps_are_kept():
+    """Leaves out what depends on time: how often each node and the leader look for news."""
+    found = operations("--nodes", 2, "--ranks", 4, "--saves", 4)
+    assert 0 < found["shards"] <= 10 * 8, found  # If each rank sealed, they would be 15 for each.
+    few, many = (operations("--nodes", 1, "--ranks", 1, "--kept", kept) for kept in (10, 60))
+    assert 0 < many["step folders"] <= few["step folders"] + 4, (few, many)

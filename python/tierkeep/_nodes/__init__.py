@@ -1,0 +1,246 @@
+"""Makes a job work on the nodes that it has, or refuses it on all ranks before the first step.
+
+    Checkpointer()      the ranks report their places (`place`), probe the folders (`probe`), and
+                        rank 0 makes a plan (`plan`)
+    restore, or a save  the plan is carried out: most often nothing, else agents start (`mesh`)
+    close               those agents end (`job_agent`)
+
+# Invariants
+
+- A job that only reads starts no agent, is never refused, and leaves no file.
+- If the plan is to do nothing, no rank waits for another one in `restore`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import os
+import time
+from typing import Any
+
+from tierkeep import _launchers, _ranks
+from tierkeep._nodes import last_nodes, plan
+from tierkeep._nodes.group import Group
+from tierkeep._nodes.job_agent import JobAgent
+from tierkeep._nodes.mesh import Mesh
+from tierkeep._nodes.place import Place
+from tierkeep._nodes.plan import Node, Plan
+from tierkeep._nodes.probe import Beacon, Probe
+from tierkeep._tierkeep import is_local_folder, settings_for
+from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+#: Ranks may be this far apart when they create their Checkpointers, as in any collective.
+_CREATED_WITHIN = 1800.0
+#: Larger jobs have installed agents, and a question to every rank would delay each start.
+_RANKS_MAX = 4096
+#: The disk tier of a "staged" run, in the folder of its file:// URL.
+_STAGE = "_disk"
+
+
+class Nodes:
+    """One rank's part in that. `given` are its settings, and `wish` is what the user has said
+    about agents.
+    """
+
+    def __init__(self, path: str, given: dict[str, Any], wish: str | None, fresh: bool) -> None:
+        self._path, self._given, self._wish, self._fresh = path, given, wish, fresh
+        self._rank: int = given["rank"]
+        self._group: Group | None = None
+        self._plan: Plan | None = None
+        self._leads = True
+        self._mesh: Mesh | None = None
+        self._beacon: Beacon | None = None
+        self._has_saved = False
+
+    def _look(self) -> Place:
+        return Place.look(self._path, self._given, self._wish)
+
+    def _find_group(self) -> Group | None:
+        size = self._given["world_size"]
+        return (
+            Group.find(self._rank, size, self._given["attempt_id"]) if size <= _RANKS_MAX else None
+        )
+
+    def meet(self, ranks: _ranks.Ranks) -> None:
+        """Makes the plan now. All ranks must call this, or none."""
+        self._group = self._find_group()
+        if self._group is not None:
+            with _ranks.warning_if_late(ranks):
+                self._plan = self._survey(self._group, _CREATED_WITHIN)
+
+    @property
+    def may_refuse(self) -> bool:
+        if self._plan is None:
+            return self._given["world_size"] > 1 and _launchers.has_other_nodes(os.environ)
+        return self._plan.action != "as_given"
+
+    def _survey(self, group: Group, seconds: float, waited: float = 0) -> Plan:
+        place, nodes = self._look(), dict[int, Node]()
+        folders = {"home": place.home, "bucket": place.bucket_folder}
+        name = f"{self._given['attempt_id']}-{int(waited > 0)}"
+        probes = {key: Probe(folder, name) for key, folder in folders.items() if folder}
+
+        def gather(reports: list[dict[str, Any]]) -> dict[str, Any]:
+            places, leads = [Place(**report) for report in reports], dict[str, int]()
+            saving = {other.node for other in places if other.saves}
+            for rank, other in enumerate(places):
+                if leads.setdefault(other.node, rank) == rank:
+                    nodes[rank] = Node(other, other.node in saving)
+            if plan.needs_probe([*nodes.values()]):
+                return {"leads": [*nodes], "up": {key: it.put() for key, it in probes.items()}}
+            return {"leads": [*nodes], "plan": choose([{}] * group.size)}
+
+        def look() -> dict[str, str]:
+            return {key: it.look(said["up"].get(key)) for key, it in probes.items() if self._leads}
+
+        def choose(sights: list[dict[str, Any]]) -> dict[str, Any]:
+            seen = [dataclasses.replace(node, **sights[rank]) for rank, node in nodes.items()]
+            chosen = plan.choose(seen, _is_staged(place))
+            is_local = place.agent in ("none", "job", "off") and not place.bucket
+            if is_local and chosen.action != "refuse" and not self._fresh:
+                refusal = last_nodes.refusal([node.place for node in seen])
+                chosen = Plan("refuse", refusal) if refusal else chosen
+            return {**dataclasses.asdict(chosen), "patience_s": chosen.patience_s - waited}
+
+        try:
+            said = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
+            self._leads = self._rank in said["leads"]
+            return Plan(**(said.get("plan") or group.decide(look, choose, seconds)))
+        finally:
+            for probe in probes.values():
+                probe.remove()
+
+    def set_up(self) -> tuple[str, dict[str, Any]]:
+        """Carries out the plan. Returns the path and the settings with which to open the rank.
+
+        Raises:
+            TierkeepError: the job cannot save on these nodes.
+        """
+        place, begun = self._look(), time.monotonic()
+        if self._plan is None and not place.has_token:
+            may_have_moved = (
+                place.folder_id or place.agent == "job" or last_nodes.exists(place.path)
+            )
+            if self.may_refuse or (self._given["world_size"] == 1 and may_have_moved):
+                self._group = self._find_group()
+                self._plan = self._group and self._survey(self._group, place.wait_s)
+        chosen, group = self._plan or self._without_group(place), self._group
+        if chosen.patience_s > 0 and self._rank == 0:
+            logger.warning("waiting up to %d s, because %s", chosen.patience_s, chosen.text)
+        while group and chosen.patience_s > 0:
+            time.sleep(0.25)
+            chosen = self._survey(group, place.wait_s, time.monotonic() - begun)
+        self._plan = chosen
+        if chosen.action == "refuse":
+            raise InvalidError(chosen.text)
+        if group and chosen.action == "own_agents":
+            return self._path, self._with_own_agents(group, chosen)
+        if place.agent == "mesh" and place.folder_id:
+            place.mark(None)
+        if self._leads and os.path.isdir(place.agent_dir):
+            agent = JobAgent(place)  # An earlier start's agent still owns the ranks.
+            agent.stop()
+            agent.abandon()
+        if chosen.text and self._rank == 0:
+            logger.warning("%s", chosen.text)
+        return self._staged(place) if chosen.action == "staged" else (self._path, self._given)
+
+    def _with_own_agents(self, group: Group, chosen: Plan) -> dict[str, Any]:
+        if self._look().has_disk:
+            # Until this exists, links in the path are not resolved for the run's name in RAM.
+            with contextlib.suppress(OSError):
+                os.makedirs(os.path.dirname(self._path), exist_ok=True)
+        place, settings = self._look(), settings_for(self._path, self._given)
+        mesh = Mesh(group, place, self._leads, settings["ram_bytes_max"])
+        mesh.start(chosen)
+        self._mesh, others = mesh, len(mesh.nodes) - 1
+        given = {**self._given, "agent": os.path.join(place.agent_dir, "agent.sock")}
+        if others < (settings["replicas"] or 1):
+            if self._rank == 0 and place.wants_replicas:
+                logger.warning("each shard gets %d replicas: the job has no more nodes", others)
+            given |= {"replicas": others, "redundancy": "copies"}
+        return given
+
+    def _staged(self, place: Place) -> tuple[str, dict[str, Any]]:
+        folder = place.bucket_folder or ""
+        if self._rank == 0:
+            logger.warning(
+                "each checkpoint is written twice, first to %s/%s, where nodes without agents "
+                "meet. To write it once, give the run as %s, without file://",
+                *(folder, _STAGE, folder),
+            )
+        every = settings_for(self._path, self._given)["object_every"]
+        path = os.path.join(folder, _STAGE, os.path.basename(folder))
+        return path, {**self._given, "disk_every": every, "keep_last": 1}
+
+    def _without_group(self, place: Place) -> Plan:
+        """The ranks can meet only in the run's folder, so each judges by itself."""
+        if place.agent in ("mesh", "unknown") or place.had_installed:
+            return Plan("as_given")
+        if not self.may_refuse:
+            return Plan("staged" if _is_staged(place) else "as_given")
+        home, fine = place.home, Plan("as_given")
+        if place.bucket_folder and not place.has_disk:
+            home, fine = os.path.join(place.bucket_folder, _STAGE), Plan("staged")
+        try:
+            self._beacon = Beacon(home, place.node, self._rank)
+            seen = self._beacon.wait(place.wait_s / 12, lambda: self._look().agent == "mesh")
+        except OSError:
+            return fine  # Opening the rank says what is wrong with the folder.
+        if self._look().agent == "mesh":
+            return Plan("as_given")
+        group = (
+            "create the Checkpointer after torch.distributed.init_process_group() or "
+            "jax.distributed.initialize()"
+        )
+        if seen == "unlocked" and self._given["attempt_id"] is None:
+            return Plan(
+                "refuse",
+                f"the file locks in {home} do not reach other nodes, so the ranks cannot find each "
+                f"other: {group}. Or mount Lustre with `flock` in place of `localflock`, and NFS "
+                "without `nolock` and `local_lock`",
+            )
+        if seen is None and is_local_folder(home):
+            why = plan.not_shared(place, f"{place.host} and the job's other nodes")
+            fix = f"the job needs a process group to start its own agents: {group}"
+            if place.agent in ("off", "lone"):
+                fix = plan.without_agents(place.host if place.agent == "lone" else "")
+            return Plan("refuse", f"{why}, and {fix}")
+        if place.wants_replicas:
+            return Plan(fine.action, f"the job gets no replicas without agents: {group}")
+        return fine
+
+    def was_opened(self) -> None:
+        """The rank is open, so the run's folder exists."""
+        if self._mesh is not None and self._leads:
+            self._look().mark(self._mesh.folder_id)
+
+    def will_save(self) -> None:
+        if self._has_saved or self._plan is None:
+            return
+        self._has_saved = True
+        if self._rank != 0 or self._given["object"]:
+            return
+        if self._mesh is None or self._plan.is_shared:
+            last_nodes.forget(self._path)
+        elif is_local_folder(self._path) or len(self._mesh.nodes) > 1:
+            hosts = {node["folder_id"]: node["host"] for node in self._mesh.nodes}
+            last_nodes.remember(self._path, hosts)
+
+    def close(self, seconds: float, *, is_final: bool) -> None:
+        """`is_final`: the job has ended as it should, so its agents wait for no restart."""
+        if self._beacon is not None:
+            self._beacon.remove()
+        if self._mesh is not None and self._mesh.agent is not None:
+            if is_final:
+                self._mesh.agent.finish(seconds)
+            self._mesh.agent.release()
+
+
+def _is_staged(place: Place) -> bool:
+    folder = None if place.has_disk else place.bucket_folder
+    return folder is not None and os.path.isdir(f"{folder}/{_STAGE}/{os.path.basename(folder)}")

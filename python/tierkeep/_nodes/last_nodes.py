@@ -1,0 +1,65 @@
+"""Remembers in the user's home on which nodes' own disks a run was saved last.
+
+A job's own agents know only that job's nodes. If the scheduler gives the next job other ones, the
+home is the only place where they can learn that the run is not new, or has gone on elsewhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import os
+from pathlib import Path
+
+from tierkeep._nodes.group import listed
+from tierkeep._nodes.place import Place, read, replace
+
+logger = logging.getLogger("tierkeep")
+
+
+def _file(run: str) -> Path:
+    state = os.environ.get("TIERKEEP_STATE_DIR") or os.path.expanduser("~/.local/state/tierkeep")
+    return Path(state, "nodes", hashlib.sha256(os.fsencode(run)).hexdigest()[:16] + ".json")
+
+
+def exists(run: str) -> bool:
+    return os.path.exists(_file(run))
+
+
+def remember(run: str, hosts: dict[str, str]) -> None:
+    """`hosts` has the host of each folder id."""
+    try:
+        _file(run).parent.mkdir(parents=True, exist_ok=True)
+        replace(_file(run), json.dumps({"run": run, "hosts": hosts}))
+    except OSError as error:
+        logger.warning(
+            "could not record the nodes of %s (%s), so a job on other nodes would start at step 0: "
+            "set TIERKEEP_STATE_DIR to a folder that all nodes share",
+            run,
+            error,
+        )
+
+
+def forget(run: str) -> None:
+    with contextlib.suppress(OSError):
+        _file(run).unlink()
+
+
+def refusal(places: list[Place]) -> str | None:
+    """Why a job on these nodes would miss the run's newest checkpoints, if it would."""
+    run = places[0].path
+    try:
+        hosts: dict[str, str] = json.loads(read(_file(run)) or "")["hosts"]
+    except (ValueError, KeyError):
+        return None
+    absent = sorted({*hosts.values()} - {place.host for place in places})
+    if not absent or any(place.folder_id in hosts for place in places):
+        return None
+    return (
+        f"{run} was last saved on the local disks of {listed(absent)}, and this job has none of "
+        f"those disks. Run it there (Slurm: --nodelist={','.join(sorted({*hosts.values()}))}). To "
+        f"start over, pass fresh=True. To go on with what this job's nodes have, delete "
+        f"{_file(run)}. A run in a bucket or a shared folder can move to any nodes"
+    )

@@ -1,0 +1,175 @@
+"""Gives every node of a job an agent, and checks that they reach each other.
+
+The lowest rank of each node works, in four rounds of the group:
+
+1. Take the lease, and report an agent that an earlier start has left. Rank 0 chooses the key that
+   most of those have, or makes one.
+2. Keep that agent if it fits. Otherwise stop it, and choose a port.
+3. Start the agent, with all nodes as its seeds.
+4. Connect to other nodes (TCP), and wait until the agent knows them all (UDP).
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import json
+import logging
+import re
+import secrets
+import socket
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+from tierkeep._nodes import interfaces
+from tierkeep._nodes.group import Group, listed, until
+from tierkeep._nodes.job_agent import JobAgent, fingerprint
+from tierkeep._nodes.place import Place
+from tierkeep._nodes.plan import Plan
+from tierkeep._tierkeep import job_certificate
+from tierkeep.errors import UnavailableError
+
+logger = logging.getLogger("tierkeep")
+
+#: Each node tries so many of the nodes after it.
+_TRIED_MAX = 32
+
+
+class Mesh:
+    """One rank's part in that. `leads`: it is the lowest rank of its node."""
+
+    def __init__(self, group: Group, place: Place, leads: bool, ram_bytes_max: int | None) -> None:
+        self._group, self._place, self._leads = group, place, leads
+        self._ram_bytes_max = ram_bytes_max
+        self._identity: dict[str, Any] = {}
+        self._ports = contextlib.ExitStack()
+        self.agent: JobAgent | None = None
+        self.folder_id = place.folder_id or uuid.uuid4().hex
+        #: The name, host, address, port and folder id of each node.
+        self.nodes: list[dict[str, Any]] = []
+
+    def start(self, plan: Plan) -> None:
+        """Raises the same error on all ranks."""
+        try:
+            with self._ports:
+                job = self._round(self._take_lease, _choose)
+                self.nodes = self._round(lambda: self._choose_port(job))
+                self._round(lambda: self._start_agent(plan))
+            self._round(self._check)
+        except BaseException:
+            if self.agent is not None:
+                self.agent.abandon()
+            raise
+        if self._group.rank == 0:
+            kept = sum(node["is_kept"] for node in self.nodes)
+            logger.warning(
+                "tierkeep runs an agent on each node of this job, because %s: %s (%d started, %d "
+                "kept from the last start). They use TLS, and end with the job. "
+                "TIERKEEP_AGENT=off turns this off",
+                plan.text,
+                listed([f"{node['name']} at {_endpoint(node)}" for node in self.nodes]),
+                len(self.nodes) - kept,
+                kept,
+            )
+
+    def _round(self, work: Callable[[], Any], judge: Callable[[list[Any]], Any] = list) -> Any:
+        return self._group.decide(
+            lambda: work() if self._leads else None,
+            lambda reports: judge([report for report in reports if report is not None]),
+            self._place.wait_s,
+        )
+
+    def _take_lease(self) -> dict[str, Any]:
+        self.agent = JobAgent(self._place)
+        earlier = self.agent.started_with() or {}
+        own = {"rank": self._group.rank, "host": self._place.host, "address": self._address(None)}
+        return {**own, "secrets": earlier.get("secrets")}
+
+    def _address(self, other: str | None) -> str:
+        """`other` is some node's address. The store's own node may know it only as loopback."""
+        if self._group.size == 1:
+            return "127.0.0.1"
+        if named := interfaces.named_address():
+            return named
+        address = interfaces.address_towards(self._group.host) or interfaces.usual_address()
+        if interfaces.is_loopback(address):
+            return interfaces.address_towards(other) or address
+        return address
+
+    def _choose_port(self, job: dict[str, Any]) -> dict[str, Any]:
+        assert self.agent is not None
+        own = {"name": job["names"][str(self._group.rank)], "address": self._address(job["other"])}
+        private = {"secrets": job["secrets"], "fingerprint": fingerprint(self._ram_bytes_max)}
+        earlier = self.agent.started_with() or {}
+        port = earlier.pop("port", None)
+        if not (is_kept := earlier == own | private):
+            self.agent.stop()
+            reserved = self._ports.enter_context(interfaces.reserve_port(own["address"]))
+            port = reserved.getsockname()[1]
+        self._identity = {**own, **private, "port": port}
+        folder = {"host": self._place.host, "folder_id": self.folder_id}
+        return {**own, **folder, "port": port, "is_kept": is_kept}
+
+    def _start_agent(self, plan: Plan) -> None:
+        assert self.agent is not None
+        settings = {
+            "gossip": _endpoint(self._identity),
+            "seeds": [_endpoint(node) for node in self._others()],
+            "ram_bytes_max": self._ram_bytes_max,
+        }
+        names = [node["name"] for node in self.nodes]
+        job = {"destination": self._place.path, "nodes": names, "is_shared": plan.is_shared}
+        self.agent.configure(self._identity, settings, job)
+        self.agent.keep_running()
+
+    def _others(self) -> list[dict[str, Any]]:
+        own = [node["name"] for node in self.nodes].index(self._identity["name"])
+        return (self.nodes[own + 1 :] + self.nodes[:own])[:_TRIED_MAX]
+
+    def _check(self) -> None:
+        agent, seconds = self.agent, max(self._place.wait_s / 24, len(self.nodes) / 8, 5)
+        assert agent is not None
+        for node in self._others():
+            try:
+                socket.create_connection((node["address"], node["port"]), seconds).close()
+            except OSError as error:
+                raise self._unreachable(node, f"TCP ({error})") from None
+
+        def unknown() -> list[dict[str, Any]]:
+            known = agent.peers()
+            return [node for node in self.nodes if node["name"] not in known]
+
+        if not until(lambda: not unknown(), seconds) and (nodes := unknown()):
+            raise self._unreachable(nodes[0], "UDP")
+
+    def _unreachable(self, node: dict[str, Any], how: str) -> UnavailableError:
+        return UnavailableError(
+            f"{self._identity['name']} ({self._identity['address']}) cannot reach the job's agent "
+            f"on {node['name']} at {_endpoint(node)} by {how}. If a firewall is between them, open "
+            "some ports for TCP and UDP and name them, as in TIERKEEP_JOB_PORTS=9180-9189. If that "
+            "is the wrong network, set TIERKEEP_SOCKET_IFNAME. Or save to a folder that all nodes "
+            "share"
+        )
+
+
+def _endpoint(node: dict[str, Any]) -> str:
+    address = node["address"]
+    return f"[{address}]:{node['port']}" if ":" in address else f"{address}:{node['port']}"
+
+
+def _choose(nodes: list[dict[str, Any]]) -> dict[str, Any]:
+    """The job's secrets, the names of its nodes by rank, and an address that is not loopback."""
+    used = collections.Counter(json.dumps(node["secrets"]) for node in nodes if node["secrets"])
+    if used:
+        chosen = json.loads(used.most_common(1)[0][0])
+    else:
+        certificate, key = job_certificate()
+        chosen = {"cluster_key": secrets.token_hex(32), "tls_cert": certificate, "tls_key": key}
+    names, count = {}, collections.Counter[str]()
+    for node in sorted(nodes, key=lambda node: node["address"]):
+        name = re.sub(r"[^\w.-]", "_", node["host"], flags=re.ASCII) or "node"
+        count[name] += 1
+        names[node["rank"]] = name if count[name] == 1 else f"{name}_{count[name]}"
+    routable = (node["address"] for node in nodes if not interfaces.is_loopback(node["address"]))
+    return {"secrets": chosen, "names": names, "other": next(routable, None)}
