@@ -109,6 +109,8 @@ struct DiskState {
     /// Why the last turn failed, if it did; most often the disk does not answer. While this is set, no slot
     /// is kept for the disk.
     trouble: Option<String>,
+    /// The last one, for a step that has lost its slot by it.
+    last_trouble: Option<String>,
     protected: protected::ProtectedCopy,
 }
 
@@ -212,8 +214,9 @@ impl DiskLane {
 
     /// Returns whether this is a change from trouble to none, or back.
     pub(super) fn set_trouble(&self, trouble: Option<String>) -> bool {
-        let has_trouble = trouble.is_some();
-        std::mem::replace(&mut locked(&self.state).trouble, trouble).is_some() != has_trouble
+        let (has_trouble, mut state) = (trouble.is_some(), locked(&self.state));
+        state.last_trouble = trouble.clone().or(state.last_trouble.take());
+        std::mem::replace(&mut state.trouble, trouble).is_some() != has_trouble
     }
 
     /// Records that this start has its first complete checkpoint. From then on it leads the lineage of the
@@ -351,7 +354,13 @@ impl DiskLane {
                 // The rank wrote it before its owner died.
                 None if TierListing::of(disk, &key)?.has(rank) => {}
                 None => {
-                    let why = "this rank has no shard of the step".into();
+                    let trouble = locked(&self.state).last_trouble.clone();
+                    let why = match trouble.filter(|_| self.failures.is_failing()) {
+                        Some(why) => {
+                            format!("its slot was reused while the disk was failing: {why}")
+                        }
+                        None => "this rank has no shard of the step".into(),
+                    };
                     return Err(Error::Skipped { step: Step(step), why });
                 }
             }

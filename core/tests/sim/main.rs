@@ -37,8 +37,8 @@ static HEAP: os::heap::Counting = os::heap::Counting;
 fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
     seeds::check(24, usize::MAX, trial::run);
     if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
-        // These found a late disk replica, a replica of a replaced job, and a rescue beside another history.
-        seeds::replay(&[661, 1439, 1504], trial::run);
+        // These have found faults that no other test covers.
+        seeds::replay(&[661, 715, 1439, 1504], trial::run);
     }
 }
 
