@@ -250,7 +250,7 @@ class Node:
 
     def end(self) -> None:
         self.kill()
-        if self._holder is not None:
+        if self._holder is not None and self._holder.poll() is None:
             self.kill_all()
             self._holder.kill()
             self._holder.wait(20)

@@ -64,7 +64,10 @@ class Job:
         script = Path(__file__).with_name("nodes_rank.py")
         self.ranks = [
             python_on_node(
-                node.pid, script, RANK=str(rank), LOCAL_WORLD_SIZE=str(nodes.count(node)), **common
+                node.pid,
+                script,
+                RANK=str(rank),
+                **{"LOCAL_WORLD_SIZE": str(nodes.count(node))} | common,
             )
             for rank, node in enumerate(nodes)
         ]

@@ -217,6 +217,9 @@ def test_ranks_without_a_process_group_need_a_shared_folder(lab):
         assert job.restore(run) == 0
         job.save(1, level)
         job.close()
+    two_launchers = Job([nodes[0]] * 2, NO_GROUP="1", LOCAL_WORLD_SIZE="1")
+    assert two_launchers.restore(lab.run) == 0
+    two_launchers.kill()
 
 
 def test_ranks_with_a_given_id_start_agents_too(lab):

@@ -61,16 +61,17 @@ def found(env: Mapping[str, str]) -> Found | None:
     return _torchrun(env) or _of_processes(env) or _of_pods(env)
 
 
-def has_other_nodes(env: Mapping[str, str]) -> bool:
-    """Whether the launcher says that the job has ranks on other nodes."""
+def has_other_nodes(env: Mapping[str, str], world: int) -> bool:
+    """Whether the launcher has started `world` ranks, and some of them on other nodes."""
     for here, everywhere in (
         ("LOCAL_WORLD_SIZE", "WORLD_SIZE"),
         ("OMPI_COMM_WORLD_LOCAL_SIZE", "OMPI_COMM_WORLD_SIZE"),
         ("MPI_LOCALNRANKS", "PMI_SIZE"),
     ):
         if env.get(here) and env.get(everywhere):
-            return env[here] != env[everywhere]
-    return env.get("SLURM_STEP_NUM_NODES", "1") != "1"
+            return env[here] != env[everywhere] == str(world)
+    is_of_srun = env.get("SLURM_STEP_NUM_TASKS") == str(world)
+    return is_of_srun and env.get("SLURM_STEP_NUM_NODES", "1") != "1"
 
 
 def _torchrun(env: Mapping[str, str]) -> Found | None:

@@ -110,8 +110,9 @@ class Session:
                 if not is_url(self._path):
                     self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
                 if not self._is_set_up:
-                    self._path, self._given = self.nodes.set_up()
-                    self._expected = settings_for(self._path, self._given)
+                    self._path, given = self.nodes.set_up()
+                    if given is not self._given:
+                        self._given, self._expected = given, settings_for(self._path, given)
                     self._is_set_up = True
                 lies_on_disk = os.path.isdir(self._on_disk) and self._may_lie_on_disk()
                 if lies_on_disk:

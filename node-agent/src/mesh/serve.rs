@@ -207,6 +207,8 @@ impl House {
                             self.give_and_take(stream, Some(tls), from, place);
                         }
                     }
+                    // Somebody has only checked that the port is open.
+                    Ok(Err(e)) if e.kind() == std::io::ErrorKind::UnexpectedEof => {}
                     Ok(Err(e)) => {
                         tracing::warn!("refused {from}, which is not an agent of this cluster: {e}")
                     }

@@ -75,7 +75,7 @@ class Nodes:
     @property
     def may_refuse(self) -> bool:
         if self._plan is None:
-            return self._given["world_size"] > 1 and _launchers.has_other_nodes(os.environ)
+            return _launchers.has_other_nodes(os.environ, self._given["world_size"])
         return self._plan.action != "as_given"
 
     def _survey(self, group: Group, seconds: float, waited: float = 0) -> Plan:
@@ -120,14 +120,12 @@ class Nodes:
         Raises:
             TierkeepError: the job cannot save on these nodes.
         """
+        if self._has_nothing_to_do():
+            return self._path, self._given
         place, begun = self._look(), time.monotonic()
-        if self._plan is None and not place.has_token:
-            may_have_moved = (
-                place.folder_id or place.agent == "job" or last_nodes.exists(place.path)
-            )
-            if self.may_refuse or (self._given["world_size"] == 1 and may_have_moved):
-                self._group = self._find_group()
-                self._plan = self._group and self._survey(self._group, place.wait_s)
+        is_open = self._plan is None and (self.may_refuse or self._given["world_size"] == 1)
+        if is_open and not place.has_token and (group := self._find_group()):
+            self._group, self._plan = group, self._survey(group, place.wait_s)
         chosen, group = self._plan or self._without_group(place), self._group
         if chosen.patience_s > 0 and self._rank == 0:
             logger.warning("waiting up to %d s, because %s", chosen.patience_s, chosen.text)
@@ -148,6 +146,14 @@ class Nodes:
         if chosen.text and self._rank == 0:
             logger.warning("%s", chosen.text)
         return self._staged(place) if chosen.action == "staged" else (self._path, self._given)
+
+    def _has_nothing_to_do(self) -> bool:
+        """True for most jobs. Asks no agent."""
+        if self.may_refuse or self._wish == "job" or (self._plan and self._plan.text):
+            return False
+        place = Place.look(self._path, {**self._given, "agent": "off"}, None)
+        had_agents = place.folder_id or os.path.isdir(place.agent_dir)
+        return not (had_agents or last_nodes.exists(place.path) or _is_staged(place))
 
     def _with_own_agents(self, group: Group, chosen: Plan) -> dict[str, Any]:
         if self._look().has_disk:
@@ -182,12 +188,15 @@ class Nodes:
         if place.agent in ("mesh", "unknown") or place.had_installed:
             return Plan("as_given")
         if not self.may_refuse:
+            if not (place.bucket or self._fresh) and (refusal := last_nodes.refusal([place])):
+                return Plan("refuse", refusal)
             return Plan("staged" if _is_staged(place) else "as_given")
         home, fine = place.home, Plan("as_given")
         if place.bucket_folder and not place.has_disk:
             home, fine = os.path.join(place.bucket_folder, _STAGE), Plan("staged")
         try:
-            self._beacon = Beacon(home, place.node, self._rank)
+            os.makedirs(place.ram_root, mode=0o700, exist_ok=True)  # The home may be in there.
+            self._beacon = Beacon(home, place.node, self._rank, self._given["world_size"])
             seen = self._beacon.wait(place.wait_s / 12, lambda: self._look().agent == "mesh")
         except OSError:
             return fine  # Opening the rank says what is wrong with the folder.

@@ -117,6 +117,7 @@ class Mesh:
             "gossip": _endpoint(self._identity),
             "seeds": [_endpoint(node) for node in self._others()],
             "ram_bytes_max": self._ram_bytes_max,
+            "connections_max": 1024 + 8 * len(self.nodes),
         }
         names = [node["name"] for node in self.nodes]
         job = {"destination": self._place.path, "nodes": names, "is_shared": plan.is_shared}

@@ -75,7 +75,8 @@ class Beacon:
     while the rank waits, which tells it from the file of a dead rank if the lock does not show.
     """
 
-    def __init__(self, home: str, node: str, rank: int) -> None:
+    def __init__(self, home: str, node: str, rank: int, world: int) -> None:
+        self._world = world
         self._node = f"{zlib.crc32(os.fsencode(node)):08x}"
         self._path = Path(home, "_beacons", f"{self._node}-{rank}")
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -91,7 +92,12 @@ class Beacon:
 
         def look() -> bool:
             self._beat()
-            for other in self._path.parent.iterdir():
+            files = list(self._path.parent.iterdir())
+            if all(
+                f"{self._node}-{rank}" in {f.name for f in files} for rank in range(self._world)
+            ):
+                seen.append("locked")  # The launcher's nodes are all this one host.
+            for other in files:
                 if seen or other.name.startswith(self._node):
                     continue
                 with contextlib.suppress(FileNotFoundError), other.open("r+b") as file:
