@@ -342,6 +342,12 @@ impl Handle {
         py.detach(move || core.stop_requested(step, every, asked))
     }
 
+    /// Sends `step`, the last one, to every tier. All ranks must call this.
+    fn end_with(&self, py: Python<'_>, step: u64) {
+        let core = self.core();
+        py.detach(move || core.end_with(step));
+    }
+
     /// Whether all ranks save `step`. `wish` says whether it is due by this rank's clock.
     fn is_due(&self, py: Python<'_>, step: u64, wish: bool) -> PyResult<bool> {
         let core = self.core();

@@ -1,9 +1,10 @@
 //! What the ranks of a job on several nodes need to know about their own node (`tierkeep._nodes`).
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use pyo3::{prelude::*, types::PyDict};
 use tierkeep::{
+    Checkpointer, Error,
     agent::client::{ask_for_peers, has_used_peers},
     config::{job::agent_dir, token_file},
     util::mount::is_local,
@@ -29,6 +30,26 @@ pub(crate) fn node_facts<'py>(
     facts.set_item("lock_wait_s", config.lock_wait.as_secs_f64())?;
     facts.set_item("had_installed", wait::apart(py, move || Ok(has_used_peers(&config)))?)?;
     Ok(facts)
+}
+
+/// Sends one request to the run's bucket.
+#[pyfunction]
+pub(crate) fn check_bucket(
+    py: Python<'_>,
+    destination: PathBuf,
+    settings: &Bound<'_, PyDict>,
+) -> PyResult<()> {
+    let (config, ..) = configured(&destination, settings)?;
+    let (done, answer) = std::sync::mpsc::channel();
+    let list = move || {
+        let reader = Checkpointer::look(&config)?;
+        reader.tiers().last().map_or(Ok(()), |bucket| bucket.list("attempts").map(drop))
+    };
+    // The bucket's own retries take minutes.
+    std::thread::Builder::new().spawn(move || done.send(list()).is_ok())?;
+    let source = std::io::ErrorKind::TimedOut.into();
+    let silent = Err(Error::Io { what: "list the bucket within 10 s".into(), source });
+    wait::apart(py, move || answer.recv_timeout(Duration::from_secs(10)).unwrap_or(silent))
 }
 
 /// The name of the agent at `socket` and, with `all`, those of the live agents that it knows.

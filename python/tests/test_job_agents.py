@@ -10,6 +10,8 @@ from lab import COMMAND
 from nodes_job import Job, agents, assert_nothing_is_left, cluster, store, until
 from servers import BUCKET
 
+import tierkeep
+
 #: Shortens the waits for what will not come.
 SOON = {"timeouts_s": {"attempt_wait_s": 24, "lock_wait_s": 0.2}}
 
@@ -69,6 +71,9 @@ def test_the_agents_of_a_dead_job_upload_its_last_step_and_end(lab):
         assert_nothing_is_left(lab.nodes)
         job = Job(lab.nodes[2:])
         assert job.restore(f"s3://{BUCKET}/gpt", **options) == 1
+        wrong = f"{dict(keys)!r} | ({{'aws_secret_access_key': 'wrong'}} if rank else {{}})"
+        errors = job.errors(f"restore('s3://{BUCKET}/other', storage_options={wrong})")
+        assert all("but n3 cannot: check the credentials" in error for error in errors)
         job.kill()
 
 
@@ -186,7 +191,25 @@ def test_a_job_on_other_nodes_neither_starts_over_nor_goes_back(lab):
         job.save(step + 1, "peer")
         job.close()
         Job(others).refuses([f"--nodelist={nodes[0].name},{nodes[1].name}"], lab.run)
+    for node in (b, c):
+        node.run("mount", "-t", "tmpfs", "empty", f"{lab.here}/disk")
+    Job([b, c]).refuses(["check that they are mounted"], lab.run)
+    c.run("umount", f"{lab.here}/disk")
     started([c], 2).kill()
+
+
+@pytest.mark.parametrize(("ranks", "disk_every"), [([0], 100), ([0], 1), (None, 1), (None, None)])
+def test_a_clean_end_leaves_the_last_step_in_the_bucket(lab, ranks, disk_every):
+    job, disk = Job(lab.nodes[:2]), disk_every and f"{lab.here}/disk"
+    options = {"ranks": ranks, "disk": disk, "disk_every": disk_every, "object_every": 100}
+    assert job.restore(f"file://{lab.root}/gpt", **options) == 0
+    job.save(1, "peer")
+    job.save(2, "disk" if disk_every == 1 else "ram")
+    job.each("ckpt.close(60)")
+    assert [len(lines) for lines in job.each("logged")] == [1, 0]
+    job.kill()
+    assert tierkeep.latest_step(f"file://{lab.root}/gpt") == 2
+    assert_nothing_is_left(lab.nodes)
 
 
 def test_replicas_in_a_shared_folder_follow_ranks_that_change_nodes(lab):
@@ -207,6 +230,8 @@ def test_a_job_that_only_reads_starts_nothing_and_one_that_trains_is_refused_at_
     errors = job.errors(f"tierkeep.Checkpointer({lab.run!r}, agent=False, every=9).step(1, state)")
     assert all("agents are turned off" in error for error in errors)
     job.refuses(["must be on a shared file system"], f"file://{lab.run}")
+    nodes[1].run("mount", "-t", "tmpfs", "-o", "ro", "broken", f"{lab.here}/disk")
+    Job(nodes).refuses(["cannot be written on n1"], lab.run)
 
 
 def test_ranks_without_a_process_group_need_a_shared_folder(lab):

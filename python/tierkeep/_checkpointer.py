@@ -503,11 +503,12 @@ class Checkpointer(Resuming):
         newest = self._saves.newest
         # Closing deletes slots that lie on disk, and with them a step that only they hold.
         is_final = self.world_size == 1 and (self._is_extra or self._session.has_slots_on_disk)
+        is_final |= self._session.nodes.has_own_agents  # The next job may get other nodes.
         end = time.monotonic() + timeout_s
         if newest is not None and is_final:
             if "object" in self.settings:  # The last step would go ahead of kept steps that wait.
                 self._saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
-            self._handle.stop_requested(newest.step, self.every, True)  # No tier skips it.
+            self._handle.end_with(newest.step)
         done = self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=False)
         if newest is None and self._steps:
             logger.warning(

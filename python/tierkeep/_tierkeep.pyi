@@ -312,6 +312,7 @@ class Handle:
     def fence(self, timeout_s: float) -> bool: ...
     def fence_host(self, timeout_s: float) -> bool: ...
     def stop_requested(self, step: int, every: int, asked: bool) -> bool: ...
+    def end_with(self, step: int) -> None: ...
     def is_due(self, step: int, wish: bool) -> bool:
         """Whether all ranks save `step`, of which this rank's clock says `wish`."""
 
@@ -331,6 +332,9 @@ def reader_for(destination: str | os.PathLike[str], settings: dict[str, Any]) ->
 
 def node_facts(destination: str | os.PathLike[str], settings: dict[str, Any]) -> dict[str, Any]:
     """The fields of `_nodes.place.Place` that the core knows."""
+
+def check_bucket(destination: str | os.PathLike[str], settings: dict[str, Any]) -> None:
+    """Sends one request to the run's bucket, and raises its error."""
 
 def agent_peers(socket: str | os.PathLike[str], all: bool) -> list[str] | None:
     """The name of the agent and, with `all`, those of the live agents that it knows. Empty if it

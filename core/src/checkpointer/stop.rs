@@ -73,6 +73,12 @@ impl Checkpointer {
         }
         stops
     }
+
+    /// Sends `step`, the last one, to every tier whatever the schedules say. All ranks must call this.
+    #[doc(hidden)]
+    pub fn end_with(&self, step: u64) {
+        self.inner.owner.going().inspect(|going| going.stop_after(step));
+    }
 }
 
 impl Checkpointer {

@@ -148,7 +148,7 @@ impl BucketLane {
     /// Marks in `save` whether the step is due for the bucket.
     pub(super) fn mark_due(&self, save: &Save) {
         let (step, context) = (save.step(), &self.context);
-        let is_final = context.config.is_lone() && context.schedule.is_last(step);
+        let is_final = context.may_reopen_last() && context.schedule.is_last(step);
         if is_final || context.kept.is_due(Lane::Bucket, step) {
             save.reopen_bucket(if context.is_bucket_only() { Level::Ram } else { Level::Disk });
         }

@@ -231,6 +231,12 @@ impl PersistContext {
         Ok(())
     }
 
+    /// Whether a step can still become due for the bucket when it turns out to be the last one. Other ranks
+    /// without agents may have exited by then.
+    pub(super) fn may_reopen_last(&self) -> bool {
+        self.config.is_lone() || self.decisions.is_spread()
+    }
+
     /// The other ranks that save.
     pub(super) fn others(&self) -> Vec<u32> {
         let own = self.config.rank;

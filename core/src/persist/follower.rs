@@ -11,7 +11,7 @@
 //! - This rank decides nothing, except that it may record that a step is complete in RAM,
 //!   as every rank may.
 
-use super::Persister;
+use super::{Persister, peers::not_on_peers};
 use crate::{
     catalog::commit::TierListing,
     cluster::decisions::{Lane, Saving, StepOutcome},
@@ -61,7 +61,7 @@ impl Persister {
         for save in &open {
             moved |= self.watch_in_ram(save)?;
             if save.is_open() {
-                moved |= self.watch_on_disk(save, carried)?;
+                moved |= self.watch_on_peers(save)? | self.watch_on_disk(save, carried)?;
             }
         }
         let mut shards = self.shards.lock();
@@ -125,6 +125,23 @@ impl Persister {
             }
         };
         save.fail(Level::Ram, &Error::Skipped { step: Step(step), why });
+        Ok(true)
+    }
+
+    fn watch_on_peers(&self, save: &Save) -> Result<bool> {
+        if save.is_pending(Level::Ram) || !save.is_pending(Level::Peer) {
+            return Ok(false);
+        }
+        let (step, decisions) = (save.step(), &self.context.decisions);
+        let newer = decisions.copied()?.filter(|newer| *newer > step);
+        match (decisions.was_on_peers(step)?, newer) {
+            (Some(StepOutcome::Whole), _) => save.reach(Level::Peer, false),
+            (Some(StepOutcome::GivenUp(why)), _) => {
+                save.fail(Level::Peer, &not_on_peers(step, &why))
+            }
+            (None, Some(newer)) => self.context.skip_peers(save, newer),
+            (None, None) => return Ok(false),
+        }
         Ok(true)
     }
 

@@ -166,7 +166,7 @@ impl Persister {
             shards.complete_steps().collect()
         };
         complete.into_iter().for_each(|step| self.offer_from_ram(step));
-        if self.context.config.is_lone() && self.disk.sealed() == Some(step) {
+        if self.context.may_reopen_last() && self.disk.sealed() == Some(step) {
             // The step may not have been due for the bucket when it was sealed.
             self.bucket.iter().for_each(|bucket| bucket.offer(step));
         }

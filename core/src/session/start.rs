@@ -325,7 +325,7 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
                      cannot reach each other",
                 false =>
                     "its node does not share this directory (several nodes need a shared \
-                     directory, or agents that gossip, and the same attempt_id on all ranks)",
+                     directory, agents that gossip, or a process group before the Checkpointer)",
             }
         ) + if_alone(config),
     )

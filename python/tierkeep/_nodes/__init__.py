@@ -28,8 +28,8 @@ from tierkeep._nodes.mesh import Mesh
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Node, Plan
 from tierkeep._nodes.probe import Beacon, Probe
-from tierkeep._tierkeep import is_local_folder, settings_for
-from tierkeep.errors import InvalidError
+from tierkeep._tierkeep import check_bucket, is_local_folder, settings_for
+from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -73,6 +73,10 @@ class Nodes:
                 self._plan = self._survey(self._group, _CREATED_WITHIN)
 
     @property
+    def has_own_agents(self) -> bool:
+        return self._mesh is not None
+
+    @property
     def may_refuse(self) -> bool:
         if self._plan is None:
             return _launchers.has_other_nodes(os.environ, self._given["world_size"])
@@ -95,7 +99,15 @@ class Nodes:
             return {"leads": [*nodes], "plan": choose([{}] * group.size)}
 
         def look() -> dict[str, str]:
-            return {key: it.look(said["up"].get(key)) for key, it in probes.items() if self._leads}
+            if not self._leads:
+                return {}
+            seen: dict[str, str] = {key: it.look(said["up"].get(key)) for key, it in probes.items()}
+            try:
+                if place.bucket and place.agent != "lone":  # An agent has its own credentials.
+                    check_bucket(self._path, self._given)
+            except TierkeepError as error:
+                seen["bucket_error"] = str(error)
+            return seen
 
         def choose(sights: list[dict[str, Any]]) -> dict[str, Any]:
             seen = [dataclasses.replace(node, **sights[rank]) for rank, node in nodes.items()]

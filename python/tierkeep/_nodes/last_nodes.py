@@ -54,12 +54,15 @@ def refusal(places: list[Place]) -> str | None:
         hosts: dict[str, str] = json.loads(read(_file(run)) or "")["hosts"]
     except (ValueError, KeyError):
         return None
-    absent = sorted({*hosts.values()} - {place.host for place in places})
-    if not absent or any(place.folder_id in hosts for place in places):
+    if any(place.folder_id in hosts for place in places):
         return None
+    names = sorted({*hosts.values()})
+    advice = f"Run it there (Slurm: --nodelist={','.join(names)})"
+    if {*names} <= {place.host for place in places}:
+        advice = "Unless the run was deleted, check that they are mounted and were not wiped"
     return (
-        f"{run} was last saved on the local disks of {listed(absent)}, and this job has none of "
-        f"those disks. Run it there (Slurm: --nodelist={','.join(sorted({*hosts.values()}))}). To "
-        f"start over, pass fresh=True. To go on with what this job's nodes have, delete "
-        f"{_file(run)}. A run in a bucket or a shared folder can move to any nodes"
+        f"{run} was last saved on the local disks of {listed(names)}, and this job finds it on "
+        f"none of those disks. {advice}. To go on with what this job's nodes have, or at step 0 if "
+        f"that is nothing, delete {_file(run)}. A run in a bucket or a shared folder can move to "
+        "any nodes"
     )

@@ -33,6 +33,7 @@ class Place:
     #: Equal for ranks that share their RAM tier.
     node: str
     saves: bool
+    is_writable: bool
     wants_replicas: bool
     agent: AgentKind
     #: The name of an agent that gossips and, on rank 0, those of all that it knows.
@@ -61,6 +62,7 @@ class Place:
             host=host,
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
             saves=settings["rank"] in settings["savers"],
+            is_writable=os.access(nearest(Path(facts["home"])), os.W_OK),
             wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
             agent=kind,
             agent_names=names or [],

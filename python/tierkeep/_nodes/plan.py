@@ -38,6 +38,7 @@ class Node:
     #: Whether it sees rank 0's folder of the run, and that of a file:// URL.
     home: Sight = "shared"
     bucket: Sight = "shared"
+    bucket_error: str = ""
 
 
 def _hosts(nodes: Iterable[Node]) -> str:
@@ -148,5 +149,21 @@ def _check_folders(nodes: list[Node]) -> str | None:
         return (
             f"{first.bucket} must be on a shared file system, but {first.host} and {_hosts(apart)} "
             "see different folders there. Mount it on all nodes, or give the path without file://"
+        )
+    # If rank 0 cannot reach the bucket either, its start says so, and accept_older applies.
+    if (cut := [n for n in nodes if n.bucket_error and n.saves]) and not nodes[0].bucket_error:
+        return (
+            f"{first.host} can use {first.bucket}, but {_hosts(cut)} cannot: check the credentials "
+            f"and the network there ({cut[0].bucket_error})"
+        )
+    # A run that has had agents goes on without a disk that breaks, and so does one with a bucket.
+    has_run = any(
+        n.place.folder_id or n.place.had_installed or n.place.agent == "lone" for n in nodes
+    )
+    locked = [node for node in nodes if node.saves and not node.place.is_writable]
+    if locked and len(nodes) > 1 and not (has_run or first.bucket):
+        return (
+            f"{first.path} cannot be written on {_hosts(locked)}, so no checkpoint would reach the "
+            "disks: check the mount and the permissions there"
         )
     return None
