@@ -476,12 +476,11 @@ class Checkpointer(Resuming):
 
     def close(self, timeout_s: float = _CLOSE_SECONDS) -> None:
         """Waits until the newest checkpoint is on disk and in the bucket, if it goes there. Then
-        releases the rank, so that another process can take it. With one process alone, a `save`
-        after a loop of `step` goes there whatever `disk_every` and `object_every` say.
+        releases the rank. `disk_every` and `object_every` do not apply to the last step of a job
+        with its own agents, nor to a single process's `save` after a loop of `step`.
 
         Raises:
-            DeadlineError: the checkpoint was not there within `timeout_s` seconds. It stays in the
-                tiers that it has reached.
+            DeadlineError: `timeout_s` has passed. The checkpoint stays in the tiers it has reached.
             TierkeepError: the newest save failed.
         """
         if self._closed or not self._session.is_ours:
