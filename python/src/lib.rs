@@ -32,7 +32,9 @@ mod _tierkeep {
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},
-        nodes::{agent_peers, check_bucket, is_local_folder, job_certificate, node_facts},
+        nodes::{
+            agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
+        },
         places::{similar_runs, size_in_bytes},
         reader::Reader,
         save::{Progress, Save},

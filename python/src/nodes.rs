@@ -7,6 +7,7 @@ use tierkeep::{
     Checkpointer, Error,
     agent::client::{ask_for_peers, has_used_peers},
     config::{job::agent_dir, token_file},
+    tier::memory::budget::Budget,
     util::mount::is_local,
 };
 
@@ -68,4 +69,13 @@ pub(crate) fn is_local_folder(py: Python<'_>, path: PathBuf) -> bool {
 #[pyfunction]
 pub(crate) fn job_certificate(py: Python<'_>) -> PyResult<(String, String)> {
     tierkeep_agent::service::job::certificate().raise(py)
+}
+
+/// The memory budget of the RAM tier in `root`, in bytes.
+#[pyfunction]
+pub(crate) fn ram_limit(py: Python<'_>, root: PathBuf, bytes_max: Option<u64>) -> PyResult<u64> {
+    wait::apart(py, move || {
+        let budget = Budget::open(&root, bytes_max)?;
+        Ok(budget.limit(budget.used()?)?.0)
+    })
 }

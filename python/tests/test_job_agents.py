@@ -254,3 +254,15 @@ def test_ranks_with_a_given_id_start_agents_too(lab):
     job.save(1, "peer")
     job.kill()
     until(lambda: "_whole" in nodes[1].run("find", lab.run), "the agents finish the step")
+
+
+def test_memory_without_room_for_replicas_is_refused_on_every_rank(lab):
+    a, b = lab.nodes[:2]
+    for node in (a, b):
+        node.run("mount", "-t", "tmpfs", "-o", "size=40m", "small", "/dev/shm")
+    Job([a, a, b, b], NUMBERS="400000").refuses(["4 copies", "replicas=0"], lab.run)
+    job = Job([a, a, b, b], NUMBERS="400000")
+    assert job.restore(lab.run, replicas=0) == 0
+    job.save(1, "disk")
+    job.close()
+    assert_nothing_is_left([a, b])

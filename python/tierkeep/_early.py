@@ -33,7 +33,7 @@ def examine(session: Session, state: Any) -> None:
         InvalidError: something in `state` cannot be stored; the message has its path.
     """
     try:
-        session.handle.examine(state)
+        session.state_bytes = session.handle.examine(state)
     except InvalidError:
         # A script may restore into shapes alone, and later save the arrays that `restore` returned.
         if not any(map(_is_shape_alone, _leaves(state))):

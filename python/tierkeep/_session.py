@@ -73,6 +73,8 @@ class Session:
         self.opened: Handle | None = None
         #: Whether the parent of the run's directory did not exist when the rank was taken.
         self.is_new_folder = False
+        #: The size of the state that `restore` was given.
+        self.state_bytes = 0
         self.closed = False
         self._has_begun = False
         #: Functions that are called with every event.
@@ -152,6 +154,7 @@ class Session:
     def begin(self, how: str, step: int | None = None, attempt: int | None = None) -> Found | None:
         """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
         handle = self.handle
+        self.nodes.check_memory(handle.settings, self.state_bytes)
         try:
             found = handle.begin(how, step, attempt)
         except FencedError:

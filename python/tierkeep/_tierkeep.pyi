@@ -29,6 +29,7 @@ __all__ = [
     "no_counters",
     "node_facts",
     "numpy_dtypes",
+    "ram_limit",
     "reader_for",
     "settings_for",
     "similar_runs",
@@ -337,6 +338,9 @@ def reader_for(destination: str | os.PathLike[str], settings: dict[str, Any]) ->
 
 def node_facts(destination: str | os.PathLike[str], settings: dict[str, Any]) -> dict[str, Any]:
     """The fields of `_nodes.place.Place` that the core knows."""
+
+def ram_limit(root: str | os.PathLike[str], bytes_max: int | None) -> int:
+    """The memory budget of the RAM tier in `root`, in bytes."""
 
 def check_bucket(destination: str | os.PathLike[str], settings: dict[str, Any]) -> None:
     """Sends one request to the run's bucket, and raises its error."""

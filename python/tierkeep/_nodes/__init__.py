@@ -21,7 +21,7 @@ import time
 from typing import Any
 
 from tierkeep import _launchers, _ranks
-from tierkeep._nodes import last_nodes, plan
+from tierkeep._nodes import last_nodes, memory, plan
 from tierkeep._nodes.group import Group
 from tierkeep._nodes.job_agent import JobAgent
 from tierkeep._nodes.mesh import Mesh
@@ -54,7 +54,7 @@ class Nodes:
         self._leads = True
         self._mesh: Mesh | None = None
         self._beacon: Beacon | None = None
-        self._has_saved = False
+        self._has_saved = self._has_room = False
 
     def _look(self) -> Place:
         return Place.look(self._path, self._given, self._wish)
@@ -239,6 +239,12 @@ class Nodes:
         """The rank is open, so the run's folder exists."""
         if self._mesh is not None and self._leads:
             self._look().mark(self._mesh.folder_id)
+
+    def check_memory(self, settings: dict[str, Any], state_bytes: int) -> None:
+        """All ranks call this before they begin."""
+        if self._mesh is not None and self._group is not None and not self._has_room:
+            memory.check(self._group, self._look(), settings, state_bytes)
+            self._has_room = True
 
     def will_save(self) -> None:
         if self._has_saved or self._plan is None:

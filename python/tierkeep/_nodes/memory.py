@@ -1,0 +1,41 @@
+"""Refuses a job whose own agents have no room for its state and the replicas.
+
+The sum is a lower bound, so a job that fits is never refused.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tierkeep._nodes.group import Group
+from tierkeep._nodes.place import Place
+from tierkeep._tierkeep import ram_limit
+from tierkeep.errors import InvalidError
+
+
+def check(group: Group, place: Place, settings: dict[str, Any], state_bytes: int) -> None:
+    """Raises on all ranks. `state_bytes` is the size of this rank's state, or 0 if unknown."""
+
+    def report() -> dict[str, Any]:
+        limit = ram_limit(place.ram_root, settings["ram_bytes_max"])
+        return {"node": place.node, "limit": limit, "bytes": state_bytes}
+
+    def judge(reports: list[dict[str, Any]]) -> None:
+        sizes = [it["bytes"] for it in reports]
+        size = max(sizes) if settings["replicated"] else sum(sizes)
+        replicas = 1 if settings["replicas"] is None else settings["replicas"]
+        copies = settings["slots"] + (2 * replicas if settings["redundancy"] == "copies" else 0)
+        limits = {it["node"]: it["limit"] for it in reports}
+        if copies * size > (room := sum(limits.values())):
+            raise InvalidError(
+                f"the job needs memory for {copies} copies of its state of {_mib(size)}, but the "
+                f"budgets in {place.ram_root} on its {len(limits)} nodes add up to {_mib(room)}. "
+                "Enlarge /dev/shm or TIERKEEP_RAM_BYTES_MAX, or save memory with replicated= or "
+                "replicas=0"
+            )
+
+    group.decide(report, judge, place.wait_s)
+
+
+def _mib(count: int) -> str:
+    return f"{count / 2**20:,.1f} MiB"
