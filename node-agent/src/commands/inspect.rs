@@ -234,7 +234,7 @@ fn tensors<'a>(
     args: &'a Inspect,
     manifest: &'a ShardManifest,
 ) -> impl Iterator<Item = &'a TensorEntry> {
-    let wanted = |t: &&TensorEntry| args.tensors.as_ref().is_none_or(|g| glob::matches(g, &t.name));
+    let wanted = |t: &&TensorEntry| args.tensors.as_ref().is_none_or(|g| glob::covers(g, &t.name));
     manifest.tensors.iter().filter(wanted)
 }
 
@@ -244,7 +244,7 @@ fn elsewhere<'a>(
     manifest: &'a ShardManifest,
 ) -> impl Iterator<Item = &'a ReplicatedTensor> {
     let wanted =
-        |t: &&ReplicatedTensor| args.tensors.as_ref().is_none_or(|g| glob::matches(g, &t.name));
+        |t: &&ReplicatedTensor| args.tensors.as_ref().is_none_or(|g| glob::covers(g, &t.name));
     let replicated = manifest.replicated.iter();
     replicated.flat_map(|r| r.elsewhere(manifest.identity.rank)).filter(wanted)
 }

@@ -91,7 +91,7 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
     let mut unused: BTreeSet<usize> = (0..wanted.rename.len()).collect();
     for ((place, plain), (_, tensor)) in places.iter().zip(&plain).zip(&tensors) {
         let matches =
-            |pattern: &String| glob::matches(pattern, place) || glob::matches(pattern, plain);
+            |pattern: &String| glob::covers(pattern, place) || glob::covers(pattern, plain);
         let is_included = wanted.include.is_empty() || wanted.include.iter().any(matches);
         let name = name_in_file(plain, wanted.prefix);
         let name = name.or_else(|| name_in_file(place, wanted.prefix));
