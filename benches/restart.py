@@ -61,7 +61,7 @@ def train(run: str, socket: str) -> None:
 
     mark()
     import tierkeep
-    from tierkeep import _restore
+    from tierkeep._restore import _plan
 
     mark()
     from state import Gpt
@@ -74,7 +74,7 @@ def train(run: str, socket: str) -> None:
     assert ckpt._handle is not None  # `restore` would connect by itself.
     mark()
     marked(ckpt, "_find", before=True)
-    marked(_restore.Plan, "fill", before=True)
+    marked(_plan.Plan, "fill", before=True)
     found = ckpt.restore(state)
     mark()
     for parameter in model.parameters():

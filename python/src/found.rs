@@ -58,7 +58,7 @@ impl Found {
     }
 }
 
-/// Names what a target must receive. `str`: a tensor of this rank. `tierkeep._rebuild.Part`: a box of a
+/// Names what a target must receive. `str`: a tensor of this rank. `_builder.Part`: a box of a
 /// tensor, as (name and shape of the tensor, offset and size of the box, the rank that has it or `None`).
 #[derive(FromPyObject)]
 enum Key {
@@ -80,7 +80,7 @@ impl Found {
         self.core.key.attempt.number
     }
 
-    /// The tree of the state. Objects that Python must still create are markers of `tierkeep._markers`.
+    /// The tree of the state. Objects that Python must still create are markers of `_state._markers`.
     #[getter]
     fn tree<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         marked(py, self.value(py)?)

@@ -72,7 +72,7 @@ impl Gathered {
         self.shards.iter().map(|shard| shard.rank.0).collect()
     }
 
-    /// The tree of the state. Objects that Python must still create are markers of `tierkeep._markers`.
+    /// The tree of the state. Objects that Python must still create are markers of `_state._markers`.
     #[getter]
     fn tree<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         marked_with(py, &self.state.tree, &|tensor| self.home(tensor))

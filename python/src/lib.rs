@@ -39,7 +39,7 @@ mod _tierkeep {
         reader::Reader,
         save::{Progress, Save},
         settings::{reader_for, settings_for},
-        tree::{describe, encode_tree, join_path, split_path},
+        tree::{describe, encode_tree, join_path, path_matches, split_path},
         types::{ml_dtypes, numpy_dtypes, torch_dtypes},
         untree::decode_tree,
     };

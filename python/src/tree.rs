@@ -2,7 +2,7 @@
 //! becomes a `Value`.
 //!
 //! This module walks the state and refuses what cannot be stored. It does not copy tensors, and it does
-//! not restore a state (`tierkeep/_restore.py`).
+//! not restore a state (`tierkeep/_restore/_plan.py`).
 //!
 //! # Invariants
 //!
@@ -179,4 +179,10 @@ pub(crate) fn join_path(keys: &Bound<'_, PyAny>) -> PyResult<String> {
         joined.push(key.map_err(|e| unstorable(keys.py(), "a key", e.problem.to_string()))?);
     }
     Ok(path::join(&joined))
+}
+
+/// True if the glob pattern matches the complete path.
+#[pyfunction]
+pub(crate) fn path_matches(pattern: &str, path: &str) -> bool {
+    tierkeep::util::glob::matches(pattern, path)
 }

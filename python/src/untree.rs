@@ -1,5 +1,5 @@
 //! Converts a stored tree to Python. Plain values become Python objects. Values that have children, or
-//! whose type must be looked up, become markers of `tierkeep._markers`, from which Python creates the
+//! whose type must be looked up, become markers of `tierkeep._state._markers`, from which Python creates the
 //! state later.
 //!
 //! This code imports no module and runs no code that the checkpoint names.
@@ -40,7 +40,7 @@ pub(crate) fn marked_with<'py>(
     home: Home<'_>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let module = MARKS.get_or_try_init(py, || {
-        Ok::<_, PyErr>(PyModule::import(py, "tierkeep._markers")?.unbind())
+        Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind())
     })?;
     Marks { py, module: module.bind(py).clone(), home }.value(value)
 }

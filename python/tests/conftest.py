@@ -25,7 +25,7 @@ from agents import Agent
 from hub import Hub
 from seeds import SEED
 
-from tierkeep import _stop
+from tierkeep._run import _stop
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:

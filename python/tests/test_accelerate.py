@@ -21,7 +21,7 @@ from same import fingerprint, same
 from torch import nn
 
 import tierkeep
-from tierkeep._accelerate_common import Held
+from tierkeep._hosts._accelerate_common import Held
 from tierkeep.accelerate import Keeper, _Count
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import tierkeep
-from tierkeep import _trained
+from tierkeep._torch import _trained
 from tierkeep.torch import training_state
 
 TOKENS = torch.tensor([[1, 2, 3]])

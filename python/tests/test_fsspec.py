@@ -19,7 +19,7 @@ from torch.distributed.checkpoint import FsspecReader, FsspecWriter
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import tierkeep
-from tierkeep._sharded import Box, Pieces
+from tierkeep._state._sharded import Box, Pieces
 from tierkeep.torch import StorageReader, StorageWriter, _runs, _titan
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

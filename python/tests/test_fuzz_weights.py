@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import tierkeep
-from tierkeep._weights import _Safetensors
+from tierkeep._weights._files import _Safetensors
 
 GOOD = {"dtype": "F32", "shape": [2, 2], "data_offsets": [0, 16]}
 

@@ -7,7 +7,7 @@ import os
 import pytest
 
 import tierkeep
-from tierkeep import _ranks
+from tierkeep._settings import _ranks
 
 # torch/distributed/elastic/agent/server/local_elastic_agent.py, `_start_workers`.
 TORCHRUN = {

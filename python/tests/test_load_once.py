@@ -14,7 +14,7 @@ from test_restore import restore, save
 from torch import nn
 
 import tierkeep
-from tierkeep import _loads
+from tierkeep._restore import _loads
 from tierkeep.torch import training_state
 
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import tierkeep
-from tierkeep._sharded import Box, Pieces
+from tierkeep._state._sharded import Box, Pieces
 
 
 def save(run: Path, *states: dict[str, Any], **options: Any) -> None:

@@ -16,7 +16,7 @@ import pytest
 import torch
 
 import tierkeep
-from tierkeep import _address, _checks
+from tierkeep._settings import _address, _checks
 
 COMMAND = "import sys; from tierkeep._command import main; sys.exit(main())"
 

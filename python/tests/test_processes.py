@@ -245,7 +245,7 @@ def test_a_script_that_does_not_close_gets_its_last_save_to_disk(run: Path) -> N
 def test_a_second_sigterm_after_a_while_ends_the_process(run: Path) -> None:
     script = """
         import os, signal, sys, time, tierkeep
-        from tierkeep import _stop
+        from tierkeep._run import _stop
         _stop._ONE_REQUEST_SECONDS = 0.05
         ckpt = tierkeep.Checkpointer(sys.argv[1])
         assert not ckpt.stop_requested()

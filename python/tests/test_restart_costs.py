@@ -29,5 +29,7 @@ def test_the_garbage_collector_is_as_before_after_a_restore_or_a_load(run, is_on
 def test_the_import_leaves_out_what_a_restart_does_not_need():
     script = "import sys, tierkeep; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    assert "tierkeep._restore" in imported
-    assert not {"torch", "jax", "tierkeep._init", "tierkeep._hub"} & set(imported)
+    assert "tierkeep._restore._plan" in imported
+    assert not {"torch", "jax", "tierkeep._weights._init_from", "tierkeep._weights._hub"} & set(
+        imported
+    )

@@ -26,7 +26,8 @@ from transformers import (
 from transformers.trainer_callback import ExportableState
 
 import tierkeep
-from tierkeep import _stop, _trainer_log
+from tierkeep._hosts import _trainer_log
+from tierkeep._run import _stop
 from tierkeep._tierkeep import Reader
 from tierkeep.transformers import CheckpointCallback
 

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 from same import same
 
 import tierkeep
-from tierkeep import _types
-from tierkeep._rebuild import Builder
+from tierkeep._restore._builder import Builder
+from tierkeep._state import _types
 from tierkeep._tierkeep import decode_tree, encode_tree, join_path, split_path
 
 

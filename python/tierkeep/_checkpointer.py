@@ -16,13 +16,11 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
-from tierkeep import _agent, _atexit, _ranks, _replicas, _stop
-from tierkeep._address import absolute, bucket, expanded, of_disk, places
-from tierkeep._checks import at_least_one, minutes_of, names, numbers, one_of, setting, size, words
-from tierkeep._keeping import Keeping
-from tierkeep._optimizer_guard import Guarded
-from tierkeep._resuming import Beginning, Resuming
-from tierkeep._saves import (
+from tierkeep._run import _atexit, _stop
+from tierkeep._run._keeping import Keeping
+from tierkeep._run._optimizer_guard import Guarded
+from tierkeep._run._resuming import Beginning, Resuming
+from tierkeep._run._saves import (
     Saves,
     disk_failures,
     failure,
@@ -30,12 +28,24 @@ from tierkeep._saves import (
     not_there,
     with_way_out,
 )
-from tierkeep._session import Session
+from tierkeep._run._session import Session
+from tierkeep._settings import _agent, _ranks, _replicas
+from tierkeep._settings._address import absolute, bucket, expanded, of_disk, places
+from tierkeep._settings._checks import (
+    at_least_one,
+    minutes_of,
+    names,
+    numbers,
+    one_of,
+    setting,
+    size,
+    words,
+)
 from tierkeep._tierkeep import Save
 from tierkeep.errors import BugError, DeadlineError, FencedError, InvalidError, TierkeepError
 
 if TYPE_CHECKING:
-    from tierkeep._replicas import Replicated
+    from tierkeep._settings._replicas import Replicated
 
 logger = logging.getLogger("tierkeep")
 
@@ -254,7 +264,7 @@ class Checkpointer(Resuming):
         runs = [path] if url in (None, path) else [path, url]
         publisher = None
         if publish is not None:
-            from tierkeep._publish import Publisher  # Only here: most runs do not need it.
+            from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
 
             publisher = Publisher(publish, runs, storage_options)
         self._publisher = publisher if found.rank == min(savers) else None

@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 import sys
 
-from tierkeep import _hub, _tierkeep
+from tierkeep import _tierkeep
+from tierkeep._weights import _hub
 
 
 def main() -> int:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
-    from tierkeep._rebuild import Key
+    from tierkeep._restore._builder import Key
 
 logger = logging.getLogger("tierkeep")
 

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep import _nnx, _types
-from tierkeep._sharded import Box, Sharded
+from tierkeep._state import _nnx, _types
+from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
 Offset = tuple[int, ...]

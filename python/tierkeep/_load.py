@@ -8,12 +8,13 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tierkeep import _markers
-from tierkeep._address import anywhere
 from tierkeep._facts import StepInfo, newest
-from tierkeep._rebuild import Builder, Include, Keys, collector_paused
+from tierkeep._restore._builder import Builder, collector_paused
+from tierkeep._settings._address import anywhere
+from tierkeep._state import _markers
+from tierkeep._state._paths import Include, Keys
+from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Found, Gathered, Reader, split_path
-from tierkeep._types import MISSING
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -172,7 +173,7 @@ def _with_log(state: Any) -> Any:
     for key in ("trainer", "state"):
         fields = fields.get(key) if type(fields) is dict else None
     if type(fields) is dict and str(getattr(fields.get("log_history"), "dtype", "")) == "uint8":
-        from tierkeep._trainer_log import rows_of  # It imports numpy.
+        from tierkeep._hosts._trainer_log import rows_of  # It imports numpy.
 
         with contextlib.suppress(ValueError):  # Other bytes, of a script's own.
             fields["log_history"] = rows_of(fields["log_history"])

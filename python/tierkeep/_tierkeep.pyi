@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, Self, final
 
-from tierkeep._rebuild import Key
+from tierkeep._restore._builder import Key
 
 __all__ = [
     "Events",
@@ -29,6 +29,7 @@ __all__ = [
     "no_counters",
     "node_facts",
     "numpy_dtypes",
+    "path_matches",
     "ram_limit",
     "reader_for",
     "settings_for",
@@ -150,7 +151,7 @@ class Found:
     def attempt(self) -> int: ...
     @property
     def tree(self) -> Any:
-        """The tree, with marks of `tierkeep._markers` where something must still be made."""
+        """The tree, with markers where something must still be made."""
 
     @property
     def rank(self) -> int:
@@ -237,7 +238,7 @@ class Gathered:
 
     @property
     def tree(self) -> Any:
-        """The tree, with marks of `tierkeep._markers`. Places that only some ranks have come from
+        """The tree, with markers. Places that only some ranks have come from
         the lowest of them, and so do values that differ.
         """
 
@@ -372,6 +373,9 @@ def encode_tree(state: Any, allow_pickle: set[str] = ...) -> str:
 
 def decode_tree(json: str) -> Any:
     """The marked tree that this typed JSON encodes."""
+
+def path_matches(pattern: str, path: str) -> bool:
+    """Whether the glob pattern matches the complete path."""
 
 def join_path(keys: Iterable[Any]) -> str:
     """The escaped path of the place that these keys lead to."""

@@ -39,13 +39,13 @@ from typing import Any, Self
 import torch
 from accelerate import Accelerator
 
-from tierkeep import _accelerate_common
-from tierkeep._accelerate_common import Held, Order, State, numbered
-from tierkeep._accelerate_hooks import FILES, Hooks
-from tierkeep._address import keeping
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._facts import Restored
+from tierkeep._hosts import _accelerate_common
+from tierkeep._hosts._accelerate_common import Held, Order, State, numbered
+from tierkeep._hosts._accelerate_hooks import FILES, Hooks
 from tierkeep._rng import Rng
+from tierkeep._settings._address import keeping
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 

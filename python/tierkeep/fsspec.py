@@ -25,9 +25,9 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
-from tierkeep._address import anywhere
-from tierkeep._names import Place, place
-from tierkeep._rebuild import Key, Part, empty
+from tierkeep._restore._builder import Key, Part, empty
+from tierkeep._settings._address import anywhere
+from tierkeep._settings._names import Place, place
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 

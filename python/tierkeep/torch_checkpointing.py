@@ -35,9 +35,9 @@ from torch_checkpointing import CheckpointManager
 from torch_checkpointing.types import RankInfo
 from typing_extensions import Buffer
 
-from tierkeep._address import anywhere
-from tierkeep._names import Place, place
-from tierkeep._rebuild import Part
+from tierkeep._restore._builder import Part
+from tierkeep._settings._address import anywhere
+from tierkeep._settings._names import Place, place
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.torch import _runs

@@ -46,12 +46,14 @@ from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from tierkeep import _accelerate_common, _ranks, _stop
-from tierkeep._accelerate_common import Held, Order, State
 from tierkeep._checkpointer import Checkpointer
+from tierkeep._hosts import _accelerate_common
+from tierkeep._hosts._accelerate_common import Held, Order, State
+from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._rng import Rng
+from tierkeep._run import _stop
+from tierkeep._settings import _ranks
 from tierkeep._tierkeep import Found
-from tierkeep._trainer_log import Log, plain, rows_of
 from tierkeep.errors import InvalidError
 
 #: Sums since the Trainer has last logged. It keeps them in none of its files.

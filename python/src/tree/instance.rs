@@ -31,8 +31,28 @@ impl<'py> Walk<'_, 'py> {
         if object.hasattr(intern!(py, "__dataclass_fields__"))? {
             return self.dataclass(object);
         }
+        if let Some(value) = self.encoded(object)? {
+            return Ok(value);
+        }
         let why = self.why_not(object)?;
         Err(self.refuse(why))
+    }
+
+    /// Converts a value that `tierkeep._state._encoded` stores as its parts, such as a sparse tensor.
+    pub(super) fn encoded(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Option<Value>> {
+        let module = PyModule::import(self.py, "tierkeep._state._encoded")?;
+        let parts =
+            module.call_method1(intern!(self.py, "encode"), (object,)).map_err(|cause| {
+                let error = self.refuse(cause.value(self.py).to_string());
+                error.set_cause(self.py, Some(cause));
+                error
+            })?;
+        if parts.is_none() {
+            return Ok(None);
+        }
+        let value = self.inside(object, |walk| walk.same_place(&parts));
+        self.hold.push(parts.unbind());
+        value.map(Some)
     }
 
     fn object(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {

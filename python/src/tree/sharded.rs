@@ -33,7 +33,7 @@ pub(super) struct KnownSharded {
     spec: Arc<TensorSpec>,
 }
 
-/// `tierkeep._sharded.Sharded`.
+/// `tierkeep._state._sharded.Sharded`.
 #[derive(FromPyObject)]
 struct Sharded<'py> {
     shape: Vec<u64>,
@@ -42,7 +42,7 @@ struct Sharded<'py> {
     layout: Bound<'py, PyAny>,
 }
 
-/// `tierkeep._sharded.Box`.
+/// `tierkeep._state._sharded.Box`.
 #[derive(FromPyObject)]
 struct Box<'py> {
     offset: Vec<u64>,
@@ -60,7 +60,9 @@ impl<'py> Walk<'_, 'py> {
         let is_param = tensor.is_instance(torch.parameter.bind(self.py))?;
         static LOOK: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
         let look = LOOK.get_or_try_init(self.py, || {
-            PyModule::import(self.py, "tierkeep._sharded")?.getattr("look").map(Bound::unbind)
+            PyModule::import(self.py, "tierkeep._state._sharded")?
+                .getattr("look")
+                .map(Bound::unbind)
         })?;
         let found = look.bind(self.py).call1((tensor,)).map_err(|cause| {
             let error = self.refuse(cause.value(self.py).to_string());

@@ -343,7 +343,10 @@ impl<'a, 'py> Walk<'a, 'py> {
         {
             return self.sharded(tensor, torch);
         }
-        let form = self.form(tensor, exact)?;
+        let form = match self.form(tensor, exact) {
+            Ok(form) => form,
+            Err(error) => return self.encoded(tensor)?.ok_or(error),
+        };
         let (lib, param) = match self.torch {
             Some(torch) if exact || tensor.is_instance(torch.tensor.bind(self.py))? => {
                 (Lib::Torch, !self.in_module && tensor.get_type().is(&torch.parameter))

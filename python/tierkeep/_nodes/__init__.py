@@ -20,7 +20,6 @@ import os
 import time
 from typing import Any
 
-from tierkeep import _launchers, _ranks
 from tierkeep._nodes import last_nodes, memory, plan
 from tierkeep._nodes.group import Group
 from tierkeep._nodes.job_agent import JobAgent
@@ -28,6 +27,7 @@ from tierkeep._nodes.mesh import Mesh
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Node, Plan
 from tierkeep._nodes.probe import Beacon, Probe
+from tierkeep._settings import _launchers, _ranks
 from tierkeep._tierkeep import check_bucket, is_local_folder, settings_for
 from tierkeep.errors import InvalidError, TierkeepError
 

@@ -20,7 +20,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tierkeep import _jax, _ranks, errors
+from tierkeep import _jax, errors
+from tierkeep._settings import _ranks
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
 #: How long rank 0 may take to answer, and the others to read its answer.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from tierkeep._address import is_url
+from tierkeep._settings._address import is_url
 from tierkeep._tierkeep import agent_peers, node_facts, settings_for
 
 #: "lone" and "mesh" are installed agents, without and with gossip. "unknown" is one that is named

@@ -19,10 +19,10 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
     CheckpointEngine as _CheckpointEngine,
 )
 
-from tierkeep._address import anywhere
 from tierkeep._checkpointer import Checkpointer
-from tierkeep._rebuild import Include
-from tierkeep._restore import Wish, planned
+from tierkeep._restore._plan import Wish, planned
+from tierkeep._settings._address import anywhere
+from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Reader
 from tierkeep.deepspeed import _files, _values, _zero_to_fp32
 from tierkeep.deepspeed._reading import OWN, Reading, tag_of

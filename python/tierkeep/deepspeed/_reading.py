@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from tierkeep import _markers
-from tierkeep._address import anywhere
-from tierkeep._checks import names
-from tierkeep._rebuild import Builder
+from tierkeep._restore._builder import Builder
+from tierkeep._settings._address import anywhere
+from tierkeep._settings._checks import names
+from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.deepspeed import _files, _values
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError

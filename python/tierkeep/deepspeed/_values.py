@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
 
-from tierkeep._types import name_of
+from tierkeep._state._types import name_of
 from tierkeep.errors import InvalidError
 
 #: Classes whose objects consist of their attributes only. All others need

@@ -11,10 +11,10 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep import _stop
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._facts import Restored
 from tierkeep._rng import Rng
+from tierkeep._run import _stop
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _host
 from tierkeep.lightning._loaders import orders, put_back

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from tierkeep._address import is_url
 from tierkeep._checkpointer import Level
 from tierkeep._load import load
+from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
 from tierkeep.lightning._state import without_code

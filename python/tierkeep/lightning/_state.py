@@ -12,7 +12,8 @@ import logging
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from tierkeep import _restore, _tierkeep
+from tierkeep import _tierkeep
+from tierkeep._state import _tree
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host
 from tierkeep.torch._training import training_state, unwrapped
@@ -182,7 +183,7 @@ def _storable(
 
 
 def _refusal(value: Any, allow_pickle: Collection[str]) -> str | None:
-    if _restore.is_object(value):
+    if _tree.is_object(value):
         return "it has a state_dict of its own (save_hyperparameters(ignore=...) leaves it out)"
     try:
         _tierkeep.encode_tree({"value": value}, set(allow_pickle))

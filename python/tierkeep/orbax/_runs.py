@@ -29,14 +29,15 @@ from typing import Any, NamedTuple
 from etils import epath
 from orbax.checkpoint import multihost
 
-from tierkeep._address import anywhere, places
 from tierkeep._checkpointer import Checkpointer
-from tierkeep._checks import names
 from tierkeep._facts import StepInfo
-from tierkeep._ranks import detect
-from tierkeep._rebuild import Builder, Include
-from tierkeep._restore import Wish, planned
-from tierkeep._saves import most_durable
+from tierkeep._restore._builder import Builder
+from tierkeep._restore._plan import Wish, planned
+from tierkeep._run._saves import most_durable
+from tierkeep._settings._address import anywhere, places
+from tierkeep._settings._checks import names
+from tierkeep._settings._ranks import detect
+from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found, Reader, Save
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.orbax import _cleanup, _places, _shardings, _trees

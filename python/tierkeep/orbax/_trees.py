@@ -14,8 +14,10 @@ import jax as _jax_module
 import numpy as np
 from orbax.checkpoint import RestoreArgs
 
-from tierkeep import _jax, _markers, _types
-from tierkeep._rebuild import Builder, Exclude, Keys, Make, Source
+from tierkeep import _jax
+from tierkeep._restore._builder import Builder, Make, Source
+from tierkeep._state import _markers, _types
+from tierkeep._state._paths import Exclude, Keys
 from tierkeep._tierkeep import join_path
 
 jax: Any = _jax_module  # Parts of it have no types.

@@ -26,9 +26,10 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import SavePlan, WriteItem, WriteItemType
 
-from tierkeep import _markers, _merge, _types
-from tierkeep._rebuild import Make
-from tierkeep._sharded import Box, Pieces
+from tierkeep._restore import _merge
+from tierkeep._restore._builder import Make
+from tierkeep._state import _markers, _types
+from tierkeep._state._sharded import Box, Pieces
 from tierkeep._tierkeep import Found
 
 Path = tuple[str | int, ...]

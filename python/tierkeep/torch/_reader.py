@@ -15,9 +15,9 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPla
 from torch.distributed.checkpoint.storage import StorageReader as _StorageReader
 from torch.futures import Future
 
-from tierkeep._address import anywhere
-from tierkeep._names import is_place, place
-from tierkeep._rebuild import Builder, Key, Part
+from tierkeep._restore._builder import Builder, Key, Part
+from tierkeep._settings._address import anywhere
+from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Found, Reader
 from tierkeep.errors import InvalidError
 from tierkeep.torch import _items, _runs

@@ -14,8 +14,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._address import keeping
-from tierkeep._names import place
+from tierkeep._settings._address import keeping
+from tierkeep._settings._names import place
 
 logger = logging.getLogger("tierkeep")
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from tierkeep import _torch, _trained, _wrappers
-from tierkeep._named_optimizer import NamedOptimizer
 from tierkeep._rng import Rng
+from tierkeep._torch import _optimizers, _trained, _wrappers
+from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError
 
 
@@ -68,9 +68,9 @@ def training_state(
 
 def _is_container(optimizer: Any) -> bool:
     """Whether `optimizer` has a state of its own form, as several optimizers behind one have."""
-    if _torch.loads_by_reference(optimizer):
+    if _optimizers.loads_by_reference(optimizer):
         return False
-    state = _torch.optimizer_state(optimizer)
+    state = _optimizers.optimizer_state(optimizer)
     return isinstance(state, dict) and "param_groups" not in state
 
 

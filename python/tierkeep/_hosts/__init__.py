@@ -1,0 +1,1 @@
+"""Code that the adapters for Accelerate and Transformers need."""

@@ -1,0 +1,309 @@
+"""`Loads`: lets objects load their state with code of their own: schedulers, scalers, data loaders,
+modules with hooks. This code may refuse a state.
+
+# Invariants
+
+- Each object loads once, even if the state has it at several paths. `load_state_dict` need not be
+  idempotent: Megatron's scheduler advances by the saved number of steps.
+- An object that may read other parts of the state while it loads (it may keep a copy of weights,
+  for instance) loads after them. All others load before any other live memory changes. See `Stage`.
+- If one object refuses, the restore is undone: objects, tensors, containers, and the random number
+  generators of the process. One error names the object. If something could not be undone, because
+  there was no room to copy it (`_OLD_BYTES_MAX`), the error says so.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import copy
+import enum
+import logging
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, cast
+
+from tierkeep._restore._backup import Backup
+from tierkeep._rng import Rng
+from tierkeep._state import _types
+from tierkeep._torch import _data_position, _tensors
+from tierkeep._torch._named_optimizer import NamedOptimizer
+from tierkeep.errors import InvalidError, MismatchError, TierkeepError
+
+logger = logging.getLogger("tierkeep")
+
+# Old tensors are copied so that a restore can be undone. All copies together take at most this many
+# bytes. What would exceed this is overwritten without a copy.
+_OLD_BYTES_MAX = 1 << 30
+
+
+class Stage(enum.IntEnum):
+    """When an object loads. Objects of one stage load in the order of the saved tree."""
+
+    #: Before any other live memory changes. All other stages follow the tensors and plain values.
+    EARLY = enum.auto()
+    MODULE = enum.auto()
+    OPTIMIZER = enum.auto()
+    #: An object that holds a tensor, a module or an optimizer.
+    HOLDER = enum.auto()
+    #: An object of tierkeep's adapters. It calls hooks of its trainer, which need all other state.
+    ADAPTER = enum.auto()
+
+
+@dataclass(slots=True)
+class Load:
+    """One object that loads by itself."""
+
+    where: str
+    live: Any
+    stage: Stage
+    #: Loads the saved state. Call it after the tensors of that state are read.
+    load: Callable[[], Any]
+    #: The object's `state_dict()` from before the restore.
+    old: Any = None
+    #: Loads `old` again. None if the plan has checked the state, so that the object cannot refuse.
+    reload: Callable[[Any], Any] | None = None
+    #: `old` has its own tensors, so that loading cannot change it.
+    is_copied: bool = False
+    #: The names to load, for a module: different paths may restore different parts of it.
+    names: frozenset[str] = frozenset()
+
+
+class Loads:
+    """Lets all such objects of a state load, or none."""
+
+    def __init__(self) -> None:
+        self._rows: dict[tuple[int, frozenset[str]], Load] = {}
+        self._loaded: list[Load] = []
+        self._bytes_left = _OLD_BYTES_MAX
+        self.backup = Backup()
+        self._has_backup = self._is_overwritten = False
+        #: If one restore has several plans: the loads of all of them, which are undone together.
+        self.group = [self]
+        #: The random numbers of the process from before the restore, because a data loader draws
+        #: some when it is asked for its state.
+        self.numbers: dict[str, Any] | None = None
+
+    def add(self, load: Load) -> None:
+        """Adds one object to the plan, unless the plan has it already."""
+        live = load.live.optimizer if isinstance(load.live, NamedOptimizer) else load.live
+        self._rows.setdefault((id(live), load.names), load)
+
+    def run_early(self) -> None:
+        """Loads the objects of `Stage.EARLY`.
+
+        Raises:
+            MismatchError: one refuses its state. The live state is as it was.
+            InvalidError: one refuses its state, and some changes could not be undone.
+        """
+        rows = [row for row in self._rows.values() if row.stage is Stage.EARLY]
+        for row in rows:
+            self._copy_old(row)
+        # Those that cannot be undone come last.
+        for row in sorted(rows, key=lambda row: not row.is_copied):
+            self._load(row)
+
+    def before_overwriting(self, tensors: Callable[[], list[Any]]) -> None:
+        """Takes the backup if an object may still refuse. `tensors` lists the live tensors that
+        the restore is about to overwrite.
+        """
+        self._is_overwritten = True
+        if not any(row.reload for loads in self.group for row in loads._late()):
+            return
+        lives = tensors()
+        if self._reserve(_bytes_of(lives)):
+            self.backup.take(lives)
+            self._has_backup = True
+            for row in self._late():
+                self._copy_old(row)
+
+    def run_late(self) -> None:
+        """Loads all other objects. Call it after tensors and plain values are restored. Raises as
+        `run_early` does.
+        """
+        for row in self._late():
+            self._load(row)
+        if self is self.group[-1]:
+            # A plan has reference cycles, so the copies would stay until the next collection.
+            for loads in self.group:
+                loads.backup.clear()
+                loads._rows, loads._loaded = {}, []
+
+    def _late(self) -> list[Load]:
+        rows = (row for row in self._rows.values() if row.stage is not Stage.EARLY)
+        return sorted(rows, key=lambda row: row.stage)
+
+    def _reserve(self, size: int) -> bool:
+        fits = size <= self._bytes_left
+        if fits:
+            self._bytes_left -= size
+        return fits
+
+    def _copy_old(self, row: Load) -> None:
+        if self._reserve(_bytes_of(row.old)):
+            row.old, row.is_copied = _copied(row.old), True
+
+    def _load(self, row: Load) -> None:
+        if row.reload is None:
+            row.load()
+            return
+        self._loaded.append(row)
+        try:
+            row.load()
+        except Exception as error:
+            failed = [what for loads in reversed(self.group) for what in loads.undo()]
+            raise _refused(row, error, list(dict.fromkeys(failed))) from error
+
+    def undo(self) -> list[str]:
+        """Undoes the restore as far as possible. Returns what is still changed."""
+        failed = []
+        if self._has_backup:
+            self.backup.put_back()
+        elif self._is_overwritten:
+            failed.append("the state's tensors and plain values")
+        # In the order of loading, because an object may read those that loaded before it.
+        loaded, self._loaded = self._loaded, []
+        failed += [row.where for row in loaded if not _put_back(row)]
+        self.restore_numbers()
+        return failed
+
+    def restore_numbers(self) -> None:
+        """Puts back the random numbers from before the restore, if they were noted."""
+        if self.numbers is not None:
+            Rng().load_state_dict(self.numbers)
+
+
+def _put_back(row: Load) -> bool:
+    """Gives an object its old state again. Returns whether that worked."""
+    if not row.is_copied or row.reload is None:
+        return False
+    try:
+        row.reload(row.old)
+    except Exception as error:
+        if _is_unchanged(row):
+            return True
+        logger.error("%s: its old state could not be put back: %s", row.where, error)
+        return False
+    if row.stage in (Stage.MODULE, Stage.OPTIMIZER) or _data_position.is_loader(row.live):
+        return True
+    # An object that advances by the state it loads accepts its old one, but does not go back.
+    return bool(_numbers(row.live.state_dict()) == _numbers(row.old))
+
+
+def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
+    kind = type(row.live).__name__
+    what = f"{row.where}: {kind}.load_state_dict refuses the saved state ({_in_words(error)})"
+    if failed:
+        cls = _mixed(InvalidError, type(error))
+        raised = cls(
+            f"{what}. tierkeep could not undo the changes to {', '.join(failed)}: create the state "
+            f"again before you train with it; restore(exclude=[{row.where!r}]) skips the object"
+        )
+    else:
+        cls = _mixed(MismatchError, type(error))
+        raised = cls(
+            f"{what}. The state is unchanged; restore(exclude=[{row.where!r}]) leaves it out",
+            [what],
+        )
+    for note in getattr(error, "__notes__", ()):
+        raised.add_note(note)
+    return raised
+
+
+def _in_words(error: Exception) -> str:
+    text = str(error)
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def _mixed(ours: type[InvalidError], theirs: type[Exception]) -> type[TierkeepError]:
+    """A class that is both our error and theirs. A script that catches the exception of its own
+    object then still catches it.
+    """
+    if issubclass(ours, theirs):
+        return ours
+
+    def init(self: Any, message: str = "", differences: Any = ()) -> None:
+        Exception.__init__(self, message)
+        self.differences = list(differences)
+
+    def reduce(self: Any) -> Any:
+        arguments = (str(self), self.differences) if ours is MismatchError else (str(self),)
+        return ours, arguments
+
+    body = {"__init__": init, "__reduce__": reduce, "__str__": Exception.__str__}
+    try:
+        mixed = type(ours.__name__, (ours, theirs), {**body, "__module__": ours.__module__})
+        return cast("type[TierkeepError]", mixed)
+    except TypeError:  # Some classes cannot be combined, as UnicodeDecodeError.
+        return ours
+
+
+# -- old states ------------------------------------------------------------------------------
+
+
+def _is_tensor(value: Any) -> bool:
+    torch, numpy = _types.torch_if_imported(), sys.modules.get("numpy")
+    return (torch is not None and isinstance(value, torch.Tensor)) or (
+        numpy is not None and isinstance(value, numpy.ndarray)
+    )
+
+
+def _bytes_of(tree: Any) -> int:
+    if _is_tensor(tree):
+        # A lazy parameter has no size yet.
+        with contextlib.suppress(Exception):
+            return int(tree.nbytes)
+        return 0
+    if isinstance(tree, dict):
+        return sum(map(_bytes_of, tree.values()))
+    if isinstance(tree, list | tuple | collections.deque):
+        return sum(map(_bytes_of, tree))
+    return 0
+
+
+def _copied(tree: Any) -> Any:
+    """A copy with new containers and new tensors. Other values are shared."""
+    if _is_tensor(tree) and not _tensors.lacks_storage(tree):
+        with contextlib.suppress(Exception):
+            return tree.copy() if not hasattr(tree, "detach") else tree.detach().clone()
+        return tree
+    if isinstance(tree, dict):
+        same = copy.copy(tree)
+        for key, value in tree.items():
+            same[key] = _copied(value)
+        return same
+    if type(tree) is list:
+        return [_copied(value) for value in tree]
+    if type(tree) is tuple:
+        return tuple(map(_copied, tree))
+    return tree
+
+
+def _numbers(tree: Any) -> Any:
+    """Only the ints of a state, such as counters. Other values may not be comparable."""
+    if isinstance(tree, dict):
+        return {key: _numbers(value) for key, value in tree.items()}
+    return tree if isinstance(tree, int) else None
+
+
+def _is_unchanged(row: Load) -> bool:
+    """Whether an object that refuses even its old state still has it."""
+    try:
+        return _same(row.live.state_dict(), row.old)
+    except Exception:
+        return False
+
+
+def _same(one: Any, other: Any) -> bool:
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, dict):
+        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+    if isinstance(one, list | tuple):
+        return len(one) == len(other) and all(map(_same, one, other))
+    if hasattr(one, "detach"):
+        return one is other or bool(sys.modules["torch"].equal(one, other))
+    if hasattr(one, "dtype"):
+        return bool(sys.modules["numpy"].array_equal(one, other, equal_nan=True))
+    return bool(one == other or one is other)

@@ -1,0 +1,106 @@
+"""Merges the saved trees of all ranks, to find values that this rank needs and did not save.
+
+The stages of a pipeline save different parts of one state, and a job with other ranks
+divides the state in another way. The rank's own tree comes first. Values from other ranks
+fill only what it lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from tierkeep._restore import _rename
+from tierkeep._state import _markers
+from tierkeep._tierkeep import Found
+
+
+class Gap(NamedTuple):
+    """Stands for an item of a list that only other ranks have saved."""
+
+
+def is_gap(saved: Any) -> bool:
+    """Whether `saved` is the marker of a `Gap`."""
+    return isinstance(saved, _markers.NamedTuple) and saved.type_name == _GAP
+
+
+# Checkpoints store the type under this name.
+Gap.__module__ = "tierkeep._merge"
+_GAP = f"{Gap.__module__}:{Gap.__qualname__}"
+
+#: Maps the names of tensors to (dtype as in safetensors, shape).
+Table = Mapping[str, tuple[str, tuple[int, ...]]]
+
+
+def merged(found: Found) -> tuple[Any, dict[int, Table]]:
+    """The rank's tree with the values that only other ranks saved, and the
+    tensor tables of these ranks.
+    """
+    tree = found.tree
+    tables: dict[int, Table] = {}
+    for other in found.others():
+        tables[other.rank] = other.tensors
+        elsewhere = other.elsewhere
+        theirs = other.tree
+        for _, tensor in _rename.tensors(theirs):
+            # A sharded tensor belongs to no single rank.
+            if not tensor.name.endswith("#"):
+                tensor.rank = elsewhere.get(tensor.name, other.rank)
+        _add(tree, theirs)
+    return tree, tables
+
+
+def _add(ours: Any, theirs: Any) -> None:
+    """Adds to `ours` the values that only `theirs` has."""
+    ours, theirs = _bare(ours), _bare(theirs)
+    if is_gap(theirs):
+        return
+    if isinstance(ours, _markers.Foreign):
+        ours.others.append(theirs)
+        _add(ours.tree, theirs)
+    elif isinstance(ours, _markers.Mapping) and isinstance(theirs, _markers.Mapping):
+        there = {key: value for key, value in ours.entries if isinstance(key, str | int)}
+        for key, value in theirs.entries:
+            if key in there:
+                _add(there[key], value)
+            elif isinstance(key, str | int):
+                ours.entries.append((key, _foreign(value, inner=False)))
+    elif isinstance(ours, _markers.NamedTuple | _markers.Dataclass) and type(ours) is type(theirs):
+        for name, value in theirs.fields.items():
+            if name in ours.fields:
+                _add(ours.fields[name], value)
+    elif type(ours) is list and type(theirs) is list:
+        for index, other in enumerate(theirs):
+            if index == len(ours):
+                ours.append(other if is_gap(other) else _foreign(other, inner=False))
+            elif not is_gap(ours[index]):
+                _add(ours[index], other)
+            elif not is_gap(other):
+                ours[index] = _foreign(other, inner=True)
+    elif type(ours) is tuple and type(theirs) is tuple:
+        for mine, other in zip(ours, theirs, strict=False):
+            _add(mine, other)
+
+
+def _foreign(tree: Any, *, inner: bool) -> Any:
+    """Marks a value as saved by other ranks only, and every value below it too, because the ranks
+    that have it may differ in each.
+    """
+    below = _bare(tree)
+    if is_gap(below):
+        return below
+    if isinstance(below, _markers.Mapping):
+        below.entries = [(key, _foreign(value, inner=True)) for key, value in below.entries]
+    elif isinstance(below, _markers.NamedTuple | _markers.Dataclass):
+        below.fields = {name: _foreign(v, inner=True) for name, v in below.fields.items()}
+    elif type(below) in (list, tuple):
+        marked = type(below)(_foreign(value, inner=True) for value in below)
+        if below is tree:
+            tree = marked
+        else:
+            tree.tree = marked
+    return _markers.Foreign(tree, [], inner)
+
+
+def _bare(tree: Any) -> Any:
+    return tree.tree if isinstance(tree, _markers.Object) else tree

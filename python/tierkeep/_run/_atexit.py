@@ -1,0 +1,56 @@
+"""Closes Checkpointers that the script has not closed, at the end of the interpreter. If a
+Checkpointer is garbage-collected before that, its newest step still gets to disk.
+
+A script that returns from its function without `close` has its last step only in RAM. So a thread
+waits until the step is on disk, and the interpreter waits for this thread.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import threading
+import weakref
+from typing import Protocol
+
+from tierkeep._run._saves import Saves, most_durable
+from tierkeep._run._session import Session
+from tierkeep.errors import TierkeepError
+
+_WAIT_SECONDS = 1800.0
+
+
+class _Open(Protocol):
+    def at_exit(self) -> None: ...
+
+
+_open: weakref.WeakSet[_Open] = weakref.WeakSet()
+
+
+def remember(handle: _Open, session: Session, saves: Saves) -> None:
+    """Closes `handle` at the end of the process, unless somebody has closed it before. If `handle`
+    is garbage-collected before that, a thread keeps `session` alive until `saves` are on disk.
+    """
+    _open.add(handle)
+    weakref.finalize(handle, _see_to_disk, session, saves).atexit = False
+
+
+def _see_to_disk(session: Session, saves: Saves) -> None:
+    if session.opened is None or session.closed or not session.is_ours or saves.newest is None:
+        return
+    with contextlib.suppress(RuntimeError):  # The interpreter is ending and starts no thread.
+        threading.Thread(target=_wait, args=[session, saves], name="tierkeep-close").start()
+
+
+def _wait(session: Session, saves: Saves) -> None:
+    # A failure is logged where it happens. RAM keeps the step. If the same script opens the run
+    # again meanwhile, the new session takes over.
+    with contextlib.suppress(TierkeepError):
+        if saves.newest is not None:
+            saves.wait_all(most_durable(saves.newest), _WAIT_SECONDS)
+
+
+@atexit.register
+def _close_all() -> None:
+    for handle in list(_open):
+        handle.at_exit()

@@ -1,0 +1,143 @@
+"""Finds the errors of the first save before the training begins.
+
+Otherwise they would come hours after the mistake. So `restore` walks the state as a save does. An
+optimizer's moments exist only after its first step, so the state is walked again right after it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import sys
+import weakref
+from pathlib import Path
+from typing import Any
+
+from tierkeep._run._session import Session
+from tierkeep._settings._address import is_url
+from tierkeep._state import _tree
+from tierkeep.errors import InvalidError, TierkeepError
+
+logger = logging.getLogger("tierkeep")
+
+#: How the core's error begins if a state does not fit into memory.
+_NO_ROOM = "the memory budget is too small"
+
+
+def examine(session: Session, state: Any) -> None:
+    """Walks `state` as a save does, without reading any tensor.
+
+    Raises:
+        InvalidError: something in `state` cannot be stored; the message has its path.
+    """
+    try:
+        session.state_bytes = session.handle.examine(state)
+    except InvalidError:
+        # A script may restore into shapes alone, and later save the arrays that `restore` returned.
+        if not any(map(_is_shape_alone, _leaves(state))):
+            raise
+
+
+def prepare(session: Session, state: Any) -> None:
+    """Reserves memory for `state`, and again after the first step of each of its optimizers.
+
+    Raises:
+        InvalidError: the memory budget is too small for `state`; the message has the sum.
+    """
+    if any(map(_is_shape_alone, _leaves(state))):
+        return
+    _prepare(session, state)
+    torch = sys.modules.get("torch")
+    if torch is None:
+        return
+    for leaf in _leaves(state):
+        if isinstance(leaf, torch.optim.Optimizer) and not leaf.state:
+            _after_first_step(leaf, session, state)
+
+
+def _prepare(session: Session, state: Any) -> None:
+    _look_at_disk(session, session.handle.examine(state))
+    try:
+        session.handle.prepare(state)
+    except InvalidError as error:
+        if not str(error).startswith(_NO_ROOM) or not session.move_to_disk(str(error)):
+            raise
+        session.handle.prepare(state)
+    except TierkeepError as error:
+        # For example, the agent does not answer. The first save tries again.
+        logger.warning(
+            "tierkeep could not reserve memory before the first save, which will try again: %s",
+            error,
+        )
+
+
+def _look_at_disk(session: Session, needed: int) -> None:
+    """Logs an error if the disk has no room for checkpoints of `needed` bytes. The training may go
+    on, because RAM, other nodes and a bucket can still hold them.
+    """
+    run = os.fsdecode(session.settings["destination"])
+    if is_url(run) or not os.path.isdir(run):
+        return
+    free = shutil.disk_usage(run).free
+    if free >= 2 * needed:
+        return
+    room = free + sum(map(_size, Path(run).rglob("*.safetensors")))
+    if room >= 2 * needed:
+        return
+    logger.error(
+        "a checkpoint of this state takes %s, and %s has room for %s: %s. Free some space, or "
+        "choose a destination on a larger file system",
+        size_in_words(needed),
+        run,
+        size_in_words(room),
+        "no checkpoint fits"
+        if room < needed
+        else "one fits, but the next one needs room before tierkeep deletes the old one",
+    )
+
+
+def _after_first_step(optimizer: Any, session: Session, state: Any) -> None:
+    """Calls `_prepare` again after the optimizer's first step, when it has its moments."""
+    if not hasattr(optimizer, "_optimizer_step_post_hooks"):
+        return  # This object wraps an optimizer, and the inner one has the hooks.
+    known, left = weakref.ref(session), [state]
+
+    def look(*_: object) -> None:
+        # This does not remove the hook, because torch iterates over the hooks right now.
+        there = known()
+        if left and there is not None and there.is_ours and not there.closed:
+            _prepare(there, left.pop())
+
+    optimizer.register_step_post_hook(look)
+
+
+def _size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except OSError:
+        return 0  # Retention has deleted the file in the meantime.
+
+
+def size_in_words(count: float) -> str:
+    """A number of bytes for people, as in `1.5 GiB`."""
+    for unit in ("bytes", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.4g} {unit}"
+        count /= 1024
+    return f"{count:.4g} TiB"
+
+
+def _leaves(state: Any) -> list[Any]:
+    return [leaf for _, leaf in _tree.leaves(state, tensors=False)]
+
+
+def _is_shape_alone(leaf: Any) -> bool:
+    """Whether `leaf` has no bytes yet: a shape of JAX, or a torch module with lazy parameters."""
+    jax, torch = sys.modules.get("jax"), sys.modules.get("torch")
+    if jax is not None and isinstance(leaf, jax.ShapeDtypeStruct):
+        return True
+    if torch is None or not isinstance(leaf, torch.nn.Module):
+        return False
+    lazy = torch.nn.parameter.UninitializedTensorMixin
+    return any(isinstance(tensor, lazy) for tensor in (*leaf.parameters(), *leaf.buffers()))

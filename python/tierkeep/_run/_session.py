@@ -1,0 +1,292 @@
+"""`Session`: one rank of a run. A `Checkpointer` takes the rank when it first needs to own it.
+
+This module owns the settings, the thread that reports events, and the moments at which the
+rank's lock is taken and released. It does not own what is saved or restored
+(`_checkpointer`, `_resuming`).
+
+If /dev/shm has no room for the slots of a job with one rank, the slots go into the run's own
+directory on disk. They are as fast there, because the kernel caches these files, and they
+also survive the process.
+
+# Invariants
+
+- Before the first use of `handle`, no lock is taken and no file is left, so a process that
+  only looks disturbs no job.
+- A forked child never opens the session.
+- The next start finds slots on disk again. A clean end deletes them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import socket
+import threading
+import time
+import uuid
+from typing import Any
+
+from tierkeep._cuda import Stager
+from tierkeep._events import Callback, Teller
+from tierkeep._nodes import Nodes
+from tierkeep._settings._address import is_url
+from tierkeep._settings._job_name import derived
+from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
+from tierkeep.errors import FencedError, InvalidError, UnavailableError
+
+logger = logging.getLogger("tierkeep")
+
+#: The folder in the run's directory for slots that have no room in /dev/shm.
+_ON_DISK = "_memory"
+
+_HURRY_SECONDS = 5.0
+
+
+class Session:
+    """One rank of the run at `path`."""
+
+    def __init__(
+        self,
+        path: str,
+        settings: dict[str, Any],
+        allow_pickle: set[str],
+        agent: str | None,
+        fresh: bool,
+    ) -> None:
+        if settings["attempt_id"] is None and settings["rank"] == min(settings["savers"]):
+            # Choose the id of this start now, so that others can ask for it
+            # before the rank is taken.
+            settings = {**settings, "start_id": uuid.uuid4().hex}
+        settings = {**settings, "derived_job": derived(os.environ)}
+        self._given, self._allow_pickle = settings, allow_pickle
+        self._expected = settings_for(path, settings)
+        # The script may change its working directory before the first use of `handle`.
+        self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
+        self.nodes = Nodes(self._path, settings, agent, fresh)
+        self._is_set_up = False
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._teller: Teller | None = None
+        self.stager = Stager()
+        #: The handle, after its first use.
+        self.opened: Handle | None = None
+        #: Whether the parent of the run's directory did not exist when the rank was taken.
+        self.is_new_folder = False
+        #: The size of the state that `restore` was given.
+        self.state_bytes = 0
+        self.closed = False
+        self._has_begun = False
+        #: Functions that are called with every event.
+        self.callbacks: list[Callback] = []
+
+    @property
+    def is_ours(self) -> bool:
+        """False in a forked child."""
+        return os.getpid() == self._pid
+
+    @property
+    def pid(self) -> int:
+        """The process that this session belongs to."""
+        return self._pid
+
+    @property
+    def handle(self) -> Handle:
+        """The handle on the rank. The first use takes the rank.
+
+        Raises:
+            FencedError: another live process has this rank, or this is a forked child.
+            InvalidError: the destination cannot be used.
+        """
+        if self.opened is not None:
+            return self.opened
+        if not self.is_ours:
+            raise FencedError(
+                f"this Checkpointer belongs to process {self._pid}: it does not work in a forked "
+                "child"
+            )
+        with self._lock:
+            if self.opened is None and self.closed:
+                raise InvalidError("this Checkpointer is closed: create a new one")
+            if self.opened is None:
+                if not is_url(self._path):
+                    self.is_new_folder = not os.path.isdir(os.path.dirname(self._path) or ".")
+                if not self._is_set_up:
+                    self._path, given = self.nodes.set_up()
+                    if given is not self._given:
+                        self._given, self._expected = given, settings_for(self._path, given)
+                    self._is_set_up = True
+                lies_on_disk = os.path.isdir(self._on_disk) and self._may_lie_on_disk()
+                if lies_on_disk:
+                    self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
+                self.opened = self._open()
+                self.nodes.was_opened()
+                if lies_on_disk:  # Not before the rank is ours: another process may use the slots.
+                    _give_back(self._expected["ram_dir"])
+        return self.opened
+
+    @property
+    def ram_dir(self) -> str | None:
+        """The directory of the RAM tier, if the script has chosen one."""
+        given: str | None = self._given["ram_dir"]
+        return given
+
+    @property
+    def storage_options(self) -> dict[str, str] | None:
+        """The settings of the bucket, if the script has given any."""
+        given: dict[str, str] | None = self._given["storage_options"]
+        return given
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings in force, defaults and environment included."""
+        return self._expected if self.opened is None else self.opened.settings
+
+    def _open(self) -> Handle:
+        agent = self._expected["agent"]
+        if agent is not None and not _listens(agent):
+            logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
+        handle = Handle(self._path, self._given, self._allow_pickle, self.stager)
+        rank, world = handle.settings["rank"], handle.settings["world_size"]
+        self._teller = Teller(handle.events(), rank, world, self.callbacks)
+        return handle
+
+    def begin(self, how: str, step: int | None = None, attempt: int | None = None) -> Found | None:
+        """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
+        handle = self.handle
+        self.nodes.check_memory(handle.settings, self.state_bytes)
+        try:
+            found = handle.begin(how, step, attempt)
+        except FencedError:
+            if not self._has_begun and handle.settings["agent"] is not None:
+                # While the rank is taken, this node holds no replicas of the other job's rank.
+                handle.close(_HURRY_SECONDS, True)
+                self.opened = None
+            raise
+        except UnavailableError:
+            if self._has_begun or handle.settings["agent"] is not None:
+                raise
+            if settings_for(self._path, self._given)["agent"] is None:
+                raise
+            logger.info("this node's agent has started: this rank uses it from now on")
+            handle.close(_HURRY_SECONDS, True)
+            self.opened = self._open()
+            found = self.opened.begin(how, step, attempt)
+        self._has_begun = True
+        return found
+
+    @property
+    def _on_disk(self) -> str:
+        return os.path.join(self._path, _ON_DISK)
+
+    @property
+    def has_slots_on_disk(self) -> bool:
+        """Whether the slots lie in the run's directory, because /dev/shm has no room."""
+        return self.ram_dir == self._on_disk
+
+    def _may_lie_on_disk(self) -> bool:
+        """Whether this rank may choose where its slots are: the script has set no directory and no
+        limit, and no other rank and no agent needs to find them.
+        """
+        has_limit = self._given["ram_dir"] or self._expected["ram_bytes_max"]
+        is_alone = self._expected["world_size"] == 1 and self._expected["agent"] is None
+        return is_alone and not has_limit and not is_url(self._path)
+
+    def move_to_disk(self, why: str) -> bool:
+        """Opens the rank again with its slots on disk, and starts from the newest checkpoint.
+        Returns False if the slots must stay where they are.
+        """
+        if self.opened is None or self._given["ram_dir"] or not self._may_lie_on_disk():
+            return False
+        logger.warning(
+            "%s. tierkeep saves to files in %s instead: these also survive the process, but a slow "
+            "disk delays the saves",
+            why,
+            self._on_disk,
+        )
+        in_memory = self.opened.settings["ram_dir"]
+        self.opened.close(_HURRY_SECONDS, True)
+        _give_back(in_memory)
+        os.makedirs(self._on_disk, exist_ok=True)
+        self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
+        self.opened = self._open()
+        self.opened.begin("newest")
+        return True
+
+    @property
+    def shard_rank(self) -> int:
+        """The rank whose shard this rank restores: itself if it saves, else the nearest saving rank
+        below it, else the first.
+        """
+        rank: int = self._expected["rank"]
+        savers: list[int] = self._expected["savers"]
+        return max((saver for saver in savers if saver <= rank), default=savers[0])
+
+    def reader(self) -> Reader:
+        """The tiers of the run, for reading. Takes no lock and creates nothing, unless only the
+        node's agent may read the tiers: then this opens the handle.
+        """
+        if self.opened is None or self.closed:
+            reader = reader_for(self._path, self._given)
+            if reader is not None:
+                return reader
+        return self.handle.reader()
+
+    def counters(self) -> dict[str, float]:
+        """Sums since the rank was taken."""
+        return no_counters() if self.opened is None else self.opened.counters()
+
+    def fence_host(self, timeout_s: float) -> bool:
+        """Waits until no copy reads tensors in host memory. Returns False if
+        `timeout_s` was too short.
+        """
+        return self.opened is None or self.opened.fence_host(timeout_s)
+
+    def fence(self, timeout_s: float) -> bool:
+        """Waits until no copy of the state is running. Returns False if `timeout_s`
+        was too short.
+        """
+        return self.opened is None or self.opened.fence(timeout_s)
+
+    def close(self, timeout_s: float, hurry_s: float, *, failed: bool) -> bool:
+        """Releases the rank after all saves have arrived in their tiers, or after `timeout_s`
+        seconds. Returns False if a save had not arrived.
+        """
+        done, end = False, time.monotonic() + timeout_s
+        if self.opened is None:
+            self.closed = True
+            self.nodes.close(0, is_final=not failed)
+            return True
+        try:
+            done = self.opened.close(timeout_s, False, failed)
+        finally:
+            # The wait was too long or was interrupted. Close anyway: what is in RAM is safe there.
+            if not done:
+                self.opened.close(hurry_s, True)
+            self.closed = True
+            if self._teller is not None:
+                self._teller.join(hurry_s)
+            self.nodes.close(end - time.monotonic(), is_final=done and not failed)
+        if done and not failed and self.has_slots_on_disk:
+            # Everything is in checkpoints on disk, so the next start can choose a
+            # place for its slots again.
+            shutil.rmtree(self._on_disk, ignore_errors=True)
+        return done
+
+
+def _listens(path: str) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            return probe.connect_ex(path) == 0
+        except OSError:  # The path is too long, which opening the rank reports.
+            return False
+
+
+def _give_back(ram_dir: str | bytes) -> None:
+    """Deletes the directory of a run's slots if no slot holds a step, because data loaders
+    need the space in /dev/shm.
+    """
+    path = os.fsdecode(ram_dir)
+    if os.path.isdir(path) and not any(name.isdigit() for name in os.listdir(path)):
+        shutil.rmtree(path, ignore_errors=True)

@@ -1,0 +1,1 @@
+"""Turns arguments and the environment into checked settings."""

@@ -1,0 +1,121 @@
+"""Tells directories from places in a bucket, and checks the settings that belong to each."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from tierkeep._settings._checks import size
+from tierkeep.errors import InvalidError
+
+
+def is_url(path: str) -> bool:
+    """Whether `path` is a place in a bucket, as in `s3://bucket/root/run`."""
+    return re.match(r"[A-Za-z][A-Za-z0-9]*://", path) is not None
+
+
+def _check_slashes(path: str) -> None:
+    """Refuses `s3:/bucket/run`, which would be a folder with the name `s3:`."""
+    found = re.match(r"(s3|gs|gcs|az|azure|file):/(?=[^/])", path)
+    if found and not os.path.exists(found[1] + ":"):
+        raise InvalidError(f"{path}: a place in a bucket has two slashes: {found[1]}://...")
+
+
+def expanded(path: str) -> str:
+    """`~/x` and `~name/x` as a shell expands them. A path that exists as written stays the same."""
+    return path if os.path.exists(path) else os.path.expanduser(path)
+
+
+def absolute(path: str) -> str:
+    """The same place after the script has changed its working directory. Keeps `..`, because a
+    link may come before it.
+    """
+    return path if is_url(path) or os.path.isabs(path) else os.path.join(os.getcwd(), path)
+
+
+def places(
+    destination: str | os.PathLike[str], disk: str | os.PathLike[str] | None
+) -> tuple[str, str | None]:
+    """(where the run is for this node, the bucket's URL or None). The first is `<root>/<run>` of
+    the disk tier; without a disk, it is the bucket's URL too.
+    """
+    path = os.fsdecode(destination)
+    _check_slashes(path)
+    if not is_url(path):
+        if disk is not None:
+            raise InvalidError(
+                f"disk= is only for a bucket (s3://...), and {path} is a directory: leave disk= out"
+            )
+        return expanded(path), None
+    path = path.rstrip("/")
+    if disk is None:
+        return path, path
+    return expanded(os.path.join(os.fsdecode(disk), path.rsplit("/", 1)[-1])), path
+
+
+_OF_DISK = ("disk_every", "disk_replicas", "keep_last", "keep_every")
+
+_OF_BUCKET = (
+    "object_every",
+    "object_every_minutes",
+    "object_keep_last",
+    "object_keep_every",
+    "object_keep_hours",
+    "object_bytes_per_second_max",
+    "object_compress",
+)
+
+
+def of_disk(place: tuple[str, str | None], said: Mapping[str, Any]) -> dict[str, object]:
+    """The disk settings in `said`. Raises if there are some and the run has no disk. `place`
+    is what `places` returned.
+    """
+    path, url = place
+    for name in _OF_DISK:
+        if path == url and said[name] is not None:
+            raise InvalidError(
+                f"{name}= is for checkpoints on disk, and this run saves from RAM only to {path}: "
+                'name a directory on this node too, as in disk="/nvme"'
+            )
+    return {name: said[name] for name in _OF_DISK}
+
+
+def bucket(
+    place: tuple[str, str | None, Mapping[str, str] | None], said: Mapping[str, Any]
+) -> dict[str, object]:
+    """The bucket settings in `said`. Raises if there are some and the run has no bucket. `place` is
+    (directory, URL, options).
+    """
+    path, url, options = place
+    named = {name: said[name] for name in _OF_BUCKET}
+    if (limit := named["object_bytes_per_second_max"]) is not None:
+        named["object_bytes_per_second_max"] = size("object_bytes_per_second_max", limit)
+    given = {"storage_options": options, **named}
+    of_bucket = ", ".join(f"{name}=" for name, value in given.items() if value is not None)
+    if url is None and of_bucket:
+        raise InvalidError(f"{path} is a directory: leave out {of_bucket}, only for a bucket")
+    return {"object": url, "storage_options": None if options is None else dict(options), **named}
+
+
+def keeping(
+    destination: str | os.PathLike[str], count: int | None, options: Mapping[str, Any]
+) -> dict[str, Any]:
+    """`options` of a `Checkpointer`, and those that keep the newest `count` steps (None: all) in
+    the run's most durable tier. If an option or its variable says what to keep, that counts.
+    """
+    tier = "object_" if is_url(os.fsdecode(destination)) else ""
+    last, every = f"{tier}keep_last", f"{tier}keep_every"
+    if options.get(last) is not None or os.environ.get(f"TIERKEEP_{last.upper()}"):
+        return dict(options)
+    return {**options, last: count} if count else {every: 1, **options}
+
+
+def anywhere(destination: str | os.PathLike[str], options: Mapping[str, str] | None) -> str:
+    """The directory or the place in a bucket that `destination` names."""
+    path = os.fsdecode(destination)
+    _check_slashes(path)
+    if options and not is_url(path):
+        raise InvalidError(f"{path} is a directory: leave out storage_options=, only for a bucket")
+    return expanded(path)

@@ -1,0 +1,155 @@
+"""Warns once about progress that a script's saves leave out.
+
+Two habits lose progress without an error. A script may save between a backward pass and the step of
+its optimizer, as while it accumulates gradients: a checkpoint has no gradients. And a script may
+put a copy into its state, the dict that `state_dict()` returned before the training, which does not
+follow the optimizer.
+
+# Invariants
+
+- A save looks at one parameter, whatever the size of the state, and waits for a device at most a
+  few times in a run.
+- Nothing here keeps a tensor alive.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from typing import Any
+
+from tierkeep._state import _tree, _types
+from tierkeep._state._paths import Keys, place
+from tierkeep._torch import _tensors
+
+logger = logging.getLogger("tierkeep")
+
+#: How often gradients are read to find out whether they are only zeros.
+_READS_MAX = 3
+#: An AMP scaler skips steps now and then, and the gradients of a skipped step are no loss. So one
+#: save with gradients is no sign yet.
+_SAVES_BEFORE_WARNING = 2
+
+
+def is_copy(live: Any) -> bool:
+    """Whether `live` looks like the result of an optimizer's or a scheduler's `state_dict()`."""
+    if not isinstance(live, dict):
+        return False
+    return live.keys() == {"state", "param_groups"} or {"last_epoch", "_step_count"} <= live.keys()
+
+
+class LeftOut:
+    """What the saves of one Checkpointer leave out."""
+
+    def __init__(self) -> None:
+        #: Copies that the state had at the restore, with a part that each new copy makes anew.
+        self._copies: list[tuple[Keys, Any]] = []
+        self._gradients: _Gradients | None = None
+        #: The names at the top of the state that the restore got.
+        self._names: set[Any] = set()
+
+    def look(self, state: Any, strict: bool = True) -> None:
+        """Called with the state that the training begins with. `strict`: every name had to fit."""
+        self._names = set(state) if strict and isinstance(state, dict) else set()
+        torch = _types.torch_if_imported()
+        found = _tree.leaves(state, tensors=False, is_leaf=is_copy)
+        self._copies = [(keys, _identity(live)) for keys, live in found if is_copy(live)]
+        if torch is None:
+            return
+        # `training_state` wraps the optimizer.
+        inner = [getattr(live, "optimizer", live) for _, live in found if not is_copy(live)]
+        optimizers = {id(live): live for live in inner if isinstance(live, torch.optim.Optimizer)}
+        # With several optimizers, the backward pass for one leaves gradients at the parameters of
+        # the others, and nobody needs them.
+        if len(optimizers) == 1 and self._gradients is None:
+            self._gradients = _Gradients(*optimizers.values())
+
+    def has_gradients(self) -> bool:
+        """Whether a save now would be between a backward pass and the optimizer's step."""
+        return self._gradients is not None and self._gradients.are_waiting()
+
+    def tell(self, step: int, state: Any) -> None:
+        """Called with each state that is saved."""
+        for keys, identity in self._copies:
+            live = _tree.at(state, keys)
+            if is_copy(live) and _identity(live) is identity:
+                logger.warning(
+                    "%s in the state is a copy that state_dict() returned before the training, and "
+                    "does not follow it: put the object itself into the state",
+                    place(keys),
+                )
+        self._copies = []
+        if isinstance(state, dict) and (missing := self._names - set(state)):
+            logger.warning(
+                "step %d was saved without %s, which restore(state) had: a restore of it into the "
+                "same state will fail. Give step and save the whole state",
+                step,
+                ", ".join(sorted(map(repr, missing))),
+            )
+            self._names = set()
+        if self._gradients is not None and self._gradients.are_left_out():
+            self._gradients = None
+            logger.warning(
+                "step %d was saved between a backward pass and optimizer.step(): a checkpoint has "
+                "no gradients, so a training that resumes from it loses those. Save right after "
+                "optimizer.step()",
+                step,
+            )
+
+
+class _Gradients:
+    """Finds out whether a backward pass has run since the last step of an optimizer."""
+
+    def __init__(self, optimizer: Any) -> None:
+        #: A parameter that gets gradients. It stands for all.
+        self._param: weakref.ref[Any] | None = None
+        #: Its gradient that the last step used, and the version.
+        self._used: tuple[weakref.ref[Any], int] | None = None
+        self._reads = self._saves = 0
+        known = weakref.ref(self)
+
+        def note(optimizer: Any, *_: object) -> None:
+            if (watch := known()) is not None:
+                watch._note(optimizer)
+
+        if hasattr(optimizer, "register_step_post_hook"):
+            optimizer.register_step_post_hook(note)
+
+    def _note(self, optimizer: Any) -> None:
+        gradient = self._gradient()
+        if gradient is None:
+            params = (param for group in optimizer.param_groups for param in group["params"])
+            param = next((param for param in params if param.grad is not None), None)
+            if param is None:
+                return
+            self._param, gradient = weakref.ref(param), param.grad
+        self._used = (weakref.ref(gradient), gradient._version)
+
+    def _gradient(self) -> Any:
+        param = None if self._param is None else self._param()
+        return None if param is None or _tensors.lacks_storage(param.grad) else param.grad
+
+    def are_waiting(self) -> bool:
+        """Whether the optimizer has not used the gradients yet. May wait for the device."""
+        gradient = self._gradient()
+        if gradient is None or self._used is None or self._reads >= _READS_MAX:
+            return False
+        used, version = self._used
+        is_used = used() is gradient
+        if is_used and version == gradient._version:
+            return False
+        # `zero_grad(set_to_none=False)` writes zeros into the same gradient.
+        if not bool(gradient.any()):
+            self._reads += 1
+            return False
+        return True
+
+    def are_left_out(self) -> bool:
+        """Called at each save. True when it is certain enough that gradients get lost."""
+        self._saves += self.are_waiting()
+        return self._saves >= _SAVES_BEFORE_WARNING
+
+
+def _identity(copy: dict[str, Any]) -> Any:
+    """A small part of a copy. It is kept in place of the copy, which may hold large tensors."""
+    return copy.get("param_groups", copy)

@@ -1,0 +1,71 @@
+"""Paths in a state, and the patterns that select them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tierkeep._tierkeep import join_path, path_matches
+from tierkeep.errors import InvalidError
+
+#: The keys that lead from the root of a state to a value.
+Keys = tuple[Any, ...]
+
+
+def place(keys: Keys) -> str:
+    """The path of a value, for messages."""
+    return join_path(keys) if keys else "the state"
+
+
+class Include:
+    """Glob patterns over escaped paths. Callers also include everything below a path
+    that matches.
+    """
+
+    def __init__(self, patterns: Iterable[str] | None) -> None:
+        if isinstance(patterns, str):
+            patterns = (patterns,)
+        # `model/*` means all of `model`.
+        self.patterns = None if patterns is None else [p.removesuffix("/*") for p in patterns]
+        self.unused = set(self.patterns or ())
+
+    def __call__(self, keys: Keys) -> bool:
+        if self.patterns is None:
+            return True
+        if not keys:
+            return self._match("*")
+        return self._match(join_path(keys))
+
+    def _match(self, path: str) -> bool:
+        assert self.patterns is not None
+        hits = [p for p in self.patterns if path_matches(p, path)]
+        self.unused.difference_update(hits)
+        return bool(hits)
+
+    def check(self) -> None:
+        if self.unused:
+            raise InvalidError(
+                f"include: nothing in the checkpoint matches {', '.join(sorted(self.unused))}"
+            )
+
+
+class Exclude:
+    """Glob patterns like those of `Include`: a value at a path that matches keeps its live value.
+    `name` is the argument that error messages name, because `grow` uses this class too.
+    """
+
+    def __init__(self, patterns: Iterable[str] | None = None, name: str = "exclude") -> None:
+        self._matching, self._name = Include(patterns or ()), name
+
+    def __bool__(self) -> bool:
+        return bool(self._matching.patterns)
+
+    def __call__(self, keys: Keys) -> bool:
+        return bool(self) and self._matching(keys)
+
+    def check(self) -> None:
+        """Raises an error if a pattern has matched nothing."""
+        if self._matching.unused:
+            unused = ", ".join(sorted(self._matching.unused))
+            where = "in the state or the checkpoint"
+            raise InvalidError(f"{self._name}: nothing {where} matches {unused}")

@@ -1,0 +1,336 @@
+"""The settings of the script, recorded in every checkpoint, so that a restore can warn
+when it undoes a change.
+
+A restore puts back every saved value, also one that a person has changed in the script since then:
+a learning rate, the length of a schedule, `vars(args)`. The value alone does not show whether a
+person or the training has changed it. So a checkpoint also has the values with which the script
+began, and the next start compares its own with them. Steps, epochs, and rates that a scheduler
+changes are equal at both starts, so they cause no warning.
+
+The record is in the saved tree under the key `_markers.SCRIPT`. It looks like a `_merge.Gap`,
+because releases that do not know the record skip a `Gap`. The record also has the names of the
+optimizers' parameters, because torch saves only their order.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import enum
+import json
+import logging
+import pathlib
+import weakref
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from tierkeep._restore import _merge
+from tierkeep._rng import Rng
+from tierkeep._state import _markers, _types
+from tierkeep._state._paths import Keys, place
+from tierkeep._tierkeep import join_path
+from tierkeep._torch import _data_position, _wrappers
+
+logger = logging.getLogger("tierkeep")
+
+# A state with more plain values than this holds data, not settings that a person has written.
+_VALUES_MAX = 2000
+_ITEMS_MAX = 32
+_TEXT_MAX = 200
+# The warning names at most this many changed values.
+_TOLD_MAX = 4
+# If the state has more parameters than this outside of modules, their names are not recorded,
+# because every save would have to check them.
+_LOOSE_MAX = 1000
+
+Values = dict[str, Any]
+
+
+class Record(NamedTuple):
+    """What a checkpoint records about the script that saved it."""
+
+    #: Maps paths to plain values, as they were when the run began.
+    values: Values
+    #: Maps the path of each optimizer to the names of its parameters, in its order.
+    params: dict[str, list[str]]
+    world_size: int | None
+
+
+class _Stored(NamedTuple):
+    text: str
+
+
+# With the name of `Gap`, every release takes the record for an entry without a value.
+_Stored.__module__, _Stored.__qualname__ = _merge.Gap.__module__, _merge.Gap.__qualname__
+
+
+def record_of(tree: Any) -> Record | None:
+    """The record in a saved tree; None if there is none."""
+    # The record is the last entry, unless an older release has saved the state since.
+    for key, value in reversed(getattr(tree, "entries", ())):
+        if key == _markers.SCRIPT:
+            return _decoded(getattr(value, "fields", {}).get("text"))
+    return None
+
+
+def _decoded(text: Any) -> Record | None:
+    try:
+        members = json.loads(text)
+        return Record(members["values"], members["params"], members["world_size"])
+    except (TypeError, ValueError, KeyError):
+        return None
+
+
+class Script:
+    """The settings of the script that this process runs."""
+
+    def __init__(self, rank: int, world_size: int) -> None:
+        self._rank, self._world_size = rank, world_size
+        self._before: Values | None = None
+        self._values: Values = {}
+        self._params = _Params()
+        self._stored: _Stored | None = None
+        self._has_begun = False
+
+    def look(self, state: Any) -> None:
+        """Notes the script's settings before its first restore, because later the state has
+        values from the training.
+        """
+        if not self._has_begun:
+            self._before = self._values = plain_values(state)
+
+    def beside(self, state: Any) -> Any:
+        """`state` with the record, ready to be saved."""
+        self._has_begun = True
+        if self._before is None or type(state) is not dict or _markers.SCRIPT in state:
+            return state
+        if not self._params.holds(state):
+            self._params = _Params.of(state)
+            self._stored = None
+        if self._stored is None:
+            members = Record(self._values, self._params.names, self._world_size)._asdict()
+            self._stored = _Stored(json.dumps(members))
+        return {**state, _markers.SCRIPT: self._stored}
+
+    def is_new(self, keys: Keys, record: Record | None) -> bool:
+        """Whether the script has added the plain value at `keys` since the run began. Called for
+        values that a checkpoint lacks. If not, the training had deleted the value before the save.
+        """
+        if len(keys) == 1:
+            return True  # The script decides which entries the state has.
+        if not isinstance(keys[-1], str):
+            return False  # Data of the training, because settings have names.
+        path = join_path(keys)
+        known = () if record is None else record.values
+        return not self._has_begun and not any(
+            one == path or one.startswith(f"{path}/") for one in known
+        )
+
+    def restored(self, state: Any, record: Record | None) -> None:
+        """Warns of changed settings that a restore has undone, and notes the
+        settings that apply now.
+        """
+        if self._before is None or self._has_begun:
+            return
+        before, after = self._before, plain_values(state)
+        began = {} if record is None else record.values
+        self._has_begun = True
+        self._values = before | {
+            path: began[path]
+            for path, now in after.items()
+            if path in began and not _same(before.get(path), now)
+        }
+        changed: dict[str, tuple[str, Any, Any]] = {}
+        for path, ours in before.items():
+            now = after.get(path, ours)
+            # A value that the training has changed since the run began is no setting. Checkpoints
+            # of older releases have no record, so they cause no warning.
+            is_setting = path in began and _same(began[path], now)
+            if is_setting and not _same(ours, now):
+                # A learning rate is in several places: name only one of them.
+                changed.setdefault(json.dumps([ours, now]), (path, ours, now))
+        if changed and self._rank == 0:
+            _tell(list(changed.values()))
+
+
+def _tell(changed: list[tuple[str, Any, Any]]) -> None:
+    told = ", ".join(f"{path} {ours!r} -> {now!r}" for path, ours, now in changed[:_TOLD_MAX])
+    more = len(changed) - _TOLD_MAX
+    # `exclude` with `lr` also keeps `initial_lr`, with which a scheduler begins.
+    paths = dict.fromkeys(path.replace("/initial_lr", "/lr") for path, _, _ in changed)
+    logger.warning(
+        "restore put back saved settings that the script has changed since: %s%s "
+        "(restore(exclude=%r) keeps the new value%s)",
+        told,
+        f" and {more} more" if more > 0 else "",
+        list(paths),
+        "s" * (len(paths) > 1),
+    )
+
+
+def _same(one: Any, other: Any) -> bool:
+    # NaN counts as equal to NaN, and True does not count as equal to 1.
+    return type(one) is type(other) and (one == other or (one != one and other != other))
+
+
+# -- plain values ----------------------------------------------------------------------------
+
+
+def plain_values(state: Any) -> Values:
+    """Values that a person may have written in the script: numbers, texts and switches by path,
+    also those inside optimizers and schedulers.
+    """
+    values: Values = {}
+    for keys, value in _plain(state, ()):
+        if len(values) >= _VALUES_MAX:
+            break
+        values[join_path(keys)] = value
+    return values
+
+
+def _plain(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
+    if live is None or type(live) in (bool, int, float):
+        yield keys, live
+    elif type(live) is str:
+        if len(live) <= _TEXT_MAX:
+            yield keys, live
+    elif isinstance(live, enum.Enum):
+        yield keys, live.name
+    elif isinstance(live, pathlib.PurePath):
+        yield keys, str(live)
+    else:
+        for key, value in _children(live):
+            yield from _plain(value, (*keys, key))
+
+
+def _children(live: Any) -> Iterator[tuple[Any, Any]]:
+    torch = _types.torch_if_imported()
+    if torch is not None and isinstance(live, (torch.Tensor, torch.nn.Module)):
+        return
+    if isinstance(live, dict):
+        if "bit_generator" in live:
+            return  # The state of a generator of numpy, which no person writes.
+        for key, value in live.items():
+            # The rates of a scheduler are in its optimizer's parameter groups too.
+            if isinstance(key, str | int) and key not in ("base_lrs", "_last_lr"):
+                yield key, value
+    elif isinstance(live, list | tuple | collections.deque):
+        if len(live) <= _ITEMS_MAX:
+            names = getattr(live, "_fields", range(len(live)))
+            yield from zip(names, live, strict=True)
+    elif dataclasses.is_dataclass(live) and not isinstance(live, type):
+        for field in dataclasses.fields(live):
+            yield field.name, getattr(live, field.name, None)
+    elif hasattr(live, "state_dict") and hasattr(live, "load_state_dict"):
+        yield from _of_object(live, torch)
+
+
+def _of_object(live: Any, torch: Any) -> Iterator[tuple[Any, Any]]:
+    optimizer = live.optimizer if hasattr(live, "tierkeep_params") else live
+    if torch is not None and isinstance(optimizer, torch.optim.Optimizer):
+        for index, group in enumerate(optimizer.param_groups):
+            # A scheduler computes `lr` from `initial_lr`, so only `initial_lr` is a setting.
+            skipped = {"params", "param_names", "lr" if "initial_lr" in group else ""}
+            options = {name: value for name, value in group.items() if name not in skipped}
+            yield "param_groups", {index: options}
+    elif not isinstance(live, Rng) and not _data_position.is_loader(live):
+        try:
+            state = live.state_dict()
+        except Exception:  # Saving or restoring this object raises the error.
+            return
+        if isinstance(state, dict):
+            yield from _children(state)
+
+
+# -- names of parameters ---------------------------------------------------------------------
+
+
+class _Params:
+    """The parameter names of the optimizers in a state, and where the modules, optimizers and
+    loose parameters were found.
+    """
+
+    def __init__(self) -> None:
+        self.names: dict[str, list[str]] = {}
+        self._found: list[tuple[Keys, weakref.ref[Any]]] = []
+        self._groups: list[tuple[weakref.ref[Any], list[int]]] = []
+        self._size = -1
+
+    @classmethod
+    def of(cls, state: Any) -> _Params:
+        """Finds the parameter names in `state`."""
+        params = cls()
+        torch = _types.torch_if_imported()
+        if not isinstance(state, dict):
+            return params
+        params._size = len(state)
+        if torch is None:
+            return params
+        names: dict[int, str] = {}
+        loose: list[tuple[Keys, Any]] = []
+        optimizers: list[tuple[Keys, Any]] = []
+        for keys, live in _owners(state, (), torch):
+            if isinstance(live, torch.Tensor):
+                loose.append((keys, live))
+                continue
+            params._found.append((keys, weakref.ref(live)))
+            if isinstance(live, torch.optim.Optimizer):
+                optimizers.append((keys, live))
+                continue
+            of_module = dict(live.named_parameters(remove_duplicate=False))
+            for plain, name in _wrappers.plain(of_module).items():
+                names.setdefault(id(of_module[name]), f"{place(keys)}.{plain}")
+        if len(loose) <= _LOOSE_MAX:
+            for keys, live in loose:
+                params._found.append((keys, weakref.ref(live)))
+                names.setdefault(id(live), place(keys))
+        for keys, optimizer in optimizers:
+            groups = [group["params"] for group in optimizer.param_groups]
+            params._groups.append((weakref.ref(optimizer), [len(group) for group in groups]))
+            own = [names.get(id(param)) for group in groups for param in group]
+            if None not in own and len(set(own)) == len(own):
+                params.names[place(keys)] = [name for name in own if name is not None]
+        return params
+
+    def holds(self, state: dict[Any, Any]) -> bool:
+        """Whether all these objects are where they were, with parameter groups of the
+        same sizes.
+        """
+        return (
+            len(state) == self._size
+            and all(at(state, keys) is found() for keys, found in self._found)
+            and all(_sizes(optimizer()) == sizes for optimizer, sizes in self._groups)
+        )
+
+
+def param_names(state: Any) -> dict[str, list[str]]:
+    """Maps the path of each optimizer to the names of its parameters. A name is the
+    parameter's path in `state`.
+    """
+    return _Params.of(state).names
+
+
+def _owners(live: Any, keys: Keys, torch: Any) -> Iterator[tuple[Keys, Any]]:
+    """The modules, tensors and optimizers in the containers of a state, with their paths."""
+    if isinstance(live, torch.nn.Module | torch.Tensor | torch.optim.Optimizer):
+        yield keys, live
+    elif isinstance(live, dict):
+        for key, value in live.items():
+            yield from _owners(value, (*keys, key), torch)
+    elif type(live) in (list, tuple):
+        for index, value in enumerate(live):
+            yield from _owners(value, (*keys, index), torch)
+
+
+def at(state: Any, keys: Keys) -> Any:
+    """The value at a path inside the containers of `state`; None if there is none."""
+    for key in keys:
+        try:
+            state = state[key]
+        except (KeyError, IndexError, TypeError):
+            return None
+    return state
+
+
+def _sizes(optimizer: Any) -> list[int]:
+    return [] if optimizer is None else [len(group["params"]) for group in optimizer.param_groups]

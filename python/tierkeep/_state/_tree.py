@@ -1,0 +1,134 @@
+"""The structure of a live state: its containers, tensors and objects.
+
+# Invariants
+
+- `children` is the only Python function that knows which types are containers. It agrees with the
+  walk of a save (`python/src/tree/walk.rs`), so a check sees exactly what is saved.
+- `leaves` refuses a state that contains itself or is too deep, in the words of a save.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._state import _types
+from tierkeep._state._paths import Keys, place
+from tierkeep.errors import InvalidError
+
+#: The same as `VALUE_DEPTH_MAX` in the core.
+DEPTH_MAX = 40
+#: Types whose values have no children, and are restored as they are stored.
+SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
+DICTS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
+SEQUENCES = (list, tuple, collections.deque)
+
+Children = dict[Any, Any] | Sequence[Any]
+
+
+def is_tensor(live: Any) -> bool:
+    """Whether `live` is a tensor of torch, or an array of numpy or JAX."""
+    torch, numpy = _types.torch_if_imported(), sys.modules.get("numpy")
+    return (
+        (torch is not None and isinstance(live, torch.Tensor))
+        or (numpy is not None and type(live) is numpy.ndarray)
+        or _jax.is_array(live)
+    )
+
+
+def is_object(live: Any) -> bool:
+    """Whether `live` has `state_dict` and `load_state_dict`."""
+    return (
+        not isinstance(live, type)
+        and hasattr(live, "state_dict")
+        and hasattr(live, "load_state_dict")
+    )
+
+
+def children(live: Any) -> Children | None:
+    """The children of a container, by key or by index. None for any other value: tensors and
+    objects are leaves.
+    """
+    kind = type(live)
+    if kind in DICTS or kind in SEQUENCES:
+        found: Children = live
+        return found
+    if kind in SCALARS or isinstance(live, type) or is_tensor(live) or is_object(live):
+        return None
+    if isinstance(live, tuple) and len(names := getattr(live, "_fields", ())) == len(live):
+        return dict(zip(names, live, strict=True))
+    if (rows := _jax.children(live)) is not None:
+        return dict(rows)
+    if dataclasses.is_dataclass(live):
+        return {field.name: getattr(live, field.name, None) for field in dataclasses.fields(live)}
+    return None
+
+
+def items(below: Children | None) -> Iterator[tuple[Any, Any]]:
+    """The (key, child) pairs of a result of `children`."""
+    return iter(below.items()) if isinstance(below, dict) else enumerate(below or ())
+
+
+def leaves(
+    state: Any,
+    keys: Keys = (),
+    *,
+    tensors: bool = True,
+    is_leaf: Callable[[Any], bool] | None = None,
+) -> list[tuple[Keys, Any]]:
+    """The values in the containers of `state` with their paths, except numbers and strings.
+
+    Args:
+        keys: the path of `state`.
+        tensors: if False, also skips plain tensors of torch, which is much faster.
+        is_leaf: containers for which this is true are listed instead of entered.
+
+    Raises:
+        InvalidError: the state contains itself, or is nested too deeply.
+    """
+    skipped = SCALARS if tensors else SCALARS.union(_types.plain_tensor_types())
+    found: list[tuple[Keys, Any]] = []
+    parents: list[int] = []
+    # Containers without leaves. One that is at many paths is entered only once.
+    barren: dict[int, Any] = {}
+
+    def visit(live: Any, keys: Keys) -> None:
+        below = None if is_leaf is not None and is_leaf(live) else children(live)
+        if below is None:
+            found.append((keys, live))
+            return
+        values = below.values() if isinstance(below, dict) else below
+        if id(live) in barren or skipped.issuperset(map(type, values)):
+            return
+        if id(live) in parents:
+            raise InvalidError(f"cannot store {place(keys)}: it contains itself")
+        if len(parents) >= DEPTH_MAX:
+            why = f"the state is nested deeper than {DEPTH_MAX} levels"
+            raise InvalidError(f"cannot store {place(keys)}: {why}")
+        parents.append(id(live))
+        count = len(found)
+        for key, value in items(below):
+            if type(value) not in skipped:
+                visit(value, (*keys, key))
+        parents.pop()
+        if len(found) == count:
+            barren[id(live)] = live
+
+    if type(state) not in skipped:
+        visit(state, keys)
+    return found
+
+
+def at(state: Any, keys: Keys) -> Any:
+    """The value at a path inside the containers of `state`; None if there is none."""
+    for key in keys:
+        below = children(state) or ()
+        if isinstance(below, dict):
+            state = below.get(key)
+        else:
+            state = below[key] if type(key) is int and key < len(below) else None
+    return state

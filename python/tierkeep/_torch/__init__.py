@@ -1,0 +1,1 @@
+"""What tierkeep knows about PyTorch's classes. Nothing here imports torch."""

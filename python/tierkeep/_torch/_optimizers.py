@@ -1,0 +1,304 @@
+"""Checks and loads the state of an optimizer, without a cast and without a second copy."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from typing import Any
+
+from tierkeep._state import _markers, _types
+from tierkeep._torch._modules import hooks_of
+from tierkeep._torch._stateful import load
+from tierkeep._torch._tensors import dtype_name
+from tierkeep.errors import InvalidError
+
+
+def loads_by_reference(optimizer: Any) -> bool:
+    """Whether the optimizer uses torch's own `load_state_dict`, which keeps our tensors without a
+    copy unless it casts them.
+    """
+    base = sys.modules["torch"].optim.Optimizer
+    return getattr(optimizer.load_state_dict, "__func__", None) is base.load_state_dict
+
+
+def may_refuse(optimizer: Any) -> bool:
+    """Whether code outside torch runs when `optimizer` loads a state. Such code may refuse a state
+    even if its parameter groups fit.
+    """
+    base = sys.modules["torch"].optim.Optimizer
+    if not isinstance(optimizer, base) or not loads_by_reference(optimizer):
+        return True
+    names = ("_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks")
+    code = [
+        type(optimizer).__setstate__,
+        *(hook for name in names for hook in hooks_of(optimizer, name)),
+    ]
+    own = ("torch.optim", "tierkeep.")
+    return not all(str(getattr(part, "__module__", "")).startswith(own) for part in code)
+
+
+def optimizer_state(optimizer: Any) -> Any:
+    """The optimizer's current state, with its own tensors. MISSING if a class with its
+    own loader cannot give it.
+    """
+    try:
+        state = optimizer.state_dict()
+    except Exception:  # As torch's ZeroRedundancyOptimizer before it is consolidated.
+        if loads_by_reference(optimizer):
+            raise
+        return _types.MISSING
+    return state if isinstance(state, dict) else _types.MISSING
+
+
+def params_by_index(optimizer: Any) -> dict[int, Any]:
+    """The parameters by their number in `state_dict()`."""
+    params = [param for group in optimizer.param_groups for param in group["params"]]
+    return dict(enumerate(params))
+
+
+def groups_differ(tree: Any, live: Any) -> str | None:
+    """How the saved parameter groups differ from the live ones; None if they do not."""
+    if not isinstance(tree, _markers.Mapping):
+        return "saved as something other than an optimizer"
+    saved = {key: value for key, value in tree.entries if isinstance(key, str)}
+    groups = saved.get("param_groups")
+    if not loads_by_reference(live):
+        return None
+    if type(groups) is not list or "state" not in saved:
+        return "saved as something other than an optimizer"
+    sizes = []
+    for group in groups:
+        entries = dict(group.entries) if isinstance(group, _markers.Mapping) else {}
+        params = entries.get("params")
+        sizes.append(len(params) if type(params) is list else -1)
+    now = [len(group["params"]) for group in live.param_groups]
+    if sizes == now:
+        return None
+    return f"saved with groups of {sizes} parameters, in the state {now}"
+
+
+#: Moments of torch's own optimizers that have the shape of their parameter.
+MOMENTS = frozenset(
+    {
+        "acc_delta",
+        "ax",
+        "exp_avg",
+        "exp_avg_sq",
+        "exp_inf",
+        "grad_avg",
+        "max_exp_avg_sq",
+        "momentum_buffer",
+        "prev",
+        "square_avg",
+        "step_size",
+        "sum",
+    }
+)
+
+
+#: Without this moment, the next step of the optimizer fails, or the optimizer loses its history.
+_NEEDED = {
+    "SGD": "momentum_buffer",
+    "ASGD": "ax",
+    "Adadelta": "acc_delta",
+    "Adagrad": "sum",
+    "Adam": "exp_avg",
+    "AdamW": "exp_avg",
+    "Adamax": "exp_inf",
+    "NAdam": "mu_product",
+    "RAdam": "exp_avg",
+    "RMSprop": "square_avg",
+    "Rprop": "prev",
+}
+
+
+def other_moments(optimizer: Any, moments: Collection[Any]) -> str | None:
+    """How `moments` show that another kind of optimizer has them; None if they do not."""
+    needed = _NEEDED.get(type(optimizer).__name__) if has_known_moments(optimizer) else None
+    if needed is None or not moments or needed in moments:
+        return None
+    return f"has {', '.join(sorted(moments))}, and {type(optimizer).__name__} keeps {needed}"
+
+
+def has_known_moments(optimizer: Any) -> bool:
+    """Whether `optimizer` is one of torch's own. Others may have moments of another shape."""
+    return type(optimizer).__module__.startswith("torch.optim.")
+
+
+def by_name(tree: Any, names: list[str]) -> _markers.Mapping | None:
+    """The saved state of an optimizer, with names in place of the parameters' numbers. None if the
+    numbers do not match `names`.
+    """
+    rows = dict(tree.entries) if isinstance(tree, _markers.Mapping) else {}
+    state, groups = rows.get("state"), rows.get("param_groups")
+    if not isinstance(state, _markers.Mapping) or type(groups) is not list:
+        return None
+    numbers = [number for group in groups for number in dict(group.entries).get("params", ())]
+    if numbers != list(range(len(names))) or not {key for key, _ in state.entries} <= {*numbers}:
+        return None
+    named_groups = [
+        _markers.Mapping(
+            group.kind,
+            [
+                (key, [names[n] for n in value] if key == "params" else value)
+                for key, value in group.entries
+            ],
+            group.factory,
+        )
+        for group in groups
+    ]
+    of_params = [(names[number], value) for number, value in state.entries]
+    rows["state"] = _markers.Mapping(state.kind, of_params, state.factory)
+    rows["param_groups"] = named_groups
+    return _markers.Mapping(tree.kind, list(rows.items()), tree.factory)
+
+
+def names_differ(tree: Any, params: Collection[Any]) -> str | None:
+    """Why `tree` cannot be the state of an optimizer that names its parameters
+    `params`; None if it can.
+    """
+    keys = {key for key, _ in tree.entries} if isinstance(tree, _markers.Mapping) else set()
+    if not {"state", "param_groups"} <= keys:
+        return "saved as something other than an optimizer"
+    if params and any(isinstance(name, int) for name in in_groups(tree) - set(params)):
+        return (
+            "saved by the order of its parameters, in the state by their names "
+            "(restore the plain optimizer once, then save it by names)"
+        )
+    return None
+
+
+def in_groups(tree: _markers.Mapping) -> set[Any]:
+    """The names of all parameters in the saved parameter groups."""
+    return {name for names in names_by_group(tree) for name in names}
+
+
+def names_by_group(tree: _markers.Mapping) -> list[list[Any]]:
+    """The names of the parameters in each saved parameter group."""
+    rows = [row for group in saved_groups(tree) for row in getattr(_here(group), "entries", ())]
+    return [[_here(name) for name in _here(names)] for key, names in rows if key == "params"]
+
+
+def saved_groups(tree: _markers.Mapping) -> list[Any]:
+    """The saved parameter groups of an optimizer."""
+    groups = _here(dict(row for row in tree.entries if isinstance(row[0], str)).get("param_groups"))
+    return groups if type(groups) is list else []
+
+
+def groups_like(tree: _markers.Mapping, live: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """For each saved parameter group, the live group that has the first of its parameters that is
+    still there; an empty dict if there is none.
+    """
+    of_name = {name: group for group in live for name in group["params"]}
+    groups = _here(dict(row for row in tree.entries if isinstance(row[0], str))["param_groups"])
+    names = [_here(dict(getattr(_here(group), "entries", ())).get("params")) for group in groups]
+    return [next((of_name[n] for n in of or () if n in of_name), {}) for of in names]
+
+
+def _here(saved: Any) -> Any:
+    """The saved value itself, also if only other ranks saved it."""
+    return saved.tree if isinstance(saved, _markers.Foreign) else saved
+
+
+def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
+    """Casts moments to the dtype of their parameter if `restore` has cast weights in the same way.
+    `casts` has the (saved, live) names of these dtypes.
+    """
+    torch = sys.modules["torch"]
+    for param, state in getattr(optimizer, "state", {}).items():
+        if not isinstance(param, torch.Tensor) or not isinstance(state, dict):
+            continue
+        for name, value in state.items():
+            is_moment = name != "step" and isinstance(value, torch.Tensor)
+            if is_moment and (dtype_name(value), dtype_name(param)) in casts:
+                state[name] = value.to(param.dtype)
+
+
+def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
+    """Loads `tree`, then undoes the casts of the loader to the parameters' dtype."""
+    if loads_by_reference(optimizer):
+        tree = _with_options(tree, optimizer.param_groups)
+    if not may_refuse(optimizer):
+        tree = _with_ranges(tree)
+    load(optimizer, tree, where)
+    mended = _mend(optimizer, tree)
+    if mended is not None:
+        raise InvalidError(f"{where}/{mended}: load_state_dict of the optimizer changed the dtype")
+    return optimizer
+
+
+def _with_options(tree: Any, live: list[dict[str, Any]]) -> Any:
+    """Adds the options that the saved groups lack, with the script's values. A newer torch may have
+    added them, or a new scheduler.
+    """
+    groups = tree["param_groups"]
+    if len(groups) != len(live):
+        return tree  # `load_state_dict` raises the error.
+    merged = [{**ours, **saved} for ours, saved in zip(live, groups, strict=True)]
+    return {**tree, "param_groups": merged}
+
+
+def _with_ranges(tree: Any) -> Any:
+    """Replaces lists of parameter numbers with ranges. torch searches a group's numbers for each
+    parameter: in a list, this takes quadratic time.
+    """
+    groups = []
+    for group in tree["param_groups"]:
+        params = group["params"]
+        first = params[0] if params and isinstance(params[0], int) else 0
+        numbers = range(first, first + len(params))
+        groups.append({**group, "params": numbers if list(numbers) == list(params) else params})
+    return {**tree, "param_groups": groups}
+
+
+def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
+    """Undoes the loader's casts. Returns the path of a value where this
+    failed; None if all is well.
+    """
+    torch = sys.modules["torch"]
+    saved = tree.get("state")
+    groups = tree.get("param_groups")
+    state = getattr(optimizer, "state", None)
+    if not isinstance(saved, dict) or not isinstance(groups, list) or not isinstance(state, dict):
+        return None
+    indices = [index for group in groups for index in group["params"]]
+    params = [param for group in optimizer.param_groups for param in group["params"]]
+    whole = loads_by_reference(optimizer)
+    for index, param in zip(indices, params, strict=True):
+        if index not in saved or param not in state:
+            continue
+        ours, theirs = saved[index], state[param]
+        if not isinstance(ours, dict) or not isinstance(theirs, dict):
+            continue
+        for name, value in ours.items():
+            if name in theirs:
+                theirs[name] = _uncast(value, theirs[name], whole, torch)
+                if _is_cast(value, theirs[name], torch):
+                    return f"state/{index}/{name}"
+    return None
+
+
+def _uncast(ours: Any, theirs: Any, whole: bool, torch: Any) -> Any:
+    """The value `theirs` that the optimizer has loaded, without the loader's cast: the saved
+    value `ours` on the same device. `whole`: torch's own loader ran, which also changes
+    strings and NamedTuples.
+    """
+    if isinstance(ours, torch.Tensor) and isinstance(theirs, torch.Tensor):
+        if ours.dtype == theirs.dtype or ours.shape != theirs.shape:
+            return theirs
+        return ours.to(device=theirs.device)
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        for name, value in ours.items():
+            if name in theirs:
+                theirs[name] = _uncast(value, theirs[name], whole, torch)
+        return theirs
+    if not whole:
+        return theirs
+    if type(ours) in (list, tuple) and type(theirs) is type(ours) and len(ours) == len(theirs):
+        return type(ours)(_uncast(a, b, whole, torch) for a, b in zip(ours, theirs, strict=True))
+    return ours
+
+
+def _is_cast(ours: Any, theirs: Any, torch: Any) -> bool:
+    tensors = isinstance(ours, torch.Tensor) and isinstance(theirs, torch.Tensor)
+    return tensors and ours.dtype != theirs.dtype and ours.shape == theirs.shape

@@ -1,0 +1,65 @@
+"""Keeps a new learning rate in the middle of a schedule.
+
+`exclude` keeps the learning rate of a parameter group. If a scheduler of torch changes this rate,
+the live value is that of the first step. The setting that a person has changed is the rate with
+which the schedule begins (`initial_lr`). So the schedule goes on from its saved step, in proportion
+to the new initial rate.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from tierkeep._state import _types
+
+
+class Rate(NamedTuple):
+    """The learning rate of a parameter group that keeps the script's setting."""
+
+    optimizer: Any
+    #: The number of the parameter group.
+    group: int
+    #: The rate with which the schedule begins, as the script has set it.
+    initial: float
+    #: The rate at the saved step, in proportion to `initial`.
+    lr: float
+    #: Other values that a scheduler has put into the group, as OneCycleLR does.
+    limits: dict[str, Any]
+
+
+def kept(optimizer: Any, index: int, group: dict[str, Any], saved: dict[str, Any]) -> Rate | None:
+    """The rate of `group`, if a scheduler changes it and also changed the `saved`
+    one; else None.
+    """
+    values = (group.get("initial_lr"), saved.get("initial_lr"), saved.get("lr"))
+    if not all(isinstance(value, float | int) for value in values) or not values[1]:
+        return None
+    initial, before, lr = map(float, values)  # type: ignore[arg-type]
+    limits = {name: value for name, value in group.items() if name in ("max_lr", "min_lr")}
+    return Rate(optimizer, index, initial, lr * initial / before, limits)
+
+
+def put(rates: list[Rate], schedulers: list[Any]) -> None:
+    """Puts the rates into their parameter groups, and into the schedulers that change them."""
+    for rate in rates:
+        group = rate.optimizer.param_groups[rate.group]
+        group.update(rate.limits, initial_lr=rate.initial, lr=rate.lr)
+        for scheduler in schedulers:
+            _put_into(scheduler, rate)
+
+
+def _put_into(scheduler: Any, rate: Rate) -> None:
+    if getattr(scheduler, "optimizer", None) is not rate.optimizer:
+        return
+    for name, value in (("base_lrs", rate.initial), ("_last_lr", rate.lr)):
+        values = getattr(scheduler, name, None)
+        if isinstance(values, list) and rate.group < len(values):
+            values[rate.group] = value
+    for inner in getattr(scheduler, "_schedulers", ()):
+        _put_into(inner, rate)
+
+
+def is_scheduler(live: Any) -> bool:
+    """Whether `live` is a scheduler of torch."""
+    torch = _types.torch_if_imported()
+    return torch is not None and isinstance(live, torch.optim.lr_scheduler.LRScheduler)

@@ -1,0 +1,106 @@
+"""Small operations on tensors of torch and arrays of numpy."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from tierkeep._state import _sharded, _types
+
+
+def copy(live: Any, source: Any) -> None:
+    """Copies `source` into `live`, a tensor or array of the same shape. Casts if the
+    dtypes differ.
+    """
+    torch = _types.torch_if_imported()
+    if torch is not None and isinstance(live, torch.Tensor):
+        if not isinstance(source, torch.Tensor):
+            source = torch.from_numpy(source)
+        with torch.no_grad():
+            live.detach().copy_(source.detach())
+        return
+    if torch is not None and isinstance(source, torch.Tensor):
+        source = source.detach().cpu().numpy()
+    live[...] = source
+
+
+def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
+    """New contiguous memory on the CPU, with the dtype of `live` and its shape (or `shape`)."""
+    torch = _types.torch_if_imported()
+    size = live.shape if shape is None else shape
+    if torch is not None and isinstance(live, torch.Tensor):
+        return torch.empty(size, dtype=live.dtype, device="cpu")
+    return sys.modules["numpy"].empty(size, dtype=live.dtype)
+
+
+def device_of(live: Any) -> Any:
+    """The device of a torch tensor; None for the CPU, and for anything else."""
+    torch = _types.torch_if_imported()
+    if torch is None or not isinstance(live, torch.Tensor) or live.device.type == "cpu":
+        return None
+    return live.device
+
+
+def is_expanded(live: Any) -> bool:
+    """Whether elements of a torch tensor share memory, as after `expand`."""
+    torch = _types.torch_if_imported()
+    if torch is None or not isinstance(live, torch.Tensor) or live.layout != torch.strided:
+        return False
+    return 0 in live.stride() and any(
+        size > 1 and not stride for size, stride in zip(live.shape, live.stride(), strict=True)
+    )
+
+
+def lacks_storage(live: Any) -> bool:
+    """Whether the storage of a torch tensor is too small for it, as after
+    `untyped_storage().resize_(0)`. torch may crash if it reads such a tensor.
+    """
+    if type(live) not in _types.plain_tensor_types():
+        return False
+    if live.layout != sys.modules["torch"].strided or live.is_nested or not live.numel():
+        return False
+    last = sum((size - 1) * stride for size, stride in zip(live.shape, live.stride(), strict=True))
+    needed = (live.storage_offset() + last + 1) * live.element_size()
+    return bool(live.untyped_storage().nbytes() < needed)
+
+
+def one_of_each(tensor: Any, expanded: Any) -> Any:
+    """`tensor` without the elements that `expanded` repeats. Both have the same shape."""
+    for dim, stride in enumerate(expanded.stride()):
+        if stride == 0 and tensor.shape[dim] > 1:
+            tensor = tensor.detach().narrow(dim, 0, 1)
+    return tensor
+
+
+def is_lazy(live: Any) -> bool:
+    """Whether `live` is a lazy tensor of torch, which gets its shape at the first forward."""
+    torch = _types.torch_if_imported()
+    return torch is not None and isinstance(live, torch.nn.parameter.UninitializedTensorMixin)
+
+
+def is_plain(param: Any) -> bool:
+    """Whether `param` is on the CPU and not sharded."""
+    return param.device.type == "cpu" and _sharded.look(param) is None
+
+
+def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:
+    """New memory on the device of `param`; sharded like it, if it has the same shape."""
+    torch = sys.modules["torch"]
+    of = getattr(torch, _types.TORCH_DTYPES[dtype])
+    if tuple(param.shape) == tuple(shape):
+        return _sharded.empty_like(param, of)
+    return torch.empty(shape, dtype=of, device=param.device)
+
+
+def dtype_name(tensor: Any) -> str:
+    """The name of the tensor's dtype in safetensors."""
+    name = str(tensor.dtype).removeprefix("torch.")
+    return next((known for known, of in _types.TORCH_DTYPES.items() if of == name), name)
+
+
+def to_bytes(tensor: Any) -> bytes:
+    """The bytes of a contiguous tensor or array on the CPU."""
+    torch = _types.torch_if_imported()
+    if torch is not None and isinstance(tensor, torch.Tensor):
+        tensor = tensor.reshape(-1).view(torch.uint8).numpy()
+    return bytes(tensor.tobytes())

@@ -1,0 +1,123 @@
+"""Saves only what a training changes in a model, as the adapters of LoRA, and names the rest.
+
+# Invariants
+
+- A tensor is left out only if the script had frozen it when `Trained` was made, and nothing has
+  changed it since. `Base` has the hash of these tensors.
+- A tensor that was saved or restored once is in every later save, because the next start has only
+  the base that its script loads.
+- The hash does not depend on wrappers, devices or sharding.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections.abc import Iterable, Sized
+from typing import Any
+
+from tierkeep._state import _markers
+from tierkeep._torch import _modules, _tensors, _wrappers
+from tierkeep.errors import InvalidError
+
+
+class Trained:
+    """The parameters of a module that are not frozen, and its buffers.
+
+    If the module is sharded, all ranks must make this together: they gather each frozen tensor.
+    """
+
+    def __init__(self, model: Any) -> None:
+        self.model = model
+        state = _modules.module_state(model)
+        parameter = sys.modules["torch"].nn.Parameter
+        frozen = {n for n, t in state.items() if isinstance(t, parameter) and not t.requires_grad}
+        # A quantized weight has more entries, as in `weight.absmax`.
+        base = {name: value for name, value in state.items() if _is_below(name, frozen)}
+        base = {name: value for name, value in base.items() if _is_tensor(value)}
+        #: Maps the entries that saves leave out to the version of their tensor.
+        self.frozen = {name: _version(value) for name, value in base.items()}
+        self.base = Base(_sha256(base), self.frozen)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The module's state without its base."""
+        state = _modules.module_state(self.model)
+        self.keep(
+            name
+            for name, value in state.items()
+            if name in self.frozen and (value.requires_grad or _version(value) != self.frozen[name])
+        )
+        trained = {name: value for name, value in state.items() if name not in self.frozen}
+        return {name: v.detach() if _is_tensor(v) else v for name, v in trained.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Loads the result of `state_dict`."""
+        self.model.load_state_dict(state, strict=False)
+        self.keep(state)
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Puts these entries into all saves from now on."""
+        for name in list(names):
+            self.frozen.pop(name, None)
+
+
+class Base:
+    """The hash of the frozen tensors. A restore onto others is refused."""
+
+    def __init__(self, sha256: str, left_out: Sized = ()) -> None:
+        self.sha256 = sha256
+        self._left_out = left_out
+
+    def state_dict(self) -> dict[str, Any]:
+        """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
+        return {"sha256": self.sha256, "left_out": len(self._left_out)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Does nothing, because the plan of the restore has compared the hashes."""
+
+    def differs(self, saved: Any) -> str | None:
+        """Why a checkpoint with this saved state needs another base; None if it does not."""
+        sha256 = dict(saved.entries).get("sha256") if isinstance(saved, _markers.Mapping) else None
+        if sha256 == self.sha256:
+            return None
+        return (
+            f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
+            f"{self.sha256[:12]}: load the same base model, in the same dtype, and freeze the same "
+            "parameters"
+        )
+
+
+def split(name: str, model: Any) -> dict[str, Any]:
+    """The entries of a state for what is trained of `model`, and for its base."""
+    trained = Trained(model)
+    return {name: trained, f"{name}_base": trained.base}
+
+
+def _is_below(name: str, parents: set[str]) -> bool:
+    while name and name not in parents:
+        name = name.rpartition(".")[0]
+    return bool(name)
+
+
+def _is_tensor(value: Any) -> bool:
+    return isinstance(value, sys.modules["torch"].Tensor)
+
+
+def _version(tensor: Any) -> int:
+    """torch counts the writes to a tensor, except those through `.data`."""
+    return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def _sha256(tensors: dict[str, Any]) -> str:
+    digest, torch = hashlib.sha256(), sys.modules["torch"]
+    for plain, name in sorted(_wrappers.plain(tensors).items()):
+        tensor = tensors[name].detach()
+        if _tensors.lacks_storage(getattr(tensor, "_local_tensor", tensor)):
+            raise InvalidError(
+                f"cannot hash the frozen tensor {name}: its storage was freed or is too small. "
+                "Load the tensor back before you create the state"
+            )
+        whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+        digest.update(f"{plain} {whole.dtype} {list(whole.shape)}\n".encode())
+        digest.update(whole.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+    return digest.hexdigest()
