@@ -33,6 +33,8 @@
 ##   make sanitize the tests of the unsafe code under AddressSanitizer
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
+##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
+##                 minutes; OBJECTS='timm/*' runs some of them
 ##   make bench    measure the first table of benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-peers
@@ -91,6 +93,7 @@ TOOLS := $(VENV)/.tools-done
 BASE := $(VENV)/.base-done
 SETUP := $(VENV)/.setup-done
 SYSTEM := $(VENV)/.system-done
+ZOO := $(VENV)/.zoo-done
 WHEEL := $(VENV)/.wheel-installed
 SERVERS := $(VENV)/.servers-installed
 STORES := $(VENV)/.conda-installed
@@ -157,7 +160,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	test test-rust test-python test-system system-tools system-rust system-python \
-	test-long long-rust long-python test-newest semver sim test-upgrade test-hosts gameday soak fuzz sanitize \
+	test-long long-rust long-python test-newest semver sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
 	lab lab-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
@@ -205,6 +208,12 @@ $(SETUP): $(BASE) python/requirements-dev.txt
 $(SYSTEM): $(SETUP) python/requirements-system.txt
 	@echo "installing python/requirements-system.txt into $(VENV)" >&2
 	@$(INSTALL) --requirement python/requirements-system.txt
+	@touch $@
+
+$(ZOO): $(SETUP) python/requirements-zoo.txt
+	@echo "installing python/requirements-zoo.txt into $(VENV)/zoo" >&2
+	@rm -rf $(VENV)/zoo
+	@$(INSTALL) --no-deps --target $(VENV)/zoo --requirement python/requirements-zoo.txt
 	@touch $@
 
 constraints: $(TOOLS)
@@ -407,7 +416,7 @@ long-rust: system-tools
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
-long-python: system-tools wheel
+long-python: system-tools $(ZOO) wheel
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
 	$(call python-tests,long)
@@ -428,6 +437,9 @@ test-upgrade: $(SYSTEM) wheel lab-tools
 
 test-hosts: $(SYSTEM) wheel
 	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
+
+zoo: $(ZOO) develop
+	set -f; PYTHONPATH=python/tests $(BIN)/python -m zoo $(OBJECTS)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
 	old=$$($(BIN)/python python/tests/lab_release.py) && PYTHONPATH=python/tests $(BIN)/python -m gameday \
