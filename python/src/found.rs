@@ -1,7 +1,7 @@
 //! `Found`: the part of a checkpoint that one rank restores, and how its tensors get into live memory.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, hash_map::Entry},
     sync::OnceLock,
 };
 
@@ -10,27 +10,28 @@ use pyo3::{
     types::{PyDict, PyTuple},
 };
 use tierkeep::{
-    Error,
     format::manifest::TensorEntry,
     ids::Rank,
     restore::{
         fill::ShardRestore,
+        gather::packed::stored_tree,
         parts::Wanted,
         shard::{ShardReader, meta_of},
     },
     state::{
         Memory,
         copy::Memory as CopyMemory,
+        packed,
         region::{Region, name_of_all, path_of},
         strided::Address,
-        value::Value,
+        value::{TensorRef, Value},
     },
 };
 
 use crate::{
-    errors::{exception, invalid},
+    errors::{Raise, invalid},
     tree::{Form, form_of},
-    untree::marked,
+    untree::{Unpacked, marked, unpack},
     wait,
 };
 
@@ -38,23 +39,36 @@ use crate::{
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
 pub(crate) struct Found {
     core: ShardReader,
-    tree: OnceLock<Value>,
+    /// The tree, and its tensors that are cut into boxes.
+    tree: OnceLock<(Value, Vec<TensorRef>)>,
+    /// The packed values, and a sentence for each damaged copy of them.
+    packed: OnceLock<(Vec<Unpacked>, Vec<String>)>,
 }
 
 impl Found {
     pub(crate) fn new(core: ShardReader) -> Self {
-        Self { core, tree: OnceLock::new() }
+        Self { core, tree: OnceLock::new(), packed: OnceLock::new() }
     }
 
-    fn value(&self, py: Python<'_>) -> PyResult<&Value> {
+    fn value(&self, py: Python<'_>) -> PyResult<&(Value, Vec<TensorRef>)> {
         if let Some(tree) = self.tree.get() {
             return Ok(tree);
         }
-        let value = Value::decode(&self.core.manifest().tree).map_err(|e| {
-            let file = format!("the tree of {}", self.core.key);
-            exception(py, &Error::Damaged { file, why: e.to_string() })
-        })?;
-        Ok(self.tree.get_or_init(|| value))
+        let (mut value, mut cut) = (stored_tree(&self.core).raise(py)?, Vec::new());
+        value.for_each_tensor_mut(|tensor| {
+            cut.extend(tensor.whole.is_some().then(|| tensor.clone()))
+        });
+        cut.reverse(); // The order of the tree.
+        Ok(self.tree.get_or_init(|| (value, cut)))
+    }
+
+    /// The packed values of the shard. The first call reads them.
+    pub(crate) fn packed(&self, py: Python<'_>) -> PyResult<&[Unpacked]> {
+        if let Some((values, _)) = self.packed.get() {
+            return Ok(values);
+        }
+        let read = unpack(py, &self.core)?;
+        Ok(&self.packed.get_or_init(|| read).0)
     }
 }
 
@@ -83,7 +97,7 @@ impl Found {
     /// The tree of the state. Objects that Python must still create are markers of `_state._markers`.
     #[getter]
     fn tree<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        marked(py, self.value(py)?)
+        marked(py, &self.value(py)?.0, self.packed(py)?, &|_| None)
     }
 
     /// The rank whose shard this is.
@@ -113,16 +127,19 @@ impl Found {
     #[getter]
     fn tensors<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let table = PyDict::new(py);
-        for tensor in self.core.tensors().filter(|tensor| !path_of(&tensor.name).1) {
-            let shape = PyTuple::new(py, &tensor.shape)?;
-            table.set_item(&tensor.name, (&tensor.dtype, shape))?;
+        // Many tensors have the same type and shape, and share one tuple.
+        let mut forms = HashMap::new();
+        for tensor in self.core.tensors().filter(|t| t.offset.is_none() && t.name != packed::TENSOR)
+        {
+            let form = match forms.entry((&tensor.dtype, &tensor.shape)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    new.insert((&tensor.dtype, PyTuple::new(py, &tensor.shape)?).into_pyobject(py)?)
+                }
+            };
+            table.set_item(&tensor.name, &*form)?;
         }
-        let places = self.value(py)?.tensors();
-        let places = places.map_err(|e| {
-            let file = format!("the tree of {}", self.core.key);
-            exception(py, &Error::Damaged { file, why: e.to_string() })
-        })?;
-        for (_, tensor) in places {
+        for tensor in &self.value(py)?.1 {
             if let Some(whole) = &tensor.whole {
                 let shape = PyTuple::new(py, &whole.shape)?;
                 table.set_item(&*tensor.name, (whole.dtype.name(), shape))?;
@@ -191,7 +208,8 @@ impl Found {
                 match key {
                     Key::Whole(name) => {
                         let entry = table.get(name.as_str()).copied();
-                        wholes.insert(name.clone(), self.place(py, &name, &target, entry)?);
+                        let memory = self.place(py, &name, &target, entry)?;
+                        wholes.insert(name, memory);
                     }
                     Key::Part(name, shape, offset, size, rank) => {
                         let form = place_in(py, &name, &target)?;
@@ -217,7 +235,10 @@ impl Found {
             })?;
         }
         let report = wait::apart(py, move || Ok(reading.finish()))?;
-        Ok((report.tier.to_string(), report.damaged))
+        let mut damaged = self.packed.get().map(|(_, damaged)| damaged.clone()).unwrap_or_default();
+        damaged.retain(|sentence| !report.damaged.contains(sentence));
+        damaged.extend(report.damaged);
+        Ok((report.tier.to_string(), damaged))
     }
 }
 

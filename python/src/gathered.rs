@@ -13,7 +13,7 @@ use tierkeep::{
     state::value::TensorRef,
 };
 
-use crate::{errors::invalid, found::Found, reader::Reader, untree::marked_with, wait};
+use crate::{errors::invalid, found::Found, reader::Reader, untree::marked, wait};
 
 /// The shards of all ranks of one checkpoint.
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
@@ -21,6 +21,8 @@ pub(crate) struct Gathered {
     /// In ascending order of ranks. The first shard has references to the others.
     shards: Vec<ShardReader>,
     state: gather::Gathered,
+    /// The only shard, if there is only one. The tree then refers to its packed values.
+    single: Option<Found>,
     passed_over: Vec<String>,
 }
 
@@ -48,9 +50,10 @@ impl Gathered {
             let (key, savers, passed_over) = reader.choose(&wish)?;
             let ranks: Vec<Rank> = savers.into_iter().map(Rank).collect();
             let mut shards = reader.shards(&key, &ranks)?;
-            let state = gather::Gathered::of(shards.iter().map(ShardReader::manifest))?;
+            let state = gather::Gathered::read(&shards)?;
             shards[0].others = shards[1..].to_vec();
-            Ok(Self { shards, state, passed_over })
+            let single = (shards.len() == 1).then(|| Found::new(shards[0].clone()));
+            Ok(Self { shards, state, single, passed_over })
         })
     }
 
@@ -75,7 +78,8 @@ impl Gathered {
     /// The tree of the state. Objects that Python must still create are markers of `_state._markers`.
     #[getter]
     fn tree<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        marked_with(py, &self.state.tree, &|tensor| self.home(tensor))
+        let packed = self.single.as_ref().map(|shard| shard.packed(py)).transpose()?;
+        marked(py, &self.state.tree, packed.unwrap_or_default(), &|tensor| self.home(tensor))
     }
 
     /// For each rank, the tensors of the tree that must be read from its shard, as `Found.tensors`

@@ -98,7 +98,12 @@ impl Handle {
         check_pid(py, self.pid, "Checkpointer")
     }
 
-    fn walk(&self, state: &Bound<'_, PyAny>, owned: Option<&Owned>) -> PyResult<Walked> {
+    fn walk(
+        &self,
+        state: &Bound<'_, PyAny>,
+        owned: Option<&Owned>,
+        sizes_only: bool,
+    ) -> PyResult<Walked> {
         let py = state.py();
         // Do not wait for this lock: this thread has the GIL, which the other call needs to go on.
         let Ok(mut cache) = self.cache.try_lock() else {
@@ -109,7 +114,7 @@ impl Handle {
         };
         let config = self.core.config();
         let job = Some(Job { rank: config.rank, savers: &config.savers });
-        let wishes = Wishes { allow_pickle: Some(&self.allow_pickle), owned, job };
+        let wishes = Wishes { allow_pickle: Some(&self.allow_pickle), owned, job, sizes_only };
         let walked = walk(state, &mut cache, &wishes)?;
         drop(cache);
         if let Some(first) = walked.on_device.first()
@@ -222,7 +227,7 @@ impl Handle {
         if !self.core.config().saves() {
             return Ok(0);
         }
-        let tensors = self.walk(state, None)?.tensors;
+        let tensors = self.walk(state, None, true)?.tensors;
         let sum = tensors.iter().try_fold(0_u64, |sum, t| Ok(sum.saturating_add(t.spec.bytes()?)));
         sum.raise(py)
     }
@@ -235,7 +240,7 @@ impl Handle {
             return Ok(());
         }
         // The walk does not read the tensors' bytes.
-        let tensors = self.walk(state, None)?.tensors;
+        let tensors = self.walk(state, None, true)?.tensors;
         let core = self.core();
         py.detach(move || core.prepare(&tensors)).raise(py)
     }
@@ -270,11 +275,11 @@ impl Handle {
         self.check_pid(py)?;
         let owned = guarded.map(Owned::of).transpose()?;
         let walked = if self.core.config().saves() {
-            self.walk(state, owned.as_ref())?
+            self.walk(state, owned.as_ref(), false)?
         } else {
-            self.walk(py.None().bind(py), None)?
+            self.walk(py.None().bind(py), None, false)?
         };
-        let Walked { tree, tensors, hold, keep, on_device } = walked;
+        let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         let (metrics, tags) = meta;
         let raised: Arc<Mutex<Option<PyErr>>> = Arc::default();
         let heard = Heard { step, raised: raised.clone() };
@@ -288,7 +293,7 @@ impl Handle {
             overlap: owned.is_some(),
             bring,
             skip_if_busy,
-            keep_alive: Box::new(keep),
+            keep_alive: Box::new((keep, packed)),
             interrupted: Some(Box::new({
                 let raised = raised.clone();
                 move || {

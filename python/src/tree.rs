@@ -17,6 +17,8 @@ mod form;
 mod instance;
 mod jax;
 mod leaf;
+mod limits;
+mod pack;
 mod sharded;
 mod walk;
 
@@ -33,7 +35,12 @@ use tierkeep::state::{
     value::Value,
 };
 
-use self::{form::Known, sharded::KnownSharded, walk::Walk};
+use self::{
+    form::Known,
+    pack::{Packed, Sizes},
+    sharded::KnownSharded,
+    walk::Walk,
+};
 pub(crate) use self::{
     form::{Form, form_of},
     sharded::is_sharded,
@@ -52,8 +59,11 @@ pub(crate) struct Wishes<'a> {
     pub(crate) allow_pickle: Option<&'a HashSet<String>>,
     /// The tensors that may be copied after `save` has returned.
     pub(crate) owned: Option<&'a Owned>,
-    /// The ranks that save, for tensors that say which ranks hold them.
+    /// The ranks that save, for tensors that say which ranks hold them. Without a job there is no
+    /// payload, so no value is packed.
     pub(crate) job: Option<Job<'a>>,
+    /// True if the result is not saved, so that packed values need only be measured.
+    pub(crate) sizes_only: bool,
 }
 
 /// The ranks of a job.
@@ -73,6 +83,7 @@ pub(crate) struct Cache {
     sharded: HashMap<usize, KnownSharded, ByAddress>,
     /// The number of tensors that the last walk found.
     tensors: usize,
+    sizes: Sizes,
 }
 
 impl Cache {
@@ -99,6 +110,8 @@ pub(crate) struct Walked {
     pub(crate) keep: Vec<Py<PyAny>>,
     /// The tensors that are on a device, in the order of `tensors`.
     pub(crate) on_device: Vec<OnDevice>,
+    /// The memory of the packed values.
+    pub(crate) packed: Packed,
 }
 
 /// Walks `state`.
@@ -108,10 +121,14 @@ pub(crate) fn walk(
     wishes: &Wishes<'_>,
 ) -> PyResult<Walked> {
     let mut walk = Walk::new(state.py(), cache, wishes)?;
-    let tree = walk.value(state)?;
-    let walked = walk.done(tree);
-    cache.tidy(walked.tensors.len());
-    Ok(walked)
+    let mut tree = walk.value(state)?;
+    if walk.usage.has_skipped() {
+        drop(walk);
+        walk = Walk::new(state.py(), cache, wishes)?;
+        walk.usage.is_counted = true;
+        tree = walk.value(state)?;
+    }
+    walk.done(tree)
 }
 
 /// The JSON as which a state's tree is stored. For tests and for people who want to see it.

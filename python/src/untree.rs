@@ -4,17 +4,29 @@
 //!
 //! This code imports no module and runs no code that the checkpoint names.
 
+mod unpack;
+
+use std::cell::RefCell;
+
 use pyo3::{
+    ffi, intern,
     prelude::*,
     sync::PyOnceLock,
-    types::{PyBytes, PyComplex, PyDict, PyFloat, PyInt, PyList, PyModule, PyTuple},
+    types::{
+        PyBytes, PyComplex, PyDict, PyFloat, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
+    },
 };
 use tierkeep::{
     ids::Rank,
-    state::value::{TensorRef, Value},
+    state::{
+        headroom::Headroom,
+        packed,
+        value::{Lib, TensorRef, Value},
+    },
 };
 
-use crate::errors::exception;
+pub(crate) use self::unpack::{Unpacked, unpack};
+use crate::errors::{Raise, exception};
 
 static MARKS: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
 
@@ -25,24 +37,20 @@ type Home<'a> = &'a dyn Fn(&TensorRef) -> Option<Rank>;
 struct Marks<'a, 'py> {
     py: Python<'py>,
     module: Bound<'py, PyModule>,
+    tensor_class: Bound<'py, PyType>,
+    packed: &'a [Unpacked],
     home: Home<'a>,
+    headroom: RefCell<Headroom>,
 }
 
-/// Converts `value`.
-pub(crate) fn marked<'py>(py: Python<'py>, value: &Value) -> PyResult<Bound<'py, PyAny>> {
-    marked_with(py, value, &|_| None)
-}
-
-/// Converts a tree whose tensors are in the shards of several ranks.
-pub(crate) fn marked_with<'py>(
+/// Converts a tree that refers to these packed values.
+pub(crate) fn marked<'py>(
     py: Python<'py>,
     value: &Value,
+    packed: &[Unpacked],
     home: Home<'_>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    let module = MARKS.get_or_try_init(py, || {
-        Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind())
-    })?;
-    Marks { py, module: module.bind(py).clone(), home }.value(value)
+    Marks::new(py, packed, home)?.value(value)
 }
 
 /// Converts a tree that is given as JSON.
@@ -50,7 +58,7 @@ pub(crate) fn marked_with<'py>(
 pub(crate) fn decode_tree<'py>(py: Python<'py>, json: &str) -> PyResult<Bound<'py, PyAny>> {
     let json = pyo3_json(py, json)?;
     let value = Value::decode(&json).map_err(|e| damaged(py, e.to_string()))?;
-    marked(py, &value)
+    marked(py, &value, &[], &|_| None)
 }
 
 fn pyo3_json(py: Python<'_>, json: &str) -> PyResult<serde_json::Value> {
@@ -61,8 +69,22 @@ fn damaged(py: Python<'_>, why: String) -> PyErr {
     exception(py, &tierkeep::Error::Damaged { file: "the tree".into(), why })
 }
 
-impl<'py> Marks<'_, 'py> {
-    fn mark<A>(&self, class: &str, arguments: A) -> PyResult<Bound<'py, PyAny>>
+impl<'a, 'py> Marks<'a, 'py> {
+    fn new(py: Python<'py>, packed: &'a [Unpacked], home: Home<'a>) -> PyResult<Self> {
+        let module = MARKS.get_or_try_init(py, || {
+            Ok::<_, PyErr>(PyModule::import(py, "tierkeep._state._markers")?.unbind())
+        })?;
+        let module = module.bind(py).clone();
+        let tensor_class = module.getattr("Tensor")?.cast_into()?;
+        Ok(Self { py, module, tensor_class, packed, home, headroom: RefCell::default() })
+    }
+
+    /// Announces an object with `bytes` of content, because pyo3 panics if Python cannot allocate it.
+    fn reserve(&self, bytes: usize) -> PyResult<()> {
+        self.headroom.borrow_mut().take(128 + bytes).raise(self.py)
+    }
+
+    fn mark<A>(&self, class: &Bound<'py, PyString>, arguments: A) -> PyResult<Bound<'py, PyAny>>
     where
         A: pyo3::call::PyCallArgs<'py>,
     {
@@ -71,6 +93,15 @@ impl<'py> Marks<'_, 'py> {
 
     fn value(&self, value: &Value) -> PyResult<Bound<'py, PyAny>> {
         let py = self.py;
+        if let Some(index) = packed::index_of(value) {
+            return self
+                .unpacked(self.packed.get(index).ok_or_else(|| packed::missing(index)).raise(py)?);
+        }
+        self.reserve(match value {
+            Value::Str(text) => text.len(),
+            Value::Bytes(bytes) | Value::Pickle(bytes) => bytes.len(),
+            _ => 0,
+        })?;
         Ok(match value {
             Value::None => py.None().into_bound(py),
             Value::Bool(x) => x.into_pyobject(py)?.to_owned().into_any(),
@@ -85,54 +116,99 @@ impl<'py> Marks<'_, 'py> {
                 PyBytes::new(py, text.bytes()).call_method1("decode", ("utf-8", "surrogatepass"))?
             }
             Value::Bytes(bytes) => PyBytes::new(py, bytes).into_any(),
-            Value::List(items) => self.list(items)?.into_any(),
-            Value::Tuple(items) => self.list(items)?.to_tuple().into_any(),
-            Value::Set(items) => self.mark("Set", ("set", self.list(items)?))?,
-            Value::FrozenSet(items) => self.mark("Set", ("frozenset", self.list(items)?))?,
-            Value::Deque { maxlen, items } => self.mark("Deque", (maxlen, self.list(items)?))?,
-            Value::Dict(entries) => self.mapping("dict", entries, None)?,
-            Value::OrderedDict(entries) => self.mapping("OrderedDict", entries, None)?,
-            Value::Counter(entries) => self.mapping("Counter", entries, None)?,
-            Value::DefaultDict { factory, entries } => {
-                self.mapping("defaultdict", entries, factory.as_deref())?
+            Value::List(items)
+            | Value::Tuple(items)
+            | Value::Set(items)
+            | Value::FrozenSet(items)
+            | Value::Deque { items, .. } => {
+                self.container(value, items.iter().map(|item| self.value(item)))?
+            }
+            Value::Dict(entries)
+            | Value::OrderedDict(entries)
+            | Value::Counter(entries)
+            | Value::DefaultDict { entries, .. } => {
+                let items = entries.iter().flat_map(|(key, value)| [key, value]);
+                self.container(value, items.map(|item| self.value(item)))?
             }
             Value::NamedTuple { type_name, fields } => {
-                self.mark("NamedTuple", (type_name, self.fields(fields)?))?
+                self.mark(intern!(py, "NamedTuple"), (type_name, self.fields(fields)?))?
             }
             Value::Dataclass { type_name, fields } => {
-                self.mark("Dataclass", (type_name, self.fields(fields)?))?
+                self.mark(intern!(py, "Dataclass"), (type_name, self.fields(fields)?))?
             }
-            Value::Enum { type_name, name } => self.mark("Enum", (type_name, name))?,
+            Value::Enum { type_name, name } => self.mark(intern!(py, "Enum"), (type_name, name))?,
             Value::NumpyScalar { dtype, bytes } => {
-                self.mark("NumpyScalar", (dtype, PyBytes::new(py, bytes)))?
+                self.mark(intern!(py, "NumpyScalar"), (dtype, PyBytes::new(py, bytes)))?
             }
-            Value::TorchDtype(name) => self.mark("TorchDtype", (name,))?,
-            Value::TorchSize(dims) => self.mark("TorchSize", (PyTuple::new(py, dims)?,))?,
-            Value::TorchDevice(name) => self.mark("TorchDevice", (name,))?,
+            Value::TorchDtype(name) => self.mark(intern!(py, "TorchDtype"), (name,))?,
+            Value::TorchSize(dims) => {
+                self.mark(intern!(py, "TorchSize"), (PyTuple::new(py, dims)?,))?
+            }
+            Value::TorchDevice(name) => self.mark(intern!(py, "TorchDevice"), (name,))?,
             Value::Path(text) => PyModule::import(py, "pathlib")?.call_method1("Path", (text,))?,
-            Value::Object(state) => self.mark("Object", (self.value(state)?,))?,
-            Value::Tensor(tensor) => {
-                let rank = (self.home)(tensor).map(|rank| rank.0);
-                self.mark("Tensor", (&*tensor.name, tensor.lib.name(), tensor.param, rank))?
-            }
-            Value::Pickle(bytes) => self.mark("Pickle", (PyBytes::new(py, bytes),))?,
+            Value::Object(state) => self.mark(intern!(py, "Object"), (self.value(state)?,))?,
+            Value::Tensor(tensor) => self.tensor(tensor)?,
+            Value::Pickle(bytes) => self.mark(intern!(py, "Pickle"), (PyBytes::new(py, bytes),))?,
         })
     }
 
-    fn list(&self, items: &[Value]) -> PyResult<Bound<'py, PyList>> {
-        let items: PyResult<Vec<_>> = items.iter().map(|item| self.value(item)).collect();
-        PyList::new(self.py, items?)
+    /// Sets the fields of the marker directly, which is faster than its `__init__`.
+    fn tensor(&self, tensor: &TensorRef) -> PyResult<Bound<'py, PyAny>> {
+        let (py, class) = (self.py, self.tensor_class.as_type_ptr());
+        // SAFETY: this is how `object.__new__` creates an instance of a Python class with slots.
+        let marker =
+            unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyType_GenericAlloc(class, 0)) }?;
+        let lib = match tensor.lib {
+            Lib::Torch => intern!(py, "torch"),
+            Lib::Numpy => intern!(py, "numpy"),
+            Lib::Jax => intern!(py, "jax"),
+        };
+        marker.setattr(intern!(py, "name"), &*tensor.name)?;
+        marker.setattr(intern!(py, "lib"), lib)?;
+        marker.setattr(intern!(py, "param"), tensor.param)?;
+        marker.setattr(intern!(py, "rank"), (self.home)(tensor).map(|rank| rank.0))?;
+        Ok(marker)
     }
 
-    fn mapping(
+    fn unpacked(&self, value: &Unpacked) -> PyResult<Bound<'py, PyAny>> {
+        match value {
+            Unpacked::Leaf(object) => Ok(object.bind(self.py).clone()),
+            Unpacked::Container(container) => {
+                let (empty, items) = &**container;
+                self.reserve(16 * items.len())?;
+                self.container(empty, items.iter().map(|item| self.unpacked(item)))
+            }
+        }
+    }
+
+    /// A container of the same kind as `like`. The items of a mapping are its keys and values in turn.
+    fn container(
         &self,
-        kind: &str,
-        entries: &[(Value, Value)],
-        factory: Option<&str>,
+        like: &Value,
+        mut items: impl Iterator<Item = PyResult<Bound<'py, PyAny>>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let rows: PyResult<Vec<_>> =
-            entries.iter().map(|(key, value)| Ok((self.value(key)?, self.value(value)?))).collect();
-        self.mark("Mapping", (kind, PyList::new(self.py, rows?)?, factory))
+        let (py, list) = (self.py, PyList::empty(self.py));
+        let (kind, factory) = match like {
+            Value::Dict(_) => (intern!(py, "dict"), None),
+            Value::OrderedDict(_) => (intern!(py, "OrderedDict"), None),
+            Value::Counter(_) => (intern!(py, "Counter"), None),
+            Value::DefaultDict { factory, .. } => (intern!(py, "defaultdict"), factory.as_deref()),
+            _ => {
+                items.try_for_each(|item| list.append(item?))?;
+                return match like {
+                    Value::Tuple(_) => list.as_sequence().to_tuple().map(Bound::into_any),
+                    Value::Set(_) => self.mark(intern!(py, "Set"), ("set", list)),
+                    Value::FrozenSet(_) => self.mark(intern!(py, "Set"), ("frozenset", list)),
+                    Value::Deque { maxlen, .. } => self.mark(intern!(py, "Deque"), (maxlen, list)),
+                    _ => Ok(list.into_any()),
+                };
+            }
+        };
+        while let (Some(key), Some(value)) = (items.next(), items.next()) {
+            self.reserve(0)?;
+            list.append((key?, value?))?;
+        }
+        self.mark(intern!(py, "Mapping"), (kind, list, factory))
     }
 
     fn fields(&self, fields: &[(String, Value)]) -> PyResult<Bound<'py, PyDict>> {

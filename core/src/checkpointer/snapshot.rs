@@ -5,7 +5,7 @@
 
 mod samples;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use self::samples::Samples;
 use super::device::{Flight, Placement};
@@ -21,13 +21,14 @@ use crate::{
         },
     },
     state::{
-        Memory, State,
+        Memory, State, Tensor,
         copy::{
             Part, Piece, Plan, Sums, capture_chunks, capture_now, capture_rest,
             checksum::{Seen, Witness},
             floats::{Numbers, inspect},
             threads_for, whole,
         },
+        packed,
         strided::Address,
         value::{EncodeError, Value},
     },
@@ -91,7 +92,11 @@ impl Snapshot {
             now: true,
             tag: None,
         });
-        for (index, at, bytes) in &layout.order {
+        let is_part = |tensor: &Tensor| *tensor.spec.name == *packed::PART;
+        let packed = layout.order.last().filter(|_| state.tensors.last().is_some_and(is_part));
+        for (index, at, bytes) in
+            &layout.order[..layout.order.len() - usize::from(packed.is_some())]
+        {
             let tensor = &state.tensors[*index];
             let (offset, len) = (size(*at)?, size(*bytes)?);
             let memory = match &tensor.memory {
@@ -115,6 +120,13 @@ impl Snapshot {
             samples.add(*index, &piece);
             pieces.push(piece);
         }
+        let mut floats = layout.floats.clone();
+        if let Some((index, at, _)) = packed {
+            let (parts, now) = (&state.tensors[index + 1..], !state.tensors[*index].late);
+            let more = packed_pieces(parts, size(*at)?, size(layout.len)?, now)?;
+            Arc::make_mut(&mut floats).extend(more.iter().skip(1).map(|_| None));
+            pieces.extend(more);
+        }
         let mut seen = Vec::with_capacity(layout.elsewhere.len());
         for (index, bytes) in &layout.elsewhere {
             let tensor = &state.tensors[*index];
@@ -129,7 +141,7 @@ impl Snapshot {
             seen.push(Seen { tag, len, memory, now: !tensor.late });
         }
         let plan = Plan::new(pieces, size(layout.len)?, size(CHUNK_BYTES)?)?;
-        let plan = plan.with_floats(layout.floats.clone());
+        let plan = plan.with_floats(floats);
         // The JSON is written later, with `overlap` in the background. Check now for what
         // could make that fail.
         state.tree.check().map_err(unstorable)?;
@@ -326,6 +338,25 @@ impl Snapshot {
         let words = replicated.as_ref().map_or_else(|| NOTHING.into(), words);
         Ok(Described { manifest, chunks: payload.chunks, words })
     }
+}
+
+/// The pieces of the tensor with the packed values: its parts from `offset` on, then zeros up to `end`.
+fn packed_pieces(parts: &[Tensor], mut offset: usize, end: usize, now: bool) -> Result<Vec<Piece>> {
+    static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; 256 << 10]);
+    let (mut pieces, mut parts) = (Vec::new(), parts.iter());
+    while offset < end {
+        let (start, len) = match parts.next() {
+            Some(Tensor { spec, memory: Memory::Contiguous(start), .. }) => {
+                (*start, spec.bytes()? as usize)
+            }
+            Some(_) => return Err(Error::Bug("packed values are not contiguous".into())),
+            None => (Address::read_only(ZEROS.as_ptr()), ZEROS.len().min(end - offset)),
+        };
+        let memory = crate::state::copy::Memory::Bytes(start);
+        pieces.extend((len > 0).then_some(Piece { offset, len, memory, now, tag: None }));
+        offset += len;
+    }
+    Ok(pieces)
 }
 
 fn unstorable(e: EncodeError) -> Error {

@@ -45,7 +45,10 @@ impl Floats {
                 specs.map(|spec| (spec.name.clone(), spec.dtype, spec.shape.clone())).collect()
             };
             let (ours, theirs) = (specs(self), specs(other));
-            return ours.symmetric_difference(&theirs).map(|(name, ..)| name).min().cloned();
+            if let Some(name) = ours.symmetric_difference(&theirs).map(|(name, ..)| name).min() {
+                return Some(name.clone());
+            }
+            // Only other tensors differ. Layouts are sorted, so the floats are in the same order.
         }
         let both = self.numbers.iter().zip(&other.numbers);
         let mut tensors = self.layout.with_floats().zip(both);

@@ -22,6 +22,7 @@ use crate::{
     state::{
         Memory, Tensor, TensorSpec,
         copy::floats::Float,
+        packed,
         replicated::{Rule, Share, share, unused},
     },
 };
@@ -74,7 +75,8 @@ impl Layout {
     ///
     /// # Errors
     /// Two tensors have the same name, a size overflows, or the header would be too long.
-    pub fn of_rank(specs: Vec<Arc<TensorSpec>>, rules: &[Rule], rank: u32) -> Result<Self> {
+    pub fn of_rank(mut specs: Vec<Arc<TensorSpec>>, rules: &[Rule], rank: u32) -> Result<Self> {
+        while specs.pop_if(|spec| *spec.name == *packed::PART).is_some() {}
         let mut seen = HashMap::with_capacity(specs.len());
         let mut sizes = Vec::with_capacity(specs.len());
         for (index, spec) in specs.iter().enumerate() {
@@ -97,6 +99,9 @@ impl Layout {
             let wide = |i: &usize| std::cmp::Reverse(specs[*i].dtype.stored().0.bits());
             wide(a).cmp(&wide(b)).then_with(|| specs[*a].name.cmp(&specs[*b].name))
         });
+        if let Some(at) = order.iter().rposition(|i| *specs[*i].name == *packed::TENSOR) {
+            order[at..].rotate_left(1); // Packed values come last.
+        }
         let header = header(&specs, &order, &sizes)?;
         let mut at = header.len() as u64;
         let mut entries = Vec::with_capacity(specs.len());
@@ -166,9 +171,11 @@ impl Layout {
     }
 
     /// True if this is the layout of a state with these specs in this order.
-    pub fn fits<'a>(&self, specs: impl ExactSizeIterator<Item = &'a Arc<TensorSpec>>) -> bool {
+    pub fn fits<'a>(&self, mut specs: impl ExactSizeIterator<Item = &'a Arc<TensorSpec>>) -> bool {
         let same = |(a, b): (&Arc<TensorSpec>, &Arc<TensorSpec>)| Arc::ptr_eq(a, b) || a == b;
-        specs.len() == self.specs.len() && specs.zip(&self.specs).all(same)
+        specs.len() >= self.specs.len()
+            && self.specs.iter().zip(&mut specs).all(same)
+            && specs.all(|spec| *spec.name == *packed::PART)
     }
 }
 

@@ -37,6 +37,7 @@ use crate::{
         ranks, record,
     },
     ids::{AttemptRef, Id, Rank, Step, hex},
+    state::headroom::Headroom,
 };
 
 /// Identifies a shard: run, attempt, writer, step and rank. Also lists all ranks that save.
@@ -331,9 +332,29 @@ pub(crate) fn encode_judged(parts: &Parts<'_>, non_finite: &[String]) -> Result<
 /// # Errors
 /// [`Error::Damaged`], [`Error::NewerFormat`].
 pub fn decode(bytes: &[u8], file: &str, key: &CheckpointKey, rank: Rank) -> Result<ShardManifest> {
+    check_memory(bytes)?;
     let manifest: ShardManifest = record::open(bytes, file)?;
     manifest.check(key, rank).map_err(|why| Error::damaged(file, why))?;
     Ok(manifest)
+}
+
+/// Checks that there is memory to parse a long manifest. A parsed JSON object takes a node of a B-tree.
+fn check_memory(json: &[u8]) -> Result<()> {
+    if json.len() <= 4 << 20 {
+        return Ok(());
+    }
+    let (mut bytes, mut in_string, mut rest) = (json.len(), false, json.iter());
+    while let Some(byte) = rest.next() {
+        match byte {
+            b'\\' => _ = rest.next(),
+            b'"' => in_string = !in_string,
+            b'{' if !in_string => bytes += 704,
+            b'[' if !in_string => bytes += 144,
+            b',' if !in_string => bytes += 64,
+            _ => {}
+        }
+    }
+    Headroom::default().take(bytes)
 }
 
 impl ShardManifest {

@@ -48,8 +48,7 @@ pub(crate) fn body(record: &[u8]) -> Vec<u8> {
 
 /// True if these bytes are a record that lists `feature` as required.
 pub(crate) fn requires(bytes: &[u8], feature: &str) -> bool {
-    let head: Result<Head, _> = serde_json::from_slice(bytes);
-    head.is_ok_and(|head| head.required_features.iter().any(|f| f == feature))
+    Head::of(bytes).is_ok_and(|head| head.required_features.iter().any(|f| f == feature))
 }
 
 /// Checks a record and decodes it. `file` is its name in error messages.
@@ -58,8 +57,7 @@ pub(crate) fn requires(bytes: &[u8], feature: &str) -> bool {
 /// [`Error::Damaged`] or [`Error::NewerFormat`].
 pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8], file: &str) -> Result<T> {
     check(bytes).map_err(|why| Error::damaged(file, why))?;
-    let head: Head = serde_json::from_slice(bytes)
-        .map_err(|e| Error::damaged(file, format!("not a record: {e}")))?;
+    let head = Head::of(bytes).map_err(|e| Error::damaged(file, format!("not a record: {e}")))?;
     if head.format > FORMAT {
         return Err(Error::NewerFormat {
             file: file.into(),
@@ -82,6 +80,18 @@ struct Head {
     format: u32,
     #[serde(default)]
     required_features: Vec<String>,
+}
+
+impl Head {
+    /// Reads only the start of a record that begins as manifests do, because they may have megabytes.
+    fn of(bytes: &[u8]) -> serde_json::Result<Self> {
+        let members = bytes.get(DIGITS.end..).unwrap_or_default();
+        let Some(rest) = members.strip_prefix(br#"","format":1,"required_features":"#) else {
+            return serde_json::from_slice(bytes);
+        };
+        let mut rest = serde_json::Deserializer::from_slice(rest);
+        Ok(Self { format: 1, required_features: serde::Deserialize::deserialize(&mut rest)? })
+    }
 }
 
 /// True if the checksum of these bytes is right.

@@ -1,5 +1,5 @@
 //! Merges the trees that all ranks saved into one state, for a reader that is not a rank
-//! of the job. Reads no tier.
+//! of the job.
 //!
 //! # Invariants
 //!
@@ -7,11 +7,15 @@
 //! - If ranks have different values at one path, the lowest rank's value is used and the path is reported.
 //! - A tensor that ranks saved in parts stays one entry of the tree. `reshard` finds its parts.
 
+#[doc(hidden)]
+pub mod packed;
+
 use std::{
     collections::{BTreeSet, HashMap},
     mem,
 };
 
+use super::shard::ShardReader;
 use crate::{
     error::{Error, Result},
     format::manifest::ShardManifest,
@@ -45,11 +49,21 @@ impl Gathered {
     /// # Errors
     /// There is no shard, or a tree cannot be decoded.
     pub fn of<'a>(shards: impl IntoIterator<Item = &'a ShardManifest>) -> Result<Self> {
+        Self::merge(shards.into_iter().map(|manifest| (manifest, packed::decode(manifest))))
+    }
+
+    /// As [`of`](Self::of), but reads the packed values of several shards to merge them. The tree of a
+    /// single shard keeps its references to them.
+    #[doc(hidden)]
+    pub fn read(shards: &[ShardReader]) -> Result<Self> {
+        let tree = if shards.len() > 1 { packed::unpacked_tree } else { packed::stored_tree };
+        Self::merge(shards.iter().map(|shard| (shard.manifest(), tree(shard))))
+    }
+
+    fn merge<'a>(trees: impl Iterator<Item = (&'a ShardManifest, Result<Value>)>) -> Result<Self> {
         let mut gathered: Option<Self> = None;
-        for manifest in shards {
-            let rank = Rank(manifest.identity.rank);
-            let tree = Value::decode(&manifest.tree)
-                .map_err(|e| Error::damaged(format!("the tree of {rank}"), e.to_string()))?;
+        for (manifest, tree) in trees {
+            let (rank, tree) = (Rank(manifest.identity.rank), tree?);
             let stored = manifest.replicated.iter().flat_map(|r| r.elsewhere(rank.0));
             let stored = stored.map(|tensor| (tensor.name.as_str(), Rank(tensor.saver))).collect();
             match &mut gathered {
@@ -148,9 +162,9 @@ impl Merge<'_> {
                     self.below(Key::Str(name.clone()), ours, theirs);
                 }
             }
-            (ours, theirs) => match (entries(ours).is_some(), into_entries(theirs)) {
+            (ours, theirs) => match (ours.entries_mut().is_some(), into_entries(theirs)) {
                 (true, Ok(theirs)) => {
-                    if let Some(ours) = entries(ours) {
+                    if let Some(ours) = ours.entries_mut() {
                         self.mapping(ours, theirs);
                     }
                 }
@@ -275,18 +289,8 @@ fn get<'a>(entries: &'a [(Value, Value)], name: &str) -> Option<&'a Value> {
     found.map(|(_, value)| value)
 }
 
-fn entries(value: &mut Value) -> Option<&mut Vec<(Value, Value)>> {
-    match value {
-        Value::Dict(entries)
-        | Value::OrderedDict(entries)
-        | Value::Counter(entries)
-        | Value::DefaultDict { entries, .. } => Some(entries),
-        _ => None,
-    }
-}
-
 fn into_entries(mut value: Value) -> Result<Vec<(Value, Value)>, Value> {
-    match entries(&mut value) {
+    match value.entries_mut() {
         Some(entries) => Ok(mem::take(entries)),
         None => Err(value),
     }

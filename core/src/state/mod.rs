@@ -5,6 +5,10 @@
 
 pub mod copy;
 pub mod dtype;
+#[doc(hidden)]
+pub mod headroom;
+#[doc(hidden)]
+pub mod packed;
 pub mod path;
 pub mod region;
 pub mod replicated;

@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use super::TensorSpec;
+use super::{TensorSpec, packed};
 use crate::{error::Result, util::glob::covers};
 
 /// The user's declaration that the tensors with a matching path are the same on all these ranks.
@@ -42,6 +42,11 @@ pub struct Share<'a> {
 type Tensors<'a> = Vec<(Reverse<u64>, &'a str, usize)>;
 
 impl Rule {
+    /// Packed values are plain values, so every rank stores its own.
+    fn covers(&self, spec: &TensorSpec) -> bool {
+        *spec.name != *packed::TENSOR && covers(&self.pattern, &spec.name)
+    }
+
     /// True if `rank` is in the group of this rule, and the group has several ranks.
     fn shares(&self, rank: u32) -> bool {
         self.ranks.len() > 1 && self.ranks.contains(&rank)
@@ -67,7 +72,7 @@ pub fn share<'a>(
     for (index, spec) in specs.iter().enumerate() {
         let ranks = match (&*spec.held_by, &spec.part_of) {
             ([], None) => {
-                let rule = rules.iter().find(|rule| covers(&rule.pattern, &spec.name));
+                let rule = rules.iter().find(|rule| rule.covers(spec));
                 rule.filter(|rule| rule.shares(rank)).map(|rule| &*rule.ranks)
             }
             (ranks, _) => Some(ranks).filter(|ranks| ranks.len() > 1 && ranks.contains(&rank)),
@@ -91,7 +96,7 @@ pub fn share<'a>(
 
 /// The patterns of the rules that include `rank` and match no tensor.
 pub fn unused(rules: &[Rule], specs: &[Arc<TensorSpec>], rank: u32) -> Vec<String> {
-    let matches = |rule: &Rule| specs.iter().any(|spec| covers(&rule.pattern, &spec.name));
+    let matches = |rule: &Rule| specs.iter().any(|spec| rule.covers(spec));
     let idle = rules.iter().filter(|rule| rule.shares(rank) && !matches(rule));
     idle.map(|rule| rule.pattern.clone()).collect()
 }

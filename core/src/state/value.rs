@@ -362,6 +362,29 @@ impl Value {
         }
     }
 
+    /// The items of a sequence or a set.
+    pub(crate) fn items_mut(&mut self) -> Option<&mut Vec<Self>> {
+        match self {
+            Self::List(items)
+            | Self::Tuple(items)
+            | Self::Set(items)
+            | Self::FrozenSet(items)
+            | Self::Deque { items, .. } => Some(items),
+            _ => None,
+        }
+    }
+
+    /// The entries of a mapping.
+    pub(crate) fn entries_mut(&mut self) -> Option<&mut Vec<(Self, Self)>> {
+        match self {
+            Self::Dict(entries)
+            | Self::OrderedDict(entries)
+            | Self::Counter(entries)
+            | Self::DefaultDict { entries, .. } => Some(entries),
+            _ => None,
+        }
+    }
+
     /// Checks that this value can be stored. Encoding does the same check. A builder calls this earlier
     /// if it wants to name the value that cannot be stored.
     ///

@@ -8,10 +8,11 @@ use tierkeep::{
     error::Error,
     format::manifest::{Meta, ShardManifest, TensorEntry, replicated::ReplicatedTensor},
     restore::{
+        gather::packed::{PackedReader, stored_tree, unpacked_tree},
         reader::{Overview, Reader, StepInfo},
         shard::{ShardReader, meta_of},
     },
-    state::value::Value,
+    state::{packed, value::Value},
     util::glob,
 };
 
@@ -24,6 +25,8 @@ use crate::{
 
 /// How many values are shown without `--values`.
 const VALUES_MAX: usize = 24;
+/// How many bytes of packed values are read without `--values`.
+const PACKED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Serialize)]
 struct Data<'a> {
@@ -60,7 +63,14 @@ struct ShardData<'a> {
     meta: &'a Meta,
     tensors: Vec<TensorData<'a>>,
     stored_by_others: Vec<OtherData<'a>>,
-    tree: &'a serde_json::Value,
+    tree: Tree<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Tree<'a> {
+    Stored(&'a serde_json::Value),
+    Unpacked(Value),
 }
 
 #[derive(Serialize)]
@@ -225,7 +235,7 @@ fn rank(
         text::table(out, "  ", &rows, &[3])?;
     }
     if args.tensors.is_none() {
-        values(context, args, manifest)?;
+        values(context, args, shard)?;
     }
     Ok(())
 }
@@ -235,7 +245,7 @@ fn tensors<'a>(
     manifest: &'a ShardManifest,
 ) -> impl Iterator<Item = &'a TensorEntry> {
     let wanted = |t: &&TensorEntry| args.tensors.as_ref().is_none_or(|g| glob::covers(g, &t.name));
-    manifest.tensors.iter().filter(wanted)
+    manifest.tensors.iter().filter(|t| t.name != packed::TENSOR).filter(wanted)
 }
 
 /// Replicated tensors of this rank that another rank stores.
@@ -257,12 +267,21 @@ fn the_box(tensor: &TensorEntry) -> String {
     }
 }
 
-fn values(
-    context: &mut Context<'_>,
-    args: &Inspect,
-    manifest: &ShardManifest,
-) -> Result<(), Failure> {
-    let tree = match Value::decode(&manifest.tree) {
+/// The tree with its packed values. `None` if there are none, or they are too large or unreadable.
+fn unpacked(args: &Inspect, shard: &ShardReader) -> Option<Value> {
+    PackedReader::of(shard).filter(|packed| args.values || packed.bytes() <= PACKED_BYTES_MAX)?;
+    let warn =
+        |e: &Error| print_line(&format!("warning: could not read large values: {}", e.chain()));
+    unpacked_tree(shard).inspect_err(warn).ok()
+}
+
+fn values(context: &mut Context<'_>, args: &Inspect, shard: &ShardReader) -> Result<(), Failure> {
+    let with_placeholders = || {
+        let mut tree = stored_tree(shard)?;
+        let mut placeholder = |_| Ok(Value::Str("<large value: --values reads it>".into()));
+        packed::replace(&mut tree, &mut placeholder).map(|()| tree)
+    };
+    let tree = match unpacked(args, shard).map_or_else(with_placeholders, Ok) {
         Ok(tree) => tree,
         Err(e) => {
             print_line(&format!("warning: could not decode the values: {e}"));
@@ -302,8 +321,8 @@ fn rank_data<'a>(
     look: &'a ShardLook,
     shard: Option<&'a (ShardReader, Meta)>,
 ) -> RankData<'a> {
-    let shard =
-        shard.map(|(shard, meta)| (shard.manifest(), meta)).map(|(manifest, meta)| ShardData {
+    let shard = shard.map(|(shard, meta)| (shard, shard.manifest(), meta)).map(
+        |(shard, manifest, meta)| ShardData {
             run_id: manifest.identity.run_id.to_string(),
             payload: &manifest.payload.file,
             chunk_bytes: manifest.payload.chunk_bytes,
@@ -319,8 +338,9 @@ fn rank_data<'a>(
                     rank: t.saver,
                 })
                 .collect(),
-            tree: &manifest.tree,
-        });
+            tree: unpacked(args, shard).map_or(Tree::Stored(&manifest.tree), Tree::Unpacked),
+        },
+    );
     RankData {
         rank: look.rank.0,
         tiers: look.good.iter().map(|t| tier_name(*t)).collect(),

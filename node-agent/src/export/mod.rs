@@ -13,6 +13,7 @@
 mod adapters;
 mod assemble;
 mod cast;
+mod encoded;
 mod folder;
 mod model_card;
 mod names;

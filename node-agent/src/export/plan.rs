@@ -18,6 +18,7 @@ use tierkeep::{
 use super::{
     adapters::partial_models,
     conflict,
+    encoded::Encoded,
     names::{name_in_file, without_wrappers},
 };
 use crate::exit::{FAILED, Failure, NOT_FOUND};
@@ -80,22 +81,24 @@ pub(super) struct Piece {
 /// Plans all tensors that `wanted` selects.
 pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan, Failure> {
     let trees = if wanted.rank.is_some() { &sources[..1] } else { sources };
-    let gathered = Gathered::of(trees.iter().map(ShardReader::manifest))?;
+    let gathered = Gathered::read(trees)?;
     let tensors = gathered.tree.tensors().map_err(|e| damaged(format!("the tree: {e}")))?;
     let places: Vec<String> = tensors.iter().map(|(keys, _)| join(keys)).collect();
     let plain = if wanted.keep_names { places.clone() } else { without_wrappers(&places) };
     let stored = Stored::of(sources, wanted.rank);
     let mut outputs: BTreeMap<String, Output> = BTreeMap::new();
     let mut differences = BTreeSet::new();
+    let encoded = Encoded::of(&gathered.tree);
     let mut is_renamed = false;
     let mut unused: BTreeSet<usize> = (0..wanted.rename.len()).collect();
-    for ((place, plain), (_, tensor)) in places.iter().zip(&plain).zip(&tensors) {
+    for ((place, plain), (keys, tensor)) in places.iter().zip(&plain).zip(&tensors) {
         let matches =
             |pattern: &String| glob::covers(pattern, place) || glob::covers(pattern, plain);
         let is_included = wanted.include.is_empty() || wanted.include.iter().any(matches);
         let name = name_in_file(plain, wanted.prefix);
         let name = name.or_else(|| name_in_file(place, wanted.prefix));
         let Some(mut name) = name.filter(|_| is_included) else { continue };
+        encoded.check(keys)?;
         let rule = wanted.rename.iter().position(|(old, _)| name.starts_with(old));
         if let Some(index) = rule {
             let (old, new) = &wanted.rename[index];

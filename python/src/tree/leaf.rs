@@ -35,6 +35,17 @@ pub(super) fn plain(object: &Bound<'_, PyAny>) -> Option<Result<Value, String>> 
     }
 }
 
+/// The bytes that a str or bytes takes in a manifest at least. 0 for other objects.
+pub(super) fn text_bytes(object: &Bound<'_, PyAny>) -> usize {
+    if object.is_exact_instance_of::<PyString>() {
+        object.len().unwrap_or(0)
+    } else if object.is_exact_instance_of::<PyBytes>() {
+        2 * object.len().unwrap_or(0)
+    } else {
+        0
+    }
+}
+
 fn str(text: &Bound<'_, PyString>) -> Result<Value, String> {
     if let Ok(text) = text.to_str() {
         return Ok(Value::Str(text.to_owned()));

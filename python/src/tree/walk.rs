@@ -5,10 +5,11 @@ use std::{collections::HashMap, sync::Arc};
 use pyo3::{
     ffi, intern,
     prelude::*,
-    types::{PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
+    types::{PyBytes, PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
 };
 use tierkeep::state::{
     Memory, Tensor, TensorSpec,
+    packed::tag,
     path::{self, Key},
     value::{Lib, TensorRef, VALUE_DEPTH_MAX, Value},
 };
@@ -17,6 +18,8 @@ use super::{
     Cache, Walked, Wishes,
     form::{Form, Known, form_of},
     leaf,
+    limits::{Usage, VALUES_MAX},
+    pack::{PACKED_BYTES_MIN, Packed},
     sharded::{KnownSharded, is_sharded},
 };
 use crate::{
@@ -25,10 +28,6 @@ use crate::{
     errors::unstorable,
     types::{Numpy, Torch, Types, types},
 };
-
-/// The maximum number of values in one tree. A container that holds another one twice, which does the
-/// same, and so on, has 2^40 values at 40 levels. This many values already need a manifest of a gigabyte.
-const VALUES_MAX: usize = 10_000_000;
 
 /// Smaller tensors are copied at once, because that takes less time than keeping their memory alive. Such
 /// tensors are frequent: an optimizer has a step counter for each parameter.
@@ -41,11 +40,11 @@ pub(super) struct Walk<'a, 'py> {
     pub(super) torch: Option<&'py Torch>,
     pub(super) numpy: Option<&'py Numpy>,
     pub(super) wishes: &'a Wishes<'a>,
-    cache: &'a mut Cache,
+    pub(super) cache: &'a mut Cache,
     /// The escaped path of the current value. Empty at the root.
     path: String,
     /// The number of levels from the root to the current value, both included.
-    depth: usize,
+    pub(super) depth: usize,
     /// The containers around the current value, by identity.
     open: Vec<*mut ffi::PyObject>,
     /// True inside a key of a dict or a set.
@@ -55,7 +54,9 @@ pub(super) struct Walk<'a, 'py> {
     /// True inside the state of a `torch.nn.Module`. There a `Parameter` is stored as a plain tensor, as
     /// PyTorch does.
     pub(super) in_module: bool,
-    values: usize,
+    pub(super) usage: Usage,
+    pub(super) packed: Packed,
+    tensor_bytes: usize,
     tensors: Vec<Tensor>,
     forms: Vec<Arc<Form>>,
     /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
@@ -88,7 +89,9 @@ impl<'a, 'py> Walk<'a, 'py> {
             hashed: false,
             lends: false,
             in_module: false,
-            values: 0,
+            usage: Usage::default(),
+            packed: Packed::default(),
+            tensor_bytes: 0,
             tensors: Vec::with_capacity(tensors),
             forms: Vec::with_capacity(tensors),
             by_start: HashMap::with_capacity_and_hasher(tensors, ByAddress::default()),
@@ -99,14 +102,22 @@ impl<'a, 'py> Walk<'a, 'py> {
         })
     }
 
-    pub(super) fn done(self, tree: Value) -> Walked {
-        Walked {
+    pub(super) fn done(mut self, tree: Value) -> PyResult<Walked> {
+        self.reserve_for_save()?;
+        self.cache.tidy(self.tensors.len());
+        self.packed.finish(
+            self.py,
+            (&mut self.tensors, self.tensor_bytes),
+            &mut self.cache.sizes,
+        )?;
+        Ok(Walked {
             tree,
             tensors: self.tensors,
             hold: self.hold,
             keep: self.keep,
             on_device: self.on_device,
-        }
+            packed: self.packed,
+        })
     }
 
     /// An error that says why the current value cannot be stored.
@@ -121,34 +132,36 @@ impl<'a, 'py> Walk<'a, 'py> {
 
     /// Converts the value at the current path.
     pub(super) fn value(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
-        self.values += 1;
-        if self.values > VALUES_MAX {
-            return Err(self.refuse(format!(
-                "the state has more than {VALUES_MAX} values: put numbers into an array"
-            )));
-        }
+        self.check_count(1)?;
+        self.usage.values += 1;
         if self.is_exact_tensor(object) {
             return self.tensor(object, true);
         }
         if let Some(value) = self.known_sharded(object)? {
             return Ok(value);
         }
+        let text_bytes = leaf::text_bytes(object);
+        if text_bytes >= PACKED_BYTES_MIN
+            && let Some(packed) = self.pack(object, self.depth, tag::BYTES)?
+        {
+            return Ok(packed);
+        }
+        self.reserve(1, text_bytes)?;
         if let Some(leaf) = leaf::plain(object) {
             return leaf.map_err(|why| self.refuse(why));
         }
         if let Ok(dict) = object.cast_exact::<PyDict>() {
-            // Copy the entries first, because the code that runs below (a `state_dict`) may change the
-            // dict.
-            let rows: Vec<_> = dict.iter().collect();
-            return self
-                .inside(object, |walk| walk.entries(rows.into_iter().map(Ok)).map(Value::Dict));
+            return self.container(object, |walk| {
+                // Copy the entries first, because a `state_dict` below may change the dict.
+                let rows: Vec<_> = dict.iter().collect();
+                walk.entries(rows.into_iter().map(Ok)).map(Value::Dict)
+            });
         }
         if let Ok(list) = object.cast_exact::<PyList>() {
-            let items = list.to_tuple();
-            return self.inside(object, |walk| walk.items(&items).map(Value::List));
+            return self.container(object, |walk| walk.items(&list.to_tuple()).map(Value::List));
         }
         if let Ok(tuple) = object.cast_exact::<PyTuple>() {
-            return self.inside(object, |walk| walk.items(tuple).map(Value::Tuple));
+            return self.container(object, |walk| walk.items(tuple).map(Value::Tuple));
         }
         self.rarer(object)
     }
@@ -156,6 +169,16 @@ impl<'a, 'py> Walk<'a, 'py> {
     fn rarer(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
         let (py, ty) = (self.py, object.get_type());
         if let Some(pickle) = self.pickle(object)? {
+            if let Value::Pickle(bytes) = &pickle {
+                let copy = PyBytes::new_with(py, bytes.len(), |copy| {
+                    copy.copy_from_slice(bytes);
+                    Ok(())
+                })?;
+                if let Some(packed) = self.pack(&copy, self.depth, tag::PICKLE)? {
+                    return Ok(packed);
+                }
+                self.reserve(0, 2 * bytes.len())?;
+            }
             return Ok(pickle);
         }
         if let Some(leaf) = leaf::typed(self, object)? {
@@ -173,10 +196,10 @@ impl<'a, 'py> Walk<'a, 'py> {
             return self.jax_array(object);
         }
         if object.cast_exact::<PySet>().is_ok() {
-            return self.inside(object, |walk| walk.hashed_items(object).map(Value::Set));
+            return self.container(object, |walk| walk.hashed_items(object).map(Value::Set));
         }
         if object.cast_exact::<PyFrozenSet>().is_ok() {
-            return self.inside(object, |walk| walk.hashed_items(object).map(Value::FrozenSet));
+            return self.container(object, |walk| walk.hashed_items(object).map(Value::FrozenSet));
         }
         // An OrderedDict has an order of its own, which the dict inside it does not have.
         let rows = |walk: &mut Self| {
@@ -185,21 +208,23 @@ impl<'a, 'py> Walk<'a, 'py> {
             walk.entries(rows?.into_iter().map(|row| row.extract()))
         };
         if ty.is(&self.types.ordered_dict) {
-            return self.inside(object, |walk| rows(walk).map(Value::OrderedDict));
+            return self.container(object, |walk| rows(walk).map(Value::OrderedDict));
         }
         if ty.is(&self.types.counter) {
-            return self.inside(object, |walk| rows(walk).map(Value::Counter));
+            return self.container(object, |walk| rows(walk).map(Value::Counter));
         }
         if ty.is(&self.types.default_dict) {
             let factory = self.factory(&object.getattr("default_factory")?)?;
-            return self
-                .inside(object, |walk| Ok(Value::DefaultDict { factory, entries: rows(walk)? }));
+            return self.container(object, |walk| {
+                Ok(Value::DefaultDict { factory, entries: rows(walk)? })
+            });
         }
         if ty.is(&self.types.deque) {
             let maxlen = object.getattr("maxlen")?.extract()?;
-            let items = PyTuple::new(py, object.try_iter()?.collect::<PyResult<Vec<_>>>()?)?;
-            return self
-                .inside(object, |walk| Ok(Value::Deque { maxlen, items: walk.items(&items)? }));
+            return self.container(object, |walk| {
+                let items = PyTuple::new(py, object.try_iter()?.collect::<PyResult<Vec<_>>>()?)?;
+                Ok(Value::Deque { maxlen, items: walk.items(&items)? })
+            });
         }
         self.instance(object)
     }
@@ -219,6 +244,19 @@ impl<'a, 'py> Walk<'a, 'py> {
         Ok(self.numpy.is_some_and(|numpy| object.get_type().is(&numpy.ndarray)))
     }
 
+    /// Packs a built-in container, or else calls `convert` for its children.
+    fn container(
+        &mut self,
+        object: &Bound<'py, PyAny>,
+        convert: impl FnOnce(&mut Self) -> PyResult<Value>,
+    ) -> PyResult<Value> {
+        let len = object.len()?;
+        self.inside(object, |walk| match walk.pack_container(object, len)? {
+            Some(packed) => Ok(packed),
+            None => walk.reserve(len, 0).and_then(|()| convert(walk)),
+        })
+    }
+
     /// Calls `walk` for the children of `container`.
     pub(super) fn inside(
         &mut self,
@@ -230,7 +268,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         }
         self.open.push(container.as_ptr());
         self.depth += 1;
-        let value = walk(self);
+        let value = self.counted(container, walk);
         self.depth -= 1;
         self.open.pop();
         value
@@ -279,7 +317,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             // A tuple has at most isize::MAX items.
             let key = Key::Index(index as i64);
             values.push(match self.leaf_below(&item) {
-                Some(value) => value,
+                Some(value) => value?,
                 None => self.child(&key, &item)?,
             });
         }
@@ -295,7 +333,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             let (key, child) = row?;
             let key = self.key(&key)?;
             let value = match self.leaf_below(&child) {
-                Some(value) => value,
+                Some(value) => value?,
                 None => self.child_at(&key, &child)?,
             };
             entries.push((key, value));
@@ -304,16 +342,25 @@ impl<'a, 'py> Walk<'a, 'py> {
     }
 
     /// Converts plain leaves, which most children are. They need no path.
-    fn leaf_below(&mut self, child: &Bound<'py, PyAny>) -> Option<Value> {
-        if self.depth > VALUE_DEPTH_MAX || self.values >= VALUES_MAX {
+    fn leaf_below(&mut self, child: &Bound<'py, PyAny>) -> Option<PyResult<Value>> {
+        if self.depth > VALUE_DEPTH_MAX || self.usage.values >= VALUES_MAX {
             return None;
         }
         if self.is_exact_tensor(child) {
             return None;
         }
+        match leaf::text_bytes(child) {
+            0 => {}
+            PACKED_BYTES_MIN.. => return None,
+            bytes => {
+                if let Err(error) = self.reserve(0, bytes) {
+                    return Some(Err(error));
+                }
+            }
+        }
         let value = leaf::plain(child)?.ok()?;
-        self.values += 1;
-        Some(value)
+        self.usage.values += 1;
+        Some(Ok(value))
     }
 
     /// Converts a key of a dict. It has no path of its own, so an error in it names the dict.
@@ -321,6 +368,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         if let Ok(text) = key.cast_exact::<PyString>()
             && let Ok(text) = text.to_str()
         {
+            self.reserve(0, text.len())?;
             return Ok(Value::Str(text.to_owned()));
         }
         let before = std::mem::replace(&mut self.hashed, true);
@@ -464,6 +512,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         let memory = if on_device { Memory::InSlot } else { form.memory.clone() };
         self.tensors.push(Tensor { spec, memory, late });
         self.before.push(self.by_start.insert(form.start, index));
+        self.tensor_bytes = self.tensor_bytes.saturating_add(form.bytes as usize);
         self.forms.push(form);
     }
 

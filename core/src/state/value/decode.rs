@@ -16,6 +16,7 @@
 //! | `numpy` | `["<f4", "hex"]` |
 //! | `torch.dtype`, `torch.device`, `path` | `"text"` |
 //! | `torch.Size` | `[int, ...]` |
+//! | `packed` | the index of a value in the payload (`state::packed`) |
 //! | `object` | value |
 //! | `tensor` | `{"lib": "torch", "name": "...", "param": true or absent}`; cut: also `"dtype"`, `"shape"` |
 
@@ -25,7 +26,7 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 use serde_json::Value as Json;
 
 use super::{Lib, TensorRef, VALUE_DEPTH_MAX, Value, Whole, is_hex_digit};
-use crate::state::dtype::Dtype;
+use crate::state::{dtype::Dtype, packed};
 
 /// The JSON does not encode a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,6 +179,7 @@ impl Level {
                 let dims = dims.map(|(i, dim)| under(int64(dim), || format!("[{i}]")));
                 Value::TorchSize(dims.collect::<Result<_>>()?)
             }
+            "packed" => packed::reference(body.as_u64().ok_or_else(|| not("an index"))? as usize),
             "path" => Value::Path(text(body)?.into()),
             "object" => Value::Object(Box::new(self.below().value(body)?)),
             "tensor" if self.hashed => return fail(DecodeProblem::TensorInKey),

@@ -8,7 +8,10 @@ use std::fmt;
 use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
 use super::{TensorRef, VALUE_BYTES_MAX, VALUE_DEPTH_MAX, Value};
-use crate::state::path::{Key, join};
+use crate::state::{
+    packed,
+    path::{Key, join},
+};
 
 /// A value that cannot be stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -125,7 +128,10 @@ impl Serialize for Checked<'_> {
             Value::Dataclass { type_name, fields } => {
                 tagged(s, "dataclass", &Rows(Some(type_name), Body::Fields(fields)))
             }
-            Value::Enum { type_name, name } => tagged(s, "enum", &(type_name, name)),
+            Value::Enum { type_name, name } => match packed::index_of(self.0) {
+                Some(index) => tagged(s, "packed", &index),
+                None => tagged(s, "enum", &(type_name, name)),
+            },
             Value::NumpyScalar { dtype, bytes } => tagged(s, "numpy", &(dtype, Hex(bytes))),
             Value::TorchDtype(name) => tagged(s, "torch.dtype", name),
             Value::TorchSize(dims) => tagged(s, "torch.Size", &Dims(dims)),
