@@ -71,7 +71,7 @@ def train(run: str, socket: str) -> None:
     state = {"model": model, "optimizer": optimizer}
     mark()
     ckpt = tierkeep.Checkpointer(run, agent=socket)
-    assert ckpt._handle is not None  # `restore` would connect by itself.
+    assert ckpt._session.handle is not None  # `restore` would connect by itself.
     mark()
     marked(ckpt, "_find", before=True)
     marked(_plan.Plan, "fill", before=True)

@@ -21,6 +21,7 @@ from same import fingerprint, same
 from torch import nn
 
 import tierkeep
+from tierkeep._checkpointer import driver
 from tierkeep._hosts._accelerate_common import Held
 from tierkeep.accelerate import Keeper, _Count
 
@@ -283,18 +284,9 @@ def test_loaders_that_cannot_go_on_in_an_epoch_are_told(
     assert told.startswith("dataloader_1 is shuffled without a seed")
 
 
-class Near:
-    """A rank of a node whose directory is its own: of other ranks' shards its reader sees none."""
-
-    def __init__(self, ckpt: tierkeep.Checkpointer) -> None:
-        self._ckpt = ckpt
-        self._handle = SimpleNamespace(reader=lambda: SimpleNamespace(choose_for=self._none))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._ckpt, name)
-
-    def _none(self, rank: int, *_: Any) -> None:
-        raise tierkeep.CorruptError(f"no tier has a good copy of rank {rank}")
+def unreachable(rank: int, *_: Any) -> None:
+    """`choose_for` on a node with its own directory, which has no shards of other ranks."""
+    raise tierkeep.CorruptError(f"no tier has a good copy of rank {rank}")
 
 
 @pytest.mark.parametrize("world", [1, 2], ids=["of one rank", "of two"])
@@ -308,15 +300,16 @@ def test_what_the_first_rank_saved_comes_from_its_node_where_this_one_has_not_go
     job = opened("a", world)
     for ckpt in job:
         held = Held(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)})
-        assert held.restore() is None
+        assert held.fill(driver(ckpt).find()) is None
         torch.nn.init.constant_(held.big["model"].weight, 5)
         ckpt.save(1, held.saved)
     for ckpt in job:
         ckpt.close()
     job = opened("b", 2)
-    for ckpt in (job[0], Near(job[1])):
-        held = Held(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})  # type: ignore[arg-type]
-        found = held.restore()
+    driver(job[1]).reader = lambda: SimpleNamespace(choose_for=unreachable)
+    for ckpt in job:
+        held = Held(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
+        found = held.fill(driver(ckpt).find())
         assert found is not None and found.step == 1
         assert (held.big["model"].weight == 5).all()
         assert held.rest["own"].tolist() == [ckpt.rank if world == 2 else 0] * 2

@@ -172,7 +172,7 @@ def test_slots_are_pinned_and_a_state_that_grows_gets_new_ones(run: Path) -> Non
         for step, size in enumerate([1 << 20, 1 << 20, 1 << 22, 1 << 22, 10, 10], 1):
             tensor = torch.full((size,), float(step), device="cuda")
             ckpt.save(step, {"x": tensor}).wait("disk")
-            views = [view for _, views in ckpt._stager._views.values() for view in views]
+            views = [view for _, views in ckpt._session.stager._views.values() for view in views]
             assert views
             assert all(view.is_pinned() for view in views)
     for step, size in enumerate([1 << 20, 1 << 20, 1 << 22, 1 << 22, 10, 10], 1):
@@ -186,7 +186,7 @@ def test_memory_that_cannot_be_pinned_is_told_and_changes_nothing(
 ) -> None:
     ckpt = tierkeep.Checkpointer(run)
     # No memory is there: what the driver says in a container that forbids to pin.
-    stager = ckpt._stager
+    stager = ckpt._session.stager
     pin = stager.pin
     stager.pin = lambda device, address, nbytes: pin(device, 4096, nbytes)  # type: ignore[method-assign]
     tensor = torch.randn(1 << 20, device="cuda")
@@ -281,7 +281,7 @@ def test_an_agent_that_is_upgraded_costs_no_checkpoint_and_no_pinned_slot(
             if step in (2, 4):
                 agent.stop(signal.SIGTERM if step == 2 else signal.SIGKILL)
                 agent.start()
-            views = [view for _, views in ckpt._stager._views.values() for view in views]
+            views = [view for _, views in ckpt._session.stager._views.values() for view in views]
             assert views
             assert all(view.is_pinned() for view in views)
             if step == 3:

@@ -233,7 +233,7 @@ def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch, caplog
     def refuse(ckpt, step):
         raise tierkeep.InvalidError("the run already has checkpoints or attempts")
 
-    monkeypatch.setattr(tierkeep.Checkpointer, "_begin_before", refuse)
+    monkeypatch.setattr("tierkeep._run._restorer.Restorer.replace", refuse)
     for step, value in [(1, 1.0), (2, 2.0), (2, 7.5)]:
         save(run, step, value)
     assert lineage(run) == [1, 2] and tierkeep.load(run)["w"].tolist() == [7.5] * 3

@@ -80,7 +80,7 @@ def test_slots_on_disk_do_not_take_the_last_step_with_them(run):
 def test_the_gc_that_a_full_disk_suggests_keeps_what_should_stay(run):
     with tierkeep.Checkpointer(run, keep_last=5, keep_every=4, **BEST) as ckpt:
         train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
-    subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._keeping.gc_flags())], check=True)
+    subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._saver._keeping.gc_flags())], check=True)
     assert durable(run) == [3, 4, 8, 10]
 
 

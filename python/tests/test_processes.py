@@ -66,7 +66,7 @@ LOOP = """
 @pytest.fixture
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of a job whose other rank never comes."""
-    monkeypatch.setattr("tierkeep._checkpointer._HURRY_SECONDS", 0.2)
+    monkeypatch.setattr("tierkeep._run._saver._HURRY_SECONDS", 0.2)
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
@@ -315,7 +315,7 @@ def test_ctrl_c_ends_a_wait_for_a_level(run: Path, hurry: None) -> None:
             save.wait("ram")
         with interrupt():
             ckpt.wait_all("disk")
-        ckpt._hurry()
+        ckpt._saver.abort()
 
 
 def test_ctrl_c_ends_a_wait_for_rank_0(run: Path) -> None:
@@ -352,7 +352,7 @@ def test_ctrl_c_ends_a_wait_for_a_slot(run: Path, hurry: None) -> None:
         ckpt.save(2, {})
         with interrupt():
             ckpt.save(3, {})
-        ckpt._hurry()
+        ckpt._saver.abort()
 
 
 def test_ctrl_c_ends_a_close_and_what_is_in_ram_stays(run: Path, hurry: None) -> None:

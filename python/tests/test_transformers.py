@@ -461,7 +461,7 @@ class Fence(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         assert self.keeper.ckpt is not None
-        guarded = self.keeper.ckpt._guarded
+        guarded = self.keeper.ckpt._saver.guarded
         wait = guarded.wait
 
         def counted() -> None:

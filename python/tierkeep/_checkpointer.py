@@ -1,48 +1,49 @@
 """`Checkpointer`: the public handle of one rank on a run.
 
-This module owns saving, stopping and closing. `_resuming` owns restoring, and
-`_session` the lock of the rank.
+This module has the public methods and their documentation. The work is done in `_run`: `Session`
+owns the rank, `Restorer` begins and resumes, and `Saver` saves, stops and closes.
 """
 
 from __future__ import annotations
 
 import logging
-import operator
 import os
 import sys
-import time
 import weakref
 from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
-from tierkeep._run import _atexit, _stop
-from tierkeep._run._keeping import Keeping
-from tierkeep._run._optimizer_guard import Guarded
-from tierkeep._run._resuming import Beginning, Resuming
+from tierkeep._events import Callback
+from tierkeep._facts import Restored, StepInfo, newest
+from tierkeep._restore._copy_plan import Strict
+from tierkeep._restore._inference import outside_inference_mode
+from tierkeep._restore._rename import Rename
+from tierkeep._run import _atexit
+from tierkeep._run._driver import Driver
+from tierkeep._run._optimizer_guard import FENCE_SECONDS
+from tierkeep._run._restorer import Request, Restorer
+from tierkeep._run._saver import Policy, Saver
 from tierkeep._run._saves import (
     Saves,
     disk_failures,
-    failure,
-    most_durable,
-    not_there,
-    with_way_out,
 )
 from tierkeep._run._session import Session
-from tierkeep._settings import _agent, _ranks, _replicas
-from tierkeep._settings._address import absolute, bucket, expanded, of_disk, places
+from tierkeep._settings import _agent, _ranks
+from tierkeep._settings._address import absolute, expanded, places
 from tierkeep._settings._checks import (
-    at_least_one,
-    minutes_of,
+    count,
+    counts,
     names,
-    numbers,
     one_of,
-    setting,
-    size,
-    words,
+    seconds,
 )
+from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
-from tierkeep.errors import BugError, DeadlineError, FencedError, InvalidError, TierkeepError
+from tierkeep.errors import (
+    CorruptError,
+    TierkeepError,
+)
 
 if TYPE_CHECKING:
     from tierkeep._settings._replicas import Replicated
@@ -51,13 +52,11 @@ logger = logging.getLogger("tierkeep")
 
 # How long `close` waits by default for the newest checkpoint to reach disk and bucket.
 _CLOSE_SECONDS = 1800.0
-# The same after an exception, when the process should end soon.
-_HURRY_SECONDS = 5.0
 
 Level = Literal["ram", "peer", "disk", "object"]
 
 
-class Checkpointer(Resuming):
+class Checkpointer:
     """Saves the state of a training job, and restores it after any failure.
 
         state = {"model": model, "optim": optimizer, "sched": scheduler, "rng": tierkeep.Rng()}
@@ -209,69 +208,57 @@ class Checkpointer(Resuming):
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
         said = dict(locals())
+        counts(said)
         path, url = places(destination, disk)
-        if ram_bytes_max is not None:
-            ram_bytes_max = size("ram_bytes_max", ram_bytes_max)
-        self.every = at_least_one("every", setting("every", every, 1))
-        self._pause_s = 60 * minutes_of(every_minutes)
-        self._saved_at = time.monotonic()
-        # How often `step` was called.
-        self._steps = 0
-        # Whether `step` was called with a smaller number than before. The warning comes only once.
-        self._went_back = False
-        # `step` has asked for the next save; and the newest save is one that it has not asked for.
-        self._is_asked = self._is_extra = False
-        captures, busies = ("now", "overlap"), ("wait", "skip")
-        self._capture = one_of("capture", setting("capture", capture, "now"), captures)
-        self._skip_if_busy = one_of("busy", setting("busy", busy, "wait"), busies) == "skip"
-        limit = setting("max_failures", max_failures, sys.maxsize)
-        self._max_failures = at_least_one("max_failures", limit)
-        self._stop_signals = _stop.numbers(stop_signals)
-        self._last_step = _stop.LastStep(self._stop_signals)
+        policy = Policy.of(said)
         pickled = names(allow_pickle)
         found = _ranks.detect(rank, world_size)
         savers = _ranks.savers(ranks, found)
-        settings: dict[str, object] = {
-            "rank": found.rank,
-            "world_size": found.world_size,
-            "savers": savers,
-            "replicated": _replicas.rules(replicated, savers),
-            "job": job,
-            "attempt_id": attempt_id or _ranks.shared_attempt_id(found),
-            "agent": _agent.wish(agent, ram_dir, ram_bytes_max),
-            "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
-            "ram_bytes_max": ram_bytes_max,
-            "replicas": replicas,
-            "redundancy": redundancy,
-            "never_skips": not self._skip_if_busy,
-            "slots": slots,
-            **of_disk((path, url), said),
-            **bucket((path, url, storage_options), said),
-            "keep_best": keep_best,
-            "metric": metric,
-            "mode": mode,
-            "threads": threads,
-            **(timeouts_s or {}),
-        }
+        settings = core_settings(said, (path, url), found, savers, policy.skip_if_busy)
         origin = None if init_from is None else absolute(expanded(os.fsdecode(init_from)))
         session = Session(path, settings, pickled, _agent.said(agent), fresh)
         if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
             session.nodes.meet(found)
-        super().__init__(session, found, Beginning(fresh, origin, pickled))
-        self._guarded = Guarded(self._session)
-        self._saves = Saves()
-        self._keeping = Keeping(self.settings, self.every)
         runs = [path] if url in (None, path) else [path, url]
         publisher = None
         if publish is not None:
             from tierkeep._weights._publish import Publisher  # Only here: most runs do not need it.
 
             publisher = Publisher(publish, runs, storage_options)
+        self._session, self._ranks, self._policy = session, found, policy
         self._publisher = publisher if found.rank == min(savers) else None
-        self._session.callbacks.append(disk_failures(weakref.ref(self._saves)))
-        _atexit.remember(self, self._session, self._saves)
+        self._saves = Saves()
+        self._restorer = Restorer(session, self._saves, fresh, origin)
+        self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
+        self._driver = Driver(session, self._restorer, self._saver)
+        session.callbacks.append(disk_failures(weakref.ref(self._saves)))
+        _atexit.remember(self, session, self._saver)
 
     # -- properties --------------------------------------------------------------------------
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process."""
+        return self._ranks.rank
+
+    @property
+    def world_size(self) -> int:
+        """How many processes the job has."""
+        return self._ranks.world_size
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The effective settings, including defaults and environment variables."""
+        return self._session.settings
+
+    @property
+    def every(self) -> int:
+        """`step` saves the steps that are divisible by this number."""
+        return self._policy.every
+
+    @every.setter
+    def every(self, every: int) -> None:
+        self._policy.every = every
 
     @property
     def last_error(self) -> TierkeepError | None:
@@ -288,7 +275,7 @@ class Checkpointer(Resuming):
         return (
             f"Checkpointer({self.settings['destination']!r}, rank {self.rank} of "
             f"{self.world_size} ({self._ranks.source}), {mode}, every={self.every}, "
-            f"capture={self._capture!r}{', closed' if self._closed else ''})"
+            f"capture={self._policy.capture!r}{', closed' if self._session.closed else ''})"
         )
 
     def __reduce__(self) -> NoReturn:
@@ -296,6 +283,109 @@ class Checkpointer(Resuming):
             "a Checkpointer cannot be copied or pickled, because it belongs to the process that "
             "made it: make one in each process"
         )
+
+    # -- reading -------------------------------------------------------------------------------
+
+    def counters(self) -> dict[str, float]:
+        """Returns counts of saves, bytes, seconds and failures since the first restore or save."""
+        return self._session.counters()
+
+    def steps(self) -> list[StepInfo]:
+        """Lists the checkpoints in all tiers, oldest first, including incomplete ones."""
+        return self._session.steps()
+
+    def latest_step(self) -> int | None:
+        """Returns the step that `restore` would load now, or None if there is none."""
+        return newest(self.steps())
+
+    def on_event(self, callback: Callback) -> Callback:
+        """Calls `callback` with each `Event`, on a background thread. Usable as a decorator."""
+        self._session.callbacks.append(callback)
+        return callback
+
+    @outside_inference_mode
+    def restore(
+        self,
+        state: Any,
+        *,
+        step: int | None = None,
+        attempt: int | None = None,
+        rollback: bool = False,
+        read_only: bool = False,
+        accept_older: bool = False,
+        strict: Strict = True,
+        include: Iterable[str] | None = None,
+        exclude: Iterable[str] | None = None,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+    ) -> Restored | None:
+        """Restores the newest complete checkpoint into `state`, from the nearest tier.
+
+        tierkeep reads the bytes straight into the tensors of `state`, creates what does not exist
+        yet (a new optimizer's moments), and loads objects by their `load_state_dict`. It checks all
+        names, shapes and dtypes first: if anything differs, `state` stays unchanged. Call `restore`
+        on all ranks, before the first save: it also registers this start of the job.
+
+        If the run has no checkpoint and `init_from` was given, `restore` loads weights from there:
+        the tensors of torch modules, and those that are in `state` itself. Names match by path; the
+        names in a plain file may also be those inside the only module of `state`. At least one
+        tensor must match. A tensor that gets nothing from the source, and is not tied to one that
+        does, is an error. With `strict=False` it keeps the script's values, and so does a tensor of
+        another shape; a warning names them. Use this for a new head or adapter. Optimizers, other
+        objects and plain values stay unchanged, unless the source is a run and `include` names
+        them. `include` applies to every restore, so remove it once this run has its own
+        checkpoints.
+
+        Args:
+            state: the same tree that you pass to `save`.
+            step: restore this step instead of the newest. An older step also needs `rollback=True`
+                or `read_only=True`.
+            attempt: the number of the attempt that saved the step, if several did.
+            rollback: abandon the checkpoints that are newer than `step`.
+            read_only: take no lock and write nothing. This is safe while the job is training.
+            accept_older: restore an older checkpoint if a tier or a node that may have a newer one
+                does not answer. `TIERKEEP_ACCEPT_OLDER=1` does the same for every start.
+            strict: if False, skip names that only one side has and cast floats of another dtype,
+                and log both. If `"state"`, skip only names that the state lacks; this is the
+                default if a different set of ranks saved the checkpoint.
+            include: glob patterns over paths, as in `["model/*"]`: restore only what matches.
+            exclude: glob patterns for values that must stay unchanged, also inside objects, as in
+                `["optim/param_groups/*/lr", "sched/base_lrs"]`.
+            rename: maps saved paths to those in `state`: a dict, or a function that gets each
+                tensor's path.
+            cast: cast floats to the dtype that the state has; this is logged.
+            grow: glob patterns for tensors that may have more rows than were saved, such as
+                `["model/*embed_tokens.weight", "model/lm_head.weight"]` after the vocabulary has
+                grown. The new rows keep the script's values; this is logged. The optimizer's
+                moments of such a tensor do not fit: `exclude` them.
+
+        Returns:
+            The step and the restored state, or None if the run has no checkpoint.
+
+        Raises:
+            MismatchError: the checkpoint does not fit `state`; `differences` lists every reason.
+            CheckpointNotFoundError: the run has no such step.
+            CorruptError: no tier has an intact copy. If `restore` finds this while it reads, the
+                tensors of `state` are left with a mix of old and new bytes.
+            UnavailableError: a tier that may have a newer checkpoint does not answer.
+            FencedError: another live process owns this rank of the run; the message has its pid.
+            InvalidError: the state cannot be saved, because it contains an unsupported value or
+                exceeds the memory budget.
+        """
+        grow = (grow,) if isinstance(grow, str) else tuple(grow)
+        request = Request(read_only, strict, include, exclude, rename, cast, grow)
+        self._restorer.check(state, request)
+        self._restorer.script.look(state)
+        found = self._restorer.find(
+            step, attempt, rollback=rollback, read_only=read_only, accept_older=accept_older
+        )
+        try:
+            return self._restorer.restore(found, state, request)
+        except CorruptError as error:
+            if found is not None and not read_only and step is None:
+                error.add_note("The next start skips this step and restores the one before")
+            raise
 
     # -- saving ------------------------------------------------------------------------------
 
@@ -313,36 +403,10 @@ class Checkpointer(Resuming):
         Raises:
             InvalidError: as `save`, but at the first call already, even if no save is due.
         """
-        if self._wants(step):
+        if self._saver.wants(step):
             return self.save(step, state, metrics=metrics, tags=tags)
-        self._keeping.was_not_saved(self._newest, metrics)
+        self._saver.skip(state, metrics)
         return None
-
-    def _wants(self, step: int) -> bool:
-        """Whether `step` has to be saved. Called once for each step."""
-        before, number = self._newest, self._completed(step)
-        # A script that accumulates gradients may skip the numbers that `every` divides.
-        is_passed = number - before > 1 and number // self.every > before // self.every
-        self._steps += 1
-        if self._steps == 1:
-            self._keeping.check_multiples()
-        if number < before and not self._went_back:
-            self._went_back = True
-            logger.warning(
-                "step() was called with step %d after step %d, and tierkeep saves no step twice: "
-                "count steps over all epochs and starts, as in epoch * len(loader) + batch",
-                number,
-                before,
-            )
-        if self.world_size == 1 and self._last_step.is_now(self._left_out.has_gradients):
-            if self._session.opened is not None:
-                self._handle.stop_requested(number, self.every, True)  # No tier skips this step.
-            return True
-        if (number % self.every and not is_passed) or not self._is_due(number):
-            self._check_begun()
-            return False
-        self._is_asked = True
-        return True
 
     def save(
         self,
@@ -380,22 +444,7 @@ class Checkpointer(Resuming):
                 (the message has its pid), or this is a forked child.
             TierkeepError: the last `max_failures` saves have failed.
         """
-        number = self._completed(step)
-        self._saved_at = time.monotonic()
-        self._raise_if_failing()
-        self._begin_if_new()
-        said = (numbers(metrics), words("tags", tags))
-        self._keeping.was_saved(number, said[0])
-        self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
-        guarded = self._guarded.live() if self._capture == "overlap" else None
-        self._left_out.tell(number, state)
-        beside = self._script.beside(state)
-        self._session.nodes.will_save()
-        save = self._handle.save(number, beside, said, self._skip_if_busy, guarded)
-        self._saves.add(save)
-        if self._publisher is not None:
-            self._publisher.look_at(state)
-        return save
+        return self._saver.save(step, state, metrics, tags)
 
     def prepare(self, state: Any) -> None:
         """Reserves RAM for saves of `state` in the background, so that the first save does not wait
@@ -405,7 +454,7 @@ class Checkpointer(Resuming):
             InvalidError: the memory budget is too small (the message has the sum), or something
                 in the state cannot be stored.
         """
-        self._handle.prepare(state)
+        self._session.handle.prepare(state)
 
     def guard(self, *optimizers: Any) -> None:
         """Makes `optimizers` wait for the copy that `capture="overlap"` takes in the background.
@@ -422,7 +471,16 @@ class Checkpointer(Resuming):
             InvalidError: one of them has no such hook.
         """
         for optimizer in optimizers:
-            self._guarded.add(optimizer)
+            self._saver.guarded.add(optimizer)
+
+    def fence(self, timeout_s: float = FENCE_SECONDS) -> None:
+        """Waits for the background copy of `capture="overlap"`. Afterwards, you may change any
+        tensor in place.
+
+        Raises:
+            DeadlineError: the copy took longer than `timeout_s` seconds.
+        """
+        self._session.wait_for_copy(timeout_s)
 
     # -- pins, waits, stops ------------------------------------------------------------------
 
@@ -432,13 +490,15 @@ class Checkpointer(Resuming):
         Raises:
             CheckpointNotFoundError: there is no complete checkpoint of that step.
         """
-        self._handle.pin(step, True)
+        count("step", step)
+        self._session.handle.pin(step, True)
         if self._publisher is not None:
             self._publisher.send(step)
 
     def unpin(self, step: int) -> None:
         """Undoes `pin`: retention may delete the checkpoint of `step` again."""
-        self._handle.pin(step, False)
+        count("step", step)
+        self._session.handle.pin(step, False)
 
     def wait_all(self, level: Level | None = None, timeout_s: float = _CLOSE_SECONDS) -> None:
         """Waits until all saves are done and the newest one has reached `level`; default: the most
@@ -449,6 +509,7 @@ class Checkpointer(Resuming):
             TierkeepError: the newest save failed.
         """
         levels = ("ram", "peer", "disk", "object")[: 3 + ("object" in self.settings)]
+        seconds("timeout_s", timeout_s)
         self._saves.wait_all(one_of("level", level or levels[-1], levels), timeout_s)
 
     def stop_requested(self) -> bool:
@@ -472,71 +533,24 @@ class Checkpointer(Resuming):
 
         The first call installs the signal handlers, on the main thread. They also call the script's
         own handler for SIGTERM, or for a signal that `stop_signals` names. A second SIGTERM, more
-        than a second later, ends the process at once.
+        than a second later, ends the process at once. If the loop runs in another thread, call
+        this once on the main thread first: otherwise it cannot see signals, and logs a warning.
         """
-        asked = _stop.requested(self._stop_signals)
-        if self.world_size == 1:
-            newest = self._saves.newest
-            asked = self._last_step.ends(asked, newest is not None and newest.step >= self._newest)
-        if self._session.opened is None:
-            return asked and self.world_size == 1
-        return self._handle.stop_requested(self._newest, self.every, asked)
+        return self._saver.stop_requested()
 
     # -- closing -----------------------------------------------------------------------------
 
     def close(self, timeout_s: float = _CLOSE_SECONDS) -> None:
         """Waits until the newest checkpoint is on disk and in the bucket, if it goes there. Then
         releases the rank. `disk_every` and `object_every` do not apply to the last step of a job
-        with its own agents, nor to a single process's `save` after a loop of `step`.
+        with its own agents, nor to a single process's `save` after a loop of `step`. Logs a
+        warning if the last steps were trained but not saved.
 
         Raises:
             DeadlineError: `timeout_s` has passed. The checkpoint stays in the tiers it has reached.
             TierkeepError: the newest save failed.
         """
-        if self._closed or not self._session.is_ours:
-            return
-        end = time.monotonic() + timeout_s
-        try:
-            newest = self._close(timeout_s)
-        except BaseException:
-            if self._publisher is not None:
-                self._publisher.close(0)
-            raise
-        if self._publisher is not None:
-            if newest is not None and not newest.progress().skipped:
-                self._publisher.send(newest.step)
-            self._publisher.close(end - time.monotonic())
-
-    def _close(self, timeout_s: float) -> Save | None:
-        """Closes the session. Returns the newest save, which is where it should be."""
-        newest = self._saves.newest
-        # Closing deletes slots that lie on disk, and with them a step that only they hold.
-        is_final = self.world_size == 1 and (self._is_extra or self._session.has_slots_on_disk)
-        is_final |= self._session.nodes.has_own_agents  # The next job may get other nodes.
-        end = time.monotonic() + timeout_s
-        if newest is not None and is_final:
-            if "object" in self.settings:  # The last step would go ahead of kept steps that wait.
-                self._saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
-            self._handle.end_with(newest.step)
-        done = self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=False)
-        if newest is None and self._steps:
-            logger.warning(
-                "step() was called %d times and saved nothing: every=%d, newest step %d. To keep "
-                "the last step, call save(step, state) after the loop",
-                self._steps,
-                self.every,
-                self._newest,
-            )
-        if not done:
-            raise DeadlineError(not_there(newest, timeout_s))
-        if newest is not None and not newest.progress().skipped:
-            error = failure(newest, most_durable(newest))
-            if error is not None and not isinstance(error, FencedError):
-                run = os.fsdecode(self.settings["destination"])
-                raise with_way_out(error, newest, run, self._keeping.gc_flags())
-            if not is_final:
-                self._keeping.was_closed(newest)
-        return newest
+        self._saver.close(seconds("timeout_s", timeout_s))
 
     def __enter__(self) -> Self:
         return self
@@ -547,64 +561,26 @@ class Checkpointer(Resuming):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._closed or not self._session.is_ours:
+        if not self._session.is_usable:
             return
         if error is None or (isinstance(error, SystemExit) and error.code in (None, 0)):
             self.close()
             return
-        self._hurry()
-
-    def _hurry(self) -> None:
-        """Closes within seconds. Raises nothing, because there is an exception already."""
-        if self._publisher is not None:
-            self._publisher.close(0)
-        try:
-            end = time.monotonic() + _HURRY_SECONDS
-            self._session.fence(_HURRY_SECONDS)
-            self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=True)
-        except TierkeepError as trouble:
-            logger.error("closing the Checkpointer failed: %s", trouble)
+        self._saver.abort()
 
     def at_exit(self) -> None:
         """Called by `_atexit` at the end of the process, if nobody has closed this Checkpointer."""
-        if self._closed or not self._session.is_ours:
+        if not self._session.is_usable:
             return
         if getattr(sys, "last_exc", None) or getattr(sys, "last_value", None):
-            self._hurry()
+            self._saver.abort()
             return
         try:
             self.close()
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer at the end of the process failed: %s", trouble)
 
-    def _is_due(self, step: int) -> bool:
-        """Whether `every_minutes` allows to save `step`. All ranks get the same answer."""
-        if not self._pause_s or self._keeping.singles_out(step):
-            return True
-        self._begin_if_new()
-        return self._handle.is_due(step, time.monotonic() - self._saved_at >= self._pause_s)
 
-    # -- helpers -----------------------------------------------------------------------------
-
-    def _completed(self, step: int) -> int:
-        try:
-            number = operator.index(step)
-        except TypeError:
-            raise TypeError(
-                f"step is a {type(step).__name__}: must be an int, the number of completed steps"
-            ) from None
-        if number < 0:
-            raise InvalidError(f"step = {number}: must be 0 or more, the number of completed steps")
-        if self._lost is not None:
-            raise InvalidError(
-                f"the restore of step {self._lost} failed, so this state does not continue the "
-                "run, and a save would replace good checkpoints. Call restore again with a state "
-                "that fits, or start over at step 0 with Checkpointer(..., fresh=True)"
-            )
-        self._newest = max(self._newest, number)
-        return number
-
-    def _raise_if_failing(self) -> None:
-        self._saves.settle()
-        if self._saves.failures >= self._max_failures:
-            raise self._saves.last_error or BugError("a save failed without an error")
+def driver(ckpt: Checkpointer) -> Driver:
+    """The interface of `ckpt` for adapters. It is a function to keep it out of the public API."""
+    return ckpt._driver  # noqa: SLF001

@@ -39,7 +39,7 @@ from typing import Any, Self
 import torch
 from accelerate import Accelerator
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _accelerate_common
 from tierkeep._hosts._accelerate_common import Held, Order, State, numbered
@@ -97,7 +97,13 @@ class Keeper:
         self._held: Held | None = None
         self._parts: list[int] = []
 
-    def restore(self, *, step: int | None = None, rollback: bool = False) -> Restored | None:
+    def restore(
+        self,
+        *,
+        step: int | None = None,
+        rollback: bool = False,
+        exclude: Iterable[str] | None = None,
+    ) -> Restored | None:
         """Restores the newest complete checkpoint, or `step`. See `Checkpointer.restore`. Call it
         on all ranks, after everything is prepared and before the loops over loaders begin.
         """
@@ -106,10 +112,19 @@ class Keeper:
         if not self.accelerator._models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         held = self._all()
-        found = self.ckpt._find(step, None, rollback, False, False)
-        restored = held.fill(found)
+        found = driver(self.ckpt).find(step, rollback=rollback)
+        restored = held.fill(found, exclude)
         if found is not None:
             self._hooks.load(found, lambda: held.first(found))
+            before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
+            loaders = self.accelerator._dataloaders if self.ckpt.rank == 0 else ()
+            if before != now and any(loader.use_stateful_dataloader for loader in loaders):
+                logger.warning(
+                    "%d ranks saved the position in the data and the job has %d now. Accelerate's "
+                    "loaders count batches per rank, so unless the global batch size is the same, "
+                    "this epoch repeats or skips rows",
+                    *(before, now),
+                )
         return restored
 
     def step(
@@ -120,7 +135,9 @@ class Keeper:
         With gradient accumulation, call it after a step of the optimizer
         (`accelerator.sync_gradients`), because tierkeep does not save gradients.
         """
-        return self.save(step, metrics=metrics, tags=tags) if self.ckpt._wants(step) else None
+        return (
+            self.save(step, metrics=metrics, tags=tags) if driver(self.ckpt).wants(step) else None
+        )
 
     def save(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
@@ -172,7 +189,8 @@ class Keeper:
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
             big = _accelerate_common.named(acc._models, acc._optimizers, self._trained)
-            self._held, self._parts = Held(self.ckpt, big, rest), parts
+            internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
+            self._held, self._parts = Held(self.ckpt, big, rest, internal), parts
             self.ckpt.guard(*map(_accelerate_common.own, acc._optimizers))
         return self._held
 

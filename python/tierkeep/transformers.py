@@ -38,6 +38,7 @@ import json
 import os
 import re
 import tempfile
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -46,7 +47,7 @@ from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import _accelerate_common
 from tierkeep._hosts._accelerate_common import Held, Order, State
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
@@ -100,6 +101,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._log = Log()
         self._trainer: Trainer | None = None
         self._held: Held | None = None
+        self._exclude: Iterable[str] | None = None
         self._rng, self._epoch_rng = _Numbers(), _Numbers()
         #: The run's newest checkpoint, which all ranks have agreed on.
         self._found: Found | None = None
@@ -112,13 +114,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._unsaved = False
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
-    def newest(self, trainer: Trainer) -> str | None:
+    def newest(self, trainer: Trainer, *, exclude: Iterable[str] | None = None) -> str | None:
         """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
         before `train`.
 
         It considers the Trainer's own checkpoints in `output_dir` too, if they are complete: with
         `trainer_state.json`, which the Trainer writes last, and with a scheduler, which
-        `save_only_model` leaves out.
+        `save_only_model` leaves out. `exclude` is as for `Checkpointer.restore`, and does not apply
+        to those.
 
         Raises:
             InvalidError: the Trainer uses DeepSpeed, FSDP1 or `auto_find_batch_size`, which are not
@@ -132,7 +135,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             )
         if self.ckpt is not None:
             self.ckpt.close()
-        self._trainer, self._held = trainer, None
+        self._trainer, self._held, self._exclude = trainer, None, exclude
         if self.stopped:
             _stop.forget()
         self._resumes = self._unsaved = self.stopped = False
@@ -150,16 +153,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             group.broadcast_object_list(told, src=0)
             [theirs] = told
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
-        self._found = found = ckpt._find(None, None, False, False, False)
+        self._found = found = driver(ckpt).find()
         if theirs is not None and theirs[0] > _step_of(found):
             return theirs[1]
         if found is None:
             return None
         only: State = {"trainer": {"state": {}}}
-        plan, make = _accelerate_common.plan(ckpt, found, only, include=["trainer/state/*"])
-        plan.check()
-        plan.fill(ckpt._threads)
-        make()
+        driver(ckpt).fill_part(found, only, ["trainer/state/*"])
         self._folder = tempfile.TemporaryDirectory(prefix="tierkeep-")
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields["log_history"])
@@ -219,13 +219,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if scaler is not None:
             rest["scaler"] = scaler
         big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
-        self._held = Held(ckpt, big, rest)
+        self._held = Held(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
         ckpt.guard(optimizer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
-            ckpt._prepare_behind(self._held.saved)
+            driver(ckpt).prepare(self._held.saved)
             return
-        self._held.fill(found)
+        self._held.fill(found, self._exclude)
         self._resumes = found is not None
         if found is not None:
             _put_sums_back(trainer, rest["trainer"]["sums"])
@@ -262,14 +262,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         scaler may skip that step.
         """
         assert self.ckpt is not None
-        self.ckpt._guarded.wait()
+        driver(self.ckpt).wait_for_copy()
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Stops the training after this step if the job was asked to stop."""
         assert self.ckpt is not None
-        self.ckpt._completed(state.global_step)
+        driver(self.ckpt).note_step(state.global_step)
         if self.ckpt.stop_requested():
             self.stopped = control.should_training_stop = True
 
@@ -387,6 +387,8 @@ def _exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
     fields = {field.name: getattr(state, field.name) for field in dataclasses.fields(state)}
     fields["stateful_callbacks"] = TrainerState(stateful_callbacks=callbacks).stateful_callbacks
     fields["log_history"] = log
+    # The Trainer sets these on each rank when it resumes. Its own file has the values of rank 0.
+    fields.update(is_local_process_zero=True, is_world_process_zero=True)
     sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
     return {"state": fields, "sums": sums}
 

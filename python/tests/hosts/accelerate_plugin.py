@@ -11,6 +11,7 @@ import pytest
 from accelerate import Accelerator
 
 import tierkeep
+from tierkeep._checkpointer import driver
 from tierkeep.accelerate import Keeper
 
 
@@ -26,7 +27,7 @@ def keeper_in_place(monkeypatch, tmp_path):
         step = len(steps) + 1
         kept = {} if project.total_limit else {"keep_every": 1}
         with Keeper(accelerator, run, **kept) as keeper:
-            keeper.ckpt._find(None, None, False, False, False)  # Goes on without a restore.
+            driver(keeper.ckpt).find()  # Goes on without a restore.
             keeper.save(step)
         steps[Path(output_dir).absolute()] = step
         os.makedirs(output_dir, exist_ok=True)

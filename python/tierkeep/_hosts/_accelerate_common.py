@@ -11,15 +11,10 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._restore._builder import Make
-from tierkeep._restore._copy_plan import Strict
-from tierkeep._restore._plan import Plan, Wish, planned
-from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _trained
-from tierkeep._weights._init_from import Origin
 from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.torch import OptimizerState
 from tierkeep.torch._training import unwrapped
@@ -92,21 +87,6 @@ def own(optimizer: Any) -> Any:
     return own(inside) if isinstance(inside, torch.optim.Optimizer) else optimizer
 
 
-def plan(
-    ckpt: Checkpointer,
-    found: Found,
-    state: State,
-    *,
-    strict: Strict = True,
-    include: Iterable[str] | None = None,
-) -> tuple[Plan, Make]:
-    """Plans how to fill `state` from `found`. (`Checkpointer.restore` would
-    choose a checkpoint again.)
-    """
-    savers, allowed = ckpt.settings["savers"], ckpt._allow_pickle
-    return planned(found, state, Wish(None, Include(include), strict, savers, allowed))
-
-
 class Held:
     """The state that a rank restores, and the part of it that the rank saves.
 
@@ -118,51 +98,26 @@ class Held:
         ckpt: the Checkpointer of this rank.
         big: models and optimizers.
         rest: the state that each rank has for itself.
+        internal: the keys of `rest` that are the adapter's bookkeeping.
     """
 
-    def __init__(self, ckpt: Checkpointer, big: State, rest: State) -> None:
+    def __init__(
+        self, ckpt: Checkpointer, big: State, rest: State, internal: Sequence[str] = ()
+    ) -> None:
         self.ckpt = ckpt
         self.big = big
         self.rest = rest
         # `init_from` fills only `saved`. So with it, `saved` needs the models on all ranks.
-        apart = ckpt.rank > 0 and ckpt._init_from is None and not _is_sharded(big)
+        apart = ckpt.rank > 0 and driver(ckpt).init_from is None and not _is_sharded(big)
         self.saved = rest if apart else {**big, **rest}
-        self._apart = apart
+        self._apart, self._internal = apart, internal
 
-    def restore(self, step: int | None = None, rollback: bool = False) -> Restored | None:
-        """Restores the newest checkpoint, or `step`. Returns None if there is no checkpoint."""
-        return self.fill(self.ckpt._find(step, None, rollback, False, False))
-
-    def fill(self, found: Found | None) -> Restored | None:
+    def fill(self, found: Found | None, exclude: Iterable[str] | None = None) -> Restored | None:
         """Restores `found`, the checkpoint that all ranks have agreed on."""
-        ckpt = self.ckpt
-        ckpt.fence()
-        if found is None:
-            if ckpt._init_from is not None:
-                handle, savers = ckpt._handle, ckpt.settings["savers"]
-                agree, shard = handle.agree_on_init, handle.shard_rank
-                options = ckpt._session.storage_options
-                origin = Origin(ckpt._init_from, ckpt._ram_dir, savers, shard, agree, options)
-                how = (None, None, ckpt._allow_pickle, ckpt._threads)
-                # The adapters have no `strict` with which a script could allow a new head.
-                handle.report_init(origin.fill(self.saved, *how, strict=False))
-            ckpt._prepare_behind(self.saved)
-            return None
-        with ckpt._bringing_back(found):
-            plans = [plan(ckpt, found, self.saved)]
-            if self._apart:
-                # Models first, because the rest has the random numbers.
-                plans.insert(0, plan(ckpt, self.first(found), self.big, strict="state"))
-            for one, _ in plans:
-                one.loads.group = [other.loads for other, _ in plans]
-                one.check()
-            for one, _ in plans:
-                one.load_objects(ckpt._threads)
-            told = [one.fill(ckpt._threads) for one, _ in plans]
-            new = [make() for _, make in plans][-1]
-        ckpt._prepare_behind(self.saved)
-        damaged = tuple(sentence for _, sentences in told for sentence in sentences)
-        return Restored(found.step, found.attempt, told[0][0], new, found.meta, damaged)
+        shared = (lambda own: (self.first(own), self.big)) if self._apart else None
+        return driver(self.ckpt).fill(
+            found, self.saved, shared=shared, exclude=exclude, internal=self._internal
+        )
 
     def first(self, found: Found) -> Found:
         """The first rank's shard of the same checkpoint."""
@@ -172,7 +127,7 @@ class Held:
         # Read the manifest of one rank instead of all. If this node does not have it, because each
         # node has its own directory, ask all ranks.
         with contextlib.suppress(TierkeepError):
-            return self.ckpt._handle.reader().choose_for(first, found.step, found.attempt)
+            return driver(self.ckpt).reader().choose_for(first, found.step, found.attempt)
         return next(shard for shard in found.others() if shard.rank == first)
 
 

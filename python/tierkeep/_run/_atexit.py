@@ -13,6 +13,7 @@ import threading
 import weakref
 from typing import Protocol
 
+from tierkeep._run._saver import Saver
 from tierkeep._run._saves import Saves, most_durable
 from tierkeep._run._session import Session
 from tierkeep.errors import TierkeepError
@@ -27,16 +28,20 @@ class _Open(Protocol):
 _open: weakref.WeakSet[_Open] = weakref.WeakSet()
 
 
-def remember(handle: _Open, session: Session, saves: Saves) -> None:
+def remember(handle: _Open, session: Session, saver: Saver) -> None:
     """Closes `handle` at the end of the process, unless somebody has closed it before. If `handle`
-    is garbage-collected before that, a thread keeps `session` alive until `saves` are on disk.
+    is garbage-collected before that, a thread keeps `session` alive until its saves are on disk.
     """
     _open.add(handle)
-    weakref.finalize(handle, _see_to_disk, session, saves).atexit = False
+    weakref.finalize(handle, _see_to_disk, session, saver).atexit = False
 
 
-def _see_to_disk(session: Session, saves: Saves) -> None:
-    if session.opened is None or session.closed or not session.is_ours or saves.newest is None:
+def _see_to_disk(session: Session, saver: Saver) -> None:
+    if session.opened is None or not session.is_usable:
+        return
+    saver.warn_of_unsaved_steps()
+    saves = saver.saves
+    if saves.newest is None:
         return
     with contextlib.suppress(RuntimeError):  # The interpreter is ending and starts no thread.
         threading.Thread(target=_wait, args=[session, saves], name="tierkeep-close").start()

@@ -20,6 +20,8 @@ class _Open:
     save: Save
     #: This save has reached RAM, and has reset the count of failures there.
     in_ram: bool = False
+    #: A restore has come after this save.
+    is_outdated: bool = False
 
 
 class Saves:
@@ -30,6 +32,7 @@ class Saves:
         self._lock = threading.Lock()
         self._in_ram = 0
         self._on_disk = 0
+        self._saved_step = 0
         self.newest: Save | None = None
         self.last_error: TierkeepError | None = None
 
@@ -44,6 +47,19 @@ class Saves:
         with self._lock:
             self._open.append(_Open(save))
             self.newest = save
+
+    def resume_from(self, step: int) -> None:
+        """Records that the checkpoint of `step` is the newest one, whatever was saved before."""
+        with self._lock:
+            self._saved_step = step
+            for one in self._open:
+                one.is_outdated = True
+
+    def saved_step(self) -> int:
+        """The newest step that is saved or being saved; 0 if there is none."""
+        self.settle()
+        saves = [one.save for one in self._open if not one.is_outdated]
+        return max([self._saved_step, *(s.step for s in saves if not s.progress().skipped)])
 
     def settle(self) -> None:
         """Drops the saves whose outcome is known, and counts failures."""
@@ -61,6 +77,8 @@ class Saves:
             self._in_ram = 0
         if now.disk:
             self._on_disk = 0
+        if not one.is_outdated and (now.ram or (now.done and not now.skipped)):
+            self._saved_step = max(self._saved_step, now.step)
         return now.done
 
     def disk_failed(self, step: int | None, text: str) -> None:

@@ -2,7 +2,7 @@
 
 This module owns the settings, the thread that reports events, and the moments at which the
 rank's lock is taken and released. It does not own what is saved or restored
-(`_checkpointer`, `_resuming`).
+(`_saver`, `_restorer`).
 
 If /dev/shm has no room for the slots of a job with one rank, the slots go into the run's own
 directory on disk. They are as fast there, because the kernel caches these files, and they
@@ -29,11 +29,12 @@ from typing import Any
 
 from tierkeep._cuda import Stager
 from tierkeep._events import Callback, Teller
+from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
-from tierkeep.errors import FencedError, InvalidError, UnavailableError
+from tierkeep.errors import DeadlineError, FencedError, InvalidError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
 
@@ -59,8 +60,10 @@ class Session:
             # before the rank is taken.
             settings = {**settings, "start_id": uuid.uuid4().hex}
         settings = {**settings, "derived_job": derived(os.environ)}
-        self._given, self._allow_pickle = settings, allow_pickle
+        self._given, self.allow_pickle = settings, allow_pickle
         self._expected = settings_for(path, settings)
+        self.rank: int = self._expected["rank"]
+        self.world_size: int = self._expected["world_size"]
         # The script may change its working directory before the first use of `handle`.
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
         self.nodes = Nodes(self._path, settings, agent, fresh)
@@ -84,6 +87,16 @@ class Session:
     def is_ours(self) -> bool:
         """False in a forked child."""
         return os.getpid() == self._pid
+
+    @property
+    def is_usable(self) -> bool:
+        """False after `close`, and in a forked child."""
+        return self.is_ours and not self.closed
+
+    @property
+    def run(self) -> str:
+        """The run's directory, or its URL if it has none."""
+        return os.fsdecode(self.settings["destination"])
 
     @property
     def pid(self) -> int:
@@ -146,7 +159,7 @@ class Session:
         agent = self._expected["agent"]
         if agent is not None and not _listens(agent):
             logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
-        handle = Handle(self._path, self._given, self._allow_pickle, self.stager)
+        handle = Handle(self._path, self._given, self.allow_pickle, self.stager)
         rank, world = handle.settings["rank"], handle.settings["world_size"]
         self._teller = Teller(handle.events(), rank, world, self.callbacks)
         return handle
@@ -218,9 +231,8 @@ class Session:
         """The rank whose shard this rank restores: itself if it saves, else the nearest saving rank
         below it, else the first.
         """
-        rank: int = self._expected["rank"]
         savers: list[int] = self._expected["savers"]
-        return max((saver for saver in savers if saver <= rank), default=savers[0])
+        return max((saver for saver in savers if saver <= self.rank), default=savers[0])
 
     def reader(self) -> Reader:
         """The tiers of the run, for reading. Takes no lock and creates nothing, unless only the
@@ -231,6 +243,10 @@ class Session:
             if reader is not None:
                 return reader
         return self.handle.reader()
+
+    def steps(self) -> list[StepInfo]:
+        """The checkpoints in all tiers, oldest first."""
+        return [StepInfo(**row) for row in self.reader().steps()]
 
     def counters(self) -> dict[str, float]:
         """Sums since the rank was taken."""
@@ -247,6 +263,14 @@ class Session:
         was too short.
         """
         return self.opened is None or self.opened.fence(timeout_s)
+
+    def wait_for_copy(self, timeout_s: float) -> None:
+        """As `fence`, but raises `DeadlineError`."""
+        if not self.is_ours:
+            return
+        if not self.fence(timeout_s):
+            raise DeadlineError(f"the copy of the state did not end within {timeout_s} s")
+        self.stager.settled()
 
     def close(self, timeout_s: float, hurry_s: float, *, failed: bool) -> bool:
         """Releases the rank after all saves have arrived in their tiers, or after `timeout_s`

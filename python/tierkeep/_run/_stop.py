@@ -8,6 +8,7 @@ which step several ranks stop.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import threading
@@ -18,6 +19,8 @@ from types import FrameType
 from typing import Any
 
 from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
 
 # A launcher may pass on a signal that was sent to its whole process group. Two signals within
 # this time are one request.
@@ -66,11 +69,22 @@ class _Stop:
         #: The signals that `install` has looked at, whether they are handled here or not.
         self._seen: set[int] = set()
         self.first_term = 0.0
+        self._has_warned = False
 
     def install(self, wanted: frozenset[int] | None) -> None:
         numbers = _UNLESS_HANDLED | {signal.SIGTERM} if wanted is None else wanted
-        # Only the main thread may install handlers, so a call on another thread changes nothing.
-        if numbers <= self._seen or threading.current_thread() is not threading.main_thread():
+        if numbers <= self._seen:
+            return
+        if threading.current_thread() is not threading.main_thread():
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "stop_requested() cannot see %s in the thread %r, because only the main thread "
+                    "can install signal handlers: the job will not save before such a signal ends "
+                    "it. Call stop_requested() of any Checkpointer once on the main thread first",
+                    ", ".join(sorted(signal.Signals(one).name for one in numbers - self._seen)),
+                    threading.current_thread().name,
+                )
             return
         self._pid = os.getpid()
         for number in numbers - self._seen:

@@ -35,6 +35,11 @@ def absolute(path: str) -> str:
     return path if is_url(path) or os.path.isabs(path) else os.path.join(os.getcwd(), path)
 
 
+def run_key(run: str) -> str:
+    """The same string for all paths that lead to one run."""
+    return run if "://" in run else os.path.realpath(run)
+
+
 def places(
     destination: str | os.PathLike[str], disk: str | os.PathLike[str] | None
 ) -> tuple[str, str | None]:

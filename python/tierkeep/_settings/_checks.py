@@ -11,6 +11,41 @@ from typing import Any
 from tierkeep._tierkeep import size_in_bytes
 from tierkeep.errors import InvalidError
 
+#: Arguments of `Checkpointer` that the core takes as unsigned integers.
+_COUNTS = (
+    "rank", "world_size", "replicas", "slots", "threads", "disk_every", "keep_last", "keep_every",
+    "keep_best", "object_every", "object_every_minutes", "object_keep_last", "object_keep_every",
+    "object_keep_hours",
+)  # fmt: skip
+_OF_32_BITS = ("rank", "world_size", "replicas", "attempt")
+
+
+def count(name: str, value: Any) -> None:
+    """Checks that `value` is None or fits an unsigned integer."""
+    try:
+        number = 0 if value is None else operator.index(value)
+    except TypeError as error:
+        raise TypeError(f"{name} = {value!r}: {error}") from None
+    if number < 0:
+        raise InvalidError(f"{name} = {number}: must not be negative")
+    if number >> (bits := 32 if name in _OF_32_BITS else 64):
+        raise InvalidError(f"{name} = {number}: must be less than 2**{bits}")
+
+
+def counts(arguments: Mapping[str, Any]) -> None:
+    """Checks the numbers among the arguments of `Checkpointer` that go to the core unchanged."""
+    for name in _COUNTS:
+        count(name, arguments[name])
+    if not isinstance(timeouts := arguments["timeouts_s"] or {}, Mapping):
+        raise TypeError(f'timeouts_s = {timeouts!r}: must be a dict, as in {{"lock_wait_s": 60}}')
+
+
+def seconds(name: str, value: Any) -> float:
+    """A timeout. A negative one has already expired."""
+    if not hasattr(value, "__float__"):
+        raise TypeError(f"{name} = {value!r}: must be a number of seconds")
+    return float(value)
+
 
 def setting(name: str, given: int | str | None, default: int | str) -> int | str:
     """The given value, else the environment variable `TIERKEEP_<NAME>`, else the default."""
@@ -44,11 +79,13 @@ def size(name: str, value: int | float | str) -> int:
     if isinstance(value, str):
         return size_in_bytes(name, value)
     try:
-        return operator.index(int(value) if isinstance(value, float) else value)
+        number = operator.index(int(value) if isinstance(value, float) else value)
     except (TypeError, ValueError, OverflowError):
         raise InvalidError(
             f'{name} = {value!r}: must be a size, as in "2GiB" or 2_000_000'
         ) from None
+    count(name, number)
+    return number
 
 
 def one_of(name: str, value: int | str, allowed: tuple[str, ...]) -> str:
@@ -95,6 +132,8 @@ def minutes_of(given: float | None) -> float:
         minutes = float(said)
     except ValueError:
         minutes = -1
+    except TypeError:
+        raise TypeError(f"every_minutes = {said!r}: must be a number of minutes") from None
     if not 0 <= minutes < math.inf:
         raise InvalidError(f"every_minutes = {said!r}: must be a number of minutes, 0 or more")
     return minutes

@@ -92,7 +92,10 @@ def savers(ranks: Iterable[int] | None, found: Ranks) -> list[int]:
         return list(range(found.world_size))
     if isinstance(ranks, int | str):
         raise InvalidError(f"ranks = {ranks!r}: must be a list, as in [0]")
-    chosen = sorted(operator.index(rank) for rank in ranks)
+    try:
+        chosen = sorted(operator.index(rank) for rank in ranks)
+    except TypeError:
+        raise TypeError(f"ranks = {ranks!r}: must be a list of integers, as in [0]") from None
     if not chosen:
         raise InvalidError("ranks = []: at least one rank must save")
     if twice := [rank for rank, next_one in itertools.pairwise(chosen) if rank == next_one]:

@@ -19,10 +19,8 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
     CheckpointEngine as _CheckpointEngine,
 )
 
-from tierkeep._checkpointer import Checkpointer
-from tierkeep._restore._plan import Wish, planned
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._settings._address import anywhere
-from tierkeep._state._paths import Include
 from tierkeep._tierkeep import Reader
 from tierkeep.deepspeed import _files, _values, _zero_to_fp32
 from tierkeep.deepspeed._reading import OWN, Reading, tag_of
@@ -66,9 +64,7 @@ def attach(
             'without its checkpoint engine: use "device": "cpu" in offload_optimizer'
         )
     ours = CheckpointEngine(destination, own=own, step=lambda: engine.global_steps, **options)
-    ours._engine = engine
-    engine.checkpoint_engine = ours
-    _zero_to_fp32.read_with(engine, ours._load_as_saved)
+    ours.attach_to(engine)
     return ours
 
 
@@ -87,7 +83,8 @@ def resume(
     node writes the files that DeepSpeed looks for, while the others wait at a barrier.
 
     The job may have more or fewer ranks than saved the checkpoint, at every stage of ZeRO: tierkeep
-    reshards the partitions. A new rank gets the `own` of the last saved rank.
+    reshards the partitions. A new rank gets the `own` of the last saved rank, with
+    `tierkeep.Rng` and data loaders adapted as in `Checkpointer.restore`.
 
     Args:
         engine: an engine that was passed to `attach`.
@@ -186,6 +183,11 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         self._made: dict[str, Any] = {}
         self._glance: tuple[str, Any] | None = None
 
+    def attach_to(self, engine: Any) -> None:
+        """Becomes the checkpoint engine of `engine`. `attach` calls this."""
+        self._engine, engine.checkpoint_engine = engine, self
+        _zero_to_fp32.read_with(engine, self._load_as_saved)
+
     # -- saving ------------------------------------------------------------------------------
 
     def create(self, info: CheckpointCommitInfo) -> None:
@@ -257,7 +259,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
 
     def tags(self) -> dict[str, int]:
         """The tags of all checkpoints that are complete, with their steps, oldest first."""
-        reader = self.ckpt._handle.reader()
+        reader = driver(self.ckpt).reader()
         infos = [info for info in self.ckpt.steps() if info.complete and info.in_lineage]
         tags = {}
         for info in infos:
@@ -286,10 +288,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             newest = max(known.values())
             step = None if known[tag] == newest else known[tag]
         self._glance = None
-        found = self.ckpt._find(step, None, step is not None, False, accept_older)
+        found = driver(self.ckpt).find(step, rollback=step is not None, accept_older=accept_older)
         if found is None:
             return None
-        self._reading = Reading(self._run, found, self.ckpt._handle.reader())
+        self._reading = Reading(self._run, found, driver(self.ckpt).reader())
         tag = tag_of(found)
         self._saved = (found.step, tag)
         self._loaded = None
@@ -328,13 +330,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             return
         if self._reading is None:
             raise InvalidError("call load_checkpoint before restore_own")
-        # Not with `Checkpointer.restore`, which would choose a checkpoint again.
-        savers, allowed = self.ckpt.settings["savers"], self.ckpt._allow_pickle
-        wish = Wish(None, Include([OWN]), True, savers, allowed)
-        plan, make = planned(self._reading.found, {OWN: self._own}, wish)
-        plan.check()
-        plan.fill(self.ckpt._threads)
-        make()
+        driver(self.ckpt).fill_part(self._reading.found, {OWN: self._own}, [OWN])
 
     def repartition(self) -> None:
         """If the checkpoint has another number of ranks, makes this rank's optimizer
@@ -366,7 +362,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     def _read(
         self, reading: Reading, name: str, keys: Collection[str] = (), hint: int | None = None
     ) -> Any:
-        return reading.load(name, hint, self.ckpt._allow_pickle, self.ckpt._threads, keys)
+        return reading.load(
+            name, hint, driver(self.ckpt).allow_pickle, self.ckpt.settings["threads"], keys
+        )
 
     def _open(self, place: _files.Place) -> Reading:
         """Opens the checkpoint that `place` names, and notes that the job goes on from it."""
@@ -374,9 +372,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         ours = _same(place.run, self._run)
         if known is None or known.found.step != place.step or not _same(known.run, place.run):
             if ours:
-                reader = self.ckpt._handle.reader()
+                reader = driver(self.ckpt).reader()
             else:
-                ram_dir, options = self.ckpt._ram_dir, self._storage_options
+                ram_dir, options = driver(self.ckpt).ram_dir, self._storage_options
                 reader = Reader(anywhere(place.run, options), ram_dir, dict(options or {}))
             try:
                 found = reader.choose_for(self.ckpt.rank, place.step)
@@ -399,10 +397,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         if loaded is None:
             _runs.begin(self.ckpt, self._run, step, None)
             return
-        back = self.ckpt._begun or loaded[0] != self.ckpt.latest_step()
+        back = driver(self.ckpt).has_begun or loaded[0] != self.ckpt.latest_step()
         if back:
             logger.warning("%s goes on from %s and abandons newer steps", self._run, loaded[1])
-        self.ckpt._find(loaded[0] if back else None, None, back, False, False)
+        driver(self.ckpt).find(loaded[0] if back else None, rollback=back)
         self._saved = loaded
 
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
@@ -121,7 +121,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._handler = signal.getsignal(signal.SIGTERM)
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
         if self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
-            ckpt._find(None, None, False, False, False)  # A second `fit`, further than the run.
+            driver(ckpt).find()  # A second `fit`, further than the run.
         else:
             self.restored = ckpt.restore(self._state)
         if self.restored is not None:
@@ -208,7 +208,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         step, before = trainer.global_step, self._seen
         if self._ckpt is None or step == before:
             return  # The batch has only accumulated gradients.
-        self._seen = self._ckpt._completed(step)
+        self._seen = driver(self._ckpt).note_step(step)
         every = self._ckpt.every
         is_last = 0 < trainer.max_steps <= step
         if self._stop_on_sigterm and self._ckpt.stop_requested():
@@ -247,7 +247,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
         ckpt = self._forget()
         if ckpt is not None:
-            ckpt._hurry()
+            driver(ckpt).abort()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""

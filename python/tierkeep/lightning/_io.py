@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from tierkeep._checkpointer import Level
+from tierkeep._checkpointer import Level, driver
 from tierkeep._load import load
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -84,16 +84,16 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
             )
         run = _markers.run_of(path, self._destination)
         ckpt = self._handle(run)
-        if not ckpt._begun:
-            ckpt._find(None, None, False, False, False)
+        if not driver(ckpt).has_begun:
+            driver(ckpt).find()
         note = _markers.note_of(run, path)
         self._settle(run, note)
-        step = max(int(checkpoint.get("global_step", 0)), ckpt._newest + 1)
+        step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._told)
         save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
         level = self._level or ("object" if not save.is_due_for_disk else "disk")
         save.wait(level, self._timeout_s)
-        attempt = ckpt._handle.attempt
+        attempt = driver(ckpt).attempt
         assert attempt is not None
         # If `path` is a link, the checkpoint behind it also has another name, which stays.
         before = None if os.path.islink(path) else _markers.read(path)

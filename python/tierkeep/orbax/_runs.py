@@ -29,12 +29,13 @@ from typing import Any, NamedTuple
 from etils import epath
 from orbax.checkpoint import multihost
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
 from tierkeep._restore._builder import Builder
-from tierkeep._restore._plan import Wish, planned
+from tierkeep._restore._plan import Wish
+from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
-from tierkeep._settings._address import anywhere, places
+from tierkeep._settings._address import anywhere, places, run_key
 from tierkeep._settings._checks import names
 from tierkeep._settings._ranks import detect
 from tierkeep._state._paths import Include
@@ -68,12 +69,11 @@ class Open:
     ckpt: Checkpointer
     at: _places.Place
     how: How
-    pid: int
 
     @property
     def is_usable(self) -> bool:
         """Whether the handle is open, and this is not a forked child."""
-        return self.pid == os.getpid() and not self.ckpt._closed
+        return driver(self.ckpt).is_usable
 
 
 _open: dict[str, Open] = {}
@@ -95,7 +95,7 @@ class Commit:
     @property
     def key(self) -> str:
         """The key of the run, for `close`."""
-        return _key(self.reference.run)
+        return run_key(self.reference.run)
 
     async def finish(self, directory: epath.Path) -> None:
         """Does the rest of the save in the background. Orbax may commit after this has returned."""
@@ -123,9 +123,9 @@ def save(directory: epath.Path, tree: Any, how: How) -> Commit:
     stored, kinds = _trees.without_keys(tree)
     known = _for_saving(run, at, how)
     saved = known.ckpt.save(at.step, stored)
-    attempt = known.ckpt._handle.attempt
+    attempt = driver(known.ckpt).attempt
     assert attempt is not None
-    _seen.setdefault(_key(run), {})[at.step] = attempt
+    _seen.setdefault(run_key(run), {})[at.step] = attempt
     reference = _places.Reference(run, at.step, attempt, kinds)
     return Commit(known, saved, at, reference, _shardings.of(stored) if how.is_primary else {})
 
@@ -156,15 +156,16 @@ def restore(
         make = builder.make(found.tree, ())
         if builder.targets:
             builder.read(threads)
+        tree = make()
     else:
-        savers = list(how.options.get("ranks") or range(_who(how.options)[1]))
+        who = _who(how.options)
+        savers = sorted(how.options.get("ranks") or range(who[1]))
         strict: Any = "state" if partial else True
-        wish = Wish(None, Include(None), strict, savers, allow_pickle, _trees.placeholders(mine))
-        plan, make = planned(found, mine, wish)
-        plan.check()
-        plan.fill(threads)
-    _seen.setdefault(_key(reference.run), {})[found.step] = found.attempt
-    new = _trees.with_keys(make(), kinds)
+        skipped = _trees.placeholders(mine)
+        wish = Wish(None, Include(None), strict, savers, allow_pickle, skipped, *who)
+        tree = fill([Part(found, mine, wish)], reference.run, threads).state
+    _seen.setdefault(run_key(reference.run), {})[found.step] = found.attempt
+    new = _trees.with_keys(tree, kinds)
     return _trees.part(new, target) if partial and target is not None else new
 
 
@@ -203,9 +204,9 @@ def _find(reference: _places.Reference, how: How) -> Found:
     """This process's part of the checkpoint, from the nearest place that has it."""
     run, step, attempt, _ = reference
     rank, _ = _who(how.options)
-    known = _open.get(_key(run))
+    known = _open.get(run_key(run))
     if known is not None and known.is_usable:
-        return known.ckpt._handle.reader().choose_for(rank, step, attempt)
+        return driver(known.ckpt).reader().choose_for(rank, step, attempt)
     options, ram_dir = how.options.get("storage_options"), how.options.get("ram_dir")
     homes = dict.fromkeys((places(run, how.options.get("disk"))[0], run))
     for home in homes:
@@ -236,7 +237,7 @@ def _who(options: Mapping[str, Any]) -> tuple[int, int]:
 
 def _for_saving(run: str, at: _places.Place, how: How) -> Open:
     """The handle on the run, with an attempt that can save the step `at`."""
-    key = _key(run)
+    key = run_key(run)
     known = _open.get(key)
     if known is not None and known.is_usable:
         if known.at.item != at.item:
@@ -244,7 +245,7 @@ def _for_saving(run: str, at: _places.Place, how: How) -> Open:
                 f"{run} has the item {known.at.item!r}: {at.item!r} needs a run of its own "
                 "(tierkeep.orbax.Handler(run=...))"
             )
-        if known.how.options == how.options and at.step > known.ckpt._newest:
+        if known.how.options == how.options and at.step > driver(known.ckpt).newest_step:
             known.at, known.how = at, how
             return known
         # Orbax may delete a step and save it again, or save a step that is older than the newest
@@ -255,7 +256,7 @@ def _for_saving(run: str, at: _places.Place, how: How) -> Open:
             logger.warning("%s: the previous save failed: %s", run, error)
     for path in (run, str(at.pins)):
         _cleanup.mark(at.root, path)
-    known = _open[key] = Open(Checkpointer(run, **how.options), at, how, os.getpid())
+    known = _open[key] = Open(Checkpointer(run, **how.options), at, how)
     _begin(known.ckpt, run, at.step)
     return known
 
@@ -263,10 +264,10 @@ def _for_saving(run: str, at: _places.Place, how: How) -> Open:
 def _begin(ckpt: Checkpointer, run: str, step: int) -> None:
     """Begins the attempt that saves `step`."""
     # The ranks decide together which checkpoint is the newest: this node's directory may lack it.
-    found = ckpt._find(None, None, False, False, False)
+    found = driver(ckpt).find()
     complete = [info for info in ckpt.steps() if info.complete]
     before = _before(run, step, complete, [info for info in complete if info.in_lineage])
-    seen = _seen.get(_key(run), {})
+    seen = _seen.get(run_key(run), {})
     for later in [known for known in seen if known >= step]:
         del seen[later]
     if found is None:
@@ -274,11 +275,10 @@ def _begin(ckpt: Checkpointer, run: str, step: int) -> None:
     if before is None:
         if found.step >= step:
             logger.warning("%s starts over and abandons step %s", run, found.step)
-            ckpt._fresh = True
-            ckpt._find(None, None, False, False, False)
+            driver(ckpt).find(fresh=True)
     elif (before.step, before.attempt) != (found.step, found.attempt):
         logger.warning("%s goes on from step %s and abandons newer steps", run, before.step)
-        ckpt._find(before.step, before.attempt, True, False, False)
+        driver(ckpt).find(before.step, before.attempt, rollback=True)
 
 
 def _before(run: str, step: int, complete: list[StepInfo], line: list[StepInfo]) -> StepInfo | None:
@@ -286,7 +286,7 @@ def _before(run: str, step: int, complete: list[StepInfo], line: list[StepInfo])
     or saved, else the newest earlier one of the run. Orbax does not say where a job goes on, and a
     script may have restored later steps only to look at them.
     """
-    seen = _seen.get(_key(run), {})
+    seen = _seen.get(run_key(run), {})
     known = [info for info in complete if seen.get(info.step) == info.attempt]
     before = [info for info in known if info.step < step]
     before = before or [info for info in line if info.step < step]
@@ -306,7 +306,3 @@ def _release(known: Open) -> None:
             continue
         known.ckpt.unpin(step)
         mark.unlink()
-
-
-def _key(run: str) -> str:
-    return run if "://" in run else os.path.realpath(run)

@@ -13,7 +13,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer
+from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._settings._address import run_key
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import Kept
 
@@ -34,7 +35,6 @@ class Open:
     who: tuple[int, int, tuple[tuple[str, str], ...]]
     #: The id of the start of the job that the handle belongs to. It is the same on all ranks.
     start: str | None
-    pid: int
     #: The items of the last save, by which the next one may be staged.
     kept: Kept | None = None
 
@@ -53,13 +53,15 @@ def delegate(run: str) -> None:
     known = opened(run)
     if known is not None:
         known.ckpt.close()
-    _delegated.add(_key(run))
-    _seen.pop(_key(run), None)  # The other process saves newer steps, which must not be abandoned.
+    _delegated.add(run_key(run))
+    _seen.pop(
+        run_key(run), None
+    )  # The other process saves newer steps, which must not be abandoned.
 
 
 def was_delegated(run: str) -> bool:
     """Whether torch's background process has ever saved this run for this process."""
-    return _key(run) in _delegated
+    return run_key(run) in _delegated
 
 
 def _take_back(run: str) -> None:
@@ -73,12 +75,12 @@ def _take_back(run: str) -> None:
 
 def note(run: str, steps: Iterable[int]) -> None:
     """Notes steps that this process has loaded or saved."""
-    _seen.setdefault(_key(run), set()).update(steps)
+    _seen.setdefault(run_key(run), set()).update(steps)
 
 
 def seen(run: str) -> frozenset[int]:
     """The steps of the run that were noted."""
-    return frozenset(_seen.get(_key(run), ()))
+    return frozenset(_seen.get(run_key(run), ()))
 
 
 def newest_seen(run: str, step: int) -> int | None:
@@ -90,8 +92,8 @@ def newest_seen(run: str, step: int) -> int | None:
 
 def opened(run: str) -> Open | None:
     """The handle of this process on `run`, if there is one."""
-    known = _open.get(_key(run))
-    usable = known is not None and known.pid == os.getpid() and not known.ckpt._closed
+    known = _open.get(run_key(run))
+    usable = known is not None and driver(known.ckpt).is_usable
     return known if usable else None
 
 
@@ -109,12 +111,8 @@ def handle(
         known.ckpt.close()
     _take_back(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
-    _open[_key(run)] = Open(ckpt, who, start, os.getpid())
-    return _open[_key(run)]
-
-
-def _key(run: str) -> str:
-    return run if "://" in run else os.path.realpath(run)
+    _open[run_key(run)] = Open(ckpt, who, start)
+    return _open[run_key(run)]
 
 
 def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
@@ -133,12 +131,9 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
         InvalidError: all checkpoints are newer than `step`. Only `fresh=True` may abandon
             every checkpoint of a run.
     """
-    if ckpt._begun:
+    if driver(ckpt).has_begun:
         return
-    if ckpt._fresh:
-        ckpt._begin_if_new()
-        return
-    found = ckpt._find(None, None, False, False, False)
+    found = driver(ckpt).find()
     if found is None:
         return
     if found.step == step:
@@ -153,7 +148,7 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
         )
     if before != found.step:
         logger.warning("%s goes on from step %s and abandons newer steps", run, before)
-        ckpt._find(before, None, True, False, False)
+        driver(ckpt).find(before, rollback=True)
     _forget_after(run, before)
 
 
@@ -175,9 +170,9 @@ def make_room(
             f"step {step} of {run} was saved before: give this save a higher step, or use "
             "overwrite=True to replace the step"
         )
-    if not ckpt._begun:
+    if not driver(ckpt).has_begun:
         begin(ckpt, run, step, before)
-    elif step == ckpt._newest:
+    elif step == driver(ckpt).newest_step:
         _replace(ckpt, run, step, None)
 
 
@@ -194,19 +189,19 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
         kept = _complete_before(ckpt, below)
         below = 0 if kept is None else kept + 1
     try:
-        ckpt._begin_before(below)
+        driver(ckpt).replace(below)
     except InvalidError as error:  # An agent of release 0.1 can only roll back.
         if (before := _complete_before(ckpt, below)) is None:
             error.add_note(f"(while replacing step {step}: if the agent is of 0.1, upgrade it)")
             raise
         why = "%s goes back to step %s, because it cannot replace step %s atomically: %s"
         logger.warning(why, run, before, step, error)
-        ckpt._find(before, None, True, False, False)
+        driver(ckpt).find(before, rollback=True)
     _forget_after(run, below - 1)
 
 
 def _forget_after(run: str, step: int) -> None:
-    _seen[_key(run)] = {known for known in seen(run) if known <= step}
+    _seen[run_key(run)] = {known for known in seen(run) if known <= step}
 
 
 def _setting(ckpt: Checkpointer, name: str) -> Any:
@@ -234,18 +229,18 @@ def next_step(ckpt: Checkpointer, told: int | None = None) -> int:
     coordinator has sent. It may be from an earlier save, because torch keeps plans. Then each rank
     counts on by itself, and all get the same number.
     """
-    if told is not None and told > ckpt._newest:
+    if told is not None and told > driver(ckpt).newest_step:
         return told
-    newest = 0 if ckpt._begun else ckpt.latest_step()
-    return max(newest or 0, ckpt._newest) + 1
+    newest = 0 if driver(ckpt).has_begun else ckpt.latest_step()
+    return max(newest or 0, driver(ckpt).newest_step) + 1
 
 
 def check_order(ckpt: Checkpointer, run: str, step: int) -> None:
     """Raises if this handle has a newer step than `step`."""
-    if step < ckpt._newest:
+    if step < (newest := driver(ckpt).newest_step):
         raise InvalidError(
             f"step {step} of {run} was saved before, or comes too late (the newest is "
-            f"{ckpt._newest}): only the newest step can be replaced, so save a higher step"
+            f"{newest}): only the newest step can be replaced, so save a higher step"
         )
 
 
@@ -257,5 +252,4 @@ def close_all() -> None:
     """Closes the handles of this process."""
     for key, known in list(_open.items()):
         del _open[key]
-        if known.pid == os.getpid():
-            known.ckpt.close()
+        known.ckpt.close()

@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.storage import StorageWriter as _StorageWriter
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from tierkeep._checkpointer import driver
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
@@ -165,10 +166,14 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         self._check_order()
         run, step = place(self.path)
         known = _runs.opened(run)
-        if known is not None and known.kept is not None and known.ckpt._begun:
+        if known is not None and known.kept is not None and driver(known.ckpt).has_begun:
             source = Source(state_dict, known.kept)
             step = _runs.next_step(known.ckpt) if step is None else step
-            if source.fits and step > known.ckpt._newest and not _runs.was_delegated(run):
+            if (
+                source.fits
+                and step > driver(known.ckpt).newest_step
+                and not _runs.was_delegated(run)
+            ):
                 save = known.ckpt.save(step, _items.tree(known.kept.plan, source))
                 self._staged = Staged(known.kept.plan, save)
                 return state_dict
@@ -238,7 +243,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             _runs.make_room(known.ckpt, run, step, before, overwrite=self._overwrite)
             self._save = known.ckpt.save(step, _items.tree(plan, planner))
         _runs.note(run, [self._save.step])
-        self.save_id = _runs.save_id(self._save.step, known.ckpt._handle.attempt)
+        self.save_id = _runs.save_id(self._save.step, driver(known.ckpt).attempt)
         known.kept = keep(plan, planner)
         results = [WriteResult(item.index, _size(item), None) for item in plan.items]
         future: Future[list[WriteResult]] = Future()

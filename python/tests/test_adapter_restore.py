@@ -1,0 +1,44 @@
+"""The restore of the Accelerate and transformers adapters is that of `Checkpointer`."""
+
+from __future__ import annotations
+
+import uuid
+
+import torch
+
+import tierkeep
+from tierkeep._checkpointer import driver
+from tierkeep._hosts._accelerate_common import Held, named
+
+
+def job(run, world, lr=0.1, exclude=None):
+    """Resumes, or else saves step 1. Returns each rank's next random number and learning rate."""
+    options = {"world_size": world, "attempt_id": uuid.uuid4().hex}
+    ranks = [tierkeep.Checkpointer(run, rank=rank, **options) for rank in range(world)]
+    results = []
+    for ckpt in ranks:
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr)
+        rest = {"rng": tierkeep.Rng(), "books": {"id": uuid.uuid4().hex}}
+        held = Held(ckpt, named([model], [optimizer], None), rest, ["books"])
+        if held.fill(driver(ckpt).find(), exclude) is None:
+            ckpt.save(1, held.saved)
+        results.append((torch.rand(1).item(), optimizer.param_groups[0]["lr"]))
+    for ckpt in ranks:
+        ckpt.close()
+    return results
+
+
+def test_new_rank_gets_its_own_random_numbers(run):
+    [saved] = job(run, 1)
+    first, second = job(run, 2)
+    assert first == saved != second
+
+
+def test_undone_setting_is_reported_and_can_be_excluded(run, caplog):
+    job(run, 2)
+    job(run, 2)
+    assert "put back saved settings" not in caplog.text
+    assert [lr for _, lr in job(run, 2, 0.5)] == [0.1, 0.1]
+    assert caplog.text.count("optimizer/param_groups/0/lr 0.5 -> 0.1") == 1
+    assert [lr for _, lr in job(run, 2, 0.5, ["optimizer/param_groups/0/lr"])] == [0.5, 0.5]

@@ -1,0 +1,100 @@
+"""`Driver`: all that adapters use of a Checkpointer beyond its public methods.
+
+A trainer chooses its checkpoint at one time and has the objects to fill at another, or saves
+without a restore. So `Checkpointer.restore` is available here in two halves, `find` and `fill`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from tierkeep._facts import Restored
+from tierkeep._restore._inference import outside_inference_mode
+from tierkeep._run._restorer import Part, Request, Restorer, fill
+from tierkeep._run._saver import Saver
+from tierkeep._run._session import Session
+from tierkeep._tierkeep import Found, Reader
+
+
+class Driver:
+    """Get it with `_checkpointer.driver(ckpt)`, and keep `ckpt` alive while you use it."""
+
+    def __init__(self, session: Session, restorer: Restorer, saver: Saver) -> None:
+        self._session, self._restorer, self._saver = session, restorer, saver
+        #: These three are arguments of the Checkpointer that its `settings` do not have as given.
+        self.allow_pickle, self.ram_dir = session.allow_pickle, session.ram_dir
+        self.init_from = restorer.init_from
+        #: Chooses a checkpoint with all ranks, and begins an attempt that resumes from it.
+        self.find = restorer.find
+        #: Begins an attempt that saves a step again. The old checkpoint counts until the new one is
+        #: complete. An agent of release 0.1 refuses this.
+        self.replace = restorer.replace
+        #: In place of `fill`, if the trainer has loaded the state from a checkpoint of its own.
+        self.prepare = restorer.prepare
+        #: `Checkpointer.step` without the save: returns whether one is due.
+        self.wants = saver.wants
+        #: In place of `wants`, if the adapter decides which steps are saved.
+        self.note_step = saver.note_step
+        #: Closes within seconds, after an exception.
+        self.abort = saver.abort
+
+    @outside_inference_mode
+    def fill(
+        self,
+        found: Found | None,
+        state: dict[str, Any],
+        *,
+        shared: Callable[[Found], tuple[Found, Any]] | None = None,
+        exclude: Iterable[str] | None = None,
+        internal: Collection[str] = (),
+    ) -> Restored | None:
+        """Restores the result of `find` into the state that this rank will save.
+
+        Args:
+            shared: given `found`, returns another rank's shard, and the state that only it has.
+            exclude: as for `Checkpointer.restore`.
+            internal: keys of `state` with the adapter's bookkeeping, not the user's settings.
+        """
+        # Adapters have no `strict` with which a script could allow a new head.
+        restorer, request = self._restorer, Request(exclude=exclude, partial_init=True)
+        restorer.failed_step = None if found is None else found.step
+        restorer.check(state, request)
+        restorer.script.look({key: state[key] for key in state if key not in internal})
+        return restorer.restore(found, state, request, shared(found) if shared and found else None)
+
+    @outside_inference_mode
+    def fill_part(self, found: Found, state: Any, include: Iterable[str]) -> None:
+        """Restores only the paths that `include` matches. The trainer loads the rest."""
+        session, request = self._session, Request(include=include)
+        self._restorer.check(state, request)
+        part = Part(found, state, self._restorer.wish(request))
+        fill([part], session.run, session.settings["threads"])
+
+    def wait_for_copy(self) -> None:
+        """Waits for the background copy, as a guarded optimizer does before its step."""
+        self._saver.guarded.wait()
+
+    def reader(self) -> Reader:
+        """The tiers of the run. This takes the rank."""
+        return self._session.handle.reader()
+
+    @property
+    def attempt(self) -> int | None:
+        """The number of the attempt that has begun."""
+        return self._session.handle.attempt
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether `find` or a save has begun an attempt."""
+        return self._restorer.has_begun
+
+    @property
+    def newest_step(self) -> int:
+        """The newest step that was found, trained or saved."""
+        return self._restorer.newest_step
+
+    @property
+    def is_usable(self) -> bool:
+        """False after `close`, and in a forked child."""
+        return self._session.is_usable

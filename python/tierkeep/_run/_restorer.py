@@ -1,0 +1,269 @@
+"""`Restorer`: how a start of one rank begins, from a checkpoint or from nothing.
+
+This module owns `restore`, and the errors that must come before the first training step. It does
+not own how a state is filled (`_restore`), nor saves (`_saver`).
+
+# Invariants
+
+- `fill` is the only code that runs the plan of a restore, also for adapters.
+- After a restore that failed, every save is refused, because it would replace good checkpoints with
+  a state that does not continue them.
+- A run that has checkpoints goes on only after a call of `restore`, or with `fresh=True`.
+"""
+
+from __future__ import annotations
+
+import logging
+import numbers
+import os
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from tierkeep._facts import Restored, newest
+from tierkeep._restore._copy_plan import Strict
+from tierkeep._restore._plan import Wish, planned
+from tierkeep._restore._rename import Rename
+from tierkeep._run import _early
+from tierkeep._run._beginning import begins_new
+from tierkeep._run._optimizer_guard import FENCE_SECONDS
+from tierkeep._run._saves import Saves
+from tierkeep._run._session import Session
+from tierkeep._settings._checks import count, switch
+from tierkeep._state import _tree
+from tierkeep._state._left_out import LeftOut
+from tierkeep._state._paths import Exclude, Include
+from tierkeep._state._script import Script
+from tierkeep._tierkeep import Found
+from tierkeep._torch import _fsdp1
+from tierkeep.errors import InvalidError, UnavailableError
+
+logger = logging.getLogger("tierkeep")
+
+
+class Request(NamedTuple):
+    """The arguments of `Checkpointer.restore` that decide what is filled, and how."""
+
+    read_only: bool = False
+    strict: Strict = True
+    include: Iterable[str] | None = None
+    exclude: Iterable[str] | None = None
+    rename: Rename | None = None
+    cast: bool = False
+    grow: tuple[str, ...] = ()
+    #: Whether `init_from` may lack tensors of the state, whatever `strict` is.
+    partial_init: bool = False
+
+    @property
+    def is_training_state(self) -> bool:
+        """Whether the script will save this state. With `include`, it may be only a part."""
+        return not self.read_only and self.include is None
+
+
+class Part(NamedTuple):
+    """A state, and the shard to fill it from."""
+
+    found: Found
+    state: Any
+    wish: Wish
+
+
+def fill(
+    parts: Sequence[Part], run: str, threads: int | None, script: Script | None = None
+) -> Restored:
+    """Restores parts of one checkpoint of `run`, and logs the warnings. Nothing changes unless all
+    parts fit. The result has the state of the last part.
+    """
+    found = parts[-1].found
+    plans = [planned(*part) for part in parts]
+    record = plans[-1][0].record
+    for plan, _ in plans:
+        plan.name = f"step {found.step} of {run}"
+        plan.loads.group = [other.loads for other, _ in plans]
+        if script is not None:
+            plan.is_new = lambda keys: script.is_new(keys, record)
+        plan.check()
+    for plan, _ in plans if len(plans) > 1 else ():
+        plan.load_objects(threads)  # An object may refuse, so all load before any weights change.
+    reads = [plan.fill(threads) for plan, _ in plans]
+    state = [make() for _, make in plans][-1]
+    if script is not None:
+        script.restored(state, record)
+    for plan, _ in plans:
+        plan.tell()
+    damaged = tuple(message for _, messages in reads for message in messages)
+    return Restored(found.step, found.attempt, reads[0][0], state, found.meta, damaged)
+
+
+class Restorer:
+    """Begins a run or resumes it. `fresh` and `init_from` are those of `Checkpointer`."""
+
+    def __init__(self, session: Session, saves: Saves, fresh: bool, init_from: str | None) -> None:
+        self._session, self._saves, self.init_from = session, saves, init_from
+        self._fresh = self._was_fresh = fresh
+        self.has_begun = False
+        # Whether `check_begun` has looked for checkpoints of this run.
+        self._looked = False
+        #: The newest step that was restored, or given to `step` or `save`.
+        self.newest_step = 0
+        #: The step of a restore that has begun and not succeeded. `save` refuses while it is set.
+        self.failed_step: int | None = None
+        self.script = Script(session.rank, session.world_size)
+        self.left_out = LeftOut()
+
+    # -- filling a state ---------------------------------------------------------------------
+
+    def check(self, state: Any, request: Request) -> None:
+        """Refuses a state that cannot be restored, or cannot be saved later."""
+        if isinstance(state, numbers.Number | str | bytes | os.PathLike):
+            raise InvalidError(
+                f"restore({state!r:.200}): the first argument must be the state to fill, as in "
+                'restore({"model": model}). Choose a step with restore(state, step=...), and a run '
+                "with Checkpointer(path)"
+            )
+        _tree.leaves(state, tensors=False)  # Refuses cycles and excessive depth.
+        session = self._session
+        session.wait_for_copy(FENCE_SECONDS)
+        if request.is_training_state:
+            _fsdp1.check_savers(state, session.settings["savers"], session.world_size)
+            _early.examine(session, state)
+
+    def wish(self, request: Request) -> Wish:
+        """The request with the facts about this job that a plan needs."""
+        session = self._session
+        what = (request.rename, Include(request.include), request.strict)
+        job = (session.settings["savers"], session.allow_pickle, Exclude(request.exclude))
+        return Wish(*what, *job, session.rank, session.world_size, request.cast, request.grow)
+
+    def restore(
+        self,
+        found: Found | None,
+        state: Any,
+        request: Request,
+        shared: tuple[Found, Any] | None = None,
+    ) -> Restored | None:
+        """Fills `state` from `found`, or else from `init_from`. `shared` is another rank's shard,
+        with more state to fill from it.
+        """
+        session, restored = self._session, None
+        if found is None:
+            self._start_new(state, request)
+        else:
+            wish = self.wish(request)
+            if not request.read_only:
+                self.failed_step = found.step
+                if self.init_from is not None and request.include is not None:
+                    logger.warning(
+                        "this run has checkpoints of its own, so init_from has no effect, and "
+                        "include=%r leaves all else as the script has it: leave out include from "
+                        "now on",
+                        request.include,
+                    )
+            # This rank's own part comes last, because it has the random number generators.
+            parts = [Part(*shared, wish._replace(strict="state"))] if shared else []
+            parts.append(Part(found, state, wish))
+            restored = fill(parts, session.run, session.settings["threads"], self.script)
+        if not request.read_only:
+            self.failed_step = None
+        if request.is_training_state:
+            self.prepare(state, bool(request.strict))
+        return restored
+
+    def prepare(self, state: Any, strict: bool = True) -> None:
+        """Reserves memory for the first save of `state`, and raises what that save would raise."""
+        _early.prepare(self._session, state)
+        self.left_out.look(state, strict)
+
+    def _start_new(self, state: Any, request: Request) -> None:
+        session = self._session
+        if self.init_from is not None:
+            self._initialise(self.init_from, state, request)
+        if request.read_only:
+            logger.warning("%s has no checkpoint: nothing was restored", session.run)
+        elif session.rank == 0 and not self._was_fresh:
+            begins_new(session.run, session.storage_options, is_new_folder=session.is_new_folder)
+
+    def _initialise(self, source: str, state: Any, request: Request) -> None:
+        from tierkeep._weights._init_from import Origin  # Only here: a restart does not need it.
+
+        session = self._session
+        agree = (lambda wish: wish) if request.read_only else session.handle.agree_on_init
+        savers, threads = session.settings["savers"], session.settings["threads"]
+        options = session.storage_options
+        origin = Origin(source, session.ram_dir, savers, session.shard_rank, agree, options)
+        how = (session.allow_pickle, threads, request.cast, request.grow, request.strict is False)
+        strict = bool(request.strict) and not request.partial_init
+        text = origin.fill(state, request.include, request.rename, *how, strict=strict)
+        if request.read_only:
+            logger.info("%s", text)
+        else:
+            session.handle.report_init(text)
+
+    # -- beginning an attempt ----------------------------------------------------------------
+
+    def find(
+        self,
+        step: int | None = None,
+        attempt: int | None = None,
+        *,
+        rollback: bool = False,
+        read_only: bool = False,
+        accept_older: bool = False,
+        fresh: bool = False,
+    ) -> Found | None:
+        """Chooses a checkpoint. Unless `read_only`, begins an attempt that resumes from it."""
+        count("step", step)
+        count("attempt", attempt)
+        if read_only:
+            if step is None and attempt is None and not self._has_checkpoint():
+                return None
+            return self._session.reader().choose_for(self._session.rank, step, attempt)
+        if rollback and step is None:
+            raise InvalidError("rollback=True needs the step to go back to: add step=")
+        by_variable = not accept_older and switch("TIERKEEP_ACCEPT_OLDER")
+        how = "rollback" if rollback else "older" if accept_older or by_variable else "newest"
+        if fresh or self._fresh:
+            if step is not None or attempt is not None:
+                raise InvalidError(
+                    "fresh=True starts at step 0: leave out step= and attempt=, or fresh=True"
+                )
+            how = "fresh"
+        found = self._session.begin(how, step, attempt)
+        if found is None and by_variable and (tier := self._session.handle.skipped_tier()):
+            raise UnavailableError(
+                f"no checkpoint was found, but the restore skipped {tier}. TIERKEEP_ACCEPT_OLDER "
+                "does not start at step 0 without that tier: restore(accept_older=True) does"
+            )
+        self._resume_from(found)
+        return found
+
+    def replace(self, step: int) -> None:
+        """Begins an attempt that resumes from the newest checkpoint before `step`."""
+        self._resume_from(self._session.handle.begin("replace", step))
+
+    def _resume_from(self, found: Found | None) -> None:
+        self.has_begun, self._fresh = True, False
+        self.newest_step = found.step if found else 0
+        self._saves.resume_from(self.newest_step)
+
+    def _has_checkpoint(self) -> bool:
+        return newest(self._session.steps()) is not None
+
+    def check_begun(self) -> None:
+        """Raises at the first step what the first save would raise, perhaps hours later."""
+        if self.has_begun or self._looked:
+            return
+        self._looked = True
+        if self._session.nodes.may_refuse:
+            _ = self._session.handle
+        if not self._fresh and self._has_checkpoint():
+            self.begin_if_new()
+
+    def begin_if_new(self) -> None:
+        if self.has_begun:
+            return
+        if self.init_from is not None:
+            raise InvalidError(
+                "restore loads what init_from names: call restore(state) before the first save"
+            )
+        self._session.begin("fresh" if self._fresh else "new")
+        self.has_begun, self._fresh = True, False

@@ -1,0 +1,282 @@
+"""`Saver`: decides which steps of one rank are saved, saves them, stops and closes."""
+
+from __future__ import annotations
+
+import logging
+import operator
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tierkeep._run import _stop
+from tierkeep._run._keeping import Keeping
+from tierkeep._run._optimizer_guard import Guarded
+from tierkeep._run._restorer import Restorer
+from tierkeep._run._saves import (
+    Saves,
+    failure,
+    most_durable,
+    not_there,
+    with_way_out,
+)
+from tierkeep._run._session import Session
+from tierkeep._settings._checks import (
+    at_least_one,
+    minutes_of,
+    numbers,
+    one_of,
+    setting,
+    words,
+)
+from tierkeep._tierkeep import Save
+from tierkeep.errors import BugError, DeadlineError, FencedError, InvalidError, TierkeepError
+
+if TYPE_CHECKING:
+    from tierkeep._weights._publish import Publisher
+
+logger = logging.getLogger("tierkeep")
+
+# How long closing may take after an exception, when the process should end soon.
+_HURRY_SECONDS = 5.0
+
+
+@dataclass(slots=True)
+class Policy:
+    """The arguments of `Checkpointer` that decide when and how it saves."""
+
+    every: int
+    pause_s: float
+    capture: str
+    skip_if_busy: bool
+    max_failures: int
+    stop_signals: frozenset[int] | None
+
+    @classmethod
+    def of(cls, arguments: Mapping[str, Any]) -> Policy:
+        """Checks the arguments, and adds environment variables and defaults."""
+
+        def named(name: str, default: int | str) -> tuple[str, int | str]:
+            return name, setting(name, arguments[name], default)
+
+        return cls(
+            at_least_one(*named("every", 1)),
+            60 * minutes_of(arguments["every_minutes"]),
+            one_of(*named("capture", "now"), ("now", "overlap")),
+            one_of(*named("busy", "wait"), ("wait", "skip")) == "skip",
+            at_least_one(*named("max_failures", sys.maxsize)),
+            _stop.numbers(arguments["stop_signals"]),
+        )
+
+
+class Saver:
+    """The saves of one Checkpointer."""
+
+    def __init__(
+        self,
+        session: Session,
+        restorer: Restorer,
+        saves: Saves,
+        policy: Policy,
+        publisher: Publisher | None,
+    ) -> None:
+        self._session, self._restorer, self.saves = session, restorer, saves
+        self._policy, self._publisher = policy, publisher
+        self.guarded = Guarded(session)
+        self._keeping = Keeping(session.settings, policy.every)
+        self._last_step = _stop.LastStep(policy.stop_signals)
+        self._saved_at = time.monotonic()
+        # How often `step` was called.
+        self._steps = 0
+        # The step of the last call of `save`, even if that failed.
+        self._attempted_step: int | None = None
+        # Whether `step` was called with a smaller number than before. The warning comes only once.
+        self._went_back = False
+        # `step` has asked for the next save; and the newest save is one that it has not asked for.
+        self._is_asked = self._is_extra = False
+
+    def wants(self, step: int) -> bool:
+        """Whether `step` has to be saved. Called once for each step."""
+        before, number = self._restorer.newest_step, self.note_step(step)
+        # A script that accumulates gradients may skip the numbers that `every` divides.
+        is_passed = (
+            number - before > 1 and number // self._policy.every > before // self._policy.every
+        )
+        self._steps += 1
+        if self._steps == 1:
+            self._keeping.check_multiples()
+        if number < before and not self._went_back:
+            self._went_back = True
+            logger.warning(
+                "step() was called with step %d after step %d, and tierkeep saves no step twice: "
+                "count steps over all epochs and starts, as in epoch * len(loader) + batch",
+                number,
+                before,
+            )
+        if self._session.world_size == 1 and self._last_step.is_now(
+            self._restorer.left_out.has_gradients
+        ):
+            if self._session.opened is not None:
+                # No tier skips this step.
+                self._session.handle.stop_requested(number, self._policy.every, True)
+            return True
+        if (number % self._policy.every and not is_passed) or not self._is_due(number):
+            self._restorer.check_begun()
+            return False
+        self._is_asked = True
+        return True
+
+    def skip(self, state: Any, metrics: Mapping[str, float | None] | None) -> None:
+        """Called in place of `save` for a step that is not due."""
+        self._keeping.was_not_saved(self._restorer.newest_step, metrics)
+
+    def save(
+        self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
+    ) -> Save:
+        """See `Checkpointer.save`."""
+        number = self.note_step(step)
+        self._saved_at = time.monotonic()
+        self._attempted_step = number
+        self._raise_if_failing()
+        self._restorer.begin_if_new()
+        said = (numbers(metrics), words("tags", tags))
+        self._keeping.was_saved(number, said[0])
+        self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
+        guarded = self.guarded.live() if self._policy.capture == "overlap" else None
+        self._restorer.left_out.tell(number, state)
+        beside = self._restorer.script.beside(state)
+        self._session.nodes.will_save()
+        save = self._session.handle.save(number, beside, said, self._policy.skip_if_busy, guarded)
+        self.saves.add(save)
+        if self._publisher is not None:
+            self._publisher.look_at(state)
+        return save
+
+    def stop_requested(self) -> bool:
+        """See `Checkpointer.stop_requested`."""
+        asked = _stop.requested(self._policy.stop_signals)
+        if self._session.world_size == 1:
+            newest = self.saves.newest
+            asked = self._last_step.ends(
+                asked, newest is not None and newest.step >= self._restorer.newest_step
+            )
+        if self._session.opened is None:
+            return asked and self._session.world_size == 1
+        return self._session.handle.stop_requested(
+            self._restorer.newest_step, self._policy.every, asked
+        )
+
+    def close(self, timeout_s: float) -> None:
+        """See `Checkpointer.close`."""
+        if not self._session.is_usable:
+            return
+        end = time.monotonic() + timeout_s
+        try:
+            newest = self._close(timeout_s)
+        except BaseException:
+            if self._publisher is not None:
+                self._publisher.close(0)
+            raise
+        if self._publisher is not None:
+            if newest is not None and not newest.progress().skipped:
+                self._publisher.send(newest.step)
+            self._publisher.close(end - time.monotonic())
+
+    def _close(self, timeout_s: float) -> Save | None:
+        """Closes the session. Returns the newest save, which is where it should be."""
+        newest = self.saves.newest
+        # Closing deletes slots that lie on disk, and with them a step that only they hold.
+        is_final = self._session.world_size == 1 and (
+            self._is_extra or self._session.has_slots_on_disk
+        )
+        is_final |= self._session.nodes.has_own_agents  # The next job may get other nodes.
+        end = time.monotonic() + timeout_s
+        if newest is not None and is_final:
+            if (
+                "object" in self._session.settings
+            ):  # The last step would go ahead of kept steps that wait.
+                self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
+            self._session.handle.end_with(newest.step)
+        done = self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=False)
+        self.warn_of_unsaved_steps()
+        if not done:
+            raise DeadlineError(not_there(newest, timeout_s))
+        if newest is not None and not newest.progress().skipped:
+            error = failure(newest, most_durable(newest))
+            if error is not None and not isinstance(error, FencedError):
+                run = self._session.run
+                raise with_way_out(error, newest, run, self._keeping.gc_flags())
+            if not is_final:
+                self._keeping.was_closed(newest)
+        return newest
+
+    def warn_of_unsaved_steps(self) -> None:
+        """Logs a warning, on one rank, if training has got further than the newest checkpoint."""
+        session, newest = self._session, self.saves.newest
+        trained, saved = self._restorer.newest_step, self.saves.saved_step()
+        if trained <= saved or session.rank != min(session.settings["savers"]):
+            return
+        advice = "call save(step, state) after the loop"
+        if newest is not None and newest.step == trained and newest.progress().skipped:
+            why = f"the last save was skipped ({newest.progress().skipped})"
+            if session.world_size > 1 or not self._steps:
+                advice = 'use busy="wait", or save it with a tag'
+        elif self._attempted_step == trained:
+            return  # The save has failed, and its error was reported.
+        elif not self._steps:
+            why, advice = "no save was due", "end the training at a step that `every` divides"
+        elif newest is None:
+            why = f"step() was called {self._steps} times and saved nothing"
+            why += f": every={self._policy.every}"
+        else:
+            why = "no save was due at the last step"
+        logger.warning(
+            "training reached step %d, but the next start begins at step %d, because %s. To keep "
+            "the last step, %s",
+            *(trained, saved, why, advice),
+        )
+
+    def abort(self) -> None:
+        """Closes within seconds. Raises nothing, because there is an exception already."""
+        if self._publisher is not None:
+            self._publisher.close(0)
+        try:
+            end = time.monotonic() + _HURRY_SECONDS
+            self._session.fence(_HURRY_SECONDS)
+            self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=True)
+        except TierkeepError as trouble:
+            logger.error("closing the Checkpointer failed: %s", trouble)
+
+    def _is_due(self, step: int) -> bool:
+        """Whether `every_minutes` allows to save `step`. All ranks get the same answer."""
+        if not self._policy.pause_s or self._keeping.singles_out(step):
+            return True
+        self._restorer.begin_if_new()
+        return self._session.handle.is_due(
+            step, time.monotonic() - self._saved_at >= self._policy.pause_s
+        )
+
+    def note_step(self, step: int) -> int:
+        """Checks `step`, and records that training has reached it."""
+        try:
+            number = operator.index(step)
+        except TypeError:
+            raise TypeError(
+                f"step is a {type(step).__name__}: must be an int, the number of completed steps"
+            ) from None
+        if number < 0:
+            raise InvalidError(f"step = {number}: must be 0 or more, the number of completed steps")
+        if self._restorer.failed_step is not None:
+            raise InvalidError(
+                f"the restore of step {self._restorer.failed_step} failed, so this state does not "
+                "continue the run, and a save would replace good checkpoints. Call restore again "
+                "with a state that fits, or start over at step 0 with Checkpointer(..., fresh=True)"
+            )
+        self._restorer.newest_step = max(self._restorer.newest_step, number)
+        return number
+
+    def _raise_if_failing(self) -> None:
+        self.saves.settle()
+        if self.saves.failures >= self._policy.max_failures:
+            raise self.saves.last_error or BugError("a save failed without an error")

@@ -1,0 +1,40 @@
+"""Converts the arguments of `Checkpointer` to the settings of the core (`src/settings.rs`)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from tierkeep._settings import _agent, _ranks, _replicas
+from tierkeep._settings._address import absolute, bucket, of_disk
+from tierkeep._settings._checks import size
+
+_UNCHANGED = ("job", "replicas", "redundancy", "slots", "keep_best", "metric", "mode", "threads")
+
+
+def core_settings(
+    arguments: Mapping[str, Any],
+    place: tuple[str, str | None],
+    ranks: _ranks.Ranks,
+    savers: list[int],
+    skip_if_busy: bool,
+) -> dict[str, object]:
+    """`place` is the result of `places`. In a process group, all ranks must call this."""
+    ram_dir, limit = arguments["ram_dir"], arguments["ram_bytes_max"]
+    limit = None if limit is None else size("ram_bytes_max", limit)
+    return {
+        "rank": ranks.rank,
+        "world_size": ranks.world_size,
+        "savers": savers,
+        "replicated": _replicas.rules(arguments["replicated"], savers),
+        "attempt_id": arguments["attempt_id"] or _ranks.shared_attempt_id(ranks),
+        "agent": _agent.wish(arguments["agent"], ram_dir, limit),
+        "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
+        "ram_bytes_max": limit,
+        "never_skips": not skip_if_busy,
+        **{name: arguments[name] for name in _UNCHANGED},
+        **of_disk(place, arguments),
+        **bucket((*place, arguments["storage_options"]), arguments),
+        **(arguments["timeouts_s"] or {}),
+    }
