@@ -93,7 +93,8 @@ class Checkpointer:
         ranks: the ranks that save, the same list on all ranks; default: all. If all ranks have the
             same state, as with DDP, use `[0]`. On the other ranks `save` copies nothing, and the
             `Save` that it returns follows the checkpoint of the ranks that save. Such a rank
-            restores the state of the nearest saving rank below it, or else of the first.
+            restores the state of the nearest saving rank below it, or else of the first. It logs a
+            warning if its own state differs from that one.
         replicated: tensors that several ranks hold alike; the same value on all ranks. These ranks
             store each tensor once, share the work, and all restore it. Every save compares
             their checksums: if one differs, the save fails and the error names tensor and ranks.

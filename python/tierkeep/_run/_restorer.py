@@ -26,6 +26,7 @@ from tierkeep._restore._rename import Rename
 from tierkeep._run import _early
 from tierkeep._run._beginning import begins_new
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
+from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
 from tierkeep._settings._checks import count, switch
@@ -109,6 +110,7 @@ class Restorer:
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
         self.left_out = LeftOut()
+        self.rank_check = RankCheck(session)
 
     # -- filling a state ---------------------------------------------------------------------
 
@@ -151,6 +153,7 @@ class Restorer:
             wish = self.wish(request)
             if not request.read_only:
                 self.failed_step = found.step
+                self.rank_check.before_resume(found, state, wish.include, wish.exclude or Exclude())
                 if self.init_from is not None and request.include is not None:
                     logger.warning(
                         "this run has checkpoints of its own, so init_from has no effect, and "

@@ -130,6 +130,7 @@ class Saver:
     def skip(self, state: Any, metrics: Mapping[str, float | None] | None) -> None:
         """Called in place of `save` for a step that is not due."""
         self._keeping.was_not_saved(self._restorer.newest_step, metrics)
+        self._restorer.rank_check.after_step(self._restorer.newest_step, state, is_saved=False)
 
     def save(
         self, step: int, state: Any, metrics: Mapping[str, float | None] | None, tags: Iterable[str]
@@ -149,6 +150,7 @@ class Saver:
         self._session.nodes.will_save()
         save = self._session.handle.save(number, beside, said, self._policy.skip_if_busy, guarded)
         self.saves.add(save)
+        self._restorer.rank_check.after_step(number, state, is_saved=True)
         if self._publisher is not None:
             self._publisher.look_at(state)
         return save
@@ -173,6 +175,7 @@ class Saver:
             return
         end = time.monotonic() + timeout_s
         try:
+            self._restorer.rank_check.close()
             newest = self._close(timeout_s)
         except BaseException:
             if self._publisher is not None:
@@ -243,6 +246,7 @@ class Saver:
             self._publisher.close(0)
         try:
             end = time.monotonic() + _HURRY_SECONDS
+            self._restorer.rank_check.close()
             self._session.fence(_HURRY_SECONDS)
             self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=True)
         except TierkeepError as trouble:

@@ -64,6 +64,8 @@ class Session:
         self._expected = settings_for(path, settings)
         self.rank: int = self._expected["rank"]
         self.world_size: int = self._expected["world_size"]
+        #: The id of this start, if all ranks know it.
+        self.shared_id: str | None = settings["attempt_id"]
         # The script may change its working directory before the first use of `handle`.
         self._path = path if is_url(path) else os.fsdecode(self._expected["destination"])
         self.nodes = Nodes(self._path, settings, agent, fresh)

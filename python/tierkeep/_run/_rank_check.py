@@ -1,0 +1,215 @@
+"""Warns if a rank that does not save (`ranks=`) has values that no checkpoint gets.
+
+A saving rank publishes a `Fingerprint` of its state, and the ranks that would restore its shard
+compare their own with it. It goes through the store of the process group, or without one through
+the run's folder. A rank also records its differences in that folder, for the next resume.
+
+# Invariants
+
+- If all ranks save, nothing is compared or written.
+- States are compared before a resume overwrites them, at the first step, and at `_CHECKED_SAVES`.
+  Every other step and save only increments a counter.
+- There is no collective, and training never waits for another rank: a background thread does the
+  exchange. `close` waits for it for at most `_CLOSE_SECONDS`.
+- Only fingerprints of the same attempt and step are compared.
+- A comparison that fails is logged, and fails nothing else.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from tierkeep._nodes.group import _store_of, listed, until
+from tierkeep._nodes.place import read, replace
+from tierkeep._run._fingerprint import Fingerprint
+from tierkeep._run._session import Session
+from tierkeep._settings._address import is_url
+from tierkeep._state._paths import Exclude, Include, Keys, place
+from tierkeep._tierkeep import Found
+
+logger = logging.getLogger("tierkeep")
+
+#: Which saves of a process are compared. States may begin to differ after a warm-up.
+_CHECKED_SAVES = (1, 2, 32, 1024)
+_WAIT_SECONDS = 600.0
+_CLOSE_SECONDS = 2.0
+_FOLDER = "_ranks"
+_ADVICE = (
+    "Leave out ranks= so that every rank saves (replicated= stores identical CPU tensors once), or "
+    "remove these values from the state"
+)
+
+
+class RankCheck:
+    """One rank's part in the comparison."""
+
+    def __init__(self, session: Session) -> None:
+        self._session, savers = session, session.settings["savers"]
+        self._is_on, self._saves = len(savers) < session.world_size, session.rank in savers
+        self._save_count, self._has_stepped = 0, False
+        self._threads: list[threading.Thread] = []
+        self._deadline = math.inf
+        self._lock = threading.Lock()
+        # Paths that have differed during this training run; top-level keys that a warning named.
+        self._differing: dict[Keys, None] = {}
+        self._reported: set[Keys] = set()
+
+    def before_resume(self, found: Found, state: Any, include: Include, exclude: Exclude) -> None:
+        """Warns if the resume will replace this rank's own values with those of another rank."""
+        included, excluded = copy.deepcopy((include, exclude))  # They record their matches.
+
+        def is_restored(keys: Keys) -> bool:
+            parents = [keys[:depth] for depth in range(len(keys) + 1)]
+            return any(map(included, parents)) and not any(map(excluded, parents))
+
+        def report(paths: list[Keys]) -> None:
+            if named := self._name_new(filter(is_restored, paths)):
+                logger.warning(
+                    "rank %d resumes with rank %d's values of %s, although its own were different: "
+                    "it did not save step %d. restore(exclude=...) keeps the script's values. %s",
+                    *(self._session.rank, found.rank, named, found.step, _ADVICE),
+                )
+
+        is_foreign = found.rank != self._session.rank
+        if is_foreign:
+            report(self._recorded())
+        if self._is_on and (self._saves or is_foreign):
+            # Without tensors: a new model may be random on each rank, which a resume repairs.
+            self._start("resume", found.step, lambda: Fingerprint(state, False, excluded), report)
+
+    def after_step(self, step: int, state: Any, *, is_saved: bool) -> None:
+        """Called for each step, after its save if it has one."""
+        if not self._is_on:
+            return
+        self._save_count += is_saved
+        is_due = self._save_count in _CHECKED_SAVES if is_saved else not self._has_stepped
+        self._has_stepped = True
+        if not is_due:
+            return
+
+        def report(paths: list[Keys]) -> None:
+            session = self._session
+            if named := self._name_new(paths):
+                logger.warning(
+                    "rank %d does not save, but at step %d it differs from rank %d in %s. A resume "
+                    "will lose these values and give it those of that rank. %s",
+                    *(session.rank, step, session.shard_rank, named, _ADVICE),
+                )
+            if is_saved:
+                self._record(paths)
+
+        self._start(
+            f"save-{self._save_count}", step, lambda: Fingerprint(state, True, None), report
+        )
+
+    def close(self) -> None:
+        """Gives comparisons in progress a moment to finish."""
+        now = time.monotonic()
+        self._deadline = now + _CLOSE_SECONDS / 2
+        for thread in self._threads:
+            thread.join(max(0.0, now + _CLOSE_SECONDS - time.monotonic()))
+
+    def _start(
+        self,
+        name: str,
+        step: int,
+        take: Callable[[], Fingerprint],
+        report: Callable[[list[Keys]], None],
+    ) -> None:
+        session = self._session
+        if session.opened is None or (attempt := session.opened.attempt) is None:
+            return
+        name, label = f"{session.shard_rank}-{name}", f"{attempt}-{step}"
+        key = f"tierkeep/{session.shared_id or session.run}/{name}-{label}"
+
+        def exchange(own: dict[int, Keys], store: Any) -> None:
+            try:
+                if self._saves:
+                    text = " ".join([label, *map(str, own)])
+                    if store:
+                        store.put(key, text)
+                    else:
+                        self._write(name, text)
+                    return
+                theirs = self._wait(
+                    lambda: store.get(key) if store else read(self._file(name)), label
+                )
+                report([keys for checksum, keys in own.items() if checksum not in theirs])
+            except Exception as error:
+                _log_failure(error)
+
+        try:
+            arguments = (take().paths, _store_of(session.rank, session.world_size))
+            thread = threading.Thread(None, exchange, "tierkeep-ranks", arguments, daemon=True)
+            thread.start()
+            self._threads.append(thread)
+        except Exception as error:
+            _log_failure(error)
+
+    def _wait(self, get: Callable[[], str | None], label: str) -> set[int]:
+        """The checksums that the saving rank publishes under `label`."""
+        words: list[str] = []
+
+        def has_arrived() -> bool:
+            words[:] = (get() or "").split()
+            return words[:1] == [label]
+
+        until(lambda: has_arrived() or time.monotonic() > self._deadline, _WAIT_SECONDS)
+        if words[:1] != [label]:
+            raise TimeoutError(f"the checksums of rank {self._session.shard_rank} did not arrive")
+        return set(map(int, words[1:]))
+
+    def _name_new(self, paths: Iterable[Keys]) -> str:
+        """Lists the entries of the state that no warning has named yet, each with one path."""
+        groups: dict[Keys, list[Keys]] = {}
+        with self._lock:
+            for keys in paths:
+                if keys[:1] not in self._reported:
+                    groups.setdefault(keys[:1], []).append(keys)
+            self._reported.update(groups)
+        rows = groups.values()
+        return listed([place(one) + f" (and {len(more)} more)" * bool(more) for one, *more in rows])
+
+    # -- files in the run's folder -----------------------------------------------------------
+
+    def _file(self, name: str) -> Path:
+        if is_url(self._session.run):
+            raise FileNotFoundError("the run has no folder")
+        return Path(self._session.run, _FOLDER, name)
+
+    def _write(self, name: str, text: str) -> None:
+        self._file(name).parent.mkdir(exist_ok=True)  # No parents: a deleted run stays deleted.
+        replace(self._file(name), text)
+
+    def _record(self, paths: list[Keys]) -> None:
+        if is_url(self._session.run):
+            return
+        with self._lock:
+            self._differing.update(dict.fromkeys(paths))
+            differing = list(self._differing)
+        name = f"{self._session.rank}-differences"
+        if differing:
+            self._write(name, json.dumps(differing, default=str))
+        else:
+            self._file(name).unlink(missing_ok=True)
+
+    def _recorded(self) -> list[Keys]:
+        try:
+            text = self._file(f"{self._session.rank}-differences").read_text()
+            return [
+                tuple(k if type(k) is int else str(k) for k in keys) for keys in json.loads(text)
+            ]
+        except (OSError, ValueError, TypeError):
+            return []
+
+
+def _log_failure(error: Exception) -> None:
+    logger.info("could not check that the ranks have identical states: %s", error)
