@@ -1,4 +1,4 @@
-"""A JAX loop of one's own, with flax's nnx. The lines that tierkeep needs end with `# +`."""
+"""A training loop with Flax NNX. The lines that tierkeep needs end with `# +`."""
 
 from __future__ import annotations
 
@@ -33,20 +33,22 @@ def main() -> None:
     rows, classes = (jnp.asarray(tensor.numpy()) for tensor in data().tensors)
     rngs = nnx.Rngs(1)
     net = nnx.Sequential(
-        nnx.Linear(WIDTH, 64, rngs=rngs), nnx.relu, nnx.Linear(64, CLASSES, rngs=rngs)
+        nnx.Linear(WIDTH, 64, rngs=rngs),
+        nnx.relu,
+        nnx.Dropout(0.1, rngs=rngs),
+        nnx.Linear(64, CLASSES, rngs=rngs),
     )
     adamw = optax.adamw(optax.cosine_decay_schedule(1e-2, STEPS))
     optimizer = nnx.Optimizer(net, adamw, wrt=nnx.Param)
+    state = {"model": net, "optimizer": optimizer}  # +
     with tierkeep.Checkpointer(args.run, every=3, capture="overlap") as ckpt:  # +
-        found = ckpt.restore(nnx.state((net, optimizer)))  # +
-        if found:  # +
-            nnx.update((net, optimizer), found.state)  # +
+        found = ckpt.restore(state)  # +
         start = found.step if found else 0  # +
         print("starts at step", start)
         for step in range(start + 1, STEPS + 1):
             batch = slice((step - 1) * BATCH, step * BATCH)
             loss = train(net, optimizer, rows[batch], classes[batch])
-            ckpt.step(step, nnx.state((net, optimizer)))  # +
+            ckpt.step(step, state)  # +
             kill_if_due(step, args.kill_at)
     print(f"loss {loss:.4f}")
     leaves = jax.tree.leaves(nnx.state(net, nnx.Param))

@@ -38,7 +38,7 @@ use crate::{
 /// The part of one checkpoint that one rank restores.
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
 pub(crate) struct Found {
-    core: ShardReader,
+    pub(crate) core: ShardReader,
     /// The tree, and its tensors that are cut into boxes.
     tree: OnceLock<(Value, Vec<TensorRef>)>,
     /// The packed values, and a sentence for each damaged copy of them.

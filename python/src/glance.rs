@@ -12,6 +12,7 @@ use pyo3::{
     prelude::*,
     types::{PyCapsule, PyCapsuleMethods},
 };
+use tierkeep::state::dtype::Dtype;
 
 #[repr(C)]
 struct DlTensor {
@@ -130,6 +131,25 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
+    /// Address, type and shape, if the tensor is on the CPU, is contiguous and has floats of a usual type.
+    pub(crate) fn plain(&self) -> Option<(usize, Dtype, &[i64])> {
+        const CPU: i32 = 1;
+        const FLOAT: u8 = 2;
+        const BFLOAT: u8 = 4;
+        let dtype = match (self.device.0, self.dtype) {
+            (CPU, (FLOAT, 16, 1)) => Dtype::F16,
+            (CPU, (FLOAT, 32, 1)) => Dtype::F32,
+            (CPU, (FLOAT, 64, 1)) => Dtype::F64,
+            (CPU, (BFLOAT, 16, 1)) => Dtype::BF16,
+            _ => return None,
+        };
+        let mut dims = self.shape.iter().zip(&self.strides).rev();
+        let count = dims.try_fold(1_i64, |count, (size, stride)| {
+            count.checked_mul(*size).filter(|_| *stride == count)
+        })?;
+        (count > 0 && self.start != 0).then_some((self.start, dtype, &self.shape))
+    }
+
     fn is(&self, now: &DlTensor) -> bool {
         let (shape, strides) = now.dims();
         self.start == now.data as usize

@@ -17,6 +17,7 @@ mod handle;
 mod found;
 mod reader;
 mod gathered;
+mod compare;
 mod places;
 mod nodes;
 mod command;
@@ -28,6 +29,7 @@ mod _tierkeep {
     #[pymodule_export]
     use super::{
         command::command,
+        compare::{differing_tensors, plain_span},
         events::Events,
         found::Found,
         gathered::Gathered,

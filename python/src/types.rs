@@ -197,6 +197,12 @@ impl Torch {
     pub(crate) fn dtype_of(&self, dtype: &Bound<'_, PyAny>) -> Option<Dtype> {
         self.dtypes.iter().find(|(known, _)| known.is(dtype)).map(|(_, dtype)| *dtype)
     }
+
+    /// True for a `Tensor` or a `Parameter`, but not for their subclasses.
+    pub(crate) fn is_exact(&self, object: &Bound<'_, PyAny>) -> bool {
+        let ty = object.get_type_ptr().cast();
+        ty == self.tensor.as_ptr() || ty == self.parameter.as_ptr()
+    }
 }
 
 /// The element types that the package `ml_dtypes` adds to numpy, with its names. JAX uses them.

@@ -134,8 +134,6 @@ def test_what_has_no_values_is_refused_by_name(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="model/w: its memory was donated"):
             ckpt.save(1, {"model": {"w": gone}})
-        with pytest.raises(tierkeep.InvalidError, match=r"key: typed random keys: store"):
-            ckpt.save(1, {"key": jax.random.key(0)})
         with pytest.raises(tierkeep.InvalidError, match=r"x: a traced array has no values"):
             jax.jit(lambda x: ckpt.save(1, {"x": x}))(jnp.ones(2))
         ckpt.save(1, {"w": jnp.ones(3), "v": jnp.ones(2)})

@@ -299,14 +299,11 @@ UNSTORABLE: dict[str, tuple[Any, str]] = {
     "a generator": ((x for x in ()), "yields"),
     "a flag of two": (Access.READ | Access.WRITE, "not a member"),
     "a defaultdict with a lambda": (collections.defaultdict(lambda: 0), "factory"),
-    "a torch generator": (torch.Generator(), "get_state"),
-    "a numpy generator": (numpy.random.default_rng(), "bit_generator"),
     "a record": (numpy.zeros(1, dtype=[("a", "i4")])[0], "parts"),
     "an array of objects": (numpy.array([None]), "dtype"),
     "an array of dates": (numpy.array(["2020-01-01"], "M8[D]"), "dtype"),
     "an array of the other byte order": (numpy.zeros(2, ">f4"), "newbyteorder"),
     "a masked array": (numpy.ma.array([1]), "subclass of numpy.ndarray"),
-    "a sparse tensor": (torch.eye(2).to_sparse(), "to_dense"),
     "a meta tensor": (torch.empty(2, device="meta"), "no bytes"),
     "a lazy conjugate": (torch.zeros(2, dtype=torch.complex64).conj(), "resolve_conj"),
     "a return type": (torch.max(torch.eye(2), 0), "subclass"),
@@ -326,8 +323,8 @@ def test_what_cannot_be_stored_is_an_error_that_names_its_path(what: str) -> Non
     assert hint in str(caught.value)
 
 
-def test_a_quantized_tensor_cannot_be_stored() -> None:
-    quantized = torch.quantize_per_tensor(torch.zeros(2), 1.0, 0, torch.qint8)
+def test_a_tensor_quantized_to_four_bits_cannot_be_stored() -> None:
+    quantized = torch.quantize_per_tensor(torch.zeros(2), 1.0, 0, torch.quint4x2)
     with pytest.raises(tierkeep.InvalidError, match=r"cannot store x: a quantized tensor"):
         encode_tree({"x": quantized})
 

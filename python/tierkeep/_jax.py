@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from tierkeep._state import _nnx, _types
+from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
 from tierkeep.errors import InvalidError
 
@@ -36,18 +36,17 @@ def is_array(value: Any) -> bool:
 
 
 def is_key(value: Any) -> bool:
-    """Whether `value`, an array of JAX, has typed random keys."""
+    """Whether `value` is an array of typed random keys."""
     jax = if_imported()
-    return bool(jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key))
+    return is_array(value) and bool(jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key))
 
 
 def look(array: Any) -> Any:
     """What this process holds of an array. This is a numpy array if the process holds all of it and
-    no other process holds any; else `Sharded`.
+    no other process holds any; else `Sharded`. None for typed keys, which are stored as their data.
 
     Raises:
-        InvalidError: the array has no values (it is traced, or was donated), or
-            it has typed random keys.
+        InvalidError: the array has no values (it is traced, or was donated).
     """
     jax = if_imported()
     if isinstance(array, jax.core.Tracer):
@@ -55,7 +54,7 @@ def look(array: Any) -> Any:
     if array.is_deleted():
         raise InvalidError("its memory was donated to a function: save before that call")
     if is_key(array):
-        raise InvalidError("typed random keys: store `jax.random.key_data(key)`")
+        return None
     whole, ranks, holders = _layout(array.sharding, tuple(array.shape))
     shards = {_offset(shard.index): shard for shard in array.addressable_shards}
     if whole and len(ranks) == 1:
@@ -100,15 +99,17 @@ def _size(index: tuple[slice, ...], shape: tuple[int, ...]) -> tuple[int, ...]:
 # -- restoring -------------------------------------------------------------------------------
 
 
-def targets(
-    live: Any,
-) -> tuple[dict[Offset, Any], Callable[[], Any]]:
+def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callable[[], Any]]:
     """Memory for the boxes that this process holds of an array like `live` (which may be abstract),
     by offset, and a function that makes the array from this memory.
     """
     jax, numpy = if_imported(), sys.modules["numpy"]
     shape, dtype = tuple(live.shape), live.dtype
     sharding = live.sharding
+    # An array that is not committed to its device can be used together with arrays on any mesh.
+    is_free = sharding is None or (
+        not getattr(live, "committed", True) and len(sharding.device_set) == 1
+    )
     if sharding is None:
         sharding = jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
     boxes: dict[Offset, Any] = {}
@@ -120,15 +121,27 @@ def targets(
         devices.append((device, offset))
 
     def make() -> Any:
-        parts = [jax.device_put(boxes[offset], device) for device, offset in devices]
-        return jax.make_array_from_single_device_arrays(shape, sharding, parts)
+        if is_free:
+            return array(boxes[(0,) * len(shape)], is_weak)
+        on = functools.partial(jax.sharding.SingleDeviceSharding, memory_kind=sharding.memory_kind)
+        parts = [jax.device_put(boxes[offset], on(device)) for device, offset in devices]
+        made = jax.make_array_from_single_device_arrays(shape, sharding, parts)
+        return _weak(made) if is_weak else made
 
     return boxes, make
 
 
-def array(memory: Any) -> Any:
-    """A JAX array with the values in `memory`, which nobody may change after this."""
-    return if_imported().numpy.asarray(memory)
+def array(memory: Any, is_weak: bool = False) -> Any:
+    """An uncommitted array with the values in `memory`, which nobody may change after this."""
+    made = if_imported().numpy.asarray(memory)
+    return _weak(made) if is_weak else made
+
+
+def _weak(strong: Any) -> Any:
+    """The same array with a weak type, such as JAX gives to the numbers of Python."""
+    # JAX has no public function for this.
+    convert = sys.modules["jax._src.lax.lax"]._convert_element_type
+    return convert(strong, strong.dtype, weak_type=True)
 
 
 def dtype_name(live: Any) -> str:
@@ -141,40 +154,32 @@ def dtype_name(live: Any) -> str:
 # -- trees -----------------------------------------------------------------------------------
 
 
-def live_children(node: Any) -> list[tuple[Any, Any]] | None:
-    """The (key, child) pairs of a pytree node; None if `node` is a leaf."""
+def is_node(value: Any) -> bool:
+    """Whether `value` is a node of a pytree, and not a leaf."""
     jax = if_imported()
-    if jax is None or jax.tree_util.all_leaves([node]):
-        return None
-    flat, _ = jax.tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
-    return [(_key(path[0]), child) for path, child in flat]
+    return jax is not None and not jax.tree_util.all_leaves([value])
 
 
 def children(node: Any) -> list[tuple[Any, Any]] | None:
-    """Like `live_children`, in the form that is saved. A typed random key in an NNX variable is
-    saved as its key data, because the script cannot convert a key inside a model.
-    """
-    rows = live_children(node)
-    if rows is None or not _nnx.is_variable(node):
-        return rows
-    return [(key, _key_data(child) if _is_typed_key(child) else child) for key, child in rows]
+    """The (key, child) pairs of a pytree node; None if `node` is a leaf."""
+    if not is_node(node):
+        return None
+    flat, _ = if_imported().tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
+    return [(_key(path[0]), child) for path, child in flat]
 
 
-def restored_child(live: Any, stored: Any) -> Any:
-    """Undoes the conversion of `children`. `live` is the child before the restore."""
-    if not _is_typed_key(live) or _is_typed_key(stored):
-        return stored
+def key_impl(key: Any) -> str:
+    """The name of the generator of a typed key, which may be abstract."""
     jax = if_imported()
-    kinds = []  # Traces a function, because `live` may be abstract.
-    jax.eval_shape(lambda traced: kinds.append(jax.random.key_impl(traced)), live)
-    return jax.random.wrap_key_data(stored, impl=kinds[0])
+    if not isinstance(key, jax.ShapeDtypeStruct):
+        return str(jax.random.key_impl(key))
+    names = []
+    jax.eval_shape(lambda traced: names.append(key_impl(traced)), key)
+    return names[0]
 
 
-def _is_typed_key(value: Any) -> bool:
-    return is_array(value) and is_key(value)
-
-
-def _key_data(key: Any) -> Any:
+def key_data(key: Any) -> Any:
+    """The integers of a typed key, which may be abstract."""
     jax = if_imported()
     if not isinstance(key, jax.ShapeDtypeStruct):
         return jax.random.key_data(key)

@@ -11,8 +11,9 @@ from typing import Any
 from tierkeep._facts import StepInfo, newest
 from tierkeep._restore._builder import Builder, collector_paused
 from tierkeep._settings._address import anywhere
-from tierkeep._state import _markers
+from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
+from tierkeep._state._script import split_record
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Found, Gathered, Reader, split_path
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, UnavailableError
@@ -152,7 +153,7 @@ def _read(
         builder = Builder(gathered.found, allow_pickle, gathered.others)
         tree = gathered.tree
     chosen.append(found if gathered is None else gathered.found)
-    wanted = Include(include)
+    tree, wanted = split_record(tree)[0], Include(include)
     if wanted.patterns is not None:
         tree = _prune(tree, (), wanted, builder)
         wanted.check()
@@ -192,8 +193,7 @@ def _report(gathered: Gathered, wanted: Include, builder: Builder) -> None:
 
 
 def _is_wanted(path: str, wanted: Include) -> bool:
-    keys = tuple(split_path(path))
-    return any(wanted(keys[:depth]) for depth in range(len(keys) + 1))
+    return wanted.covers(tuple(split_path(path)))
 
 
 def _prune(saved: Any, keys: Keys, wanted: Include, builder: Builder) -> Any:
@@ -209,7 +209,7 @@ def _prune(saved: Any, keys: Keys, wanted: Include, builder: Builder) -> Any:
         ]
         rows = [row for row in rows if row[1] is not MISSING]
         return _markers.Mapping(saved.kind, rows, saved.factory) if rows or not keys else MISSING
-    if isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
+    if isinstance(saved, _markers.NamedTuple | _markers.Dataclass) and not _encoded.kind_of(saved):
         fields = {n: _prune(v, (*keys, n), wanted, builder) for n, v in saved.fields.items()}
         if all(v is MISSING for v in fields.values()):
             return MISSING

@@ -21,6 +21,7 @@ __all__ = [
     "command",
     "decode_tree",
     "describe",
+    "differing_tensors",
     "encode_tree",
     "is_local_folder",
     "job_certificate",
@@ -30,6 +31,7 @@ __all__ = [
     "node_facts",
     "numpy_dtypes",
     "path_matches",
+    "plain_span",
     "ram_limit",
     "reader_for",
     "settings_for",
@@ -376,6 +378,12 @@ def decode_tree(json: str) -> Any:
 
 def path_matches(pattern: str, path: str) -> bool:
     """Whether the glob pattern matches the complete path."""
+
+def plain_span(tensor: Any, saved: tuple[str, tuple[int, ...]] | None) -> tuple[int, int] | None:
+    """The address range of a contiguous CPU tensor of torch that has the saved dtype and shape."""
+
+def differing_tensors(shards: list[Found]) -> set[str]:
+    """The paths of the tensors whose bytes differ between these shards of one checkpoint."""
 
 def join_path(keys: Iterable[Any]) -> str:
     """The escaped path of the place that these keys lead to."""

@@ -107,12 +107,34 @@ fn refusal(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Option<String>>
         ));
     }
     if flag(intern!(py, "is_meta"))? {
-        return Ok(Some("a tensor on the meta device has no bytes".into()));
+        return Ok(Some("a tensor on the meta device has no bytes: give the module memory with `module.to_empty(device=...)` \
+             and compute its non-persistent buffers before you restore".into()));
     }
     Ok(None)
 }
 
+/// Describes the most common tensors with four calls instead of fifteen. `None` for all others.
+fn describe_plain(tensor: &Bound<'_, PyAny>, torch: &Torch) -> Option<Form> {
+    let seen = torch.glancer.as_ref().filter(|_| torch.is_exact(tensor))?.see(tensor)?;
+    let (start, dtype, shape) = seen.plain()?;
+    let shape: Vec<u64> = shape.iter().map(|size| *size as u64).collect();
+    let bytes = dtype.bytes_of(&shape)?;
+    let strides = shape.iter().scan(bytes, |stride, size| {
+        *stride /= size;
+        Some(*stride as isize)
+    });
+    let (strides, span) = (strides.collect(), (start, start.checked_add(bytes as usize)?));
+    let memory = Memory::Contiguous(Address::new(std::ptr::with_exposed_provenance_mut(start)));
+    let form =
+        Form { dtype, shape, memory, start, strides, span, bytes, device: None, read_only: false };
+    let is_intact = storage_bytes(tensor).ok()? >= storage_bytes_needed(tensor, &form).ok()?;
+    (is_intact && !is_lazy(tensor, dtype).ok()?).then_some(form)
+}
+
 fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Looked> {
+    if let Some(form) = describe_plain(tensor, torch) {
+        return Ok(Ok(form));
+    }
     let py = tensor.py();
     if let Some(why) = refusal(tensor, torch)? {
         return Ok(Err(why));

@@ -14,8 +14,15 @@ use crate::types::imported;
 impl<'py> Walk<'_, 'py> {
     pub(super) fn instance(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
         let py = self.py;
-        if object.is_instance_of::<PyType>() {
-            return Err(self.refuse(format!("the class {object}: store its name")));
+        if let Ok(class) = object.cast::<PyType>() {
+            let hint = if class.hasattr(intern!(py, "state_dict"))? {
+                format!("put an instance into the state, as in {}()", class.name()?)
+            } else {
+                "store its name".to_owned()
+            };
+            return self
+                .encoded(object)?
+                .ok_or_else(|| self.refuse(format!("the class {object}: {hint}")));
         }
         if object.hasattr(intern!(py, "state_dict"))?
             && object.hasattr(intern!(py, "load_state_dict"))?
@@ -41,8 +48,9 @@ impl<'py> Walk<'_, 'py> {
     /// Converts a value that `tierkeep._state._encoded` stores as its parts, such as a sparse tensor.
     pub(super) fn encoded(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Option<Value>> {
         let module = PyModule::import(self.py, "tierkeep._state._encoded")?;
-        let parts =
-            module.call_method1(intern!(self.py, "encode"), (object,)).map_err(|cause| {
+        let parts = module
+            .call_method1(intern!(self.py, "encode"), (object, self.in_node))
+            .map_err(|cause| {
                 let error = self.refuse(cause.value(self.py).to_string());
                 error.set_cause(self.py, Some(cause));
                 error
@@ -50,7 +58,7 @@ impl<'py> Walk<'_, 'py> {
         if parts.is_none() {
             return Ok(None);
         }
-        let value = self.inside(object, |walk| walk.same_place(&parts));
+        let value = self.same_place(&parts);
         self.hold.push(parts.unbind());
         value.map(Some)
     }
@@ -195,10 +203,9 @@ impl<'py> Walk<'_, 'py> {
             "builtins:range" => "store list(x)",
             "builtins:generator" => "store the values that it yields",
             "builtins:module" => "store its name",
-            "torch._C:Generator" => "store generator.get_state(), or use tierkeep.Rng()",
-            "numpy.random._generator:Generator" => "store generator.bit_generator.state",
-            "numpy.random.mtrand:RandomState" => "store state.get_state(), or use tierkeep.Rng()",
-            "random:Random" => "store random.getstate(), or use tierkeep.Rng()",
+            "torch.utils.data.dataloader:DataLoader" => {
+                "it does not record its position: use torchdata's StatefulDataLoader"
+            }
             _ if is_built_in(object) => "a subclass of a built-in type: store the built-in one",
             _ if ty.is_subclass(&numpy_array(py)?)? => {
                 "a subclass of numpy.ndarray: store an array"

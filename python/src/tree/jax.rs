@@ -39,6 +39,9 @@ impl<'py> Walk<'_, 'py> {
             error.set_cause(self.py, Some(cause));
             error
         })?;
+        if found.is_none() {
+            return self.encoded(array)?.ok_or_else(|| self.refuse("an array without bytes"));
+        }
         self.lends = true;
         let value = self.lent(array, &found);
         self.lends = false;
@@ -48,10 +51,12 @@ impl<'py> Walk<'_, 'py> {
     fn lent(&mut self, array: &Bound<'py, PyAny>, found: &Bound<'py, PyAny>) -> PyResult<Value> {
         let is_whole =
             self.numpy.is_some_and(|numpy| found.get_type().is(numpy.ndarray.bind(self.py)));
+        // For JAX, `param` marks a weak type, which takes on the dtype of the other operand.
+        let param = array.getattr(intern!(self.py, "weak_type"))?.is_truthy()?;
         if is_whole {
             let form = self.form(found, false)?;
             let name = self.plain(array, found, form);
-            let tensor = TensorRef { name, lib: Lib::Jax, param: false, whole: None };
+            let tensor = TensorRef { name, lib: Lib::Jax, param, whole: None };
             return Ok(Value::Tensor(tensor));
         }
         let name = array.getattr(intern!(self.py, "dtype"))?.getattr(intern!(self.py, "name"))?;
@@ -60,7 +65,7 @@ impl<'py> Walk<'_, 'py> {
         let dtype = dtype.ok_or_else(|| {
             self.refuse(format!("an array of {name}, which safetensors does not know"))
         })?;
-        self.boxes_of(array, found, dtype, (Lib::Jax, false))
+        self.boxes_of(array, found, dtype, (Lib::Jax, param))
     }
 
     /// A tree node whose class is registered with JAX, stored as its children. JAX can recreate the node
@@ -75,10 +80,12 @@ impl<'py> Walk<'_, 'py> {
             return Ok(None);
         }
         let rows: Vec<(Bound<'py, PyAny>, Bound<'py, PyAny>)> = rows.extract()?;
+        let outer = std::mem::replace(&mut self.in_node, true);
         let value = self.inside(object, |walk| {
             let entries = walk.entries(rows.into_iter().map(Ok))?;
             Ok(Value::Object(Box::new(Value::Dict(entries))))
         });
+        self.in_node = outer;
         value.map(Some)
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct Walk<'a, 'py> {
     pub(super) usage: Usage,
     pub(super) packed: Packed,
     tensor_bytes: usize,
+    /// True inside a registered node of a JAX pytree.
+    pub(super) in_node: bool,
     tensors: Vec<Tensor>,
     forms: Vec<Arc<Form>>,
     /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
@@ -92,6 +94,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             usage: Usage::default(),
             packed: Packed::default(),
             tensor_bytes: 0,
+            in_node: false,
             tensors: Vec::with_capacity(tensors),
             forms: Vec::with_capacity(tensors),
             by_start: HashMap::with_capacity_and_hasher(tensors, ByAddress::default()),

@@ -1,7 +1,7 @@
 """Makes new values from a stored tree: markers become values, and tensors get new memory.
 
 `Builder.make` returns a function for each part of the tree. Callers run these functions after the
-bytes are read. This module does not know the live state: `_restore` does.
+bytes are read. This module changes no live value.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from __future__ import annotations
 import collections
 import contextlib
 import gc
+import operator
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
 from tierkeep._restore import _merge
-from tierkeep._state import _markers, _types
-from tierkeep._state._paths import Keys, place
+from tierkeep._state import _encoded, _markers, _tree, _types
+from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
@@ -82,8 +83,15 @@ class Builder:
         found: Source,
         allow_pickle: Collection[str],
         others: Mapping[int, _merge.Table] | None = None,
+        exclude: Exclude | None = None,
     ) -> None:
-        self.found = found
+        self.found, self._exclude = found, exclude or Exclude()
+        #: Called before a tensor gets new memory.
+        self.before_allocation: Callable[[Key], None] = lambda key: None
+        #: Maps each path for which a tensor was planned to the name of that tensor.
+        self.matched: dict[Keys, str] = {}
+        #: The planned values that only other ranks saved, by path.
+        self.borrowed: dict[Keys, _markers.Foreign] = {}
         self.table = found.tensors
         #: Maps other ranks to the tensor tables of their shards.
         self.others = others or {}
@@ -102,51 +110,78 @@ class Builder:
         """
         return self.found.read([list(self.targets.items())], threads)
 
-    def make(self, saved: Any, keys: Keys) -> Make:
+    def make(
+        self,
+        saved: Any,
+        keys: Keys,
+        like: Any = MISSING,
+        below: Callable[[Any, Any, Keys], Make] | None = None,
+    ) -> Make:
         """Plans new values, new containers and new tensors for `saved`. An object becomes the dict
         that its `state_dict()` returned.
+
+        Args:
+            like: the live value at this path, whose class is used if it is the saved one.
+            below: plans a child from its saved value, live value and path. Default: this method.
         """
+        if type(saved) in _tree.SCALARS:
+            return lambda: saved
         if isinstance(saved, _markers.Foreign):
-            return self.make(self.foreign(saved, keys), keys)
+            return self.make(self.foreign(saved, keys), keys, like, below)
         if _merge.is_gap(saved):
             return lambda: None
         if isinstance(saved, _markers.Object):
-            return self.make(saved.tree, keys)
+            return self.make(saved.tree, keys, like, below)
         if isinstance(saved, _markers.Tensor):
             return self.make_tensor(saved, keys)
-        if type(saved) is list:
-            items = self.make_all(saved, keys)
-            return lambda: [make() for make in items]
-        if type(saved) is tuple:
-            items = self.make_all(saved, keys)
-            return lambda: tuple(make() for make in items)
+        kind = _encoded.kind_of(saved)
+        live = _tree.children(_encoded.encode(like) if kind in _encoded.TENSORS else like) or ()
+
+        def plan(rows: Iterable[tuple[Any, Any]]) -> Callable[[], list[Any]]:
+            makes = [
+                below(value, _tree.child(live, key), (*keys, key))
+                if below
+                else self.make(value, (*keys, key))
+                for key, value in rows
+            ]
+            return lambda: [make() for make in makes]
+
         if isinstance(saved, _markers.Mapping):
-            return self._make_mapping(saved, keys)
-        if isinstance(saved, _markers.Deque):
-            items, maxlen = self.make_all(saved.items, keys), saved.maxlen
-            return lambda: collections.deque((make() for make in items), maxlen)
-        if isinstance(saved, _markers.NamedTuple):
-            named = saved
-            items = self.make_fields(named.fields, keys)
-            return lambda: _types.make_named_tuple(named, [make() for make in items])
-        if isinstance(saved, _markers.Dataclass):
-            record = saved
-            items = self.make_fields(record.fields, keys)
-            return lambda: _types.make_dataclass(record, [make() for make in items])
-        value = self.leaf(saved, keys)
+            rows = dict(self.entries(saved, keys, live if isinstance(live, dict) else ()))
+            if self.is_flat(saved, keys):
+                return lambda: _types.make_mapping(saved, rows, like)
+            values = plan(rows.items())
+            # An entry is MISSING if it is excluded and has no live value.
+            return lambda: _types.make_mapping(
+                saved, {k: v for k, v in zip(rows, values(), strict=True) if v is not MISSING}, like
+            )
+        if type(saved) in (list, tuple, _markers.Deque):
+            items = own(getattr(saved, "items", saved), len(live))
+            values = list(items).copy if self.is_flat(items, keys) else plan(enumerate(items))
+            if isinstance(saved, _markers.Deque):
+                return lambda: collections.deque(values(), saved.maxlen)
+            return lambda: type(saved)(values())
+        if isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
+            values = plan(saved.fields.items())
+            if kind is _encoded.Subclass:  # Raises before anything has changed.
+                _encoded.subclass_named(_merge.here(saved.fields["type_name"]), like)
+            if kind is not None:
+                return lambda: kind(*values()).decode(like)
+            if isinstance(saved, _markers.NamedTuple):
+                return lambda: _types.make_named_tuple(saved, values(), like)
+            return lambda: _types.make_dataclass(saved, values(), like)
+        value = self.leaf(saved, keys, like)
         return lambda: value
 
-    def make_all(self, items: Sequence[Any], keys: Keys) -> list[Make]:
-        return [self.make(item, (*keys, index)) for index, item in enumerate(own(items))]
-
-    def make_fields(self, fields: dict[str, Any], keys: Keys) -> list[Make]:
-        return [self.make(item, (*keys, name)) for name, item in fields.items()]
-
-    def _make_mapping(self, saved: _markers.Mapping, keys: Keys) -> Make:
-        entries = [
-            (key, self.make(value, (*keys, key))) for key, value in self.entries(saved, keys)
-        ]
-        return lambda: _types.make_mapping(saved, {key: make() for key, make in entries})
+    def is_flat(self, saved: Any, keys: Keys) -> bool:
+        """Whether `saved` is a container of numbers and strings, none of which may be excluded.
+        Its items need no plan.
+        """
+        if self._exclude.may_match_below(keys):
+            return False
+        if isinstance(saved, _markers.Mapping):
+            return _tree.are_scalars(map(operator.itemgetter(1), saved.entries))
+        return type(saved) in (list, tuple) and _tree.are_scalars(saved)
 
     def entries(
         self, saved: _markers.Mapping, keys: Keys, live: Container[Any] = ()
@@ -158,17 +193,18 @@ class Builder:
         for mark, value in saved.entries:
             if mark == _markers.SCRIPT and _merge.is_gap(value):
                 continue
-            key = self.hashable(mark, keys)
+            key = mark if type(mark) is str else self.hashable(mark, keys)
             if not isinstance(value, _markers.Foreign):
                 rows.append((key, value))
             elif value.inner or key in live:
                 rows.append((key, self.foreign(value, (*keys, key))))
-        if len({key for key, _ in rows}) != len(rows):
+        if len(dict(rows)) != len(rows):
             raise InvalidError(f"{place(keys)}: the checkpoint has two equal keys in this dict")
         return rows
 
     def foreign(self, saved: _markers.Foreign, keys: Keys) -> Any:
         """The saved value at a path that only other ranks saved."""
+        self.borrowed[keys] = saved
         return saved.tree
 
     def hashable(self, saved: Any, keys: Keys) -> Any:
@@ -214,7 +250,7 @@ class Builder:
 
         def make() -> Any:
             if key not in arrays:
-                arrays[key] = _jax.array(memory)
+                arrays[key] = _jax.array(memory, saved.is_weak)
             return arrays[key]
 
         return make
@@ -222,6 +258,7 @@ class Builder:
     def fresh(self, saved: _markers.Tensor, keys: Keys) -> Any:
         """New memory for a tensor. All names of a tied tensor share it."""
         name = key_of(saved, self.entry(saved, keys)[1])
+        self.before_allocation(name)
         key = (name, saved.lib, saved.param)
         if key not in self.made:
             base = (name, saved.lib, False)
@@ -249,6 +286,7 @@ class Builder:
 
     def entry(self, saved: _markers.Tensor, keys: Keys) -> tuple[str, tuple[int, ...]]:
         """The dtype (as safetensors names it) and the shape of a saved tensor."""
+        self.matched[keys] = saved.name
         table = self.table if saved.rank is None else self.others.get(saved.rank, {})
         entry = table.get(saved.name)
         if entry is None and saved.name.endswith("#"):

@@ -1,7 +1,6 @@
 """Plans which bytes of a checkpoint go into which live memory, and reads them.
 
-`Filling` owns the memory to fill and the list of differences. `_restore` and `_objects` decide
-which saved value belongs to which live one.
+`Containers` and `Objects` decide which saved value belongs to which live one.
 """
 
 from __future__ import annotations
@@ -9,16 +8,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 from tierkeep import _cuda, _jax
-from tierkeep._restore import _merge
-from tierkeep._restore._builder import Builder, Key, Make, Part, Source, empty, key_of
+from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
+from tierkeep._restore._differences import Differences
+from tierkeep._restore._differences import Strict as Strict
 from tierkeep._restore._loads import Loads
 from tierkeep._state import _markers, _sharded, _types
-from tierkeep._state._paths import Exclude, Include, Keys, place
-from tierkeep._tierkeep import describe
+from tierkeep._state._paths import Exclude, Keys, place
+from tierkeep._tierkeep import describe, plain_span
 from tierkeep._torch import _tensors
 from tierkeep.errors import InvalidError, MismatchError
 
@@ -42,60 +42,27 @@ def facts_of(live: Any, keys: Keys) -> dict[str, Any]:
 
 logger = logging.getLogger("tierkeep")
 
-# The ends of messages about differences that `strict=False` allows.
-_ONE_SIDED = ("not in the checkpoint", "not in the state")
 _FLOATS = {"F64", "F32", "F16", "BF16"}
-# `_settle` compares tensors of other ranks in batches of about this many bytes.
-_COMPARED_BYTES = 1 << 26
 # Tensors that need a cast are read in batches of about this many bytes, because each needs a buffer
 # beside the live tensor.
 _CAST_BYTES = 1 << 28
 
-#: The argument `strict` of `restore`. True: a name that only one side has is an error. `"state"`: a
-#: name that only the state has is an error. False: neither is.
-Strict = bool | Literal["state"]
 
+class CopyPlan:
+    """The memory that one restore fills."""
 
-class Filling(Builder):
-    """The plan of one restore: which memory to fill, and what does not fit."""
-
-    def __init__(
-        self,
-        found: Source,
-        *,
-        allow_pickle: Collection[str],
-        strict: Strict,
-        include: Include,
-        exclude: Exclude | None = None,
-        others: Mapping[int, _merge.Table] | None = None,
-    ) -> None:
-        super().__init__(found, allow_pickle, others)
-        #: A tensor or an object that only the state has is an error.
-        self.strict = bool(strict)
-        #: One that only the checkpoint has is an error too. This does not apply with the shards of
-        #: other ranks (`others`): another rank may have now what this rank saved.
-        self.strict_both = strict is True and others is None
-        self.include = include
-        self.exclude = Exclude() if exclude is None else exclude
-        #: What messages call the checkpoint.
-        self.name = "the checkpoint"
-        self.differences: list[str] = []
-        #: With `strict=False`: the paths that only the state has, and those that
-        #: only the checkpoint has.
-        self.only_here: list[str] = []
-        self.only_there: list[str] = []
-        #: Some tensors differ only in their dtype, and both are floats.
-        self._may_be_cast = False
-        #: At least one of the differences is an error.
-        self.differs = False
-        #: The state has values that the saved tree lacks: `_restore.planned` then looks in the
-        #: shards of other ranks.
-        self.lacks = False
-        #: Called after everything else is restored. These load the random number generators,
-        #: because other objects may draw random numbers while they load.
-        self.last: list[Callable[[], Any]] = []
-        #: Objects that load with code of their own.
-        self.loads = Loads()
+    def __init__(self, builder: Builder, differences: Differences, loads: Loads) -> None:
+        self._builder, self._differences, self.loads = builder, differences, loads
+        #: Maps a `Key` to the memory on the CPU that gets its bytes. The builder adds new memory.
+        self.targets = builder.targets
+        builder.before_allocation = self._take_first_if_asked
+        #: The paths of the live tensors that `fits` has accepted, and those of another shape.
+        self.fitting: list[Keys] = []
+        self.misfits: list[Keys] = []
+        #: A tensor of another shape keeps its values, and is no error.
+        self.keeps_misfits = False
+        #: Whether `into_plain` may be used. It bypasses `fitting` and `Builder.matched`.
+        self.has_shortcut = True
         #: Each `Key` to read first, into new memory: for these objects, and for `expanded`.
         self.first: set[Key] = set()
         self._is_first = False
@@ -119,78 +86,14 @@ class Filling(Builder):
         self.from_empty: list[tuple[Any, Make]] = []
         #: Maps a `Key` to the live tensors on devices that get its bytes.
         self.on_device: dict[Key, list[Any]] = {}
-        #: Maps the path of a value that this rank did not save to the tensors
-        #: of several other ranks.
-        self.doubtful: dict[Keys, list[_markers.Tensor]] = {}
         #: Maps a `Key` to (address range, whether contiguous) of the live tensor that its bytes
         #: are read straight into.
         self._spans: dict[Key, tuple[tuple[int, int], bool]] = {}
-        self._plain_types = _types.plain_tensor_types()
 
     def check(self) -> None:
-        """Raises an error with every difference, if one of them is an error."""
-        try:
-            self._check()
-        except Exception:
-            self.loads.restore_numbers()
-            raise
-
-    def _check(self) -> None:
-        self.include.check()
-        self.exclude.check()
+        """Called after the planning. Records the remaining differences."""
         self.grow.check()
         self._separate()
-        self._settle()
-        if self.differs:
-            all_of_it = self.differences
-            lines = "".join(f"\n  {line}" for line in all_of_it)
-            count = len(all_of_it)
-            way_out = ""
-            if any(line.endswith(_ONE_SIDED) for line in all_of_it):
-                way_out = "\nrestore(state, strict=False) restores what both have"
-                if len({line.endswith(_ONE_SIDED[0]) for line in all_of_it}) == 2:
-                    way_out += (
-                        "\nrestore(state, rename={old: new}) restores a tensor that has a new name"
-                    )
-            if self._may_be_cast:
-                way_out += "\nrestore(state, cast=True) converts floats to the state's dtypes"
-            raise MismatchError(
-                f"{self.name} does not fit the state: {count} difference"
-                f"{'' if count == 1 else 's'}{lines}{way_out}",
-                all_of_it,
-            )
-
-    def _differ(self, keys: Keys, what: str) -> None:
-        self._add_difference(f"{place(keys)}: {what}")
-
-    def _only_here(self, keys: Keys) -> None:
-        if self.strict:
-            self._differ(keys, "not in the checkpoint")
-        else:
-            self.only_here.append(place(keys))
-
-    def _extra(self, keys: Keys) -> None:
-        if not self.strict:
-            self.only_there.append(place(keys))
-        else:
-            self.differences.append(f"{place(keys)}: in the checkpoint, not in the state")
-            self.differs = self.differs or self.strict_both
-
-    def _add_difference(self, what: str) -> None:
-        self.differences.append(what)
-        self.differs = True
-
-    def foreign(self, saved: _markers.Foreign, keys: Keys) -> Any:
-        if isinstance(saved.tree, _markers.Tensor) and not saved.tree.name.endswith("#"):
-            ranks = {saved.tree.rank}
-            all_of_it = [saved.tree]
-            for other in saved.others:
-                if isinstance(other, _markers.Tensor) and other.rank not in ranks:
-                    ranks.add(other.rank)
-                    all_of_it.append(other)
-            if len(all_of_it) > 1:
-                self.doubtful[keys] = all_of_it
-        return saved.tree
 
     # -- planning ----------------------------------------------------------------------------
 
@@ -204,9 +107,9 @@ class Filling(Builder):
         """Plans to read `saved` into `live`, if dtype and shape fit. `known`: the facts of `live`,
         if they fit.
         """
-        if self.grow and any(self.grow(keys[:depth]) for depth in range(1, len(keys) + 1)):
+        if self.grow.covers(keys):
             live = self._first_rows(saved, live, keys)
-        facts = self._fits(saved, live, keys) if known is None else known
+        facts = self.fits(saved, live, keys) if known is None else known
         if facts is None:
             return
         sharded: _sharded.Sharded | None = facts.get("sharded")
@@ -223,29 +126,32 @@ class Filling(Builder):
             else:
                 self._read_into(key, local, describe(local) if sharded else facts, keys)
 
-    def into_plain(self, saved: Any, live: Any, keys: Keys) -> bool:
-        """A shortcut of `into` for most tensors: whole, of this rank, and with a contiguous tensor
-        of torch on the CPU that fits. For any other value, it plans nothing and returns False.
+    def into_plain(
+        self, rows: list[tuple[Any, Any]], live: dict[Any, Any]
+    ) -> list[tuple[Any, Any]]:
+        """A shortcut of `into` for most entries of a dict: unsharded tensors of this rank, whose
+        live value is a contiguous tensor of torch on the CPU that fits. Returns the other rows.
         """
-        if type(saved) is not _markers.Tensor or type(live) not in self._plain_types:
-            return False
-        name = saved.name
-        if saved.rank is not None or name.endswith("#") or name in self.targets or self._is_first:
-            return False
-        if self.grow:
-            return False
-        facts = facts_of(live, keys)
-        is_plain = facts["contiguous"] and facts["writable"] and facts["device"] == "cpu"
-        if not is_plain or (facts["dtype"], facts["shape"]) != self.table.get(name):
-            return False
-        self.targets[name], self._spans[name] = live, (facts["span"], True)
-        return True
+        if self._is_first or self.grow or not self.has_shortcut:
+            return rows
+        table, targets, spans, rest = self._builder.table, self.targets, self._spans, []
+        for row in rows:
+            key, saved = row
+            if type(saved) is _markers.Tensor and saved.rank is None:
+                name, tensor = saved.name, live.get(key)
+                if name[-1:] != "#" and name not in targets:
+                    span = plain_span(tensor, table.get(name))
+                    if span is not None:
+                        targets[name], spans[name] = tensor, (span, True)
+                        continue
+            rest.append(row)
+        return rest
 
     def replaces_empty(self, saved: _markers.Tensor, live: Any, keys: Keys) -> bool:
         """Whether `live` has no elements and `saved` has some, of the same dtype. An example is a
         history that the script creates as `torch.empty(0)` and fills during training.
         """
-        dtype, shape = self.entry(saved, keys)
+        dtype, shape = self._builder.entry(saved, keys)
         if 0 in shape or _tensors.is_lazy(live) or 0 not in live.shape or _jax.is_array(live):
             return False
         facts = facts_of(live, keys)
@@ -255,7 +161,7 @@ class Filling(Builder):
         """The first rows of `live`, as many as `saved` has, if `live` has more; else
         `live` itself.
         """
-        shape, now = self.entry(saved, keys)[1], tuple(live.shape)
+        shape, now = self._builder.entry(saved, keys)[1], tuple(live.shape)
         is_larger = len(shape) == len(now) > 0 and shape[1:] == now[1:] and shape[0] < now[0]
         if not is_larger or _sharded.look(live) is not None:
             return live
@@ -266,13 +172,13 @@ class Filling(Builder):
         """Like `into`, for a JAX array or a `ShapeDtypeStruct`. Returns a function that makes a new
         array, because JAX arrays are immutable.
         """
-        if _jax.is_key(live):
-            self._differ(keys, "typed random keys: put `jax.random.key_data(key)` into the state")
-        elif (facts := self._fits(saved, live, keys)) is not None and "cast_from" in facts:
+        if (facts := self.fits(saved, live, keys)) is not None and "cast_from" in facts:
             dtypes = f"saved as {facts['cast_from']}, in the state {facts['dtype']}"
-            self._differ(keys, f"{dtypes}: tierkeep casts tensors of torch, not arrays of JAX")
+            self._differences.add(
+                keys, f"{dtypes}: tierkeep casts tensors of torch, not arrays of JAX"
+            )
         elif facts is not None:
-            boxes, make = _jax.targets(live)
+            boxes, make = _jax.targets(live, saved.is_weak)
             shape = tuple(live.shape)
             for offset, memory in boxes.items():
                 whole = tuple(memory.shape) == shape
@@ -294,10 +200,9 @@ class Filling(Builder):
             return
         if not facts["writable"]:
             why = "is read-only or expanded: put a copy into the state (clone() or copy())"
-            self._differ(keys, f"cannot be written to in place, because it {why}")
+            self._differences.add(keys, f"cannot be written to in place, because it {why}")
             return
-        if self._is_first:
-            self._take_first(key)
+        self._take_first_if_asked(key)
         if facts["device"] != "cpu":
             self._to_device(key, live, facts)
             return
@@ -311,11 +216,11 @@ class Filling(Builder):
     # -- tensors for objects that load by themselves -----------------------------------------
 
     @contextlib.contextmanager
-    def reading_first(self) -> Iterator[None]:
+    def reading_first(self, is_first: bool = True) -> Iterator[None]:
         """Tensors that are planned inside this context are read first, into new memory, because an
         object loads them by itself.
         """
-        before, self._is_first = self._is_first, True
+        before, self._is_first = self._is_first, is_first
         try:
             yield
         finally:
@@ -332,14 +237,12 @@ class Filling(Builder):
             self.copies.append((self.targets.pop(key), key))
             self._spans.pop(key, None)
             for lib in ("torch", "numpy", "jax"):
-                self.made.pop((key, lib, False), None)
-                self.made.pop((key, lib, True), None)
+                self._builder.made.pop((key, lib, False), None)
+                self._builder.made.pop((key, lib, True), None)
 
-    def fresh(self, saved: _markers.Tensor, keys: Keys) -> Any:
-        """New memory for a tensor. All names of a tied tensor share it."""
+    def _take_first_if_asked(self, key: Key) -> None:
         if self._is_first:
-            self._take_first(key_of(saved, self.entry(saved, keys)[1]))
-        return super().fresh(saved, keys)
+            self._take_first(key)
 
     def _copy_later(self, key: Key, live: Any, facts: dict[str, Any]) -> None:
         """Plans a copy into `live`, because the bytes of `key` are already read into
@@ -356,31 +259,40 @@ class Filling(Builder):
         if (facts["span"], facts["device"]) not in there:
             lives.append(live)
 
-    def _cut_like(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Make:
+    def sharded_like(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Make:
         """New memory for this rank's boxes of a tensor, sharded like `live`."""
-        dtype = _types.TORCH_DTYPES[self.entry(saved, keys)[0]]
+        dtype = _types.TORCH_DTYPES[self._builder.entry(saved, keys)[0]]
         made = _sharded.empty_like(live, getattr(_types.library("torch"), dtype))
         self.into(saved, made, keys)
         return lambda: made
 
-    def _fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
+    def fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
         """Describes `live`, if it has the dtype and shape of `saved`. If `saved` may be cast to
         its dtype, the description has the saved dtype as `cast_from`. Otherwise records a
         difference and returns None.
         """
-        dtype, shape = self.entry(saved, keys)
+        dtype, shape = self._builder.entry(saved, keys)
         facts = facts_of(live, keys)
-        if (facts["dtype"], facts["shape"]) == (dtype, shape):
+        now, hint = facts["dtype"], None
+        if facts["shape"] != shape:
+            self.misfits.append(keys)
+            if self.keeps_misfits:
+                return None
+            if facts["shape"][1:] == shape[1:] and not _jax.is_array(live):
+                hint = (
+                    "A tensor whose size changes in training can start with 0 rows: it is resized"
+                )
+        elif now == dtype:
+            self.fitting.append(keys)
             return facts
-        if self.may_cast and facts["shape"] == shape and {dtype, facts["dtype"]} <= _FLOATS:
-            self.cast[place(keys)] = (dtype, facts["dtype"])
+        elif {dtype, now} <= _FLOATS and self.may_cast:
+            self.fitting.append(keys)
+            self.cast[place(keys)] = (dtype, now)
             return {**facts, "cast_from": dtype}
-        are_floats = facts["shape"] == shape and {dtype, facts["dtype"]} <= _FLOATS
-        self._may_be_cast |= are_floats and not _jax.is_array(live)
-        self._differ(
-            keys,
-            f"saved as {dtype} {list(shape)}, in the state {facts['dtype']} {list(facts['shape'])}",
-        )
+        elif {dtype, now} <= _FLOATS and not _jax.is_array(live):
+            hint = "restore(state, cast=True) converts floats to the state's dtypes"
+        what = f"saved as {dtype} {list(shape)}, in the state {now} {list(facts['shape'])}"
+        self._differences.add(keys, what, hint)
         return None
 
     def _separate(self) -> None:
@@ -391,14 +303,14 @@ class Filling(Builder):
         end = -1
         before: tuple[tuple[int, int], bool, Key] | None = None
         spans = [(span, contiguous, key) for key, (span, contiguous) in self._spans.items()]
-        for row in sorted(spans, key=lambda row: row[0]):
+        for row in sorted(spans, key=lambda row: row[0][0]):
             (low, high), contiguous, name = row
             if before is not None and low < end and high > low:
                 same = before[0] == (low, high) and contiguous and before[1]
-                if same and self.strict:
+                if same and self._differences.strict:
                     both = f"{_name(name)} and {_name(before[2])}"
-                    self._add_difference(
-                        f"{both}: saved as two tensors, but they share one memory in the state"
+                    self._differences.add(
+                        both, "saved as two tensors, but they share one memory in the state"
                     )
                 # Read into a buffer. `fill` copies from the buffers one after the other.
                 live = self.targets.pop(name)
@@ -406,50 +318,6 @@ class Filling(Builder):
                 self.targets[name] = _tensors.like(live)
             if high > end:
                 end, before = high, row
-
-    def _settle(self) -> None:
-        """Compares the tensors that several other ranks saved and this rank did not. They must be
-        equal on all of these ranks: otherwise nothing tells which one this rank needs.
-        """
-        memory: dict[Key, Any] = {}
-        rows: list[tuple[Keys, list[tuple[int | None, Key]]]] = []
-        size = 0
-        for keys, tensors in self.doubtful.items():
-            if any(self.exclude(keys[:depth]) for depth in range(1, len(keys) + 1)):
-                continue
-            form = self.entry(tensors[0], keys)
-            other = next((t for t in tensors if self.entry(t, keys) != form), None)
-            if other is not None:
-                self._differ_in(keys, tensors[0].rank, other.rank)
-                continue
-            rows.append((keys, [(t.rank, key_of(t, form[1])) for t in tensors]))
-            for tensor, (_, key) in zip(tensors, rows[-1][1], strict=True):
-                memory[key] = empty(tensor.lib, *form, keys)
-                size += memory[key].nbytes
-            if size > _COMPARED_BYTES:
-                self._compare(memory, rows)
-                size = 0
-        self._compare(memory, rows)
-
-    def _compare(
-        self, memory: dict[Key, Any], rows: list[tuple[Keys, list[tuple[int | None, Key]]]]
-    ) -> None:
-        """Reads these tensors, compares them, and frees their memory."""
-        if memory:
-            self.found.read([list(memory.items())])
-        for keys, ((first, key), *others) in rows:
-            ours = _tensors.to_bytes(memory[key])
-            for rank, other in others:
-                if _tensors.to_bytes(memory[other]) != ours:
-                    self._differ_in(keys, first, rank)
-                    break
-        memory.clear()
-        rows.clear()
-
-    def _differ_in(self, keys: Keys, one: int | None, other: int | None) -> None:
-        both = f"rank {one} and rank {other}"
-        what = "saved different values, and this rank saved none: leave it out of the state"
-        self._differ(keys, f"{both} {what}")
 
     # -- reading -----------------------------------------------------------------------------
 
@@ -467,7 +335,7 @@ class Filling(Builder):
         try:
             self._first_report = ("", [])
             if self.first:
-                self._first_report = self.found.read(self._turns(first=True), threads)
+                self._first_report = self._builder.found.read(self._turns(first=True), threads)
             self._check_expanded()
             self.loads.run_early()
         except BaseException:
@@ -486,7 +354,9 @@ class Filling(Builder):
                     f"{place(keys)}: in the state its elements share memory (expand), and the "
                     "saved ones have different values; give it memory of its own with .clone()"
                 )
-                raise MismatchError(f"{self.name} does not fit the state: {what}", [what])
+                raise MismatchError(
+                    f"{self._differences.name} does not fit the state: {what}", [what]
+                )
 
     def fill(self, threads: int | None) -> tuple[str, list[str]]:
         """Reads the bytes. Returns the tier that most bytes came from, and a
@@ -497,7 +367,8 @@ class Filling(Builder):
         first_tier, damaged = self._first_report
         try:
             self.loads.before_overwriting(self._overwritten)
-            tier, more = self.found.read(self._turns(first=False), threads)
+            tier, more = self._builder.found.read(self._turns(first=False), threads)
+            _tensors.mark_changed([self.targets[key] for key in self._spans])
             for live, name in self.copies:
                 _tensors.copy(live, self.targets[name])
             for live, _, name in self.expanded:
@@ -534,7 +405,7 @@ class Filling(Builder):
         wanted = [row for row in self.on_device.items() if (row[0] in self.first) is first]
         if wanted:
             # In the order of the payload, because neighbours share chunks.
-            order = {name: index for index, name in enumerate(self.table)}
+            order = {name: index for index, name in enumerate(self._builder.table)}
             wanted.sort(key=lambda row: order.get(_name(row[0]), 0))
             yield from _cuda.land(dict(wanted))
         if not first:

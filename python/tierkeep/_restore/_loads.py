@@ -14,7 +14,6 @@ modules with hooks. This code may refuse a state.
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import copy
 import enum
@@ -26,7 +25,7 @@ from typing import Any, cast
 
 from tierkeep._restore._backup import Backup
 from tierkeep._rng import Rng
-from tierkeep._state import _types
+from tierkeep._state import _encoded, _tree, _types
 from tierkeep._torch import _data_position, _tensors
 from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
@@ -78,6 +77,8 @@ class Loads:
         self._loaded: list[Load] = []
         self._bytes_left = _OLD_BYTES_MAX
         self.backup = Backup()
+        #: How many objects were found inside the states of other objects.
+        self.nested = 0
         self._has_backup = self._is_overwritten = False
         #: If one restore has several plans: the loads of all of them, which are undone together.
         self.group = [self]
@@ -109,28 +110,33 @@ class Loads:
         the restore is about to overwrite.
         """
         self._is_overwritten = True
-        if not any(row.reload for loads in self.group for row in loads._late()):
+        if not any(row.reload for loads in self.group for row in loads.late()):
             return
         lives = tensors()
         if self._reserve(_bytes_of(lives)):
             self.backup.take(lives)
             self._has_backup = True
-            for row in self._late():
+            for row in self.late():
                 self._copy_old(row)
 
     def run_late(self) -> None:
         """Loads all other objects. Call it after tensors and plain values are restored. Raises as
         `run_early` does.
         """
-        for row in self._late():
+        for row in self.late():
             self._load(row)
         if self is self.group[-1]:
             # A plan has reference cycles, so the copies would stay until the next collection.
             for loads in self.group:
-                loads.backup.clear()
-                loads._rows, loads._loaded = {}, []
+                loads.clear()
 
-    def _late(self) -> list[Load]:
+    def clear(self) -> None:
+        """Frees the copies of old states."""
+        self.backup.clear()
+        self._rows, self._loaded = {}, []
+
+    def late(self) -> list[Load]:
+        """The objects that load after the tensors, in order."""
         rows = (row for row in self._rows.values() if row.stage is not Stage.EARLY)
         return sorted(rows, key=lambda row: row.stage)
 
@@ -188,7 +194,7 @@ def _put_back(row: Load) -> bool:
     if row.stage in (Stage.MODULE, Stage.OPTIMIZER) or _data_position.is_loader(row.live):
         return True
     # An object that advances by the state it loads accepts its old one, but does not go back.
-    return bool(_numbers(row.live.state_dict()) == _numbers(row.old))
+    return bool(_numbers(_state_of(row.live)) == _numbers(row.old))
 
 
 def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
@@ -250,16 +256,11 @@ def _is_tensor(value: Any) -> bool:
 
 
 def _bytes_of(tree: Any) -> int:
-    if _is_tensor(tree):
-        # A lazy parameter has no size yet.
-        with contextlib.suppress(Exception):
-            return int(tree.nbytes)
-        return 0
-    if isinstance(tree, dict):
-        return sum(map(_bytes_of, tree.values()))
-    if isinstance(tree, list | tuple | collections.deque):
-        return sum(map(_bytes_of, tree))
-    return 0
+    size = 0
+    for _, leaf in _tree.leaves(tree):
+        with contextlib.suppress(Exception):  # A lazy or sparse tensor has no `nbytes`.
+            size += int(leaf.nbytes) if _is_tensor(leaf) else 0
+    return size
 
 
 def _copied(tree: Any) -> Any:
@@ -274,10 +275,14 @@ def _copied(tree: Any) -> Any:
             same[key] = _copied(value)
         return same
     if type(tree) is list:
-        return [_copied(value) for value in tree]
+        return tree.copy() if _tree.are_scalars(tree) else list(map(_copied, tree))
     if type(tree) is tuple:
         return tuple(map(_copied, tree))
     return tree
+
+
+def _state_of(live: Any) -> Any:
+    return (live if _tree.is_object(live) else _encoded.accessors(live) or live).state_dict()
 
 
 def _numbers(tree: Any) -> Any:
@@ -290,18 +295,19 @@ def _numbers(tree: Any) -> Any:
 def _is_unchanged(row: Load) -> bool:
     """Whether an object that refuses even its old state still has it."""
     try:
-        return _same(row.live.state_dict(), row.old)
+        return is_same(_state_of(row.live), row.old)
     except Exception:
         return False
 
 
-def _same(one: Any, other: Any) -> bool:
+def is_same(one: Any, other: Any) -> bool:
+    """Whether two states have equal types and values."""
     if type(one) is not type(other):
         return False
     if isinstance(one, dict):
-        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(is_same, one, other))
     if hasattr(one, "detach"):
         return one is other or bool(sys.modules["torch"].equal(one, other))
     if hasattr(one, "dtype"):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from tierkeep._restore import _rename
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
+from tierkeep._torch import _optimizers
 
 
 class Gap(NamedTuple):
@@ -32,22 +33,19 @@ _GAP = f"{Gap.__module__}:{Gap.__qualname__}"
 Table = Mapping[str, tuple[str, tuple[int, ...]]]
 
 
-def merged(found: Found) -> tuple[Any, dict[int, Table]]:
-    """The rank's tree with the values that only other ranks saved, and the
-    tensor tables of these ranks.
-    """
-    tree = found.tree
-    tables: dict[int, Table] = {}
-    for other in found.others():
-        tables[other.rank] = other.tensors
-        elsewhere = other.elsewhere
-        theirs = other.tree
-        for _, tensor in _rename.tensors(theirs):
-            # A sharded tensor belongs to no single rank.
-            if not tensor.name.endswith("#"):
-                tensor.rank = elsewhere.get(tensor.name, other.rank)
-        _add(tree, theirs)
-    return tree, tables
+def add_rank(tree: Any, theirs: Any, shard: Found) -> None:
+    """Adds to `tree` the values that only `theirs`, the tree of another `shard`, has."""
+    elsewhere = shard.elsewhere
+    for _, tensor in _rename.tensors(theirs):
+        # A sharded tensor belongs to no single rank.
+        if not tensor.name.endswith("#"):
+            tensor.rank = elsewhere.get(tensor.name, shard.rank)
+    _add(tree, theirs)
+
+
+def here(saved: Any) -> Any:
+    """The saved value itself, also if only other ranks saved it."""
+    return saved.tree if isinstance(saved, _markers.Foreign) else saved
 
 
 def _add(ours: Any, theirs: Any) -> None:
@@ -60,8 +58,19 @@ def _add(ours: Any, theirs: Any) -> None:
         _add(ours.tree, theirs)
     elif isinstance(ours, _markers.Mapping) and isinstance(theirs, _markers.Mapping):
         there = {key: value for key, value in ours.entries if isinstance(key, str | int)}
+        is_optimizer = "param_groups" in there and isinstance(there.get("state"), _markers.Mapping)
         for key, value in theirs.entries:
-            if key in there:
+            if is_optimizer and key == "state":
+                # An optimizer makes an empty entry for any parameter that it is asked about.
+                for state in (there[key], value):
+                    state.entries = [r for r in state.entries if _markers.children(r[1]) != {}]
+            if is_optimizer and key == "param_groups":
+                # The groups are matched by their parameters, not by their position.
+                known = _optimizers.in_groups(ours)
+                for group, names in zip(value, _optimizers.names_by_group(theirs), strict=False):
+                    if any(isinstance(name, str) and name not in known for name in names):
+                        there[key].append(group)
+            elif key in there:
                 _add(there[key], value)
             elif isinstance(key, str | int):
                 ours.entries.append((key, _foreign(value, inner=False)))

@@ -110,12 +110,12 @@ class _Gradients:
 
         def note(optimizer: Any, *_: object) -> None:
             if (watch := known()) is not None:
-                watch._note(optimizer)
+                watch.note(optimizer)
 
         if hasattr(optimizer, "register_step_post_hook"):
             optimizer.register_step_post_hook(note)
 
-    def _note(self, optimizer: Any) -> None:
+    def note(self, optimizer: Any) -> None:
         gradient = self._gradient()
         if gradient is None:
             params = (param for group in optimizer.param_groups for param in group["params"])

@@ -1,7 +1,7 @@
 """Markers, which the Rust side puts into a stored tree wherever Python must still make a value:
 look up a type, allocate a tensor, make the keys of a dict.
 
-This module only defines the markers. `_rebuild` and `_restore` make the values.
+This module only defines the markers. `tierkeep._restore` makes the values.
 Each marker has a docstring, because `dataclass` otherwise computes one, which slows the import.
 """
 
@@ -12,6 +12,8 @@ from typing import Any
 
 #: The key, in a state that is a dict, of the record about the script (`_script`).
 SCRIPT = "tierkeep:script"
+#: Its field, in a state that is a dataclass or a NamedTuple.
+SCRIPT_FIELD = "tierkeep_script_"
 
 
 @dataclass(slots=True, eq=False)
@@ -24,6 +26,11 @@ class Tensor:
     param: bool
     #: The rank whose table has the tensor; None: this rank.
     rank: int | None = None
+
+    @property
+    def is_weak(self) -> bool:
+        """Whether this is a weakly typed array of JAX, for which `param` is set."""
+        return self.param and self.lib == "jax"
 
 
 @dataclass(slots=True, eq=False)
@@ -132,5 +139,19 @@ class Pickle:
 
 def kind(saved: Any) -> str:
     """What kind of value was saved, for messages."""
+    if isinstance(saved, NamedTuple | Dataclass):
+        return saved.type_name
     names = {Mapping: "a dict", Tensor: "a tensor", Object: "an object", type(None): "None"}
     return names.get(type(saved), type(saved).__name__)
+
+
+def children(saved: Any) -> dict[Any, Any] | None:
+    """The children of a saved container or object, by key or index; None for any other value."""
+    if isinstance(saved, Object):
+        return children(saved.tree)
+    if isinstance(saved, Mapping):
+        return {key if isinstance(key, str | int) else repr(key): v for key, v in saved.entries}
+    if isinstance(saved, NamedTuple | Dataclass):
+        return saved.fields
+    items = saved.items if isinstance(saved, Deque) else saved
+    return dict(enumerate(items)) if isinstance(items, list | tuple) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -36,6 +37,17 @@ class Include:
             return self._match("*")
         return self._match(join_path(keys))
 
+    def covers(self, keys: Keys) -> bool:
+        """Whether a pattern matches this path or one of its parents."""
+        return any(self(keys[:depth]) for depth in range(len(keys) + 1))
+
+    def alias(self, name: str, key: str) -> None:
+        """Makes the patterns that begin with the key `name` begin with `key` instead."""
+        for index, pattern in enumerate(self.patterns or ()):
+            if self.patterns and pattern.partition("/")[0] == name:
+                self.patterns[index] = key + pattern.removeprefix(name)
+                self.unused = self.unused - {pattern} | {self.patterns[index]}
+
     def _match(self, path: str) -> bool:
         assert self.patterns is not None
         hits = [p for p in self.patterns if path_matches(p, path)]
@@ -61,7 +73,23 @@ class Exclude:
         return bool(self._matching.patterns)
 
     def __call__(self, keys: Keys) -> bool:
-        return bool(self) and self._matching(keys)
+        return bool(self._matching.patterns) and self._matching(keys)
+
+    def covers(self, keys: Keys) -> bool:
+        """Whether a pattern matches this path or one of its parents."""
+        return bool(self) and self._matching.covers(keys)
+
+    def may_match_below(self, keys: Keys) -> bool:
+        """False if no pattern can match a path below this one."""
+        if not self._matching.patterns:
+            return False
+        path = f"{join_path(keys)}/" if keys else ""
+        starts = (re.split(r"[*?[]", pattern)[0] for pattern in self._matching.patterns)
+        return any(path.startswith(start) or start.startswith(path) for start in starts)
+
+    def alias(self, name: str, key: str) -> None:
+        """As `Include.alias`."""
+        self._matching.alias(name, key)
 
     def check(self) -> None:
         """Raises an error if a pattern has matched nothing."""

@@ -17,6 +17,8 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
+import functools
+import itertools
 import json
 import logging
 import pathlib
@@ -26,7 +28,7 @@ from typing import Any, NamedTuple
 
 from tierkeep._restore import _merge
 from tierkeep._rng import Rng
-from tierkeep._state import _markers, _types
+from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _wrappers
@@ -35,6 +37,7 @@ logger = logging.getLogger("tierkeep")
 
 # A state with more plain values than this holds data, not settings that a person has written.
 _VALUES_MAX = 2000
+_VISITS_MAX = 20_000
 _ITEMS_MAX = 32
 _TEXT_MAX = 200
 # The warning names at most this many changed values.
@@ -64,13 +67,49 @@ class _Stored(NamedTuple):
 _Stored.__module__, _Stored.__qualname__ = _merge.Gap.__module__, _merge.Gap.__qualname__
 
 
-def record_of(tree: Any) -> Record | None:
-    """The record in a saved tree; None if there is none."""
-    # The record is the last entry, unless an older release has saved the state since.
-    for key, value in reversed(getattr(tree, "entries", ())):
-        if key == _markers.SCRIPT:
-            return _decoded(getattr(value, "fields", {}).get("text"))
-    return None
+def split_record(tree: Any) -> tuple[Any, Record | None]:
+    """A saved tree without its record, and the record if it has one."""
+    stored = None
+    if isinstance(tree, _markers.Mapping):
+        # The record is the last entry, unless an older release has saved the state since.
+        rows = reversed(tree.entries)
+        stored = next((value for key, value in rows if key == _markers.SCRIPT), None)
+        if _merge.is_gap(stored):
+            tree = dataclasses.replace(
+                tree, entries=[r for r in tree.entries if r[1] is not stored]
+            )
+    elif isinstance(tree, _markers.NamedTuple | _markers.Dataclass):
+        tree = dataclasses.replace(tree, fields=dict(tree.fields))
+        stored = tree.fields.pop(_markers.SCRIPT_FIELD, None)
+    elif type(tree) in (list, tuple) and tree and _merge.is_gap(tree[-1]) and tree[-1].fields:
+        tree, stored = tree[:-1], tree[-1]
+    return tree, _decoded(getattr(stored, "fields", {}).get("text"))
+
+
+def _with_record(state: Any, stored: _Stored) -> Any:
+    """A shallow copy of `state` with the record as its last child."""
+    if type(state) in _tree.DICTS:
+        state = state.copy()
+        state.setdefault(_markers.SCRIPT, stored)
+        return state
+    if type(state) in (list, tuple):
+        return type(state)([*state, stored])
+    fields = _tree.children(state)
+    if not isinstance(fields, dict) or _tree.is_node(state):
+        return state
+    if getattr(state, "__dict__", {}).keys() - fields.keys():
+        return state  # The save refuses attributes that are no fields.
+    kind: type = type(state)
+    return _with_field(kind, (*fields, _markers.SCRIPT_FIELD))(*fields.values(), stored)
+
+
+@functools.lru_cache
+def _with_field(kind: type, names: tuple[str, ...]) -> Any:
+    """A class that is stored under the name of `kind`, and has these fields."""
+    create: Any = collections.namedtuple if issubclass(kind, tuple) else dataclasses.make_dataclass
+    made = create("State", names)
+    made.__module__, made.__qualname__ = kind.__module__, kind.__qualname__
+    return made
 
 
 def _decoded(text: Any) -> Record | None:
@@ -102,7 +141,7 @@ class Script:
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
         self._has_begun = True
-        if self._before is None or type(state) is not dict or _markers.SCRIPT in state:
+        if self._before is None:
             return state
         if not self._params.holds(state):
             self._params = _Params.of(state)
@@ -110,7 +149,8 @@ class Script:
         if self._stored is None:
             members = Record(self._values, self._params.names, self._world_size)._asdict()
             self._stored = _Stored(json.dumps(members))
-        return {**state, _markers.SCRIPT: self._stored}
+        is_needed = type(state) is dict or self._params.names
+        return _with_record(state, self._stored) if is_needed else state
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
@@ -181,48 +221,40 @@ def plain_values(state: Any) -> Values:
     also those inside optimizers and schedulers.
     """
     values: Values = {}
-    for keys, value in _plain(state, ()):
-        if len(values) >= _VALUES_MAX:
-            break
-        values[join_path(keys)] = value
+    for keys, value in itertools.islice(_visit(state, ()), _VISITS_MAX):
+        if isinstance(value, enum.Enum | pathlib.PurePath):
+            value = value.name if isinstance(value, enum.Enum) else str(value)
+        is_text = type(value) is str and len(value) <= _TEXT_MAX
+        if is_text or value is None or type(value) in (bool, int, float):
+            values[join_path(keys)] = value
+            if len(values) >= _VALUES_MAX:
+                break
     return values
 
 
-def _plain(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
-    if live is None or type(live) in (bool, int, float):
-        yield keys, live
-    elif type(live) is str:
-        if len(live) <= _TEXT_MAX:
-            yield keys, live
-    elif isinstance(live, enum.Enum):
-        yield keys, live.name
-    elif isinstance(live, pathlib.PurePath):
-        yield keys, str(live)
-    else:
-        for key, value in _children(live):
-            yield from _plain(value, (*keys, key))
+def _visit(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
+    yield keys, live
+    if len(keys) < _tree.DEPTH_MAX:
+        for key, value in _settings_in(live):
+            yield from _visit(value, (*keys, key))
 
 
-def _children(live: Any) -> Iterator[tuple[Any, Any]]:
-    torch = _types.torch_if_imported()
-    if torch is not None and isinstance(live, (torch.Tensor, torch.nn.Module)):
-        return
-    if isinstance(live, dict):
-        if "bit_generator" in live:
-            return  # The state of a generator of numpy, which no person writes.
-        for key, value in live.items():
+def _settings_in(live: Any) -> Iterator[tuple[Any, Any]]:
+    """The children of `live` that may be or contain settings."""
+    torch, below = _types.torch_if_imported(), _tree.children(live)
+    if below is None:
+        if _tree.is_object(live) and not (torch and isinstance(live, torch.nn.Module)):
+            yield from _of_object(live, torch)
+    elif not isinstance(below, dict):
+        yield from enumerate(below) if len(below) <= _ITEMS_MAX else ()
+    elif "bit_generator" not in below:  # No person writes the state of a generator of numpy.
+        tensors = _types.plain_tensor_types()
+        for key, value in below.items():
             # The rates of a scheduler are in its optimizer's parameter groups too.
-            if isinstance(key, str | int) and key not in ("base_lrs", "_last_lr"):
+            if type(value) in tensors or key in ("base_lrs", "_last_lr"):
+                continue
+            if isinstance(key, str | int):
                 yield key, value
-    elif isinstance(live, list | tuple | collections.deque):
-        if len(live) <= _ITEMS_MAX:
-            names = getattr(live, "_fields", range(len(live)))
-            yield from zip(names, live, strict=True)
-    elif dataclasses.is_dataclass(live) and not isinstance(live, type):
-        for field in dataclasses.fields(live):
-            yield field.name, getattr(live, field.name, None)
-    elif hasattr(live, "state_dict") and hasattr(live, "load_state_dict"):
-        yield from _of_object(live, torch)
 
 
 def _of_object(live: Any, torch: Any) -> Iterator[tuple[Any, Any]]:
@@ -233,13 +265,15 @@ def _of_object(live: Any, torch: Any) -> Iterator[tuple[Any, Any]]:
             skipped = {"params", "param_names", "lr" if "initial_lr" in group else ""}
             options = {name: value for name, value in group.items() if name not in skipped}
             yield "param_groups", {index: options}
-    elif not isinstance(live, Rng) and not _data_position.is_loader(live):
+    elif _data_position.is_loader(live):
+        yield _data_position.LENGTH, _data_position.dataset_length(live)
+    elif not isinstance(live, Rng):
         try:
             state = live.state_dict()
         except Exception:  # Saving or restoring this object raises the error.
             return
         if isinstance(state, dict):
-            yield from _children(state)
+            yield from _settings_in(state)
 
 
 # -- names of parameters ---------------------------------------------------------------------
@@ -261,15 +295,16 @@ class _Params:
         """Finds the parameter names in `state`."""
         params = cls()
         torch = _types.torch_if_imported()
-        if not isinstance(state, dict):
-            return params
-        params._size = len(state)
+        params._size = len(_tree.children(state) or ())
         if torch is None:
             return params
+        kinds = (torch.nn.Module, torch.Tensor, torch.optim.Optimizer)
         names: dict[int, str] = {}
         loose: list[tuple[Keys, Any]] = []
         optimizers: list[tuple[Keys, Any]] = []
-        for keys, live in _owners(state, (), torch):
+        for keys, live in _tree.leaves(state):
+            if not isinstance(live, kinds):
+                continue
             if isinstance(live, torch.Tensor):
                 loose.append((keys, live))
                 continue
@@ -280,7 +315,7 @@ class _Params:
             of_module = dict(live.named_parameters(remove_duplicate=False))
             for plain, name in _wrappers.plain(of_module).items():
                 names.setdefault(id(of_module[name]), f"{place(keys)}.{plain}")
-        if len(loose) <= _LOOSE_MAX:
+        if optimizers and len(loose) <= _LOOSE_MAX:
             for keys, live in loose:
                 params._found.append((keys, weakref.ref(live)))
                 names.setdefault(id(live), place(keys))
@@ -292,13 +327,13 @@ class _Params:
                 params.names[place(keys)] = [name for name in own if name is not None]
         return params
 
-    def holds(self, state: dict[Any, Any]) -> bool:
+    def holds(self, state: Any) -> bool:
         """Whether all these objects are where they were, with parameter groups of the
         same sizes.
         """
         return (
-            len(state) == self._size
-            and all(at(state, keys) is found() for keys, found in self._found)
+            len(_tree.children(state) or ()) == self._size
+            and all(_tree.at(state, keys) is found() for keys, found in self._found)
             and all(_sizes(optimizer()) == sizes for optimizer, sizes in self._groups)
         )
 
@@ -308,28 +343,6 @@ def param_names(state: Any) -> dict[str, list[str]]:
     parameter's path in `state`.
     """
     return _Params.of(state).names
-
-
-def _owners(live: Any, keys: Keys, torch: Any) -> Iterator[tuple[Keys, Any]]:
-    """The modules, tensors and optimizers in the containers of a state, with their paths."""
-    if isinstance(live, torch.nn.Module | torch.Tensor | torch.optim.Optimizer):
-        yield keys, live
-    elif isinstance(live, dict):
-        for key, value in live.items():
-            yield from _owners(value, (*keys, key), torch)
-    elif type(live) in (list, tuple):
-        for index, value in enumerate(live):
-            yield from _owners(value, (*keys, index), torch)
-
-
-def at(state: Any, keys: Keys) -> Any:
-    """The value at a path inside the containers of `state`; None if there is none."""
-    for key in keys:
-        try:
-            state = state[key]
-        except (KeyError, IndexError, TypeError):
-            return None
-    return state
 
 
 def _sizes(optimizer: Any) -> list[int]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
@@ -57,7 +57,9 @@ def children(live: Any) -> Children | None:
     if kind in DICTS or kind in SEQUENCES:
         found: Children = live
         return found
-    if kind in SCALARS or isinstance(live, type) or is_tensor(live) or is_object(live):
+    if kind in SCALARS or live is _types.MISSING:
+        return None
+    if isinstance(live, type) or is_tensor(live) or is_object(live):
         return None
     if isinstance(live, tuple) and len(names := getattr(live, "_fields", ())) == len(live):
         return dict(zip(names, live, strict=True))
@@ -66,6 +68,27 @@ def children(live: Any) -> Children | None:
     if dataclasses.is_dataclass(live):
         return {field.name: getattr(live, field.name, None) for field in dataclasses.fields(live)}
     return None
+
+
+def is_node(live: Any) -> bool:
+    """Whether `live` is a container whose class is registered with JAX."""
+    kind = type(live)
+    if kind in SCALARS or kind in DICTS or kind in SEQUENCES or is_tensor(live):
+        return False
+    is_named_tuple = isinstance(live, tuple) and hasattr(live, "_fields")
+    return not is_named_tuple and _jax.is_node(live) and not is_object(live)
+
+
+def are_scalars(values: Iterable[Any]) -> bool:
+    """Whether all `values` are numbers, strings or None."""
+    return SCALARS.issuperset(map(type, values))
+
+
+def child(below: Children, key: Any) -> Any:
+    """One child in a result of `children`; MISSING if there is none."""
+    if isinstance(below, dict):
+        return below.get(key, _types.MISSING)
+    return below[key] if type(key) is int and 0 <= key < len(below) else _types.MISSING
 
 
 def items(below: Children | None) -> Iterator[tuple[Any, Any]]:
@@ -126,9 +149,6 @@ def leaves(
 def at(state: Any, keys: Keys) -> Any:
     """The value at a path inside the containers of `state`; None if there is none."""
     for key in keys:
-        below = children(state) or ()
-        if isinstance(below, dict):
-            state = below.get(key)
-        else:
-            state = below[key] if type(key) is int and key < len(below) else None
-    return state
+        is_dict = type(state) is dict  # A shortcut, because each save calls this.
+        state = state.get(key) if is_dict else child(children(state) or (), key)
+    return None if state is _types.MISSING else state

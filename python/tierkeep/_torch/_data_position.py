@@ -28,6 +28,9 @@ _MAIN = (
 )
 
 
+#: The name under which a checkpoint records the length of a loader's dataset.
+LENGTH = "len(dataset)"
+
 Count = Callable[[int], int]
 
 
@@ -42,6 +45,14 @@ def is_loader(live: Any) -> bool:
     """Whether `live` is a `StatefulDataLoader`."""
     module = sys.modules.get("torchdata.stateful_dataloader")
     return module is not None and isinstance(live, module.StatefulDataLoader)
+
+
+def dataset_length(loader: Any) -> int | None:
+    """The number of rows in the loader's dataset; None if it has no length."""
+    try:
+        return len(loader.dataset)
+    except (TypeError, NotImplementedError):
+        return None
 
 
 def fitted(

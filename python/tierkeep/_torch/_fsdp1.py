@@ -12,6 +12,7 @@ from typing import Any
 
 from tierkeep._state import _tree
 from tierkeep._state._paths import Keys, place
+from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError
 
 WAY_OUT = (
@@ -37,7 +38,7 @@ def sharded_optimizers(state: Any) -> list[Keys]:
     if fsdp is None:
         return []
     torch, leaves = sys.modules["torch"], _tree.leaves(state, tensors=False)
-    flat = [keys for keys, live in leaves if is_flat(_optimizer(live))]
+    flat = [keys for keys, live in leaves if is_flat(unnamed(live))]
     models = [live for _, live in leaves if flat and isinstance(live, torch.nn.Module)]
     parts = [part for model in models for part in fsdp.FullyShardedDataParallel.fsdp_modules(model)]
     is_whole = parts and all(part.sharding_strategy.name == "NO_SHARD" for part in parts)
@@ -51,7 +52,3 @@ def check_savers(state: Any, savers: list[int], world_size: int) -> None:
             f"{place(sharded[0])}: FSDP1 gives each rank other moments, and ranks={savers} would "
             "lose those of the others: leave out ranks="
         )
-
-
-def _optimizer(live: Any) -> Any:
-    return getattr(live, "optimizer", live) if hasattr(live, "tierkeep_params") else live

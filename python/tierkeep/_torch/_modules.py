@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import collections
+import functools
+import itertools
 import sys
-from typing import Any
+from typing import Any, NamedTuple
+
+from tierkeep._torch import _wrappers
+
+_HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks", "_state_dict_hooks")
+_METHODS = ("_load_from_state_dict", "_save_to_state_dict", "state_dict", "get_extra_state")
 
 
 def module_state(module: Any) -> dict[str, Any]:
@@ -16,28 +23,75 @@ def module_state(module: Any) -> dict[str, Any]:
     return state
 
 
-def needs_load_state_dict(module: Any) -> bool:
-    """Whether loading does more than fill the module's tensors: the module has hooks, extra state,
-    or a loader of its own. Then `restore` calls `load_state_dict` with new tensors.
-    """
-    base = sys.modules["torch"].nn.Module
-    if getattr(module.load_state_dict, "__func__", None) is not base.load_state_dict:
-        return True
-    if getattr(module.state_dict, "__func__", None) is not base.state_dict:
-        return True
-    for part in module.modules():
-        hooks = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks", "_state_dict_hooks")
-        if any(_does_something(hook) for name in hooks for hook in hooks_of(part, name)):
-            return True
-        if type(part).get_extra_state is not base.get_extra_state:
-            return True
-        loader = getattr(part._load_from_state_dict, "__func__", None)
-        # torch's own layers override this method only to read states of older versions.
-        if loader is not base._load_from_state_dict and not str(
-            getattr(loader, "__module__", "")
-        ).startswith("torch.nn.modules."):
-            return True
-    return False
+class CustomCode(NamedTuple):
+    """The code of a module that runs when it saves or loads, beside that of `torch.nn.Module`."""
+
+    #: Loading only copies into the module's parameters and buffers.
+    is_plain: bool
+    #: A layer builds its own entries of the state.
+    saves: bool
+    #: The prefixes of the names that pass through a loader which may change the module's structure.
+    loaders: tuple[str, ...]
+
+    def may_change(self, name: Any) -> bool:
+        """Whether loading may add, remove or resize the tensor with this name."""
+        return str(name).startswith(self.loaders)
+
+
+def custom_code(module: Any) -> CustomCode:
+    """Finds the hooks and overridden methods of a module and its layers."""
+    loaders = [""] if _overrides(module, "load_state_dict") else []
+    is_plain, saves = not loaders and not _overrides(module, "state_dict"), False
+    for path, part in module.named_modules(remove_duplicate=False):
+        members = vars(part)
+        if _is_plain_class(part.__class__) and not any(map(members.get, _HOOKS + _METHODS)):
+            continue
+        before, *others = ([_source(hook) for hook in hooks_of(part, name)] for name in _HOOKS)
+        if _overrides(part, "_load_from_state_dict"):
+            source = _source(getattr(part, _METHODS[0]))
+            # torch's own layers override this method only to read states of older versions.
+            before += [] if source.startswith("torch.nn.modules.") else [source]
+        # The hooks of FSDP2 only reshard the parameters, which `state_dict()` has just done.
+        sources = itertools.chain(before, *others)
+        is_plain &= all(one.startswith("torch.distributed.fsdp._fully_shard") for one in sources)
+        is_plain &= not _overrides(part, "get_extra_state")
+        saves |= _overrides(part, "state_dict") or _overrides(part, "_save_to_state_dict")
+        if not all(one.startswith(("torch.nn.", "torch.distributed.")) for one in before):
+            prefix = f"{path}." if path else ""
+            loaders += [prefix, *_wrappers.as_in_torch([prefix])]
+    return CustomCode(is_plain, saves, tuple(loaders))
+
+
+def _overrides(module: Any, name: str) -> bool:
+    method = getattr(module, name)
+    return getattr(method, "__func__", method) is not getattr(sys.modules["torch"].nn.Module, name)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_plain_class(cls: Any) -> bool:
+    return not any(_overrides(cls, name) for name in _METHODS)
+
+
+def own_tensors(module: Any) -> dict[str, Any]:
+    """The parameters and buffers of a module, under all their names."""
+    params = dict(module.named_parameters(remove_duplicate=False))
+    return params | dict(module.named_buffers(remove_duplicate=False))
+
+
+def saves_copies(module: Any, state: dict[str, Any]) -> bool:
+    """Whether the module's `state` has a copy in place of a parameter or a buffer."""
+    return any(
+        state[name] is not tensor and _memory(state[name]) != _memory(tensor)
+        for name, tensor in own_tensors(module).items()
+        if name in state
+    )
+
+
+def _memory(tensor: Any) -> Any:
+    if not hasattr(tensor, "data_ptr"):
+        return None
+    local = getattr(tensor, "_local_tensor", tensor)
+    return local.data_ptr(), local.dtype, local.shape, local.stride()
 
 
 def hooks_of(module: Any, name: str) -> list[Any]:
@@ -45,15 +99,12 @@ def hooks_of(module: Any, name: str) -> list[Any]:
     return list(hooks.values())
 
 
-def _does_something(hook: Any) -> bool:
-    """Whether a hook matters to a restore. The hooks of FSDP2 only reshard the parameters, which
-    `state_dict()` has just done.
-    """
+def _source(hook: Any) -> str:
+    """The Python module that defines a hook or a method."""
     inner = getattr(hook, "hook", hook)
     inner = getattr(inner, "func", inner)
     inner = getattr(inner, "__wrapped__", inner)
-    module = str(getattr(inner, "__module__", ""))
-    return not module.startswith("torch.distributed.fsdp._fully_shard")
+    return str(getattr(inner, "__module__", ""))
 
 
 def load_module(

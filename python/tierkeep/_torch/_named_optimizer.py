@@ -53,10 +53,12 @@ class NamedOptimizer:
     def state_dict(self) -> dict[str, Any]:
         """The optimizer's state, with names in place of the parameters' numbers."""
         tree, of_groups = self.optimizer.state_dict(), self.names()
-        names = [name for group in of_groups for name in group]
+        names = dict(enumerate(name for group in of_groups for name in group))
         groups = zip(tree["param_groups"], of_groups, strict=True)
         return {
-            "state": {names[index]: of_param for index, of_param in tree["state"].items()},
+            **tree,
+            # Some optimizers keep values that belong to no parameter here, under other keys.
+            "state": {names.get(key, key): value for key, value in tree["state"].items()},
             "param_groups": [{**group, "params": list(params)} for group, params in groups],
         }
 
@@ -66,14 +68,14 @@ class NamedOptimizer:
         """
         saved, groups = tree["state"], tree["param_groups"]
         by_name = {name: group for group in groups for name in group["params"]}
-        state: dict[int, Any] = {}
+        params = self.tierkeep_params()
+        state = {key: v for key, v in saved.items() if key not in by_name and key not in params}
         loaded: list[dict[str, Any]] = []
         number, of_groups = 0, self.names()
         for index, names in enumerate(of_groups):
             known = next((by_name[name] for name in names if name in by_name), None)
-            if known is None and (len(groups) == len(of_groups) or _has(saved, names)):
-                # Other ranks saved all parameters of this group, and the groups are the same.
-                known = groups[min(index, len(groups) - 1)]
+            if known is None and len(groups) == len(of_groups):
+                known = groups[index]
             if known is None:
                 known = self.optimizer.param_groups[index]
             indices = range(number, number + len(names))
@@ -84,10 +86,10 @@ class NamedOptimizer:
             group = {key: value for key, value in known.items() if key != "param_names"}
             if "param_names" in (live := self.optimizer.param_groups[index]):
                 group["param_names"] = live["param_names"]
-            loaded.append({**group, "params": indices})
+            loaded.append({**group, "params": list(indices)})
             number += len(names)
         _optimizers.load_optimizer(
-            self.optimizer, {"state": state, "param_groups": loaded}, "optim"
+            self.optimizer, {**tree, "state": state, "param_groups": loaded}, "optim"
         )
 
 
@@ -115,7 +117,3 @@ def with_live_names(tree: Any, live: Collection[str]) -> Any:
         return in_groups.get(saved, saved)
 
     return renamed(tree, ())
-
-
-def _has(saved: dict[str, Any], names: list[str]) -> bool:
-    return any(name in saved for name in names)

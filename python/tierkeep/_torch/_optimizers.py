@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from tierkeep._state import _markers, _types
@@ -50,6 +50,37 @@ def optimizer_state(optimizer: Any) -> Any:
     return state if isinstance(state, dict) else _types.MISSING
 
 
+def unnamed(live: Any) -> Any:
+    """The optimizer inside a `NamedOptimizer`; any other value itself."""
+    return getattr(live, "optimizer", live) if hasattr(live, "tierkeep_params") else live
+
+
+def is_standard(state: Any) -> bool:
+    """Whether `state` has the layout of torch's optimizers, with parameters numbered in order."""
+    if not isinstance(state, dict) or not isinstance(state.get("state"), dict):
+        return False
+    if type(groups := state.get("param_groups")) is not list:
+        return False
+    numbers = [number for group in groups for number in group.get("params", ())]
+    return all(type(number) is int and number == at for at, number in enumerate(numbers))
+
+
+def has_names(tree: Any, names: Collection[str]) -> bool:
+    """Whether a saved optimizer has some of these names in place of numbers."""
+    return isinstance(tree, _markers.Mapping) and not in_groups(tree).isdisjoint(names)
+
+
+def positional_keys(tree: _markers.Mapping, optimizer: Any) -> list[Any]:
+    """The keys of a saved optimizer whose values may depend on the order of its parameters."""
+    # LBFGS keeps one flat history for all parameters.
+    by_name = ["param_groups"] + ["state"] * (type(optimizer).__name__ != "LBFGS")
+    return [
+        key
+        for key, value in tree.entries
+        if key not in by_name and (isinstance(value, _markers.Tensor) or _markers.children(value))
+    ]
+
+
 def params_by_index(optimizer: Any) -> dict[int, Any]:
     """The parameters by their number in `state_dict()`."""
     params = [param for group in optimizer.param_groups for param in group["params"]]
@@ -62,7 +93,7 @@ def groups_differ(tree: Any, live: Any) -> str | None:
         return "saved as something other than an optimizer"
     saved = {key: value for key, value in tree.entries if isinstance(key, str)}
     groups = saved.get("param_groups")
-    if not loads_by_reference(live):
+    if not loads_by_reference(live) or hooks_of(live, "_optimizer_load_state_dict_pre_hooks"):
         return None
     if type(groups) is not list or "state" not in saved:
         return "saved as something other than an optimizer"
@@ -134,7 +165,8 @@ def by_name(tree: Any, names: list[str]) -> _markers.Mapping | None:
     if not isinstance(state, _markers.Mapping) or type(groups) is not list:
         return None
     numbers = [number for group in groups for number in dict(group.entries).get("params", ())]
-    if numbers != list(range(len(names))) or not {key for key, _ in state.entries} <= {*numbers}:
+    indices = {key for key, _ in state.entries if not isinstance(key, str)}
+    if numbers != list(range(len(names))) or not indices <= {*numbers}:
         return None
     named_groups = [
         _markers.Mapping(
@@ -147,7 +179,9 @@ def by_name(tree: Any, names: list[str]) -> _markers.Mapping | None:
         )
         for group in groups
     ]
-    of_params = [(names[number], value) for number, value in state.entries]
+    of_params = [
+        (key if isinstance(key, str) else names[key], value) for key, value in state.entries
+    ]
     rows["state"] = _markers.Mapping(state.kind, of_params, state.factory)
     rows["param_groups"] = named_groups
     return _markers.Mapping(tree.kind, list(rows.items()), tree.factory)
@@ -216,7 +250,7 @@ def cast_moments(optimizer: Any, casts: Collection[tuple[str, str]]) -> None:
 
 def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
     """Loads `tree`, then undoes the casts of the loader to the parameters' dtype."""
-    if loads_by_reference(optimizer):
+    if loads_by_reference(optimizer) and is_standard(tree):
         tree = _with_options(tree, optimizer.param_groups)
     if not may_refuse(optimizer):
         tree = _with_ranges(tree)
@@ -256,21 +290,26 @@ def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
     failed; None if all is well.
     """
     torch = sys.modules["torch"]
-    saved = tree.get("state")
-    groups = tree.get("param_groups")
     state = getattr(optimizer, "state", None)
-    if not isinstance(saved, dict) or not isinstance(groups, list) or not isinstance(state, dict):
+    if not isinstance(tree, dict) or not is_standard(tree) or not isinstance(state, dict):
         return None
+    saved, groups = tree["state"], tree["param_groups"]
+    # Such an optimizer may store its moments in a smaller dtype than it computes with.
+    has_own_saver = type(optimizer).state_dict is not torch.optim.Optimizer.state_dict
+    may_widen = has_own_saver or hooks_of(optimizer, "_optimizer_state_dict_post_hooks")
     indices = [index for group in groups for index in group["params"]]
     params = [param for group in optimizer.param_groups for param in group["params"]]
     whole = loads_by_reference(optimizer)
-    for index, param in zip(indices, params, strict=True):
+    for index, param in zip(indices, params, strict=False):
         if index not in saved or param not in state:
             continue
         ours, theirs = saved[index], state[param]
         if not isinstance(ours, dict) or not isinstance(theirs, dict):
             continue
         for name, value in ours.items():
+            is_cast = _is_cast(value, theirs.get(name), torch)
+            if is_cast and may_widen and value.element_size() < theirs[name].element_size():
+                continue
             if name in theirs:
                 theirs[name] = _uncast(value, theirs[name], whole, torch)
                 if _is_cast(value, theirs[name], torch):
@@ -296,7 +335,10 @@ def _uncast(ours: Any, theirs: Any, whole: bool, torch: Any) -> Any:
         return theirs
     if type(ours) in (list, tuple) and type(theirs) is type(ours) and len(ours) == len(theirs):
         return type(ours)(_uncast(a, b, whole, torch) for a, b in zip(ours, theirs, strict=True))
-    return ours
+    # The loader rebuilds each iterable from a generator. Other changes are the optimizer's own.
+    is_garbled = isinstance(theirs, str) and theirs.startswith("<generator object")
+    is_rebuilt = type(ours) is type(theirs) and type(ours) not in (list, tuple, str)
+    return ours if is_garbled or (is_rebuilt and isinstance(ours, Iterable)) else theirs
 
 
 def _is_cast(ours: Any, theirs: Any, torch: Any) -> bool:

@@ -12,6 +12,11 @@ from typing import Any, NamedTuple
 
 from tierkeep._state import _types
 
+#: The lists in the state of a scheduler that have an item for each parameter group.
+PER_GROUP = frozenset(
+    {"base_lrs", "_last_lr", "lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums"}
+)
+
 
 class Rate(NamedTuple):
     """The learning rate of a parameter group that keeps the script's setting."""
@@ -37,6 +42,23 @@ def kept(optimizer: Any, index: int, group: dict[str, Any], saved: dict[str, Any
     initial, before, lr = map(float, values)  # type: ignore[arg-type]
     limits = {name: value for name, value in group.items() if name in ("max_lr", "min_lr")}
     return Rate(optimizer, index, initial, lr * initial / before, limits)
+
+
+def current(optimizer: Any) -> list[Rate]:
+    """The rates that the parameter groups have now."""
+    return [
+        Rate(optimizer, index, group["initial_lr"], group["lr"], {})
+        for index, group in enumerate(optimizer.param_groups)
+        if "initial_lr" in group
+    ]
+
+
+def with_live_groups(saved: Any, now: Any) -> Any:
+    """The saved state of a scheduler, with the per-group lists of its current state `now`."""
+    state = {**saved, **{name: now[name] for name in PER_GROUP if name in now}}
+    if "_schedulers" in saved:
+        state["_schedulers"] = list(map(with_live_groups, saved["_schedulers"], now["_schedulers"]))
+    return state
 
 
 def put(rates: list[Rate], schedulers: list[Any]) -> None:

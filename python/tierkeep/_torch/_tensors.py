@@ -33,12 +33,39 @@ def like(live: Any, shape: tuple[int, ...] | None = None) -> Any:
     return sys.modules["numpy"].empty(size, dtype=live.dtype)
 
 
-def device_of(live: Any) -> Any:
-    """The device of a torch tensor; None for the CPU, and for anything else."""
+def placed_like(new: Any, live: Any) -> Any:
+    """A new tensor with the device, memory format and `requires_grad` of the one it replaces."""
     torch = _types.torch_if_imported()
-    if torch is None or not isinstance(live, torch.Tensor) or live.device.type == "cpu":
-        return None
-    return live.device
+    if torch is None or not isinstance(new, torch.Tensor) or not isinstance(live, torch.Tensor):
+        return new
+    data = new.detach()
+    if new.shape == live.shape and not live.is_contiguous():
+        data = torch.empty_like(live.detach(), dtype=new.dtype).copy_(data)
+    elif new.device != live.device:
+        data = data.to(live.device)
+    else:
+        data = new
+    if data is not new and isinstance(new, torch.nn.Parameter):
+        data = torch.nn.Parameter(data, requires_grad=False)
+    if live.is_leaf and new.dtype == live.dtype:
+        data.requires_grad_(live.requires_grad)
+    return data
+
+
+def assign(live: Any, source: Any) -> None:
+    """Like `copy`, for a sparse or quantized tensor, or one of a subclass."""
+    torch = sys.modules["torch"]
+    with torch.no_grad():
+        if live.layout not in (torch.strided, torch.sparse_coo):
+            live.resize_as_sparse_(source)
+        live.copy_(source)
+
+
+def mark_changed(lives: list[Any]) -> None:
+    """Counts a write to these tensors, as `copy_` does. Autograd and caches rely on the count."""
+    if (torch := _types.torch_if_imported()) is not None:
+        numpy = getattr(sys.modules.get("numpy"), "ndarray", None)
+        torch.autograd.graph.increment_version([one for one in lives if type(one) is not numpy])
 
 
 def is_expanded(live: Any) -> bool:
@@ -79,8 +106,15 @@ def is_lazy(live: Any) -> bool:
 
 
 def is_plain(param: Any) -> bool:
-    """Whether `param` is on the CPU and not sharded."""
-    return param.device.type == "cpu" and _sharded.look(param) is None
+    """Whether `param` is on the CPU, in the default memory format, and not sharded."""
+    if param.device.type != "cpu" or _sharded.look(param) is not None:
+        return False
+    return not _is_dense(param) or bool(param.is_contiguous())
+
+
+def _is_dense(tensor: Any) -> bool:
+    strided = sys.modules["torch"].strided
+    return type(tensor) in _types.plain_tensor_types() and tensor.layout == strided
 
 
 def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:

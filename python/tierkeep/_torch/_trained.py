@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterable, Sized
 from typing import Any
 
-from tierkeep._state import _markers
+from tierkeep._state import _encoded, _markers, _tree
 from tierkeep._torch import _modules, _tensors, _wrappers
 from tierkeep.errors import InvalidError
 
@@ -118,6 +118,11 @@ def _sha256(tensors: dict[str, Any]) -> str:
                 "Load the tensor back before you create the state"
             )
         whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+        parts = _encoded.encode(whole) if _encoded.is_composite(whole) else None
+        if parts is not None:
+            inner = {f"{plain}{keys}": t for keys, t in _tree.leaves(parts) if _is_tensor(t)}
+            digest.update(_sha256(inner).encode())
+            continue
         digest.update(f"{plain} {whole.dtype} {list(whole.shape)}\n".encode())
         digest.update(whole.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
     return digest.hexdigest()

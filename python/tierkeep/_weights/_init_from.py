@@ -8,6 +8,7 @@ difference is reported before a byte changes.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -15,13 +16,16 @@ from typing import Any
 from tierkeep import _jax
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Key, Make, Part, Source, empty, key_of
+from tierkeep._restore._context import Context, Job
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Stage
+from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._objects import stage_of
-from tierkeep._restore._plan import Plan
+from tierkeep._restore._plan import Plan, Wish
 from tierkeep._settings._address import is_url
 from tierkeep._state import _markers, _nnx, _tree, _types
-from tierkeep._state._paths import Exclude, Include, Keys
+from tierkeep._state._paths import Include, Keys
+from tierkeep._state._script import split_record
 from tierkeep._state._tree import is_object, is_tensor
 from tierkeep._tierkeep import Found, Reader, join_path
 from tierkeep._torch import _modules, _tensors, _wrappers
@@ -64,47 +68,52 @@ class Origin:
         error instead of a warning.
         """
         weights = {join_path(keys): live for keys, live in _weights(state)}
-        plan: _Plan | None = None
+        misfits: list[Keys] = []
         try:
             source, where = self._source()
-            plan = _Plan(source, allow_pickle=allow_pickle, strict=False, include=Include(include))
-            plan.may_cast, plan.grow = cast or leaves_misfits, Exclude(grow, "grow")
-            plan.leaves_misfits = leaves_misfits
+            wish = Wish(None, Include(include), False, self.savers, allow_pickle, grow=grow)
+            plan = Plan(source, wish, Job())
+            coverage, copies = _Coverage(plan.context), plan.context.copies
+            copies.may_cast, copies.keeps_misfits = cast or leaves_misfits, leaves_misfits
+            misfits = copies.misfits
             if include is not None and isinstance(source, Found):
                 # With `include`, another run fills all that matches, as in a restore: also
                 # optimizers and values.
-                make = plan.match(_rename.renamed(source.tree, rename), state, ())
+                tree, _ = split_record(source.tree)
+                make = plan.context.match(_rename.renamed(tree, rename), state, (), False)
             else:
-                make = plan.match_by_name(_names(source, weights, state, rename), state)
+                make = coverage.match_by_name(_names(source, weights, state, rename), state)
             plan.check()
-            wanted = {**{key: lives[0] for key, lives in plan.on_device.items()}, **plan.targets}
-            skipped = plan.skipped_objects(state)
-            if not wanted and not plan.casts and not skipped:
+            wanted = {
+                **{key: lives[0] for key, lives in copies.on_device.items()},
+                **copies.targets,
+            }
+            skipped = coverage.skipped_objects(state)
+            if not wanted and not copies.casts and not skipped:
                 raise _nothing(source, weights)
-            missing = plan.missing(state)
+            missing = coverage.missing(state)
             for paths, error_for in (
                 (skipped, _unsupported),
-                (plan.untied(source, state), _untied),
-                (_unloaded_frozen(source, state, rename, plan.include.patterns), _frozen),
+                (coverage.untied(source, state), _untied),
+                (_unloaded_frozen(source, state, rename, wish.include.patterns), _frozen),
             ):
                 if paths and strict:
                     raise error_for(paths)
                 if paths:
                     logger.warning("%s", error_for(paths))
             if missing and strict:
-                raise _incomplete(missing, plan.unused())
+                raise _incomplete(missing, coverage.unused())
             if isinstance(source, _Shards | Weights):
                 source.check(wanted)
             plan.fill(threads)
-            make()
-            plan.loads.run_late()
+            plan.finish(make)
         except TierkeepError as error:
             error.add_note(f"(init_from={self.path!r})")
-            if isinstance(error, MismatchError) and plan is not None and plan.misfits:
+            if isinstance(error, MismatchError) and misfits:
                 error.add_note("restore(strict=False) keeps the script's values of another shape")
             raise
-        if plan.leaves_misfits and plan.misfits:
-            left = ", ".join(plan.misfits)
+        if leaves_misfits and misfits:
+            left = ", ".join(map(join_path, misfits))
             logger.warning("%s has other shapes of %s: the script's stay", self.path, left)
         if missing:
             logger.warning(
@@ -113,7 +122,7 @@ class Origin:
                 len(missing),
                 ", ".join(missing),
             )
-        filled = len(plan.filled & weights.keys())
+        filled = len(coverage.filled & weights.keys())
         return f"{filled} of the state's {len(weights)} tensors were taken from {where}"
 
     def _source(self) -> tuple[Source, str]:
@@ -140,23 +149,18 @@ class Origin:
         return shards, where
 
 
-class _Plan(Plan):
-    """A plan that notes the paths of the live tensors that it fills."""
+class _Coverage:
+    """Which weights of a state a plan fills."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.filled: set[str] = set()
-        #: The live tensors whose shape is not the saved one, and whether that is allowed.
-        self.misfits: list[str] = []
-        self.leaves_misfits = False
-        self._plain_types = ()  # No shortcut, because `_fits` must see each tensor.
-        #: Maps each path for which the source has a tensor to the name of that tensor.
-        self._matched: dict[Keys, str] = {}
+    def __init__(self, context: Context) -> None:
+        context.copies.has_shortcut = False
+        self._context, self.include = context, context.include
+        self._matched, self.table = context.builder.matched, context.builder.table
 
-    def entry(self, saved: _markers.Tensor, keys: Keys) -> tuple[str, tuple[int, ...]]:
-        # Every way to plan a tensor calls this, also for lazy and empty ones, which skip `_fits`.
-        self._matched[keys] = saved.name
-        return super().entry(saved, keys)
+    @functools.cached_property
+    def filled(self) -> set[str]:
+        """The paths of the live tensors that fit. Read it after the planning."""
+        return set(map(join_path, self._context.copies.fitting))
 
     def missing(self, state: Any) -> list[str]:
         """The paths of the included weights that get nothing from the source. A tied weight needs
@@ -167,7 +171,7 @@ class _Plan(Plan):
             keys: live
             for keys, live in weights.items()
             if keys not in self._matched
-            and any(include(keys[:end]) for end in range(len(keys) + 1))
+            and include.covers(keys)
             and (_tensors.is_lazy(live) or 0 not in live.shape)
         }
         if not missing:
@@ -183,7 +187,7 @@ class _Plan(Plan):
         """
         include, skipped = Include(self.include.patterns), []
         for keys, live in _leaves(state, ()):
-            is_included = any(include(keys[:end]) for end in range(len(keys) + 1))
+            is_included = include.covers(keys)
             if not is_included or _is_module(live) or (is_tensor(live) and not _jax.is_array(live)):
                 continue
             path = join_path(keys)
@@ -216,27 +220,10 @@ class _Plan(Plan):
         """The names of the source's tensors that match nothing in the state."""
         return sorted(self.table.keys() - self._matched.values())
 
-    def _beside(self, saved: Any, live: Any, keys: Keys) -> Make:
-        make = super()._beside(saved, live, keys)
-        # The module's own loader would refuse a tensor of another shape.
-        is_left = self.leaves_misfits and join_path(keys) in self.misfits
-        return (lambda: live) if is_left else make
-
-    def _fits(self, saved: _markers.Tensor, live: Any, keys: Keys) -> dict[str, Any] | None:
-        if self.entry(saved, keys)[1] != tuple(facts_of(live, keys)["shape"]):
-            self.misfits.append(join_path(keys))
-            if self.leaves_misfits:
-                return None
-        facts = super()._fits(saved, live, keys)
-        if facts is not None:
-            self.filled.add(join_path(keys))
-        return facts
-
     def match_by_name(self, names: Mapping[str, str], state: Any) -> Make:
         """Plans the tensors in `names`, which maps paths in the state to names in the source."""
-        makes: list[Make] = []
         for keys, live in _places(state, ()):
-            included = any(self.include(keys[:end]) for end in range(len(keys) + 1))
+            included = self.include.covers(keys)
             if not is_tensor(live):
                 paths = {name: join_path((*keys, name)) for name in _modules.module_state(live)}
                 rows = [
@@ -247,10 +234,10 @@ class _Plan(Plan):
                 if rows:
                     tree = _markers.Mapping("dict", rows, None)
                     module = live.model if isinstance(live, Trained) else live
-                    makes.append(self._match_module(tree, module, keys, included))
+                    ModulePlan(self._context, module, keys).match(tree, included)
             elif included and not _jax.is_array(live) and (name := names.get(join_path(keys))):
-                self.into(_markers.Tensor(name, _library(live), False), live, keys)
-        return lambda: [make() for make in makes]
+                self._context.copies.into(_markers.Tensor(name, _library(live), False), live, keys)
+        return lambda: state
 
 
 # -- the state -------------------------------------------------------------------------------
@@ -291,7 +278,7 @@ def _unloaded_frozen(
         for keys, live in _places(state, ())
         if isinstance(live, Trained)
         for name, value in _modules.module_state(live.model).items()
-        if name in live.frozen and any(include((*keys, name)[:end]) for end in range(len(keys) + 2))
+        if name in live.frozen and include.covers((*keys, name))
     }
     if not frozen:
         return []

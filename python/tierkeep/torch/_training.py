@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from tierkeep._rng import Rng
+from tierkeep._state._tree import is_object
 from tierkeep._torch import _optimizers, _trained, _wrappers
 from tierkeep._torch._named_optimizer import NamedOptimizer
 from tierkeep.errors import InvalidError
@@ -48,8 +49,9 @@ def training_state(
         InvalidError: an optimizer has parameters that the model does not have.
     """
     model = unwrapped(model)
-    single = isinstance(optimizer, torch.optim.Optimizer)
-    optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
+    given_as: Any = optimizer
+    single = is_object(optimizer)
+    optimizers = [given_as] if single else list(given_as)
     named = [one if _is_container(one) else OptimizerState(model, one) for one in optimizers]
     state: dict[str, Any] = {"model": model, "rng": Rng()}
     if trainable_only:
@@ -68,10 +70,8 @@ def training_state(
 
 def _is_container(optimizer: Any) -> bool:
     """Whether `optimizer` has a state of its own form, as several optimizers behind one have."""
-    if _optimizers.loads_by_reference(optimizer):
-        return False
     state = _optimizers.optimizer_state(optimizer)
-    return isinstance(state, dict) and "param_groups" not in state
+    return isinstance(state, dict) and not _optimizers.is_standard(state)
 
 
 def unwrapped(model: torch.nn.Module) -> torch.nn.Module:

@@ -1,0 +1,37 @@
+//! Comparisons for the plan of a restore that would be slow in Python.
+
+use std::collections::BTreeSet;
+
+use pyo3::{prelude::*, pybacked::PyBackedStr};
+use tierkeep::{restore::differing::differing, state::Memory};
+
+use crate::{found::Found, tree::form_of, types::types, wait};
+
+/// The address range of `tensor`, if it is a contiguous torch tensor on the CPU, not of a subclass, and has
+/// the saved dtype and shape.
+#[pyfunction]
+pub(crate) fn plain_span(
+    tensor: &Bound<'_, PyAny>,
+    saved: Option<(PyBackedStr, Vec<u64>)>,
+) -> PyResult<Option<(usize, usize)>> {
+    let py = tensor.py();
+    let (Some(torch), Some((dtype, shape))) = (types(py)?.torch(py)?, saved) else {
+        return Ok(None);
+    };
+    if !torch.is_exact(tensor) {
+        return Ok(None);
+    }
+    let Ok(form) = form_of(tensor)? else { return Ok(None) };
+    let is_plain = form.device.is_none() && matches!(form.memory, Memory::Contiguous(_));
+    Ok((is_plain && form.dtype.name() == &*dtype && form.shape == shape).then_some(form.span))
+}
+
+/// The paths of the tensors whose bytes differ between these shards of one checkpoint.
+#[pyfunction]
+pub(crate) fn differing_tensors(
+    py: Python<'_>,
+    shards: Vec<Bound<'_, Found>>,
+) -> PyResult<BTreeSet<String>> {
+    let shards: Vec<_> = shards.into_iter().map(|shard| shard.get().core.clone()).collect();
+    wait::apart(py, move || Ok(differing(&shards, |_| true)))
+}

@@ -1,0 +1,108 @@
+"""States as users of JAX write them resume without a conversion by hand."""
+
+import os
+
+os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
+os.environ.setdefault("JAX_PLATFORMS", "cpu")
+
+import equinox as eqx
+import grain
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+from flax import nnx
+
+import tierkeep
+
+
+def resumed(run, saved, live):
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(saved)
+        ckpt.save(1, saved)
+    with tierkeep.Checkpointer(run) as ckpt:
+        return ckpt.restore(live).state
+
+
+def by_rows(**options):
+    mesh = jax.sharding.Mesh(jax.devices(), ("x",))
+    assert mesh.size == 4
+    return jax.NamedSharding(mesh, jax.sharding.PartitionSpec("x"), **options)
+
+
+@pytest.mark.parametrize("impl", ["threefry2x32", "rbg"])
+@pytest.mark.parametrize("is_abstract", [False, True])
+def test_typed_keys_keep_their_generator_and_sharding(run, impl, is_abstract):
+    old, new = (
+        jax.device_put(jax.random.split(jax.random.key(seed, impl=impl), 4), by_rows())
+        for seed in (1, 2)
+    )
+    if is_abstract:
+        new = jax.ShapeDtypeStruct(new.shape, new.dtype, sharding=new.sharding)
+    keys = resumed(run, {"keys": old}, {"keys": new})["keys"]
+    assert (keys == old).all()
+    assert keys.sharding.is_equivalent_to(old.sharding, 1)
+    assert (tierkeep.load(run)["keys"] == old).all()
+
+
+def test_key_data_restores_into_a_typed_key(run):
+    key = jax.random.key(1)
+    assert resumed(run, [jax.random.key_data(key)], [jax.random.key(2)])[0] == key
+
+
+def test_uncommitted_counter_of_optax_works_with_weights_on_a_mesh(run):
+    adam, weights = optax.adam(0.1), jax.device_put(jnp.ones((4, 4)), by_rows())
+    _, trained = jax.jit(adam.update)(weights, adam.init(weights))
+    _, state = jax.jit(adam.update)(weights, resumed(run, trained, adam.init(weights)))
+    assert state[0].count == 2
+
+
+def test_offloaded_arrays_stay_in_pinned_host_memory(run):
+    sharding = by_rows(memory_kind="pinned_host")
+    (new,) = resumed(run, *([jax.device_put(jnp.full(4, n, "f4"), sharding)] for n in (7, 0)))
+    assert (new.sharding, new.tolist()) == (sharding, [7] * 4)
+
+
+def test_weak_types_survive(run):
+    saved = {"weak": jnp.asarray(0.5), "number": jnp.asarray(0.5), "strong": jnp.float32(0.5)}
+    state = resumed(run, saved, {"weak": jnp.float32(0), "number": 0.0, "strong": jnp.asarray(0.0)})
+    products = [(value * jnp.ones(1, jnp.bfloat16)).dtype for value in state.values()]
+    assert products == [jnp.bfloat16, jnp.bfloat16, jnp.float32]
+
+
+class Net(eqx.Module):
+    layers: list
+    dtype: type = jnp.float32
+
+    def __init__(self, seed):
+        self.layers = [eqx.nn.MLP(2, 2, 4, 1, key=jax.random.key(seed)), jax.nn.gelu, jnp.tanh]
+
+
+def test_equinox_module_keeps_the_functions_of_the_script(run):
+    assert eqx.tree_equal(resumed(run, {"model": Net(1)}, {"model": Net(2)})["model"], Net(1))
+
+
+def test_grain_iterator_continues_in_place(run):
+    old, new = (iter(grain.MapDataset.range(50).shuffle(seed=1)) for _ in range(2))
+    next(old)
+    resumed(run, {"data": old}, {"data": new})
+    assert list(new) == list(old)
+
+
+class Trainer:
+    def __init__(self, seed):
+        self.model = nnx.Linear(2, 2, rngs=nnx.Rngs(seed))
+        self.average = jax.device_put(jnp.full(4, seed, "f4"), by_rows())
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_object_gets_its_modules_and_sharded_arrays_back(run):
+    old, new = Trainer(1), Trainer(2)
+    resumed(run, {"trainer": old}, {"trainer": new})
+    assert (new.model(jnp.ones(2)) == old.model(jnp.ones(2))).all()
+    assert (new.average.sharding, new.average.tolist()) == (by_rows(), [1] * 4)

@@ -1,0 +1,281 @@
+"""After a restore, an object is as its own `load_state_dict(state_dict())` would have left it."""
+
+import collections
+import dataclasses
+import random
+from typing import Any, NamedTuple
+
+import numpy
+import pytest
+import torch
+from torch import nn
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import tierkeep
+from tierkeep.torch import training_state
+
+
+def resumed(run, saved, live, train=lambda: None, **options):
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(saved)
+        train()
+        ckpt.save(1, saved)
+    with tierkeep.Checkpointer(run) as ckpt:
+        return ckpt.restore(live, **options).state
+
+
+def step(optimizer):
+    for group in optimizer.param_groups:
+        for param in group["params"]:
+            param.grad = torch.randn_like(param)
+    optimizer.step()
+
+
+def layers():
+    return nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
+
+
+@dataclasses.dataclass
+class Fields:
+    model: Any
+    optimizer: Any
+
+
+class Pair(NamedTuple):
+    model: Any
+    optimizer: Any
+
+
+CONTAINERS = {
+    "dataclass": Fields,
+    "named tuple": Pair,
+    "list": lambda *both: list(both),
+    "tuple": lambda *both: both,
+    "ordered": lambda *both: collections.OrderedDict(enumerate(both)),
+    "inner dataclass": lambda *both: {"t": Fields(*both)},
+    "inner deque": lambda *both: {"t": collections.deque(both)},
+}
+
+
+@pytest.mark.parametrize("container", CONTAINERS.values(), ids=CONTAINERS)
+def test_moments_follow_reordered_parameters_in_every_container(run, container):
+    old, new = layers(), layers()
+    before = torch.optim.Adam(old.parameters())
+    after = torch.optim.Adam(reversed([*new.parameters()]))
+    live = container(new, after)
+    assert resumed(run, container(old, before), live, lambda: step(before)) is live
+    for one, other in zip(old.parameters(), new.parameters(), strict=True):
+        assert torch.equal(before.state[one]["exp_avg"], after.state[other]["exp_avg"])
+    loaded = tierkeep.load(run)
+    assert type(loaded) is type(live)
+    assert dataclasses.is_dataclass(live) or len(loaded) == len(live)
+
+
+class Preconditioned(torch.optim.SGD):
+    factors = ()
+
+    def state_dict(self):
+        return {**super().state_dict(), "factors": self.factors}
+
+    def load_state_dict(self, saved):
+        self.factors = saved.pop("factors")
+        super().load_state_dict(saved)
+
+
+def test_training_state_keeps_extra_keys_unless_their_order_is_unknown(run):
+    old, new = layers(), layers()
+    before, after = Preconditioned(old.parameters()), Preconditioned(new.parameters())
+    before.factors, before.state["k"] = [torch.ones(()), torch.zeros(())], 7
+    resumed(run, training_state(old, before), training_state(new, after))
+    assert (after.factors, after.state["k"]) == (before.factors, 7)
+    reordered = training_state(new, Preconditioned(reversed([*new.parameters()])))
+    with pytest.raises(tierkeep.MismatchError, match="'factors' cannot be matched by name"):
+        tierkeep.Checkpointer(run).restore(reordered, read_only=True)
+
+
+def test_changes_of_an_optimizer_load_hook_are_kept(run):
+    model = layers()
+    before, after = (torch.optim.SGD(model.parameters()) for _ in range(2))
+    before.state[model[0].weight].update(restarts=0, momentum_buffer=None)
+    after.register_load_state_dict_post_hook(lambda o: o.state[model[0].weight].update(restarts=1))
+    resumed(run, {"o": before}, {"o": after})
+    assert after.state[model[0].weight]["restarts"] == 1
+
+
+def test_scheduler_follows_reordered_parameter_groups(run):
+    def state(order):
+        model = layers()
+        optimizer = torch.optim.SGD([{"params": model[i].weight, "lr": i + 1.0} for i in order])
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
+        step(optimizer)
+        return training_state(model, optimizer, scheduler=scheduler)
+
+    old = state([0, 1])
+    scheduler = resumed(run, old, state([1, 0]), old["scheduler"].step)["scheduler"]
+    scheduler.step()
+    assert scheduler.get_last_lr() == [0.5, 0.25]
+
+
+def test_moments_get_the_memory_format_of_their_parameter(run):
+    model = nn.Conv2d(3, 4, 2, bias=False).to(memory_format=torch.channels_last)
+    before, after = (torch.optim.Adam(model.parameters(), fused=True) for _ in range(2))
+    resumed(run, {"o": before}, {"o": after}, lambda: step(before))
+    old, new = (one.state[model.weight]["exp_avg"] for one in (before, after))
+    assert torch.equal(old, new) and old.stride() == new.stride()
+
+
+def test_optimizer_is_an_alias_of_the_key_in_training_state(run):
+    model = layers()
+    old, new = (torch.optim.SGD(model.parameters(), lr) for lr in (0.1, 0.5))
+    states = training_state(model, old), training_state(model, new)
+    resumed(run, *states, exclude=["optimizer/param_groups/*/lr"])
+    assert new.param_groups[0]["lr"] == 0.5
+
+
+class Points(nn.Module):
+    def __init__(self, count, how="resize"):
+        super().__init__()
+        self.means, self.how = nn.Parameter(torch.randn(count, 3)), how
+
+    def _load_from_state_dict(self, state, prefix, *rest):
+        if self.how == "skip":
+            return
+        if self.how == "replace":
+            self.means = nn.Parameter(self.means.data)
+        self.means.data = torch.zeros_like(state[f"{prefix}means"])
+        if f"{prefix}seen" in state:
+            self.register_buffer("seen", torch.zeros(1))
+        super()._load_from_state_dict(state, prefix, *rest)
+
+
+def scene(*arguments):
+    model = nn.Sequential(Points(*arguments))
+    return {"optim": torch.optim.Adam(model.parameters()), "model": model}
+
+
+def test_module_loader_may_resize_and_add_tensors(run):
+    old = scene(25)
+    old["model"][0].register_buffer("seen", torch.ones(1))
+    new = resumed(run, old, scene(10), lambda: step(old["optim"]))
+    torch.testing.assert_close(new["model"].state_dict(), old["model"].state_dict(), rtol=0, atol=0)
+    assert new["optim"].state[new["model"][0].means]["exp_avg"].shape == (25, 3)
+
+
+@pytest.mark.parametrize(
+    ("how", "message"), [("skip", r"saved with shape \[25, 3\]"), ("replace", "would not train")]
+)
+def test_module_loader_that_loses_a_parameter_is_an_error(run, how, message):
+    with pytest.raises(tierkeep.InvalidError, match=message):
+        resumed(run, scene(25), scene(10, how))
+
+
+class SavesCopies(nn.Linear):
+    def _save_to_state_dict(self, state, prefix, keep_vars):
+        state.update({prefix + name: p.detach().clone() for name, p in self.named_parameters()})
+
+
+def test_layer_that_saves_copies_gets_its_weights(run):
+    old, new = (nn.Sequential(SavesCopies(2, 2)) for _ in range(2))
+    resumed(run, {"model": old}, {"model": new})
+    assert torch.equal(old[0].weight, new[0].weight)
+
+
+class SavesMore(nn.Module):
+    offset = 0.0
+
+    def _save_to_state_dict(self, state, prefix, keep_vars):
+        state[f"{prefix}offset"] = torch.tensor(self.offset)
+
+
+def test_saved_entry_that_nothing_loads_is_an_error(run):
+    old = SavesMore()
+    old.offset = 1.0
+    with pytest.raises(tierkeep.MismatchError, match=r"model/offset: .* no code that loads it"):
+        resumed(run, {"model": old}, {"model": SavesMore()})
+
+
+def test_restore_counts_as_a_write_for_autograd(run):
+    model = layers()
+    loss = model(torch.ones(2)).sum()
+    resumed(run, {"model": layers()}, {"model": model})
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
+
+
+class Holder:
+    def __init__(self, **values):
+        self.load_state_dict(values)
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_objects_inside_a_state_dict_stay_objects(run):
+    old, new = (
+        Holder(inner=Holder(n=n), model=layers(), alpha=torch.randn(1, requires_grad=True))
+        for n in (5, 0)
+    )
+    resumed(run, {"h": old}, {"h": new})
+    assert new.inner.n == 5
+    assert torch.equal(new.model[0].weight, old.model[0].weight)
+    assert new.alpha == old.alpha and new.alpha.requires_grad
+
+
+COMPOSITES = {
+    "coo": lambda dense: dense.to_sparse(),
+    "csr": lambda dense: dense.to_sparse_csr(),
+    "bsc": lambda dense: dense.to_sparse_bsc((2, 2)),
+    "qint8": lambda dense: torch.quantize_per_tensor(dense, float(dense.max()), 1, torch.qint8),
+}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("convert", COMPOSITES.values(), ids=COMPOSITES)
+def test_sparse_and_quantized_tensors_are_restored_in_place(run, convert):
+    old, new = convert(torch.rand(4, 4).tril()), convert(torch.eye(4))
+    resumed(run, {"t": old}, {"t": new})
+    for tensor in (new, tierkeep.load(run)["t"]):
+        torch.testing.assert_close(tensor, old, rtol=0, atol=0)
+
+
+def test_generators_continue_their_sequence(run):
+    def generators(seed):
+        of_torch = torch.Generator().manual_seed(seed)
+        return [of_torch, random.Random(seed), numpy.random.default_rng(seed)]
+
+    def draws(of_torch, *others):
+        return [torch.rand((), generator=of_torch), *(one.random() for one in others)]
+
+    old, new = generators(1), generators(2)
+    resumed(run, old, [*new], lambda: draws(*old))
+    assert draws(*new) == draws(*old) == draws(*tierkeep.load(run))
+
+
+@pytest.mark.parametrize("rows", [100, 80])
+def test_position_in_a_dataset_of_another_length_is_reported(run, caplog, rows):
+    old, new = (StatefulDataLoader(range(count)) for count in (100, rows))
+    resumed(run, {"loader": old}, {"loader": new}, lambda: next(iter(old)))
+    assert ("saved in a dataset of 100 rows" in caplog.text) is (rows != 100)
+
+
+def test_many_differences_fit_on_a_screen(run):
+    with pytest.raises(tierkeep.MismatchError) as error:
+        resumed(run, *([torch.ones(size) for _ in range(300)] for size in (1, 2)))
+    assert len(error.value.differences) == 300
+    assert str(error.value).count("\n") < 25
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (tierkeep.Rng, r"Rng\(\)"),
+        (torch.utils.data.DataLoader([1]), "StatefulDataLoader"),
+        (nn.Linear(1, 1, device="meta"), "to_empty"),
+    ],
+)
+def test_common_mistakes_get_their_own_advice(run, value, advice):
+    with tierkeep.Checkpointer(run) as ckpt, pytest.raises(tierkeep.InvalidError, match=advice):
+        ckpt.restore({"value": value})

@@ -1,0 +1,90 @@
+"""After a change of the world size, no per-rank value is lost or duplicated in silence."""
+
+import contextlib
+import uuid
+
+import pytest
+import torch
+from torch import nn
+
+import tierkeep
+from tierkeep.torch import training_state
+
+
+def job(run, states, save=None, **options):
+    """All ranks restore, and then save if `save` is a step."""
+    start = {"world_size": len(states), "attempt_id": uuid.uuid4().hex}
+    with contextlib.ExitStack() as stack:
+        ranks = [tierkeep.Checkpointer(run, rank=rank, **start) for rank in range(len(states))]
+        for ckpt in reversed(ranks):
+            stack.enter_context(ckpt)
+        for ckpt, state in zip(ranks, states, strict=True):
+            ckpt.restore(state, **options)
+        for ckpt, state in zip(ranks, states, strict=True) if save else ():
+            ckpt.save(save, state)
+
+
+def plain(model, optimizer, **more):
+    return {"model": model, "optim": optimizer, **more}
+
+
+def stage(build, layers, trained=()):
+    """Layer n has its own group with the rate n + 1, and the momentum n + 1 if it is `trained`."""
+    model = nn.ParameterDict({str(n): torch.zeros(2) for n in layers})
+    groups = [{"params": [model[str(n)]], "lr": n + 1.0} for n in layers]
+    optimizer = torch.optim.SGD(groups, momentum=0.9)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
+    optimizer.step()
+    for n in layers:
+        moments = optimizer.state[model[str(n)]]
+        if n in trained:
+            moments["momentum_buffer"] = torch.full((2,), n + 1.0)
+    if trained:
+        scheduler.step()
+    return build(model, optimizer, scheduler=scheduler)
+
+
+ALL = range(4)
+LAYOUTS = {
+    "moments on the owner, fewer ranks": ([(ALL, [0, 2]), (ALL, [1, 3])], [ALL]),
+    "moments on the owner, more ranks": ([(ALL, [0, 2]), (ALL, [1, 3])], [ALL] * 3),
+    "fewer stages": ([([0, 1], ALL), ([2, 3], ALL)], [ALL]),
+    "more stages": ([([0, 1], ALL), ([2, 3], ALL)], [[0], [1, 2], [3]]),
+}
+
+
+@pytest.mark.parametrize("build", [plain, training_state])
+@pytest.mark.parametrize(("before", "after"), LAYOUTS.values(), ids=LAYOUTS)
+def test_each_layer_gets_its_moments_and_its_rate(run, caplog, build, before, after):
+    job(run, [stage(build, *one) for one in before], save=1)
+    states = [stage(build, layers) for layers in after]
+    job(run, states)
+    for layers, state in zip(after, states, strict=True):
+        scheduler = state["scheduler"]
+        moments = [scheduler.optimizer.state[state["model"][str(n)]] for n in layers]
+        assert [one["momentum_buffer"][0] for one in moments] == [n + 1 for n in layers]
+        scheduler.step()
+        assert scheduler.get_last_lr() == [(n + 1) / 4 for n in layers]
+    assert "differed" not in caplog.text
+
+
+def test_values_that_differ_between_ranks_are_named(run, caplog):
+    def state(rank):
+        own = {"offset": rank, "buffer": torch.full((2,), rank), "files": {f"f{rank}": 1}}
+        return {**own, "epoch": 3, "w": torch.ones(2), "rng": tierkeep.Rng()}
+
+    job(run, [state(0), state(1)], save=1)
+    job(run, [state(0), state(1)])
+    assert "differed" not in caplog.text
+    job(run, [state(0)])
+    assert "differed between the ranks: offset, buffer, files/f1. " in caplog.text
+
+
+def test_weights_that_differ_between_ranks_are_an_error(run, caplog):
+    experts = [{"model": nn.Linear(2, 2, bias=False)} for _ in range(3)]
+    job(run, experts[:2], save=1)
+    with pytest.raises(tierkeep.MismatchError, match="model/weight: the ranks saved different"):
+        job(run, experts[2:])
+    job(run, experts[2:], strict="state")
+    assert torch.equal(experts[2]["model"].weight, experts[0]["model"].weight)
+    assert "differed between the ranks: model/weight" in caplog.text

@@ -1,0 +1,98 @@
+"""Plans the argument of an object's `load_state_dict`.
+
+The object's current `state_dict()` is the template. It supplies what a checkpoint does not store:
+devices, shardings, strides, classes, and objects inside the state.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._restore._builder import Make, key_of
+from tierkeep._restore._context import Context
+from tierkeep._restore._copy_plan import facts_of
+from tierkeep._restore._loads import Load, Stage
+from tierkeep._state import _encoded, _markers, _tree
+from tierkeep._state._paths import Keys, place
+from tierkeep._state._types import MISSING
+from tierkeep._torch import _tensors
+
+
+def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bool = False) -> Make:
+    """Plans `saved` in new containers. Tensors get new memory, because the object may keep them.
+    With `in_place`, the tensors of `like` are filled instead if they fit.
+    """
+    builder = context.builder
+    if context.exclude(keys):
+        return lambda: like
+    if isinstance(saved, _markers.Foreign):
+        saved = builder.foreign(saved, keys)
+    if isinstance(saved, _markers.Tensor) and _tree.is_tensor(like):
+        return _tensor(context, saved, like, keys, in_place)
+    if isinstance(saved, _markers.Object) and _tree.is_node(like):
+        return context.match(saved, like, keys, True)
+    is_nested = isinstance(saved, _markers.Object) and _tree.is_object(like)
+    if is_nested or (_encoded.kind_of(saved) is _encoded.State and _encoded.accessors(like)):
+        # `state_dict()` returns this object itself, so `load_state_dict` expects an object too.
+        context.loads.nested += 1
+        with context.copies.reading_first(False):
+            return context.match(saved, like, keys, True)
+    if like is MISSING:
+        return builder.make(saved, keys)
+    below = functools.partial(planned, context, in_place=in_place)
+    return builder.make(saved, keys, like, below)
+
+
+def _tensor(
+    context: Context, saved: _markers.Tensor, like: Any, keys: Keys, in_place: bool
+) -> Make:
+    builder, copies = context.builder, context.copies
+    if _tensors.is_lazy(like) or _encoded.is_composite(like):
+        return builder.make(saved, keys)
+    facts, (dtype, shape) = facts_of(like, keys), builder.entry(saved, keys)
+    fits = (facts["dtype"], facts["shape"]) == (dtype, shape)
+    if _jax.is_array(like):
+        return copies.into_array(saved, like, keys) if fits else builder.make(saved, keys)
+    is_free = "sharded" in facts or key_of(saved, shape) not in builder.targets
+    if in_place and fits and is_free and facts.get("writable", True) and not saved.param:
+        copies.into(saved, like, keys, facts)
+        return lambda: like
+    if "sharded" in facts and facts["shape"] == shape:
+        return copies.sharded_like(saved, like, keys)
+    make = builder.make(saved, keys)
+    return lambda: _tensors.placed_like(make(), like)
+
+
+def load_with_undo(
+    context: Context,
+    saved: Any,
+    live: Any,
+    keys: Keys,
+    *,
+    load: Callable[[Any, Any, str], Any],
+    stage: Stage,
+    now: Any,
+    like: Any = MISSING,
+    adapt: Callable[[Any], Any] = lambda state: state,
+) -> None:
+    """Plans an object whose `load_state_dict` may refuse. Its tensors are read first.
+
+    Args:
+        load: gets the object, a state and its path.
+        now: the object's current state.
+        like: the template, if it is not `now`.
+        adapt: changes the saved state before the object gets it.
+    """
+    where, nested = place(keys), context.loads.nested
+    with context.copies.reading_first():
+        make = planned(context, saved, now if like is MISSING else like, keys)
+    if context.loads.nested > nested:
+        stage = max(stage, Stage.HOLDER)
+
+    def put(state: Any) -> Any:
+        return load(live, state, where)
+
+    context.loads.add(Load(where, live, stage, lambda: put(adapt(make())), now, put))

@@ -1,0 +1,388 @@
+"""Walks the saved tree and the live state together, and plans containers, tensors and plain values.
+
+Mutable containers and tensors are changed in place. Immutable ones are replaced in their parent.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._restore import _arguments, _merge
+from tierkeep._restore._builder import Make, own
+from tierkeep._restore._context import Context
+from tierkeep._restore._objects import Objects
+from tierkeep._state import _encoded, _markers, _nnx, _tree, _types
+from tierkeep._state._left_out import is_copy
+from tierkeep._state._paths import Keys, place
+from tierkeep._state._tree import is_object, is_tensor
+from tierkeep._state._types import MISSING
+from tierkeep._torch import (
+    _tensors,
+    _wrappers,
+)
+
+
+class Containers:
+    """The part of a restore's plan that is about everything outside objects.
+
+    Args:
+        is_new: whether the plain value at a path, which the checkpoint lacks, is new in the script.
+    """
+
+    def __init__(self, context: Context, objects: Objects, is_new: Callable[[Keys], bool]) -> None:
+        self._context = context
+        self._builder, self._differences = context.builder, context.differences
+        self._objects, self._is_new = objects, is_new
+
+    def match(self, saved: Any, live: Any, keys: Keys, included: bool = False) -> Make:
+        """Plans the restore of the value at the path `keys`. Returns a function that produces the
+        restored value; call it after the bytes are read. `live` may be MISSING. `included`:
+        `include` matches a parent already.
+        """
+        included = included or self._context.include(keys)
+        if self._context.exclude(keys):
+            self._objects.optimizers.keep(saved, live, keys)
+            return lambda: live
+        if isinstance(saved, _markers.Foreign):
+            saved = self._builder.foreign(saved, keys)
+        if _merge.is_gap(saved):
+            self._differences.lacks = True
+            self._missing(live, keys)
+            return lambda: live
+        if live is not MISSING and is_object(live):
+            self._objects.match(saved, live, keys, included)
+            return lambda: live
+        if _encoded.kind_of(saved):
+            return self._match_encoded(saved, live, keys) if included else lambda: live
+        if _tree.is_node(live):
+            tree = saved.tree if isinstance(saved, _markers.Object) else saved
+            if isinstance(tree, _markers.Mapping):
+                return self._match_node(tree, live, keys, included)
+        if _nnx.is_mutable(live):
+            if included:
+                self._differences.add(
+                    keys, f"saved as {_markers.kind(saved)}, an NNX object in the state"
+                )
+            return lambda: live
+        if isinstance(saved, _markers.Object):
+            # The checkpoint has an object here, and the state has a plain value, such as the dict
+            # from the object's `state_dict()`.
+            return self.match(saved.tree, live, keys, included)
+        if isinstance(saved, _markers.Tensor):
+            return self._match_tensor(saved, live, keys) if included else lambda: live
+        if is_tensor(live):
+            if included:
+                self._differences.add(
+                    keys, f"saved as {_markers.kind(saved)}, a tensor in the state"
+                )
+            return lambda: live
+        if isinstance(saved, _markers.Mapping):
+            return self._match_mapping(saved, live, keys, included)
+        if type(saved) is list or type(saved) is tuple or isinstance(saved, _markers.Deque):
+            return self._match_sequence(saved, live, keys, included)
+        if isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
+            return self._match_fields(saved, live, keys, included)
+        if not included:
+            return lambda: live
+        if type(live) not in _tree.SCALARS and not isinstance(saved, _markers.Pickle):
+            self._missing(live, keys)
+        return self._match_leaf(saved, live, keys)
+
+    def _match_tensor(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Make:
+        if not is_tensor(live):
+            if live is not MISSING:
+                self._missing(live, keys)
+            return self._builder.make_tensor(saved, keys)
+        if _jax.is_key(live):  # The script saved `jax.random.key_data(key)`.
+            return self._match_key(_jax.key_impl(live), saved, live, keys)
+        if _jax.is_array(live):
+            return self._context.copies.into_array(saved, live, keys)
+        if self._context.copies.replaces_empty(saved, live, keys):
+            make = self._builder.make_tensor(saved, keys)
+            if not hasattr(live, "detach"):
+                return make
+            self._context.resized.add(id(live))
+            self._context.copies.from_empty.append((live, make))
+            return lambda: live
+        self._context.copies.into(saved, live, keys)
+        return lambda: live
+
+    def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
+        make = self.match(data, _jax.key_data(live), keys, True)
+        return lambda: _encoded.Key(impl, make()).decode(live)
+
+    def _match_encoded(self, saved: _markers.NamedTuple, live: Any, keys: Keys) -> Make:
+        kind = _encoded.kind_of(saved)
+        fields = {name: _merge.here(value) for name, value in saved.fields.items()}
+        if kind is _encoded.Key and _jax.is_key(live):
+            return self._match_key(fields["impl"], saved.fields["data"], live, keys)
+        if kind is _encoded.Key and is_tensor(live):
+            return self.match(saved.fields["data"], live, keys, True)
+        if kind is _encoded.State and _encoded.accessors(live):
+            self._objects.match_accessors(saved.fields["state"], live, keys)
+            return lambda: live
+        if not is_tensor(live):
+            self._missing(live, keys)
+            return self._builder.make(saved, keys, live)
+        parts = _encoded.encode(live)
+        if type(parts) is not kind or any(
+            fields.get(name) != getattr(parts, name, None) for name in ("layout", "shape")
+        ):
+            what = f"saved as {_markers.kind(saved)}, in the state another kind or shape of tensor"
+            self._differences.add(keys, what)
+            return lambda: live
+        make = _arguments.planned(self._context, saved, live, keys)
+        self._context.last.append(lambda: _tensors.assign(live, make()))
+        return lambda: live
+
+    def _match_leaf(self, saved: Any, live: Any, keys: Keys) -> Make:
+        value = self._builder.leaf(saved, keys, live)
+        if type(value) is set and type(live) is set:
+            self._context.loads.backup.add_container(live)
+
+            def update() -> Any:
+                live.clear()
+                live.update(value)
+                return live
+
+            return update
+        return lambda: value
+
+    # -- names that only one side has --------------------------------------------------------
+
+    def _missing(self, live: Any, keys: Keys) -> None:
+        """Records each tensor and object in `live` as missing from the checkpoint."""
+        if self._context.exclude(keys) or live is MISSING:
+            return
+        for at in _trained(live, keys):
+            if not self._context.exclude.covers(at):
+                self._differences.only_in_state(at)
+
+    def _unexpected(self, saved: Any, keys: Keys) -> bool:
+        """Whether to leave out `saved`, for which the state has no value: because it is excluded,
+        or because it is or contains tensors or objects. Records each of these.
+        """
+        if self._context.exclude(keys):
+            return True
+        is_encoded = _encoded.kind_of(saved) in (*_encoded.TENSORS, _encoded.State)
+        if is_encoded or isinstance(saved, _markers.Tensor | _markers.Object):
+            self._differences.only_in_checkpoint(keys)
+            return True
+        if self._builder.is_flat(saved, keys):
+            return False
+        rows: list[tuple[Any, Any]] = []
+        if isinstance(saved, _markers.Mapping):
+            rows = self._builder.entries(saved, keys)
+        elif isinstance(saved, _markers.NamedTuple | _markers.Dataclass):
+            rows = list(saved.fields.items())
+        elif type(saved) in (list, tuple, _markers.Deque):
+            rows = list(enumerate(_items(saved)))
+        found = False
+        for key, value in rows:
+            # No short circuit, because every tensor and object must be recorded.
+            found = self._unexpected(value, (*keys, key)) or found
+        return found
+
+    # -- containers --------------------------------------------------------------------------
+
+    def _match_mapping(
+        self, saved: _markers.Mapping, live: Any, keys: Keys, included: bool
+    ) -> Make:
+        is_live = type(live) in _tree.DICTS
+        if not is_live:
+            if not included and live is not MISSING:
+                return lambda: live
+            self._missing(live, keys)
+        current: dict[Any, Any] = live if is_live else {}
+        self._context.loads.backup.add_container(current)
+        if included and current and is_copy(current):
+            self._differences.warnings.append(
+                f"{place(keys)} in the state is a copy that state_dict() returned, so restore "
+                "filled the copy and not the object. Put the object itself into the state, or "
+                f"call its load_state_dict with found.state{''.join(f'[{k!r}]' for k in keys)}"
+            )
+        rows = _wrappers.aligned(self._builder.entries(saved, keys, current), current)
+        # The result in the saved order. Tensors that are filled in place keep their live value.
+        values, rest = dict(rows), rows
+        gone = [key for key in current if key not in values]
+        if included and self._builder.is_flat(saved, keys) and _tree.are_scalars(current.values()):
+            rest = []
+        else:
+            values = {key: current.get(key, MISSING) for key in values}
+            if included and not self._context.exclude:
+                rest = self._context.copies.into_plain(rows, current)
+        makes: dict[Any, Make] = {}
+        for key, value in rest:
+            below = (*keys, key)
+            wanted = included or self._context.include(below)
+            if key not in current and current and wanted and self._unexpected(value, below):
+                continue
+            if key in current or wanted or _may_hold(value):
+                makes[key] = self.match(value, current.get(key, MISSING), below, wanted)
+        if included:
+            # A plain value that is missing is no error, but another rank may have saved it.
+            self._differences.lacks = self._differences.lacks or bool(gone)
+            for key in gone:
+                self._missing(current[key], (*keys, key))
+        kept = {key for key in gone if self._context.exclude((*keys, key))}
+
+        def make() -> Any:
+            values.update((key, make()) for key, make in makes.items())
+            new = {key: value for key, value in values.items() if value is not MISSING}
+            if not is_live:
+                return _types.make_mapping(saved, new, live) if new or included else live
+            if not included:
+                new = {**live, **new}  # Replaces the included entries only, and keeps the order.
+            for key in gone:
+                # Entries that the checkpoint lacks are deleted. Three kinds stay: excluded ones,
+                # tensors and objects with `strict=False`, and values that are new in the script.
+                stays = key in kept or (not self._differences.strict and _trained(live[key]))
+                is_new = type(live) is dict and self._is_new((*keys, key))
+                if included and (stays or is_new):
+                    new[key] = live[key]
+            if list(live) != list(new):
+                live.clear()
+            # The `update` of a Counter adds.
+            (dict if type(live) is collections.Counter else type(live)).update(live, new)
+            return live
+
+        return make
+
+    def _match_sequence(self, saved: Any, live: Any, keys: Keys, included: bool) -> Make:
+        items = _items(saved)
+        is_live = type(live) in _tree.SEQUENCES
+        if not is_live:
+            if not included and live is not MISSING:
+                return lambda: live
+            self._missing(live, keys)
+        current: Sequence[Any] = live if is_live else ()
+        if type(current) is not tuple:
+            self._context.loads.backup.add_container(current)
+        items = own(items, len(current))
+        is_flat = included and self._builder.is_flat(items, keys) and _tree.are_scalars(current)
+        makes: list[Make] = []
+        for index, value in enumerate(() if is_flat else items):
+            below = (*keys, index)
+            there = current[index] if index < len(current) else MISSING
+            wanted = included or self._context.include(below)
+            if there is MISSING and current and wanted and self._unexpected(value, below):
+                continue
+            makes.append(self.match(value, there, below, wanted))
+        if included:
+            self._differences.lacks = self._differences.lacks or len(items) < len(current)
+            for index in () if is_flat else range(len(items), len(current)):
+                self._missing(current[index], (*keys, index))
+
+        def make() -> Any:
+            values = [make() for make in makes]
+            while not included and len(values) > len(current) and values[-1] is MISSING:
+                values.pop()  # Not included, and the live sequence is shorter.
+            if not included and live is MISSING and not values:
+                return MISSING
+            new = list(items) if is_flat else [None if v is MISSING else v for v in values]
+            if not included:
+                new += current[len(new) :]
+            if isinstance(saved, _markers.Deque):
+                if type(live) is not collections.deque or live.maxlen != saved.maxlen:
+                    return collections.deque(new, saved.maxlen)
+                live.clear()
+                live.extend(new)
+                return live
+            if type(saved) is tuple:
+                same = type(live) is tuple and len(live) == len(new)
+                if same and all(a is b for a, b in zip(live, new, strict=True)):
+                    return live
+                return tuple(new)
+            if type(live) is not list:
+                return new
+            live[:] = new
+            return live
+
+        return make
+
+    def _match_fields(
+        self, saved: _markers.NamedTuple | _markers.Dataclass, live: Any, keys: Keys, included: bool
+    ) -> Make:
+        names = list(saved.fields)
+        if isinstance(saved, _markers.NamedTuple):
+            is_live = isinstance(live, tuple) and getattr(live, "_fields", None) == tuple(names)
+        else:
+            cls = _types.dataclass_type(saved, live)
+            is_live = cls is not None and type(live) is cls
+        if not is_live:
+            if not included and live is not MISSING:
+                return lambda: live
+            self._missing(live, keys)
+        makes = [
+            self.match(
+                value, getattr(live, name, MISSING) if is_live else MISSING, (*keys, name), included
+            )
+            for name, value in saved.fields.items()
+        ]
+
+        def make() -> Any:
+            values = [make() for make in makes]
+            if not included and live is MISSING and all(value is MISSING for value in values):
+                return MISSING
+            new = [None if value is MISSING else value for value in values]
+            if isinstance(saved, _markers.NamedTuple):
+                if is_live and all(a is b for a, b in zip(live, new, strict=True)):
+                    return live
+                return _types.make_named_tuple(saved, new, live)
+            if not is_live or live.__dataclass_params__.frozen:
+                old = [getattr(live, name, MISSING) for name in names] if is_live else []
+                if is_live and all(a is b for a, b in zip(old, new, strict=True)):
+                    return live
+                return _types.make_dataclass(saved, new, live)
+            for name, value in zip(names, new, strict=True):
+                if hasattr(live, name):
+                    undo = functools.partial(object.__setattr__, live, name, getattr(live, name))
+                    self._context.loads.backup.add_undo(undo)
+                object.__setattr__(live, name, value)
+            return live
+
+        return make
+
+    def _match_node(self, tree: Any, live: Any, keys: Keys, included: bool) -> Make:
+        """Plans a node of a JAX pytree. An NNX object is updated in place; any other is rebuilt."""
+        rows = _jax.children(live) or []
+        current = dict(rows)
+        match = self._match_mapping(tree, current, keys, included)
+
+        def make() -> Any:
+            new = match()
+            changed = {key: new[key] for key, old in rows if new.get(key, old) is not old}
+            if not _nnx.is_mutable(live):
+                return _jax.rebuilt(live, [changed.get(key, old) for key, old in rows])
+            for key, old in rows:
+                if key in changed:
+                    self._context.loads.backup.add_undo(
+                        functools.partial(_nnx.set_child, live, key, old)
+                    )
+                    _nnx.set_child(live, key, changed[key])
+            return live
+
+        return make
+
+
+def _items(saved: Any) -> Sequence[Any]:
+    items: Sequence[Any] = saved.items if isinstance(saved, _markers.Deque) else saved
+    return items
+
+
+def _may_hold(saved: Any) -> bool:
+    """Whether `include` may match a value inside `saved` although it does not match `saved`."""
+    return isinstance(saved, _markers.Mapping | _markers.Object | _markers.Dataclass)
+
+
+def _trained(live: Any, keys: Keys = ()) -> list[Keys]:
+    """The paths of the tensors and objects in `live`."""
+    return [
+        at
+        for at, leaf in _tree.leaves(live, keys, is_leaf=_nnx.is_mutable)
+        if is_tensor(leaf) or is_object(leaf) or _nnx.is_mutable(leaf) or _encoded.accessors(leaf)
+    ]

@@ -1,0 +1,200 @@
+"""Restores on another set of ranks than the one that saved.
+
+# Invariants
+
+- A value that this rank needs and did not save comes from the rank that has it. If several ranks
+  have it, their tensors must be equal.
+- Rank 0 compares all shards, so the job reads each manifest only once more. Weights or moments that
+  differ between the ranks are an error. Other values that differ, or that no rank will get, are
+  named in a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep._restore import _merge
+from tierkeep._restore._builder import Key, empty, key_of
+from tierkeep._restore._context import Context, Job
+from tierkeep._restore._differences import some
+from tierkeep._rng import Rng
+from tierkeep._state import _markers, _script, _tree, _types
+from tierkeep._state._paths import Keys, place
+from tierkeep._tierkeep import Found, differing_tensors, split_path
+from tierkeep._torch import _data_position, _optimizers, _rates, _tensors, _wrappers
+from tierkeep._torch._trained import Trained
+from tierkeep.errors import TierkeepError
+
+# Tensors of other ranks are compared in batches of about this many bytes.
+_COMPARED_BYTES = 1 << 26
+
+
+def merged(found: Found, job: Job) -> tuple[Any, dict[int, _merge.Table]]:
+    """The rank's tree with the values that only other ranks saved, and their tensor tables."""
+    tree, tables = _named_tree(found, job), dict[int, _merge.Table]()
+    for other in found.others():
+        tables[other.rank] = other.tensors
+        _merge.add_rank(tree, _named_tree(other, job), other)
+    return tree, tables
+
+
+def _named_tree(shard: Found, job: Job) -> Any:
+    """The tree of a shard, with optimizers by name: a parameter has another number on each rank."""
+    tree, record = _script.split_record(shard.tree)
+    for path, names in record.params.items() if record else ():
+        saved = tree
+        for key in split_path(path):
+            saved = (_markers.children(saved) or {}).get(key)
+        if isinstance(saved, _markers.Object) and path in job.params:
+            saved.tree = _optimizers.by_name(saved.tree, names) or saved.tree
+    return tree
+
+
+def check_borrowed(context: Context) -> None:
+    """Compares the tensors that several other ranks saved and this rank did not."""
+    builder = context.builder
+    memory: dict[Key, Any] = {}
+    batch: dict[Keys, dict[int | None, Key]] = {}
+
+    def refuse(keys: Keys, one: int | None, other: int | None) -> None:
+        what = "saved different values, and this rank saved none: leave it out of the state"
+        context.differences.add(keys, f"rank {one} and rank {other} {what}")
+
+    def compare() -> None:
+        if memory:
+            builder.found.read([list(memory.items())])
+        for keys, of_ranks in batch.items():
+            (first, key), *others = of_ranks.items()
+            ours = _tensors.to_bytes(memory[key])
+            for rank, other in others:
+                if _tensors.to_bytes(memory[other]) != ours:
+                    refuse(keys, first, rank)
+                    break
+        memory.clear()
+        batch.clear()
+
+    size = 0
+    for keys, saved in builder.borrowed.items():
+        first = saved.tree
+        if not isinstance(first, _markers.Tensor) or first.name.endswith("#"):
+            continue
+        tensors = {t.rank: t for t in (first, *saved.others) if isinstance(t, _markers.Tensor)}
+        if len(tensors) == 1 or context.exclude.covers(keys):
+            continue
+        form = builder.entry(first, keys)
+        if misfits := [rank for rank, t in tensors.items() if builder.entry(t, keys) != form]:
+            refuse(keys, first.rank, misfits[0])
+            continue
+        batch[keys] = {rank: key_of(tensor, form[1]) for rank, tensor in tensors.items()}
+        for key in batch[keys].values():
+            memory[key] = empty(first.lib, *form, keys)
+            size += memory[key].nbytes
+        if size > _COMPARED_BYTES:
+            compare()
+            size = 0
+    compare()
+
+
+def compare_ranks(
+    context: Context, found: Found, state: Any, savers: list[int], is_strict: bool
+) -> None:
+    """Records the values that cannot be mapped to the ranks that save now."""
+    differences, count = context.differences, len(found.other_ranks) + 1
+    change = f"{count} ranks saved this checkpoint and {len(savers)} save now"
+    try:
+        others = found.others()
+        tensors = differing_tensors([found, *others])
+    except TierkeepError as error:
+        differences.warnings.append(f"{change}, and their values could not be compared: {error}")
+        return
+    ours, roles = _named_tree(found, context.job), _Roles(state)
+    paths: dict[str, dict[str, None]] = {"weight": {}, "value": {}, "mapped": {}}
+    for other in others:
+        for keys, is_extra in _differing(ours, _named_tree(other, context.job), (), tensors):
+            if not context.include.covers(keys) or context.exclude.covers(keys):
+                continue
+            role = roles.of(keys)
+            if not is_extra:
+                paths[role][place(keys)] = None
+            elif other.rank not in savers and keys not in context.builder.borrowed:
+                # A layer may belong to another rank now, which takes it from this shard.
+                is_layer = len(savers) > 1 and roles.is_in_model(keys)
+                paths["mapped" if is_layer or role == "mapped" else "value"][place(keys)] = None
+    for path in paths["weight"] if is_strict else ():
+        hint = (
+            f"{change}, and tierkeep cannot divide per-rank weights or moments among other ranks. "
+            'Resume with the same ranks, or pass restore(state, strict="state") to give each rank '
+            "the values of the nearest rank"
+        )
+        differences.add(path, "the ranks saved different values", hint)
+    if named := [*paths["weight"], *paths["value"]]:
+        differences.warnings.append(
+            f"{change}, and these values differed between the ranks: {some(named, 8)}. Each rank "
+            "has the values of the nearest rank now, so some are lost or duplicated. To divide "
+            "them yourself, read them with tierkeep.load(rank=...)"
+        )
+
+
+def _differing(
+    ours: Any, theirs: Any, keys: Keys, tensors: set[str]
+) -> Iterator[tuple[Keys, bool]]:
+    """The paths at which `theirs` has another value, and whether `ours` has none there."""
+    mine, other = _markers.children(ours), _markers.children(theirs)
+    if _merge.is_gap(ours) or _merge.is_gap(theirs):
+        return
+    if mine is not None and other is not None:
+        is_data = type(ours) in (list, tuple) or len(other) > 32
+        if is_data and _tree.are_scalars([*mine.values(), *other.values()]):
+            if repr(mine) != repr(other):
+                yield keys, False
+            return
+        for key, value in other.items():
+            if key in mine:
+                yield from _differing(mine[key], value, (*keys, key), tensors)
+            elif _markers.children(value) != {}:
+                yield (*keys, key), True
+    elif isinstance(ours, _markers.Tensor) and isinstance(theirs, _markers.Tensor):
+        if ours.name == theirs.name and ours.name in tensors:
+            yield keys, False
+    elif isinstance(ours, _markers.Set) and isinstance(theirs, _markers.Set):
+        if set(map(repr, ours.items)) != set(map(repr, theirs.items)):
+            yield keys, False
+    elif not isinstance(ours, _markers.TorchDevice) and repr(ours) != repr(theirs):
+        yield keys, False
+
+
+class _Roles:
+    """What the value at a path is to the object that it belongs to."""
+
+    def __init__(self, state: Any) -> None:
+        self._objects = dict(_tree.leaves(state, tensors=False))
+        self._params: dict[Keys, set[str]] = {}
+        self._optimizers: set[Keys] = set()
+        torch = _types.torch_if_imported()
+        for keys, live in self._objects.items() if torch else ():
+            module = live.model if isinstance(live, Trained) else live
+            if isinstance(module, torch.nn.Module):
+                names = dict(module.named_parameters())
+                self._params[keys] = {*names, *_wrappers.plain(names)}
+            elif isinstance(_optimizers.unnamed(live), torch.optim.Optimizer):
+                self._optimizers.add(keys)
+
+    def _owner(self, keys: Keys) -> Keys:
+        return next((keys[:end] for end in range(len(keys)) if keys[:end] in self._objects), keys)
+
+    def is_in_model(self, keys: Keys) -> bool:
+        """Whether the path is inside a module or an optimizer."""
+        return (owner := self._owner(keys)) in self._params or owner in self._optimizers
+
+    def of(self, keys: Keys) -> str:
+        """`weight`: a parameter or a moment. `mapped`: the restore adapts it. Else `value`."""
+        owner = self._owner(keys)
+        live, inside = self._objects.get(owner), keys[len(owner) :]
+        if isinstance(live, Rng) or _data_position.is_loader(live):
+            return "mapped"
+        if _rates.is_scheduler(live) and not _rates.PER_GROUP.isdisjoint(inside):
+            return "mapped"
+        if inside and owner in self._optimizers:
+            return {"param_groups": "mapped", "state": "weight"}.get(inside[0], "value")
+        return "weight" if inside and inside[0] in self._params.get(owner, ()) else "value"
