@@ -41,6 +41,7 @@ class Job:
     update: Callable[[torch.Tensor], object] | None = None
     needs_closure: bool = False
     needs_graph: bool = False
+    allow_pickle: tuple[str, ...] = ()
     #: Runs after tierkeep's restore only, to imitate a bug in it.
     fault: Callable[[], object] = lambda: None
 

@@ -96,6 +96,16 @@ def scheduler_job(
     return job
 
 
+def pickled_job(module: str, cls: Any, **options: Any) -> Job:
+    """Follows the advice of a refusal: allows the classes of `module` to be pickled."""
+    job = optimizer_job(cls, **options)
+    allowed = classes(sys.modules[module])
+    job.allow_pickle = tuple(
+        f"{module}:{name}" for name, one in allowed if one.__module__ == module
+    )
+    return job
+
+
 def module_job(change: Callable[[Any], object], width: int = 8) -> Job:
     model = network(width)
     change(model)
@@ -239,7 +249,8 @@ def pytorch_optimizer_objects() -> Objects:
     import pytorch_optimizer as library
 
     options: dict[str, dict[str, Any]] = {
-        "SaRA": {"threshold": 0.1},
+        "SaRA": {"threshold": 0.1, "lr": 0.01},
+        "TRAC": {"s_prev": 0.01},
         "SpectralSphere": {"bias": False},
         "ScalableShampoo": {"start_preconditioning_step": 2, "preconditioning_compute_steps": 3},
         "LBFGS": {"max_iter": 2, "lr": 0.1},
@@ -254,6 +265,11 @@ def pytorch_optimizer_objects() -> Objects:
 
     for name, cls in classes(library, Optimizer):
         yield name, gsam if name == "GSAM" else partial(optimizer_job, cls, **options.get(name, {}))
+    for name, module in (("Conda", "utils.galore"), ("ScalableShampoo", "shampoo.utils")):
+        build = partial(
+            pickled_job, f"pytorch_optimizer.optimizer.{module}", getattr(library, name)
+        )
+        yield f"{name}-pickle", partial(build, **options.get(name, {}))
 
     def proportion(optimizer: Optimizer) -> Any:
         return library.ProportionScheduler(lr_scheduler.StepLR(optimizer, 3), max_lr=0.01)
@@ -285,6 +301,7 @@ def shampoo() -> Objects:
     from sirfshampoo import SIRFShampoo
 
     yield "SIRFShampoo", partial(optimizer_job, SIRFShampoo, T=3)
+    yield "SIRFShampoo-pickle", partial(pickled_job, "singd.structures.dense", SIRFShampoo, T=3)
 
 
 def torchao_objects() -> Objects:

@@ -16,6 +16,7 @@ class Verdict(Enum):
     EQUAL = "equal"
     TORCH_ONLY = "equal to torch.load only"
     REFUSED_AT_START = "refused at the start"
+    REFUSED_AT_STEP = "refused at a step before the first save"
     REFUSED_AT_SAVE = "refused at the first save"
     TORCH_FAILS_TOO = "does not resume with torch.load either"
     CANNOT_TRAIN = "cannot train here"
@@ -68,6 +69,8 @@ def _error_verdict(record: Record, reference: Record) -> tuple[Verdict, str]:
     stage, error = record["stage"], record["error"]
     if record["refused"] and stage == "start":
         return Verdict.REFUSED_AT_START, error
+    if record["refused"] and stage == "training":
+        return Verdict.REFUSED_AT_STEP, error
     if record["refused"] and stage == "save":
         return Verdict.REFUSED_AT_SAVE, error
     if "error" in reference:

@@ -34,10 +34,12 @@ def state_of(job: Job, container: str) -> Any:
 
 
 @contextlib.contextmanager
-def checkpointer(path: Path) -> Iterator[tierkeep.Checkpointer]:
+def checkpointer(job: Job, path: Path) -> Iterator[tierkeep.Checkpointer]:
     ram = path.with_suffix(".ram")
     try:
-        with tierkeep.Checkpointer(path, ram_dir=ram, agent=False) as ckpt:
+        with tierkeep.Checkpointer(
+            path, ram_dir=ram, agent=False, allow_pickle=job.allow_pickle
+        ) as ckpt:
             yield ckpt
     finally:
         shutil.rmtree(ram, ignore_errors=True)
@@ -72,7 +74,7 @@ def save(job: Job, method: str, path: Path, record: Record) -> None:
     with contextlib.ExitStack() as stack:
         if method in CONTAINERS:
             state = state_of(job, method)
-            ckpt = stack.enter_context(checkpointer(path))
+            ckpt = stack.enter_context(checkpointer(job, path))
             ckpt.restore(state)
         record["stage"] = "training"
         job.train(0, SAVED_STEP)
@@ -102,7 +104,7 @@ def resume(job: Job, method: str, path: Path, record: Record) -> None:
                 part.load_state_dict(states[key])
         else:
             state = state_of(job, method)
-            ckpt = stack.enter_context(checkpointer(path))
+            ckpt = stack.enter_context(checkpointer(job, path))
             with count_loads(job) as record["loads"]:
                 ckpt.restore(state)
                 job.fault()
