@@ -1,5 +1,6 @@
 """After a restore, an object is as its own `load_state_dict(state_dict())` would have left it."""
 
+import argparse
 import collections
 import dataclasses
 import random
@@ -279,3 +280,19 @@ def test_many_differences_fit_on_a_screen(run):
 def test_common_mistakes_get_their_own_advice(run, value, advice):
     with tierkeep.Checkpointer(run) as ckpt, pytest.raises(tierkeep.InvalidError, match=advice):
         ckpt.restore({"value": value})
+
+
+@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: [one], lambda one: Fields(one, 1)])
+def test_tensors_of_an_object_keep_their_strides(run, wrap):
+    old, new = Holder(q=torch.rand(3, 4).T, part=torch.rand(4, 4)[:, :2]), Holder()
+    resumed(run, wrap(old), wrap(new))
+    torch.testing.assert_close(vars(new), vars(old), rtol=0, atol=0, check_stride=True)
+
+
+def test_pickle_that_a_restore_would_refuse_is_reported_at_the_start(run, caplog):
+    allowed = ["argparse:Namespace"]
+    with tierkeep.Checkpointer(run, allow_pickle=allowed) as ckpt:
+        ckpt.restore([argparse.Namespace(inner=Holder())])
+        assert 'add "test_own_loaders:Holder" to allow_pickle' in caplog.text
+        ckpt.save(1, [argparse.Namespace(inner=torch.ones(2))])
+    assert tierkeep.load(run, allow_pickle=allowed)[0].inner.tolist() == [1, 1]

@@ -140,7 +140,7 @@ def array(memory: Any, is_weak: bool = False) -> Any:
 def _weak(strong: Any) -> Any:
     """The same array with a weak type, such as JAX gives to the numbers of Python."""
     # JAX has no public function for this.
-    convert = sys.modules["jax._src.lax.lax"]._convert_element_type
+    convert = sys.modules["jax._src.lax.lax"]._convert_element_type  # noqa: SLF001
     return convert(strong, strong.dtype, weak_type=True)
 
 

@@ -69,9 +69,10 @@ impl<'py> Walk<'_, 'py> {
             let _ = error.add_note(self.py, format!("(while saving {})", self.place()));
         })?;
         let outer = std::mem::replace(&mut self.in_module, of_module);
+        let in_object = std::mem::replace(&mut self.in_object, true);
         let value =
             self.inside(object, |walk| Ok(Value::Object(Box::new(walk.same_place(&state)?))));
-        self.in_module = outer;
+        (self.in_module, self.in_object) = (outer, in_object);
         // The state may have been created for this call only, so keep it alive.
         self.hold.push(state.unbind());
         value
@@ -172,7 +173,8 @@ impl<'py> Walk<'_, 'py> {
         if !allowed.contains(&name_of(&object.get_type())?) {
             return Ok(None);
         }
-        let bytes = PyModule::import(self.py, "pickle")?.call_method1("dumps", (object,))?;
+        let bytes = PyModule::import(self.py, "tierkeep._state._pickles")?
+            .call_method1("dumps", (object, allowed))?;
         Ok(Some(Value::Pickle(bytes.extract()?)))
     }
 

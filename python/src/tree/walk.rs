@@ -21,6 +21,7 @@ use super::{
     limits::{Usage, VALUES_MAX},
     pack::{PACKED_BYTES_MIN, Packed},
     sharded::{KnownSharded, is_sharded},
+    strides::Strides,
 };
 use crate::{
     address::ByAddress,
@@ -59,6 +60,9 @@ pub(super) struct Walk<'a, 'py> {
     tensor_bytes: usize,
     /// True inside a registered node of a JAX pytree.
     pub(super) in_node: bool,
+    /// True inside the state of any object.
+    pub(super) in_object: bool,
+    strides: Strides,
     tensors: Vec<Tensor>,
     forms: Vec<Arc<Form>>,
     /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
@@ -95,6 +99,8 @@ impl<'a, 'py> Walk<'a, 'py> {
             packed: Packed::default(),
             tensor_bytes: 0,
             in_node: false,
+            in_object: false,
+            strides: Strides::default(),
             tensors: Vec::with_capacity(tensors),
             forms: Vec::with_capacity(tensors),
             by_start: HashMap::with_capacity_and_hasher(tensors, ByAddress::default()),
@@ -105,7 +111,8 @@ impl<'a, 'py> Walk<'a, 'py> {
         })
     }
 
-    pub(super) fn done(mut self, tree: Value) -> PyResult<Walked> {
+    pub(super) fn done(mut self, mut tree: Value) -> PyResult<Walked> {
+        std::mem::take(&mut self.strides).record_in(&mut tree);
         self.reserve_for_save()?;
         self.cache.tidy(self.tensors.len());
         self.packed.finish(
@@ -404,7 +411,10 @@ impl<'a, 'py> Walk<'a, 'py> {
             }
             _ => (Lib::Numpy, false),
         };
-        let name = self.plain(tensor, tensor, form);
+        let name = self.plain(tensor, tensor, form.clone());
+        if self.in_object && !self.in_module && lib == Lib::Torch {
+            self.strides.add(&name, &form);
+        }
         Ok(Value::Tensor(TensorRef { name, lib, param, whole: None }))
     }
 

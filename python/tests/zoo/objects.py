@@ -350,8 +350,15 @@ def bitsandbytes_objects() -> Objects:
         "LinearNF4": bnb.nn.LinearNF4,
         "LinearFP4": bnb.nn.LinearFP4,
     }
+
+    def base(cls: Any) -> nn.Module:
+        with torch.random.fork_rng():  # As in QLoRA, each start loads the same frozen weights.
+            torch.manual_seed(0)
+            return cls(INPUTS, INPUTS).to("cpu")
+
     for name, cls in layers.items():  # `to` quantizes the weights.
-        yield name, partial(layer_job, lambda cls=cls: cls(INPUTS, INPUTS).to("cpu"))
+        yield name, partial(layer_job, partial(base, cls))
+        yield f"{name}-other-base", partial(layer_job, lambda c=cls: c(INPUTS, INPUTS).to("cpu"))
 
 
 def megatron_schedulers() -> Objects:

@@ -57,6 +57,8 @@ def _tensor(
     if _jax.is_array(like):
         return copies.into_array(saved, like, keys) if fits else builder.make(saved, keys)
     is_free = "sharded" in facts or key_of(saved, shape) not in builder.targets
+    if saved.name in builder.strides and hasattr(like, "stride"):
+        fits &= list(like.stride()) == builder.strides[saved.name]
     if in_place and fits and is_free and facts.get("writable", True) and not saved.param:
         copies.into(saved, like, keys, facts)
         return lambda: like

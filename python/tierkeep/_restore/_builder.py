@@ -15,9 +15,10 @@ from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
 from tierkeep._restore import _merge
-from tierkeep._state import _encoded, _markers, _tree, _types
+from tierkeep._state import _encoded, _markers, _pickles, _tree, _types
 from tierkeep._state._paths import Exclude, Keys, place
 from tierkeep._state._types import MISSING
+from tierkeep._torch import _tensors
 from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
 
 Make = Callable[[], Any]
@@ -86,6 +87,8 @@ class Builder:
         exclude: Exclude | None = None,
     ) -> None:
         self.found, self._exclude = found, exclude or Exclude()
+        #: The strides for new memory, by the name of the tensor. Default: contiguous.
+        self.strides: Mapping[str, list[int]] = {}
         #: Called before a tensor gets new memory.
         self.before_allocation: Callable[[Key], None] = lambda key: None
         #: Maps each path for which a tensor was planned to the name of that tensor.
@@ -232,7 +235,7 @@ class Builder:
             if isinstance(saved, _markers.TorchDtype | _markers.TorchSize | _markers.TorchDevice):
                 return _types.make_torch(saved)
             if isinstance(saved, _markers.Pickle):
-                return _types.unpickle(saved.data, self.allow_pickle)
+                return _pickles.loads(saved.data, self.allow_pickle)
         except TierkeepError as error:
             error.add_note(f"(at {place(keys)})")
             raise
@@ -282,6 +285,8 @@ class Builder:
                 else _types.library("torch").from_numpy(current)
             )
         self.targets[key] = empty(saved.lib, dtype, shape, keys)
+        if isinstance(key, str) and key in self.strides and _is_torch(self.targets[key]):
+            self.targets[key] = _tensors.empty_strided(self.targets[key], self.strides[key])
         return self.targets[key]
 
     def entry(self, saved: _markers.Tensor, keys: Keys) -> tuple[str, tuple[int, ...]]:

@@ -26,6 +26,11 @@ from tierkeep._state._types import MISSING
 from tierkeep._torch import _modules, _tensors, _wrappers
 from tierkeep.errors import MismatchError
 
+_NO_LOADER = (
+    "differs from the saved value, and the module has no code that loads it. Create the module "
+    "from the same base weights and settings as before"
+)
+
 
 class ModulePlan:
     """The plan for one module. The checkpoint may lack the `optional` names."""
@@ -73,27 +78,36 @@ class ModulePlan:
             rows = context.copies.into_plain(rows, current)
         for key, value in rows:
             below = (*self._keys, key)
-            if key in current:
+            if key in current and self._has_other_shape(key, value):
+                context.differences.add(below, _NO_LOADER)
+            elif key in current:
                 self._makes[key] = context.match(value, current[key], below, True)
             elif not context.exclude(below):
                 context.differences.only_in_checkpoint(below)
         context.last.append(self._check_filled)
+
+    @functools.cached_property
+    def _own(self) -> dict[str, Any]:
+        return _modules.own_tensors(self._live)
+
+    def _has_other_shape(self, key: str, saved: Any) -> bool:
+        """Whether an entry that is no parameter or buffer was saved with another shape."""
+        keys, live = (*self._keys, key), self._current[key]
+        if not self._code.saves or key in self._own or self._context.exclude(keys):
+            return False
+        are_tensors = isinstance(saved, _markers.Tensor) and is_tensor(live)
+        return are_tensors and self._context.builder.entry(saved, keys)[1] != live.shape
 
     def _check_filled(self) -> None:
         """Raises if an entry was filled that is no part of the module, but made for each save."""
         filled = {key: make() for key, make in self._makes.items()}
         if not self._code.saves:
             return
-        now, own = _modules.module_state(self._live), _modules.own_tensors(self._live)
+        now = _modules.module_state(self._live)
         for key, value in filled.items():
-            if key not in own and not is_same(value, now.get(key)):
-                where = place((*self._keys, key))
-                what = f"{where}: the module saves this value, but has no code that loads it"
-                raise MismatchError(
-                    f"{what}, and now has another one. Create the module from the same weights "
-                    f"and settings as before, or pass restore(exclude={[where]})",
-                    [what],
-                )
+            if key not in self._own and not is_same(value, now.get(key)):
+                what = f"{place((*self._keys, key))}: {_NO_LOADER}"
+                raise MismatchError(what, [what])
 
     def _call_loader(self, rows: list[tuple[Any, Any]], included: bool) -> None:
         context, live, current = self._context, self._live, self._current
@@ -134,7 +148,7 @@ class ModulePlan:
         is_kept = copies.keeps_misfits and now not in ([], [0], [1])
         if shape != now and self._code.may_change(key) and not is_kept:
             self._open[key] = f"saved with shape {shape}, in the state {now}"
-            context.resized.add(id(_modules.own_tensors(self._live).get(key)))
+            context.resized.add(id(self._own.get(key)))
         elif copies.replaces_empty(saved, live, keys):
             context.match(saved, live, keys, True)
         elif (facts := copies.fits(saved, live, keys)) is None:

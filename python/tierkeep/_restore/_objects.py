@@ -127,7 +127,7 @@ def stage_of(live: Any) -> Stage:
     torch = _types.torch_if_imported()
     if torch is None:
         return Stage.EARLY
-    if isinstance(live, torch.optim.Optimizer) or hasattr(live, "tierkeep_params"):
+    if _types.is_optimizer(live) or hasattr(live, "tierkeep_params"):
         return Stage.OPTIMIZER
     if type(live).__module__.startswith(("torch.", "torchdata.")):
         return Stage.EARLY

@@ -153,7 +153,11 @@ class Optimizers:
                 context, tree, live, keys, load=load, stage=Stage.OPTIMIZER, now=now, like=like
             )
             return
+        strides = self._builder.strides
+        if _optimizers.has_known_moments(optimizer):
+            self._builder.strides = {}  # Fused kernels need the format that the parameter has now.
         make = _arguments.planned(context, tree, like, keys, in_place=True)
+        self._builder.strides = strides
         # torch's loader replaces attributes of the optimizer, and leaves the old values intact.
         context.loads.backup.add_container(vars(optimizer))
         context.loads.add(Load(where, live, Stage.OPTIMIZER, lambda: load(live, make(), where)))
@@ -182,8 +186,8 @@ class Optimizers:
         """For an excluded value: if `live` is an optimizer, it stays as it is, but a scheduler that
         is restored must still start from the optimizer's own learning rates.
         """
-        torch, tree = _types.torch_if_imported(), getattr(saved, "tree", saved)
-        if torch is not None and isinstance(live, torch.optim.Optimizer):
+        tree = getattr(saved, "tree", saved)
+        if _types.is_optimizer(live):
             now = _optimizers.optimizer_state(live)
             if now is not MISSING:
                 self._keep_rates(tree, live, now.get("param_groups", []), keys)

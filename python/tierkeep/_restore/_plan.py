@@ -134,6 +134,7 @@ def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, wish, job, others)
         plan.loads.numbers, plan.record = numbers, record
+        plan.context.builder.strides = record.strides if record else {}
         return plan, plan.context.match(_rename.renamed(tree, wish.rename), state, (), False)
 
     plan, make = plan_of(own_tree, None)

@@ -58,7 +58,7 @@ class LeftOut:
             return
         # `training_state` wraps the optimizer.
         inner = [getattr(live, "optimizer", live) for _, live in found if not is_copy(live)]
-        optimizers = {id(live): live for live in inner if isinstance(live, torch.optim.Optimizer)}
+        optimizers = {id(live): live for live in inner if _types.is_optimizer(live)}
         # With several optimizers, the backward pass for one leaves gradients at the parameters of
         # the others, and nobody needs them.
         if len(optimizers) == 1 and self._gradients is None:
@@ -112,7 +112,7 @@ class _Gradients:
             if (watch := known()) is not None:
                 watch.note(optimizer)
 
-        if hasattr(optimizer, "register_step_post_hook"):
+        if hasattr(optimizer, "_optimizer_step_post_hooks"):
             optimizer.register_step_post_hook(note)
 
     def note(self, optimizer: Any) -> None:

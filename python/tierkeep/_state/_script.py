@@ -57,6 +57,8 @@ class Record(NamedTuple):
     #: Maps the path of each optimizer to the names of its parameters, in its order.
     params: dict[str, list[str]]
     world_size: int | None
+    #: The strides of tensors in objects, by name (`python/src/tree/strides.rs`).
+    strides: dict[str, list[int]]
 
 
 class _Stored(NamedTuple):
@@ -70,6 +72,9 @@ _Stored.__module__, _Stored.__qualname__ = _merge.Gap.__module__, _merge.Gap.__q
 def split_record(tree: Any) -> tuple[Any, Record | None]:
     """A saved tree without its record, and the record if it has one."""
     stored = None
+    if isinstance(tree, _markers.Object):
+        inner, record = split_record(tree.tree)
+        return _markers.Object(inner), record
     if isinstance(tree, _markers.Mapping):
         # The record is the last entry, unless an older release has saved the state since.
         rows = reversed(tree.entries)
@@ -83,7 +88,7 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
         stored = tree.fields.pop(_markers.SCRIPT_FIELD, None)
     elif type(tree) in (list, tuple) and tree and _merge.is_gap(tree[-1]) and tree[-1].fields:
         tree, stored = tree[:-1], tree[-1]
-    return tree, _decoded(getattr(stored, "fields", {}).get("text"))
+    return tree, _decoded(getattr(stored, "fields", {}))
 
 
 def _with_record(state: Any, stored: _Stored) -> Any:
@@ -112,10 +117,13 @@ def _with_field(kind: type, names: tuple[str, ...]) -> Any:
     return made
 
 
-def _decoded(text: Any) -> Record | None:
+def _decoded(fields: dict[str, Any]) -> Record | None:
     try:
-        members = json.loads(text)
-        return Record(members["values"], members["params"], members["world_size"])
+        strides = json.loads(fields.get("strides", "{}"))
+        if strides and "text" not in fields:
+            return Record({}, {}, None, strides)
+        members = json.loads(fields["text"])
+        return Record(members["values"], members["params"], members["world_size"], strides)
     except (TypeError, ValueError, KeyError):
         return None
 
@@ -147,7 +155,11 @@ class Script:
             self._params = _Params.of(state)
             self._stored = None
         if self._stored is None:
-            members = Record(self._values, self._params.names, self._world_size)._asdict()
+            members = {
+                "values": self._values,
+                "params": self._params.names,
+                "world_size": self._world_size,
+            }
             self._stored = _Stored(json.dumps(members))
         is_needed = type(state) is dict or self._params.names
         return _with_record(state, self._stored) if is_needed else state
@@ -244,7 +256,7 @@ def _settings_in(live: Any) -> Iterator[tuple[Any, Any]]:
     torch, below = _types.torch_if_imported(), _tree.children(live)
     if below is None:
         if _tree.is_object(live) and not (torch and isinstance(live, torch.nn.Module)):
-            yield from _of_object(live, torch)
+            yield from _of_object(live)
     elif not isinstance(below, dict):
         yield from enumerate(below) if len(below) <= _ITEMS_MAX else ()
     elif "bit_generator" not in below:  # No person writes the state of a generator of numpy.
@@ -257,9 +269,9 @@ def _settings_in(live: Any) -> Iterator[tuple[Any, Any]]:
                 yield key, value
 
 
-def _of_object(live: Any, torch: Any) -> Iterator[tuple[Any, Any]]:
+def _of_object(live: Any) -> Iterator[tuple[Any, Any]]:
     optimizer = live.optimizer if hasattr(live, "tierkeep_params") else live
-    if torch is not None and isinstance(optimizer, torch.optim.Optimizer):
+    if _types.is_optimizer(optimizer):
         for index, group in enumerate(optimizer.param_groups):
             # A scheduler computes `lr` from `initial_lr`, so only `initial_lr` is a setting.
             skipped = {"params", "param_names", "lr" if "initial_lr" in group else ""}
@@ -298,18 +310,18 @@ class _Params:
         params._size = len(_tree.children(state) or ())
         if torch is None:
             return params
-        kinds = (torch.nn.Module, torch.Tensor, torch.optim.Optimizer)
+        kinds = (torch.nn.Module, torch.Tensor)
         names: dict[int, str] = {}
         loose: list[tuple[Keys, Any]] = []
         optimizers: list[tuple[Keys, Any]] = []
         for keys, live in _tree.leaves(state):
-            if not isinstance(live, kinds):
+            if not isinstance(live, kinds) and not _types.is_optimizer(live):
                 continue
             if isinstance(live, torch.Tensor):
                 loose.append((keys, live))
                 continue
             params._found.append((keys, weakref.ref(live)))
-            if isinstance(live, torch.optim.Optimizer):
+            if _types.is_optimizer(live):
                 optimizers.append((keys, live))
                 continue
             of_module = dict(live.named_parameters(remove_duplicate=False))

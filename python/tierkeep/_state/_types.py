@@ -13,11 +13,9 @@ import dataclasses
 import enum
 import importlib
 import importlib.util
-import io
-import pickle
 import sys
 import types
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
@@ -48,6 +46,12 @@ class UnknownEnum(NamedTuple):
 def torch_if_imported() -> Any:
     """torch, if the script has imported it."""
     return sys.modules.get("torch")
+
+
+def is_optimizer(live: Any) -> bool:
+    """Whether `live` is an optimizer of torch. Some wrappers only inherit from its class."""
+    torch = torch_if_imported()
+    return bool(torch and isinstance(live, torch.optim.Optimizer) and hasattr(live, "param_groups"))
 
 
 def plain_tensor_types() -> tuple[type, ...]:
@@ -196,33 +200,3 @@ def make_torch(saved: _markers.TorchDtype | _markers.TorchSize | _markers.TorchD
     if not isinstance(dtype, torch.dtype):
         raise InvalidError(f"torch {torch.__version__} has no dtype {saved.name!r}")
     return dtype
-
-
-# Names that pickles of ordinary objects use beside their own class. None of them
-# does anything by itself.
-_HARMLESS = frozenset(
-    {"copyreg:_reconstructor", "copyreg:__newobj__", "builtins:object", "collections:OrderedDict"}
-)
-
-
-class _NamedOnly(pickle.Unpickler):
-    def __init__(self, data: bytes, allowed: Collection[str]) -> None:
-        super().__init__(io.BytesIO(data))
-        self.allowed = allowed
-
-    def find_class(self, module: str, name: str) -> Any:
-        if f"{module}:{name}" in self.allowed or f"{module}:{name}" in _HARMLESS:
-            return super().find_class(module, name)
-        raise InvalidError(
-            f"a pickle in the checkpoint uses {module}:{name}: if you trust the checkpoint, add "
-            f'"{module}:{name}" to allow_pickle'
-        )
-
-
-def unpickle(data: bytes, allowed: Collection[str]) -> Any:
-    if not allowed:
-        raise InvalidError(
-            "the checkpoint has a pickle here, which could run code: if you trust the checkpoint, "
-            'name the pickled type, as in allow_pickle=["module:Name"]'
-        )
-    return _NamedOnly(data, allowed).load()

@@ -12,6 +12,7 @@ from typing import Any
 
 from tierkeep._state import _tree
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._types import is_optimizer
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError
 
@@ -24,11 +25,7 @@ def is_flat(optimizer: Any) -> bool:
     """Whether FSDP1 has flattened parameters of `optimizer`."""
     if "torch.distributed.fsdp" not in sys.modules:
         return False
-    groups = (
-        optimizer.param_groups
-        if isinstance(optimizer, sys.modules["torch"].optim.Optimizer)
-        else ()
-    )
+    groups = optimizer.param_groups if is_optimizer(optimizer) else ()
     return any(getattr(p, "_fsdp_flattened", False) for group in groups for p in group["params"])
 
 

@@ -39,7 +39,7 @@ def placed_like(new: Any, live: Any) -> Any:
     if torch is None or not isinstance(new, torch.Tensor) or not isinstance(live, torch.Tensor):
         return new
     data = new.detach()
-    if new.shape == live.shape and not live.is_contiguous():
+    if new.shape == live.shape and new.is_contiguous() and not live.is_contiguous():
         data = torch.empty_like(live.detach(), dtype=new.dtype).copy_(data)
     elif new.device != live.device:
         data = data.to(live.device)
@@ -50,6 +50,18 @@ def placed_like(new: Any, live: Any) -> Any:
     if live.is_leaf and new.dtype == live.dtype:
         data.requires_grad_(live.requires_grad)
     return data
+
+
+def empty_strided(like: Any, strides: list[int]) -> Any:
+    """New memory for a tensor with these strides. For a small view of a large tensor, only their
+    order is kept.
+    """
+    torch = sys.modules["torch"]
+    span = sum((size - 1) * stride for size, stride in zip(like.shape, strides, strict=True))
+    if span < max(4 * like.numel(), 1 << 16):
+        return like.new_empty_strided(like.shape, strides)
+    order = sorted(range(like.dim()), key=lambda dim: -strides[dim])
+    return torch.empty_permuted(like.shape, order, dtype=like.dtype, device=like.device)
 
 
 def assign(live: Any, source: Any) -> None:

@@ -70,6 +70,8 @@ def training_state(
 
 def _is_container(optimizer: Any) -> bool:
     """Whether `optimizer` has a state of its own form, as several optimizers behind one have."""
+    if not hasattr(optimizer, "param_groups"):
+        return True
     state = _optimizers.optimizer_state(optimizer)
     return isinstance(state, dict) and not _optimizers.is_standard(state)
 

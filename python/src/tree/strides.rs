@@ -1,0 +1,65 @@
+//! Records the strides of tensors in the states of objects.
+//!
+//! The payload has every tensor in row-major order. But kernels round differently for a transposed matrix,
+//! so an optimizer such as SOAP resumes bit for bit only if it gets its strides back. They are a field of
+//! the record at the end of the tree (`tierkeep/_state/_script.py`), which all releases skip.
+
+use tierkeep::state::{Memory, value::Value};
+
+use super::Form;
+
+const RECORD_TYPE: &str = "tierkeep._merge:Gap";
+const RECORD_KEY: &str = "tierkeep:script";
+const RECORD_FIELD: &str = "tierkeep_script_";
+
+/// The names of the tensors that are not contiguous, and their strides in elements.
+#[derive(Default)]
+pub(super) struct Strides(serde_json::Map<String, serde_json::Value>);
+
+impl Strides {
+    pub(super) fn add(&mut self, name: &str, form: &Form) {
+        let item = form.dtype.bits() as isize / 8;
+        if matches!(form.memory, Memory::Strided(_)) && form.writable() && item > 0 {
+            self.0.insert(name.into(), form.strides.iter().map(|stride| stride / item).collect());
+        }
+    }
+
+    pub(super) fn record_in(self, tree: &mut Value) {
+        if !self.0.is_empty()
+            && let Some(Value::NamedTuple { fields, .. }) = record_of(tree)
+        {
+            fields.push((
+                "strides".into(),
+                Value::Str(serde_json::Value::Object(self.0).to_string()),
+            ));
+        }
+    }
+}
+
+/// The record of a tree, which is added if there is none. `None` if the root is no container.
+fn record_of(tree: &mut Value) -> Option<&mut Value> {
+    fn last<T>(items: &mut Vec<T>, is_record: impl Fn(&T) -> bool, new: T) -> Option<&mut T> {
+        if !items.last().is_some_and(is_record) {
+            items.push(new);
+        }
+        items.last_mut()
+    }
+    let new = Value::NamedTuple { type_name: RECORD_TYPE.into(), fields: Vec::new() };
+    match tree {
+        Value::Object(state) => record_of(state),
+        Value::Dict(entries) | Value::OrderedDict(entries) | Value::DefaultDict { entries, .. } => {
+            let key = Value::Str(RECORD_KEY.into());
+            last(entries, |entry| entry.0 == key, (key.clone(), new)).map(|entry| &mut entry.1)
+        }
+        Value::NamedTuple { fields, .. } | Value::Dataclass { fields, .. } => {
+            last(fields, |field| field.0 == RECORD_FIELD, (RECORD_FIELD.into(), new))
+                .map(|field| &mut field.1)
+        }
+        Value::List(items) | Value::Tuple(items) => last(
+            items,
+            |item| matches!(item, Value::NamedTuple { type_name, .. } if type_name == RECORD_TYPE),
+            new,
+        ),
+        _ => None,
+    }
+}
