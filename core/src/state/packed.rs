@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+pub use super::value::reference::{index_of, reference};
 use super::{
     Memory, Tensor, TensorSpec,
     dtype::Dtype,
@@ -23,8 +24,6 @@ use crate::error::{Error, Result};
 pub const TENSOR: &str = "~packed";
 /// The name of the last entries of `State::tensors`, which are not tensors but the memory of [`TENSOR`].
 pub(crate) const PART: &str = "~packed\0part";
-/// [`Value`] cannot get new variants, so a reference is an enum member with this impossible type name.
-const REFERENCE: &str = "(packed)";
 
 /// The first byte of each value.
 #[allow(missing_docs, reason = "FORMAT.md has the table")]
@@ -44,23 +43,6 @@ pub mod tag {
     pub const DICT: u8 = 12;
     pub const OTHER_LEAF: u8 = 13;
     pub const OTHER_CONTAINER: u8 = 14;
-}
-
-/// The leaf that stands for the packed value with this index.
-#[must_use]
-pub fn reference(index: usize) -> Value {
-    Value::Enum { type_name: REFERENCE.into(), name: index.to_string() }
-}
-
-/// The inverse of [`reference`].
-#[must_use]
-pub fn index_of(value: &Value) -> Option<usize> {
-    match value {
-        Value::Enum { type_name, name } if type_name == REFERENCE => {
-            name.parse().ok().filter(|index: &usize| index.to_string() == *name)
-        }
-        _ => None,
-    }
 }
 
 /// The entries to append to `State::tensors` for a [`TENSOR`] of `len` bytes: `parts`, then zeros.

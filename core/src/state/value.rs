@@ -25,6 +25,7 @@
 
 mod decode;
 mod encode;
+pub(super) mod reference;
 #[cfg(test)]
 mod tests;
 

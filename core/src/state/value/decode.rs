@@ -25,8 +25,8 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _};
 use serde_json::Value as Json;
 
-use super::{Lib, TensorRef, VALUE_DEPTH_MAX, Value, Whole, is_hex_digit};
-use crate::state::{dtype::Dtype, packed};
+use super::{Lib, TensorRef, VALUE_DEPTH_MAX, Value, Whole, is_hex_digit, reference::reference};
+use crate::state::dtype::Dtype;
 
 /// The JSON does not encode a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -179,7 +179,7 @@ impl Level {
                 let dims = dims.map(|(i, dim)| under(int64(dim), || format!("[{i}]")));
                 Value::TorchSize(dims.collect::<Result<_>>()?)
             }
-            "packed" => packed::reference(body.as_u64().ok_or_else(|| not("an index"))? as usize),
+            "packed" => reference(body.as_u64().ok_or_else(|| not("an index"))? as usize),
             "path" => Value::Path(text(body)?.into()),
             "object" => Value::Object(Box::new(self.below().value(body)?)),
             "tensor" if self.hashed => return fail(DecodeProblem::TensorInKey),

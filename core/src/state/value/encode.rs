@@ -7,11 +7,8 @@ use std::fmt;
 
 use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
-use super::{TensorRef, VALUE_BYTES_MAX, VALUE_DEPTH_MAX, Value};
-use crate::state::{
-    packed,
-    path::{Key, join},
-};
+use super::{TensorRef, VALUE_BYTES_MAX, VALUE_DEPTH_MAX, Value, reference::index_of};
+use crate::state::path::{Key, join};
 
 /// A value that cannot be stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -128,7 +125,7 @@ impl Serialize for Checked<'_> {
             Value::Dataclass { type_name, fields } => {
                 tagged(s, "dataclass", &Rows(Some(type_name), Body::Fields(fields)))
             }
-            Value::Enum { type_name, name } => match packed::index_of(self.0) {
+            Value::Enum { type_name, name } => match index_of(self.0) {
                 Some(index) => tagged(s, "packed", &index),
                 None => tagged(s, "enum", &(type_name, name)),
             },
