@@ -467,6 +467,7 @@ bench: $(SETUP) wheel fio
 	cargo build --quiet --release --package tierkeep-benches
 	$(BIN)/python benches/run.py --write build/measured.md
 	$(BIN)/python benches/reading.py
+	$(BIN)/python benches/plain_values.py
 	$(BIN)/python benches/restart.py --picture build/restart.png
 
 bench-peers: $(SETUP) wheel fio

@@ -211,10 +211,11 @@ with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
     with open("/proc/self/statm") as file:
         cap = int(file.read().split()[0]) * resource.getpagesize() + (400 << 20)
     resource.setrlimit(resource.RLIMIT_AS, (cap, cap))
-    try:
-        ckpt.save(2, state)
-    except tierkeep.InvalidError as error:
-        print(error)
+    for call in (lambda: ckpt.save(2, state), lambda: ckpt.restore(state)):
+        try:
+            call()
+        except tierkeep.InvalidError as error:
+            print(error)
 """
 
 
@@ -223,6 +224,7 @@ with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
     [
         ("[0] * 11_000_000", "more than 10000000 values"),
         ("doubled(0)", "more than 10000000 values"),
+        ("doubled({0}, levels=30)", "more than 10000000 values"),
         ("doubled(0, Pair)", "more than 10000000 values"),
         ("[doubled(0, levels=30)] * 64", "more than 10000000 values"),
         ("[bytes(1 << 20)] * 3000", "more than 2 GiB of plain values"),
@@ -240,4 +242,5 @@ def test_a_state_beyond_a_limit_is_refused_under_a_memory_cap(
         [sys.executable, "-c", CAPPED, run, value], capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
-    assert words in done.stdout
+    # Free memory is no property of the state, so only a save has to refuse for its lack.
+    assert done.stdout.count(words) >= (1 if "memory" in words else 2)

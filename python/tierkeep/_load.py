@@ -15,7 +15,7 @@ from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Include, Keys
 from tierkeep._state._script import split_record
 from tierkeep._state._types import MISSING
-from tierkeep._tierkeep import Found, Gathered, Reader, split_path
+from tierkeep._tierkeep import Gathered, Reader, split_path
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -70,16 +70,19 @@ def load(
     """
     reader = _reader(destination, ram_dir, storage_options)
     how = (rank, include, frozenset(allow_pickle), threads)
-    chosen: list[Found] = []
+    chosen: list[tuple[int, int]] = []
     for tries_left in reversed(range(_TRIES)):
         try:
             return _with_log(_read(reader, (step, attempt), *how, chosen))
-        except (CheckpointNotFoundError, CorruptError, UnavailableError):
+        except (CheckpointNotFoundError, CorruptError, UnavailableError) as error:
             # A live job may have replaced the checkpoint with a newer one during the read.
-            if step is not None or not chosen or not tries_left:
+            if step is not None or not tries_left:
                 raise
-            if _newest(reader) == (chosen[-1].step, chosen[-1].attempt):
+            if not chosen and isinstance(error, UnavailableError):
                 raise
+            if chosen[-1:] == [now := _newest(reader)]:
+                raise
+            chosen.append(now)
     raise AssertionError("the last try returns or raises")
 
 
@@ -138,7 +141,7 @@ def _read(
     include: Iterable[str] | None,
     allow_pickle: frozenset[str],
     threads: int | None,
-    chosen: list[Found],
+    chosen: list[tuple[int, int]],
 ) -> Any:
     """Reads one checkpoint. Adds it to `chosen` as soon as it is chosen, so that the caller
     knows it after an exception.
@@ -148,12 +151,11 @@ def _read(
     if gathered is None:
         assert rank is not None
         ((_, found),), _ = reader.choose(step, attempt, [rank])
-        builder, tree = Builder(found, allow_pickle), found.tree
     else:
-        builder = Builder(gathered.found, allow_pickle, gathered.others)
-        tree = gathered.tree
-    chosen.append(found if gathered is None else gathered.found)
-    tree, wanted = split_record(tree)[0], Include(include)
+        found = gathered.found
+    chosen.append((found.step, found.attempt))
+    builder = Builder(found, allow_pickle, gathered.others if gathered else None)
+    tree, wanted = split_record((gathered or found).tree)[0], Include(include)
     if wanted.patterns is not None:
         tree = _prune(tree, (), wanted, builder)
         wanted.check()

@@ -107,8 +107,11 @@ fn refusal(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Option<String>>
         ));
     }
     if flag(intern!(py, "is_meta"))? {
-        return Ok(Some("a tensor on the meta device has no bytes: give the module memory with `module.to_empty(device=...)` \
-             and compute its non-persistent buffers before you restore".into()));
+        return Ok(Some(
+            "a tensor on the meta device has no bytes: call `module.to_empty(device=...)` and compute \
+             the module's non-persistent buffers before you restore"
+                .into(),
+        ));
     }
     Ok(None)
 }

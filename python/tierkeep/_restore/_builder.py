@@ -9,7 +9,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import gc
-import operator
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -183,7 +182,7 @@ class Builder:
         if self._exclude.may_match_below(keys):
             return False
         if isinstance(saved, _markers.Mapping):
-            return _tree.are_scalars(map(operator.itemgetter(1), saved.entries))
+            return _tree.are_scalars([value for _, value in saved.entries])
         return type(saved) in (list, tuple) and _tree.are_scalars(saved)
 
     def entries(

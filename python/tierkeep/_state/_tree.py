@@ -4,15 +4,16 @@
 
 - `children` is the only Python function that knows which types are containers. It agrees with the
   walk of a save (`python/src/tree/walk.rs`), so a check sees exactly what is saved.
-- `leaves` refuses a state that contains itself or is too deep, in the words of a save.
+- `leaves` refuses a state that contains itself or exceeds a limit, in the words of a save.
 """
 
 from __future__ import annotations
 
 import collections
 import dataclasses
+import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
@@ -22,6 +23,8 @@ from tierkeep.errors import InvalidError
 
 #: The same as `VALUE_DEPTH_MAX` in the core.
 DEPTH_MAX = 40
+#: The same as in `python/src/tree/limits.rs`.
+_VALUES_MAX = 10_000_000
 #: Types whose values have no children, and are restored as they are stored.
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 DICTS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
@@ -79,9 +82,9 @@ def is_node(live: Any) -> bool:
     return not is_named_tuple and _jax.is_node(live) and not is_object(live)
 
 
-def are_scalars(values: Iterable[Any]) -> bool:
-    """Whether all `values` are numbers, strings or None."""
-    return SCALARS.issuperset(map(type, values))
+def are_scalars(values: Collection[Any]) -> bool:
+    """Whether all `values` are numbers, strings or None, or all are tuples of these."""
+    return _are_all(values, SCALARS)
 
 
 def child(below: Children, key: Any) -> Any:
@@ -111,39 +114,60 @@ def leaves(
         is_leaf: containers for which this is true are listed instead of entered.
 
     Raises:
-        InvalidError: the state contains itself, or is nested too deeply.
+        InvalidError: the state contains itself, or has too many levels or values.
     """
     skipped = SCALARS if tensors else SCALARS.union(_types.plain_tensor_types())
-    found: list[tuple[Keys, Any]] = []
     parents: list[int] = []
-    # Containers without leaves. One that is at many paths is entered only once.
-    barren: dict[int, Any] = {}
+    # For each container by id: itself, its children that matter, and the number of its leaves. A
+    # container that is at many paths is entered only once, so the count is known before the list.
+    known: dict[int, tuple[Any, list[tuple[Any, Any]], int]] = {}
 
-    def visit(live: Any, keys: Keys) -> None:
+    def count(live: Any, keys: Keys) -> int:
+        if id(live) in known:
+            return known[id(live)][2]
         below = None if is_leaf is not None and is_leaf(live) else children(live)
         if below is None:
-            found.append((keys, live))
-            return
-        values = below.values() if isinstance(below, dict) else below
-        if id(live) in barren or skipped.issuperset(map(type, values)):
-            return
+            return 1
         if id(live) in parents:
             raise InvalidError(f"cannot store {place(keys)}: it contains itself")
-        if len(parents) >= DEPTH_MAX:
-            why = f"the state is nested deeper than {DEPTH_MAX} levels"
+        rows, total = [], 0
+        if not _are_all(below.values() if isinstance(below, dict) else below, skipped):
+            if len(parents) >= DEPTH_MAX:
+                why = f"the state is nested deeper than {DEPTH_MAX} levels"
+                raise InvalidError(f"cannot store {place(keys)}: {why}")
+            parents.append(id(live))
+            for key, value in items(below):
+                if type(value) not in skipped and (more := count(value, (*keys, key))):
+                    rows.append((key, value))
+                    total += more
+            parents.pop()
+        if total > _VALUES_MAX:
+            why = f"the state has more than {_VALUES_MAX} values: put numbers into an array"
             raise InvalidError(f"cannot store {place(keys)}: {why}")
-        parents.append(id(live))
-        count = len(found)
-        for key, value in items(below):
-            if type(value) not in skipped:
-                visit(value, (*keys, key))
-        parents.pop()
-        if len(found) == count:
-            barren[id(live)] = live
+        known[id(live)] = live, rows, total
+        return total
 
-    if type(state) not in skipped:
-        visit(state, keys)
-    return found
+    def listed(live: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
+        if id(live) not in known:
+            yield keys, live
+            return
+        for key, value in known[id(live)][1]:
+            yield from listed(value, (*keys, key))
+
+    try:
+        return (
+            list(listed(state, keys)) if type(state) not in skipped and count(state, keys) else []
+        )
+    finally:
+        known.clear()  # The functions above are in reference cycles, and must not keep the state.
+
+
+def _are_all(values: Collection[Any], kinds: frozenset[type]) -> bool:
+    """Whether each of `values` has one of these types, or all are tuples of such values."""
+    found = set(map(type, values))
+    if found == {tuple}:
+        found = set(map(type, itertools.chain.from_iterable(values)))
+    return found <= kinds
 
 
 def at(state: Any, keys: Keys) -> Any:
