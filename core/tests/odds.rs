@@ -502,3 +502,23 @@ fn rolls_back_beside_a_collector(dies: bool) {
     assert_eq!(resume(&c, &SMALL).unwrap(), 3);
     assert_eq!(withdrawn(&c), dies);
 }
+
+#[test]
+fn short_slot_wait_still_gives_up_a_step_that_a_rank_lacks() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let ranks = [0, 1].map(|rank| {
+        let mut config = places.config_of(rank, 2);
+        config.slot_wait = config.stragglers_wait / 10;
+        let ckpt = Checkpointer::open(config).unwrap();
+        resume(&ckpt, &SMALL).unwrap();
+        ckpt
+    });
+    let save =
+        |rank: u32, step| Model::at(rank, &SMALL, step).save(&ranks[rank as usize], step).unwrap();
+    [save(0, 1), save(1, 1)].iter().for_each(|save| wait(save, Level::Disk));
+    let lone = save(0, 2);
+    [save(0, 3), save(1, 3)].iter().for_each(|save| wait(save, Level::Disk));
+    let error = lone.poll(Level::Disk, false, Duration::ZERO).unwrap_err().chain();
+    assert!(error.starts_with("step 2 was not saved: rank 1 did not save the step"), "{error}");
+}

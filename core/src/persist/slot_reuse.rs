@@ -72,12 +72,14 @@ impl Persister {
 
     /// For messages: why no slot is free.
     pub(crate) fn why_no_slot(&self) -> String {
+        let incomplete = self.shards.lock().shards.iter().find(|it| !it.1.complete).map(|it| *it.0);
+        let other = || match incomplete {
+            Some(step) => format!("not all ranks have saved step {step}"),
+            None => "the disk has not finished an older step".into(),
+        };
         match self.peers.as_ref().and_then(|peers| peers.why_slot_stays()) {
             Some(why) => format!("{why}: restart the job"),
-            None => self
-                .disk
-                .why_protected_stays()
-                .unwrap_or_else(|| "the disk has not finished an older step".into()),
+            None => self.disk.why_protected_stays().unwrap_or_else(other),
         }
     }
 

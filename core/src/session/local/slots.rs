@@ -97,7 +97,10 @@ impl LocalSession {
             save.skip(why);
             return Ok(None);
         }
-        let stragglers = Deadline::after(&*storage.clock, storage.config.stragglers_wait);
+        // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
+        // time to learn that another rank has given up the step.
+        let wait = storage.config.stragglers_wait.min(storage.config.slot_wait / 10 * 9);
+        let stragglers = Deadline::after(&*storage.clock, wait);
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
             let seen = storage.signal.seen();
@@ -109,10 +112,12 @@ impl LocalSession {
                 go_on()?;
                 ask = Deadline::after(&*storage.clock, ASK);
             }
-            if stragglers.left(&*storage.clock).is_none() && persister.give_up_straggler()? {
+            let is_over = deadline.left(&*storage.clock).is_none();
+            let is_late = is_over || stragglers.left(&*storage.clock).is_none();
+            if is_late && persister.give_up_straggler()? {
                 continue;
             }
-            if deadline.left(&*storage.clock).is_none() {
+            if is_over {
                 return Err(deadline.passed(
                     format!("a free slot for step {}", save.step()),
                     persister.why_no_slot(),
