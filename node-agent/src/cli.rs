@@ -289,7 +289,8 @@ pub(crate) struct Inspect {
     /// Only what this rank saved
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Only tensors whose name matches; `*` stands for any characters, `?` for one
+    /// Only tensors at or below a path that matches:
+    /// `*` matches any characters, `?` one, `[0-3]` one of a set, `[!0-3]` any other one
     #[arg(long, value_name = "GLOB")]
     pub(crate) tensors: Option<String>,
     /// Show all values, not only the first ones
@@ -340,7 +341,8 @@ pub(crate) struct Export {
     /// Only this rank's tensors [default: all ranks'; where they differ, the lowest rank's]
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
-    /// Only tensors whose name matches (repeatable); `*` stands for any characters, `?` for one
+    /// Only tensors at or below a path that matches (repeatable):
+    /// `*` matches any characters, `?` one, `[0-3]` one of a set, `[!0-3]` any other one
     #[arg(long, value_name = "GLOB")]
     pub(crate) include: Vec<String>,
     /// Only tensors below this path, without the path in their names: with `--prefix model`,
