@@ -45,9 +45,17 @@ pub struct Plan {
     ranks: Vec<u32>,
     /// The victims whose disk replicas go too. One that is incomplete here may be sealed on other nodes.
     everywhere: Vec<CheckpointKey>,
+    retired: Vec<u64>,
 }
 
 impl Plan {
+    /// The sizes of the files that a job has kept for reuse and left behind. They are deleted too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retired(&self) -> &[u64] {
+        &self.retired
+    }
+
     fn number(&self) -> u32 {
         self.newest.map_or(0, |attempt| attempt.number)
     }
@@ -143,7 +151,12 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let keys = victims.iter().map(|(victim, _)| victim.key.clone());
     let everywhere = keys.filter(|key| is_sealed(key) || !lineage.contains(key)).collect();
     let newest = newest.map(|r| r.attempt);
-    Ok(Plan { victims, live, newest, sealed, sealed_own, ranks, everywhere })
+    let mut retired = Vec::new();
+    if disk.kind() == TierKind::Disk && !live {
+        let files = DiskTier::reader(Path::new(&disk.address())).retired()?;
+        retired.extend(files.into_iter().map(|(_, bytes)| bytes));
+    }
+    Ok(Plan { victims, live, newest, sealed, sealed_own, ranks, everywhere, retired })
 }
 
 /// Deletes the checkpoints in `plan`. Returns how the collection ended, and how many unfinished uploads of
@@ -170,7 +183,8 @@ pub fn collect(reader: &Reader, plan: &Plan, grace: Duration) -> Result<(Collect
         disk.drop_retired()?;
     }
     let collected = retention::collect(&disk, &victims, plan.number(), Grace::default())?;
-    if !has_room {
+    // An agent still holds the locks of a dead job's ranks.
+    if !has_room || !plan.live {
         disk.drop_retired()?;
     }
     if collected == Collected::All {

@@ -200,8 +200,25 @@ impl DiskTier {
     /// # Errors
     /// The directory could not be read or changed.
     pub(crate) fn drop_retired(&self) -> Result<()> {
+        self.retired()?.iter().try_for_each(|(path, _)| remove(path))
+    }
+
+    /// The same, without waiting until the file system has freed the blocks of large files.
+    pub(crate) fn drop_retired_in_background(&self) -> Result<()> {
+        let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed();
+        for (path, bytes) in self.retired()? {
+            let file = OpenOptions::new().read(true).custom_flags(flags).open(&path);
+            remove(&path)?;
+            file.into_iter().filter(|_| bytes >= FREED_BEHIND_BYTES).for_each(close_behind);
+        }
+        Ok(())
+    }
+
+    /// The retired files of all ranks, with their sizes.
+    pub(crate) fn retired(&self) -> Result<Vec<(PathBuf, u64)>> {
         let kept = self.dir.list(STAGING)?.into_iter().filter(|e| e.name.starts_with("free-"));
-        kept.into_iter().try_for_each(|e| self.dir.delete(&format!("{STAGING}/{}", e.name)))
+        let paths = kept.map(|entry| self.root().join(STAGING).join(entry.name));
+        Ok(paths.filter_map(|path| path.symlink_metadata().ok().map(|m| (path, m.len()))).collect())
     }
 
     /// Marks a checkpoint as deleted on a full disk, where no file can be created: renames the seal, or else

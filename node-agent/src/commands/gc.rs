@@ -20,6 +20,8 @@ struct Data {
     live: bool,
     superseded: bool,
     bytes: u64,
+    /// Files that a job kept for reuse. Not part of `bytes`.
+    retired_bytes: u64,
     victims: Vec<VictimData>,
 }
 
@@ -56,6 +58,14 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             let size = text::bytes(*bytes);
             writeln!(context.out, "{word} {} ({size}): {}", victim.key, victim.why)?;
         }
+        if !plan.retired().is_empty() {
+            let files = text::count(plan.retired().len(), "file");
+            let size = text::bytes(plan.retired().iter().sum());
+            writeln!(
+                context.out,
+                "{word} {files} in _staging ({size}): kept for reuse by a job that has ended"
+            )?;
+        }
     }
     if uploads > 0 {
         print_line(&format!(
@@ -73,7 +83,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             "run it again",
         ));
     }
-    if plan.victims.is_empty() && uploads == 0 {
+    if plan.victims.is_empty() && plan.retired().is_empty() && uploads == 0 {
         print_line("note: there is nothing to delete");
     }
     Ok(OK)
@@ -85,6 +95,7 @@ fn data(plan: &Plan, dry_run: bool, superseded: bool) -> Data {
         live: plan.live,
         superseded,
         bytes: plan.victims.iter().fold(0, |sum, (_, bytes)| sum.saturating_add(*bytes)),
+        retired_bytes: plan.retired().iter().sum(),
         victims: plan
             .victims
             .iter()

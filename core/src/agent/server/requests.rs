@@ -435,6 +435,9 @@ impl Connection {
         // memory is freed. A leader's session also stays while ranks on other nodes need its decisions.
         let is_over = hosted.is_durable() && !hosted.is_sending() && !hosted.is_asked();
         let rank_entry = self.host.node.rank_entry(&config);
+        if close.clean && hosted.has_begun() && !is_over {
+            hosted.session.drop_retired(); // The end of the session does so again.
+        }
         if close.clean && hosted.has_begun() && is_over {
             let mut taken = rank_entry.lock();
             if taken.as_ref().is_some_and(|there| Arc::ptr_eq(there, hosted)) {

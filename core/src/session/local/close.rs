@@ -20,6 +20,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     session::{CloseMode, context::RankStorage, wait_for_late_ranks},
+    tier::disk::DiskTier,
     util::{
         clock::Deadline,
         lock::{Ownership, live_lock, start_lock_path},
@@ -78,6 +79,18 @@ impl LocalSession {
         !has_saved && !persister.is_busy() && !persister.is_fenced()
     }
 
+    /// Deletes the files that the disk keeps for the next save. That includes those of other ranks, because
+    /// the leader may retire their files after they have closed.
+    pub(crate) fn drop_retired(&self) {
+        let storage = &self.storage;
+        if storage.config.saves()
+            && !storage.disk.is_shared()
+            && let Err(e) = DiskTier::reader(&storage.config.home()).drop_retired_in_background()
+        {
+            tracing::warn!("could not delete the files that were kept for reuse: {}", e.chain());
+        }
+    }
+
     /// Ends the session and its threads.
     pub(crate) fn shut(&self, ending: CloseMode) {
         if ending == CloseMode::Done && !self.storage.is_hosted && self.has_saved_nothing() {
@@ -133,10 +146,13 @@ impl LocalSession {
                 (parent.as_ref() == Some(key) && persister.newest() == parent)
                     || parent.as_ref().is_some_and(is_kept)
             };
-            if matches!(ending, CloseMode::Done | CloseMode::Failed)
+            let is_finished =
+                matches!(ending, CloseMode::Done | CloseMode::Failed) && current && stopped.is_ok();
+            if is_finished && !persister.is_fenced() {
+                self.drop_retired();
+            }
+            if is_finished
                 && durable
-                && current
-                && stopped.is_ok()
                 && let Err(e) =
                     self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {
