@@ -109,7 +109,7 @@ pub enum Error {
         /// The ranks or nodes that did not answer, as `: missing rank 3`, or an empty string.
         missing: String,
     },
-    /// A save was skipped or failed, as a whole or for one tier.
+    /// A save was skipped or failed. If only one tier lacks the step, a `Save` names that tier instead.
     #[error("{step} was not saved: {why}")]
     Skipped {
         /// The step.
@@ -266,6 +266,10 @@ impl Error {
 
     pub(crate) fn invalid(why: impl Into<String>) -> Self {
         Self::Invalid { why: why.into() }
+    }
+
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self::Shared { kind: ErrorKind::Unavailable, message: message.into() }
     }
 
     pub(crate) fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {

@@ -150,7 +150,7 @@ fn what_is_skipped_or_given_up_fails_the_same_way_on_a_rank_that_does_not_save()
     let (mine, theirs) = (Model::at(0, &SMALL, 1).save(&lead, 1).unwrap(), follow(&other, 1));
     wait(&theirs, Level::Ram);
     let why = [failure(&mine, Level::Disk), failure(&theirs, Level::Disk)];
-    assert!(why.iter().all(|w| w.contains("the copy to disk failed: rank 0")), "{why:?}");
+    assert!(why.iter().all(|w| w.contains("did not reach the disk: rank 0")), "{why:?}");
     // With every slot in use, a step is skipped: told as that, not as a failure.
     gate.slow.store(true, Ordering::SeqCst);
     let mut step = 1;

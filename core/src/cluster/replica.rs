@@ -207,7 +207,7 @@ impl ReplicaStore {
         let filling = self.pool.acquire(described.payload.length, Memory::AsWritten, &may_go)?;
         let Some(filling) = filling else {
             let why = format!("both slots for {} are in use", self.rank);
-            return Err(Error::Skipped { step: key.step, why });
+            return Err(Error::unavailable(why));
         };
         let incoming = Arc::new(IncomingShard::new(filling, described, manifest, true));
         let mut arriving = locked(&self.arriving);

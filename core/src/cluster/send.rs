@@ -121,7 +121,7 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
     }
     Err(trouble.unwrap_or_else(|| {
         let why = format!("{node} refuses {} of its {count} chunks", missing.len());
-        Error::Skipped { step: shard.key.step, why }
+        Error::unavailable(why)
     }))
 }
 

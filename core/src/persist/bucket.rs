@@ -365,9 +365,7 @@ impl BucketLane {
             let is_due = save.is_due(Level::Object);
             let has_failed = matches!(outcome, Some(StepOutcome::GivenUp(_)));
             let why = match (outcome, self.settings.every_minutes) {
-                (Some(StepOutcome::GivenUp(why)), _) => {
-                    format!("the copy to the bucket failed: {why}")
-                }
+                (Some(StepOutcome::GivenUp(why)), _) => why,
                 (_, Some(minutes)) if !is_due => {
                     format!("skipped for the bucket because object_every_minutes = {minutes}")
                 }
@@ -477,8 +475,7 @@ impl BucketLane {
             }
             StepOutcome::GivenUp(why) => {
                 add(&counters.object_failed, 1);
-                let why = format!("the copy to the bucket failed: {why}");
-                let error = Error::Skipped { step: Step(step), why };
+                let error = Level::Object.not_reached(step, why);
                 self.report_failure(step, &error);
                 if let Some(save) = save {
                     save.fail(Level::Object, &error);

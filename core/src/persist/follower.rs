@@ -11,7 +11,7 @@
 //! - This rank decides nothing, except that it may record that a step is complete in RAM,
 //!   as every rank may.
 
-use super::{Persister, peers::not_on_peers};
+use super::Persister;
 use crate::{
     catalog::commit::TierListing,
     cluster::decisions::{Lane, Saving, StepOutcome},
@@ -137,7 +137,7 @@ impl Persister {
         match (decisions.was_on_peers(step)?, newer) {
             (Some(StepOutcome::Whole), _) => save.reach(Level::Peer, false),
             (Some(StepOutcome::GivenUp(why)), _) => {
-                save.fail(Level::Peer, &not_on_peers(step, &why))
+                save.fail(Level::Peer, &Level::Peer.not_reached(step, &why))
             }
             (None, Some(newer)) => self.context.skip_peers(save, newer),
             (None, None) => return Ok(false),
@@ -159,8 +159,7 @@ impl Persister {
             return Ok(true);
         }
         if let Some(why) = self.context.decisions.gave_up(step)? {
-            let why = format!("the copy to disk failed: {why}");
-            let error = Error::Skipped { step: Step(step), why };
+            let error = Level::Disk.not_reached(step, &why);
             match save.is_due(Level::Object) {
                 true => save.fail_on_disk_only(&error),
                 false => save.fail(Level::Disk, &error),

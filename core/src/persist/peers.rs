@@ -55,7 +55,7 @@ use crate::{
         manifest::{ShardManifest, decode, replicated::say_the_same},
         paths::{CheckpointKey, ranks},
     },
-    ids::{Rank, Step},
+    ids::Rank,
     restore::priority::wait_within,
     util::{
         clock::Deadline, events::add, failures::Failures, notify::locked, parallel::parallel_map,
@@ -389,7 +389,7 @@ impl PeerLane {
                 // that are not there.
                 if self.is_superseded(key) {
                     let why = format!("a newer step was saved; {}", who());
-                    return Err(Error::Skipped { step: key.step, why });
+                    return Err(Error::unavailable(why));
                 }
                 self.context.clock.pause(AGAIN);
             }
@@ -573,7 +573,7 @@ impl PeerLane {
         if self.context.config.redundancy != Default::default() {
             *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.
         }
-        let error = not_on_peers(step, why);
+        let error = Level::Peer.not_reached(step, why);
         add(&self.context.observer.counters.peer_failed, 1);
         self.failures.report(
             &self.context.observer,
@@ -586,8 +586,4 @@ impl PeerLane {
         }
         self.context.signal.notify();
     }
-}
-
-pub(super) fn not_on_peers(step: u64, why: &str) -> Error {
-    Error::Skipped { step: Step(step), why: format!("the replicas on other nodes failed: {why}") }
 }

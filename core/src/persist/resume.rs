@@ -5,7 +5,7 @@
 //!
 //! - A save reaches a level only if this rank has seen that, or a rank that saw it has recorded it.
 
-use super::{Persister, peers::not_on_peers};
+use super::Persister;
 use crate::{
     cluster::decisions::StepOutcome,
     error::{Error, Result},
@@ -37,8 +37,7 @@ impl Persister {
             save.reach(Level::Ram, false);
             save.reach(Level::Disk, false);
         } else if let Some(why) = self.disk.why_failed(step)? {
-            let why = format!("the copy to disk failed: {why}");
-            save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
+            save.fail(Level::Disk, &Level::Disk.not_reached(step, &why));
         }
         self.resume_waiting_for_peers(save, is_complete.is_some())?;
         if let Some(is_complete) = is_complete {
@@ -83,7 +82,9 @@ impl Persister {
         }
         let key = self.context.key_of(step);
         match self.context.decisions.was_on_peers(step)? {
-            Some(StepOutcome::GivenUp(why)) => save.fail(Level::Peer, &not_on_peers(step, &why)),
+            Some(StepOutcome::GivenUp(why)) => {
+                save.fail(Level::Peer, &Level::Peer.not_reached(step, &why))
+            }
             Some(StepOutcome::Whole) => {
                 peers.mark_complete(&key);
                 save.reach(Level::Peer, false);

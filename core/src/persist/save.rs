@@ -48,6 +48,19 @@ impl Level {
             Self::Object => "object",
         }
     }
+
+    /// The error for a step that did not reach this level.
+    pub(crate) fn not_reached(self, step: u64, why: &str) -> Error {
+        let tier = match self {
+            Self::Staged | Self::Ram => {
+                return Error::Skipped { step: crate::ids::Step(step), why: why.into() };
+            }
+            Self::Peer => "other nodes",
+            Self::Disk => "the disk",
+            Self::Object => "the bucket",
+        };
+        Error::unavailable(format!("step {step} did not reach {tier}: {why}"))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -402,6 +415,12 @@ impl Save {
     fn fail_levels(&self, levels: &[Level], error: &Error) {
         let mut stages = self.lock();
         for level in levels {
+            // Only a step that has failed in RAM "was not saved".
+            let is_lost = matches!(stages.stage(Level::Ram, false), Stage::Failed(_));
+            let error = match error {
+                Error::Skipped { step, why } if !is_lost => &level.not_reached(step.0, why),
+                other => other,
+            };
             for own in [false, true] {
                 let stage = stages.stage_mut(*level, own);
                 if matches!(stage, Stage::Pending) {

@@ -125,7 +125,7 @@ fn a_job_that_goes_on_from_shards_in_the_bucket_that_nobody_sealed_seals_them_th
     wait(&save(&ckpt, &SMALL, 3), Level::Object);
     close(&ckpt);
     let told = events(&ckpt);
-    assert!(!told.iter().any(|text| text.contains("the bucket failed")), "{told:?}");
+    assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
 }
 
 #[test]

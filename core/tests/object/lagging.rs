@@ -141,7 +141,7 @@ fn a_listing_that_lags_delays_a_seal_and_loses_nothing() {
         reaches(&save(&ckpt, &SMALL, step));
     }
     let told = events(&ckpt);
-    assert!(!told.iter().any(|text| text.contains("the bucket failed")), "{told:?}");
+    assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
     close(&ckpt);
     assert!(lag.keys.lock().expect("lock").len() > 5 * 3, "nothing came by");
     let there = steps(&Place { url: place.url, ..servers::s3() });

@@ -9,8 +9,7 @@
 use super::DiskLane;
 use crate::{
     cluster::decisions::Lane,
-    error::{Error, Result},
-    ids::Step,
+    error::Result,
     persist::save::Level,
     util::{events::add, notify::locked},
 };
@@ -45,8 +44,8 @@ impl DiskLane {
     }
 
     pub(super) fn fail_save(&self, step: u64, why: &str) {
+        let error = Level::Disk.not_reached(step, why);
         let why = format!("the copy to disk failed: {why}");
-        let error = Error::Skipped { step: Step(step), why: why.clone() };
         // For an older step no save of this start has failed, and most often not the disk: a shard is gone.
         let is_older = self.context.is_earlier(step) && !self.context.is_parent(step);
         if !is_older {

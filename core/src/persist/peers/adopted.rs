@@ -17,7 +17,7 @@ use crate::{
     cluster::{batch::Company, parity::build::Group, send::PeerReceipt, wire_key},
     error::{Error, Result},
     format::paths::CheckpointKey,
-    ids::{Rank, Step},
+    ids::Rank,
     util::{clock::Deadline, notify::locked},
 };
 
@@ -34,9 +34,8 @@ impl PeerLane {
     ) -> Result<(Option<String>, Vec<PeerReceipt>)> {
         let mut shards = Vec::new();
         for rank in self.context.own_shards(step)? {
-            let why = "a newer step took its slot".into();
-            shards
-                .push(self.own_shard(step, rank)?.ok_or(Error::Skipped { step: Step(step), why })?);
+            let gone = || Error::unavailable("a newer step took its slot");
+            shards.push(self.own_shard(step, rank)?.ok_or_else(gone)?);
         }
         match self.make_parity(&self.context.key_of(step), deadline)? {
             None => {}

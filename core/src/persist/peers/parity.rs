@@ -105,10 +105,7 @@ impl PeerLane {
             add(&counters.peer_bytes, bytes);
             self.peers.network.pace(bytes);
             if self.has_failed(key.step.0)? {
-                return Err(Error::Skipped {
-                    step: key.step,
-                    why: "it has failed on another node".into(),
-                });
+                return Err(Error::unavailable("it has failed on another node"));
             }
             self.context.lifecycle.check()
         };
