@@ -10,6 +10,7 @@ mod bad_input;
 mod best;
 mod common;
 mod crash;
+mod deleted_steps;
 mod device;
 mod flips;
 mod guarantees;

@@ -409,3 +409,17 @@ fn the_ranks_of_a_node_report_together_and_a_late_one_is_named() {
     });
     save_all(&ranks[4..], 1).iter().chain(&saves).for_each(|save| wait(save, Level::Ram));
 }
+
+#[test]
+fn step_that_was_deleted_from_a_shared_folder_stays_deleted() {
+    for (last, resumed) in [(6, 3), (7, 7)] {
+        let cluster = Cluster::new();
+        cluster.kill_after(&[0, 1], last);
+        std::fs::remove_dir_all(cluster.run().join(format!("{:020}", 6))).unwrap();
+        let ranks = cluster.open(&[0, 1]);
+        assert_eq!(resume_all(&ranks), resumed);
+        assert!(events(&ranks[0]).concat().contains("deleted_step: step 6"));
+        on_all(&ranks, close);
+        assert!(cluster.on_disk().iter().all(|(step, _)| *step != 6));
+    }
+}

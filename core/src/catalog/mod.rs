@@ -16,4 +16,5 @@ pub mod notes;
 pub(crate) mod pointer;
 pub mod resume_point;
 pub mod retention;
+pub(crate) mod seal_notes;
 pub mod survey;

@@ -140,8 +140,8 @@ impl DiskLane {
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
     pub(super) fn resume(&self) -> Result<()> {
-        let decisions = &self.context.decisions;
-        let Some(step) = decisions.chosen(Lane::Disk)? else { return Ok(()) };
+        let (decisions, deleted) = (&self.context.decisions, self.deleted_step());
+        let Some(step) = decisions.chosen(Lane::Disk)?.or(deleted) else { return Ok(()) };
         let gave_up = decisions.gave_up(step)?.is_some();
         // The checkpoint that was resumed from may be complete on this node's disk alone. So the leader's
         // record decides.
@@ -154,7 +154,7 @@ impl DiskLane {
         state.chosen = Some(step);
         // This node's mark does not show that the disks have all shards.
         state.parent_waits |= self.context.is_parent(step);
-        if sealed {
+        if sealed || deleted == Some(step) {
             state.sealed = Some(step);
         } else if !gave_up {
             state.now = Some(self.transfer(step));
@@ -361,7 +361,7 @@ impl DiskLane {
                         }
                         None => "this rank has no shard of the step".into(),
                     };
-                    return Err(Error::Skipped { step: Step(step), why });
+                    return Err(Error::unavailable(why));
                 }
             }
         }
@@ -543,6 +543,7 @@ impl DiskLane {
         } else if config.leads() {
             let _ = decisions.seal(step); // Without it, other nodes find the seal later.
         }
+        self.note_seal(key);
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();
             if let Some(save) = shards.take_for_disk(step) {

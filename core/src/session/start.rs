@@ -18,6 +18,7 @@ mod around;
 pub(crate) mod backlog;
 mod choice;
 pub(crate) mod deleted;
+mod deleted_step;
 mod doubt;
 mod evidence;
 mod failure;

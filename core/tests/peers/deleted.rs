@@ -90,3 +90,32 @@ fn a_run_that_is_left_only_in_disk_replicas_is_neither_resumed_nor_replaced() {
     let error = world.open("a", 1).begin(&StartOptions::default()).unwrap_err().chain();
     assert!(error.contains("was deleted on a, but other disks still have it"), "{error}");
 }
+
+#[test]
+fn step_counts_as_deleted_only_if_no_node_has_it_on_disk() {
+    let Some(_time) = simulated_time() else { return };
+    for (nodes, step, words) in
+        [(&NODES[..], 1, "was deleted"), (&["a"], 2, "step=1, rollback=True")]
+    {
+        let world = World::new(&NODES);
+        let job = start(&world, &["a", "b"]);
+        job.resume();
+        job.train([1, 2], Level::Disk);
+        drop(job);
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        for node in nodes {
+            let folder = world.machine(node).destination().join(format!("{:020}", 2));
+            let _ = std::fs::remove_dir_all(folder); // Not all nodes have it.
+        }
+        if step == 1 {
+            std::thread::sleep(std::time::Duration::from_secs(120)); // No repair brings it back.
+        }
+        let job = start(&world, &["a", "b"]);
+        assert_eq!(job.resume(), step);
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let events = job.each(common::events).concat();
+        assert!(events.iter().any(|event| event.contains(words)), "{events:?}");
+        drop(job);
+        assert_eq!(start(&world, &["b", "a"]).resume(), step);
+    }
+}

@@ -19,6 +19,7 @@ use crate::{
         notes,
         resume_point::lineage_of,
         retention::{self, merit},
+        seal_notes::SealNotes,
         survey::CheckpointListing,
     },
     error::{Error, Result},
@@ -29,6 +30,27 @@ use crate::{
 };
 
 impl DiskLane {
+    fn seal_notes(&self) -> SealNotes {
+        let context = &self.context;
+        SealNotes::at(context.ram_dir.clone(), context.config.home(), context.record.attempt)
+    }
+
+    /// Lets the next start recognise a deletion of `key`. Of nodes that share a folder, only the leader's
+    /// does, to spare the file server.
+    pub(super) fn note_seal(&self, key: &CheckpointKey) {
+        if self.context.config.leads() || !self.context.decisions.spans_nodes() {
+            self.seal_notes().add(key);
+        }
+    }
+
+    /// The last step that an earlier owner of this rank sealed, if the user has deleted it since. It is not
+    /// written again.
+    pub(super) fn deleted_step(&self) -> Option<u64> {
+        let notes = self.seal_notes();
+        let key = notes.keys().pop_last().filter(|key| self.context.key_of(key.step.0) == *key)?;
+        notes.is_deleted(&key).then_some(key.step.0)
+    }
+
     /// If each node has only its own ranks' shards: marks beside them that all ranks have theirs, and
     /// whether the weights of any rank have NaN or infinity.
     pub(super) fn mark_complete(&self, key: &CheckpointKey) -> Result<()> {
@@ -143,6 +165,8 @@ impl DiskLane {
         locked(&self.state).decided_upto = found.iter().any(is_newer).then_some(upto);
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
         locked(&self.state).survey = survey;
+        let seal_notes = self.seal_notes();
+        victims.iter().for_each(|victim| seal_notes.remove(&victim.key));
         retention::collect(disk, &victims, newest, retention::Grace::default())?;
         notes::forget(disk, &found)
     }

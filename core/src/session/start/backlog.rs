@@ -25,6 +25,7 @@ use crate::{
         commit::TierListing,
         notes::Notes,
         retention::pins,
+        seal_notes::SealNotes,
         survey::{CheckpointListing, InBucket, survey},
     },
     cluster::{
@@ -164,9 +165,11 @@ impl Search<'_> {
     fn candidates(&self) -> Result<Vec<Candidate>> {
         let attempts = Attempts::load(&self.tiers[..2])?;
         let lineage = attempts.lineage_of(&self.record.attempt);
+        let notes = SealNotes::new(&self.storage.config, self.record.attempt);
         let counts = |found: &CheckpointListing| {
             let has_shards = found.listings.iter().any(|listing| !listing.manifests.is_empty());
-            has_shards && lineage.contains(&found.key) && !found.deleted()
+            let is_deleted = found.deleted() || (!found.sealed() && notes.is_deleted(&found.key));
+            has_shards && lineage.contains(&found.key) && !is_deleted
         };
         let with_savers = |found: CheckpointListing| {
             let savers = attempts.find_or_rebuild(&found.key.attempt)?.savers;

@@ -11,6 +11,7 @@ use super::{
     StartOptions,
     around::Around,
     deleted::is_deleted,
+    deleted_step::DeletedStep,
     doubt::{Doubt, Situation},
     evidence::Evidence,
     histories::{Conflict, SET_ASIDE_MAX},
@@ -41,6 +42,7 @@ pub(super) struct Choice {
     pub(super) numbers_used: u32,
     /// The run was deleted, so the start is a fresh one.
     pub(super) is_deleted: bool,
+    pub(super) deleted_step: Option<DeletedStep>,
     /// `accept_older` has let the start leave a checkpoint behind that may be complete.
     pub(super) goes_back: bool,
     /// The start wants the newest checkpoint, and has skipped none.
@@ -154,6 +156,9 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
             (attempts, conflict) = (chosen, Some(found));
         }
     }
+    let deleted_step = DeletedStep::find(around, how, &attempts)?;
+    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(how));
+    let how = rollback.as_ref().unwrap_or(how);
     let (mut tiers, mut skipped) = (around.nearest_first(), around.skipped.clone());
     if rescue::lead(storage, how, decision, &attempts, &mut skipped)? {
         tiers.retain(|tier| tier.kind() != TierKind::Ram); // Ranks on other nodes cannot read it.
@@ -210,8 +215,10 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         chosen: chosen.as_ref(),
     };
     let is_named = how.fresh || how.rollback || replaces;
-    let refusal =
-        overtaken::refusal(around, &evidence, &attempts, chosen.as_ref()).filter(|_| !is_named);
+    // The user has not chosen between two jobs by deleting a step.
+    let deleted = deleted_step.as_ref().filter(|_| rollback.is_some()).map(|step| &step.key);
+    let refusal = overtaken::refusal(around, &evidence, &attempts, deleted.or(chosen.as_ref()))
+        .filter(|_| !is_named || deleted.is_some());
     let doubt = match is_named {
         true => situation.doubt_of_nodes(),
         false => situation.doubt().or_else(|| without_peers::doubt(storage, chosen.clone())),
@@ -230,6 +237,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         absent_run,
         numbers_used,
         is_deleted,
+        deleted_step,
         goes_back,
         takes_newest,
         identity,

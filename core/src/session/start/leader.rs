@@ -25,6 +25,7 @@ use crate::{
         commit::TierListing,
         nodes::marked_on_peers,
         resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
+        seal_notes::SealNotes,
         survey::{InBucket, in_bucket, survey},
     },
     cluster::{ANSWER_WITHIN, inventory::Inventory, notice::delete_pointers},
@@ -71,13 +72,15 @@ pub(super) fn record_decision(
         absent_run,
         numbers_used,
         is_deleted,
+        deleted_step,
         goes_back,
         takes_newest,
         identity,
         conflict,
         ..
     } = choice;
-    let how = &how.fresh_if(is_deleted);
+    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(how));
+    let how = &rollback.unwrap_or_else(|| how.fresh_if(is_deleted));
     let is_only_in_memory = is_only_in_memory(storage, how, &decided);
     attempts.keep_copied(&around.deciding())?;
     if conflict.is_none() {
@@ -157,6 +160,14 @@ pub(super) fn record_decision(
         true => create_on_disk(storage, &info, draft)?,
         false => info.create(&around.deciding(), draft)?,
     };
+    let resumed = record.parent.map(|parent| parent.key());
+    if let Some(previous) = newest.filter(|_| !storage.config.is_bucket_only()) {
+        let notes = |attempt| SealNotes::new(&storage.config, attempt);
+        notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
+    }
+    if let Some((deleted, resumed)) = deleted_step.zip(resumed) {
+        deleted.report(storage, &resumed);
+    }
     let step = found.parent.map(|parent| parent.step);
     let path = storage.config.destination.display();
     if is_deleted && step.is_some() {

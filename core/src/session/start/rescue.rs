@@ -60,7 +60,7 @@ pub(super) fn record_other_node(storage: &RankStorage, record: &AttemptRecord) -
     }
 }
 
-fn decisions_of(storage: &RankStorage, record: &AttemptRecord) -> Decisions {
+pub(super) fn decisions_of(storage: &RankStorage, record: &AttemptRecord) -> Decisions {
     Decisions::new(&storage.config.home(), &record.attempt, false)
 }
 

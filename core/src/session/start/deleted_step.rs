@@ -1,0 +1,145 @@
+//! Keeps a start from resuming a step that the user has deleted from disk while RAM still has it.
+//!
+//! # Invariants
+//!
+//! - The start goes back only if the step was sealed on this very disk (`catalog::seal_notes`), all nodes and
+//!   the bucket answer, no disk or bucket has a part of it, no newer step was saved, and a disk still has an
+//!   older one. In any other case it resumes as usual, with a warning.
+//! - It goes back by a rollback, so that later starts and other nodes need no note.
+
+use super::{StartOptions, around::Around, rescue::decisions_of};
+use crate::{
+    catalog::{
+        attempt::Attempts,
+        resume_point::{ResumeRequest, answering, decide, lineage_of},
+        seal_notes::{Absence, SealNotes},
+        survey::{CheckpointListing, survey},
+    },
+    error::{ErrorKind, Result},
+    format::paths::{ATTEMPTS, CheckpointKey},
+    session::context::RankStorage,
+    tier::{Tier, TierKind},
+};
+
+/// The newest step that was sealed on this node's disk, and that is now only elsewhere.
+pub(super) struct DeletedStep {
+    pub(super) key: CheckpointKey,
+    /// The newest restorable checkpoint before it that was not deleted.
+    older: Option<CheckpointKey>,
+    /// Why the start does not go back to `older`.
+    doubt: Option<&'static str>,
+}
+
+fn request_for(key: &CheckpointKey) -> ResumeRequest {
+    ResumeRequest { step: Some(key.step), attempt: Some(key.attempt.number), accept_older: false }
+}
+
+impl DeletedStep {
+    /// # Errors
+    /// A tier did not answer.
+    pub(super) fn find(
+        around: &Around<'_>,
+        how: &StartOptions,
+        attempts: &Attempts,
+    ) -> Result<Option<Self>> {
+        let storage = around.storage;
+        let Some(last) = attempts.newest().filter(|_| !how.fresh && !how.rollback) else {
+            return Ok(None);
+        };
+        let notes = SealNotes::new(&storage.config, last.attempt);
+        let is_recent = |key: &CheckpointKey| last.parent.is_none_or(|parent| parent.key() <= *key);
+        let Some(key) = notes.keys().pop_last().filter(is_recent) else { return Ok(None) };
+        let Some(absence) = notes.absence(&key) else { return Ok(None) };
+        if storage.disk.list(ATTEMPTS)?.is_empty() {
+            return Ok(None); // The whole run is gone from this disk: see `deleted`.
+        }
+        let mut silent = around.skipped.clone();
+        let tiers = answering(&around.nearest_first(), &how.wish, &mut silent)?;
+        let mut found = survey(&tiers)?;
+        let lineage = lineage_of(&tiers, &found, attempts)?;
+        found.retain(|found| lineage.contains(&found.key) && !found.deleted());
+        // `around.remotes` are the RAM and the disks of other nodes, both of the kind `Peer`.
+        let other_disks = around.remotes.as_ref().map(|[_, disks]| disks.address());
+        let kinds = Vec::from_iter(tiers.iter().map(|tier| {
+            if Some(tier.address()) == other_disks { TierKind::Disk } else { tier.kind() }
+        }));
+        let is_in = |found: &CheckpointListing, kind| {
+            kinds.iter().zip(&found.listings).any(|(own, at)| *own == kind && !at.is_empty())
+        };
+        let (before, rest) = found.split_at(found.partition_point(|found| found.key < key));
+        let (own, newer) = rest.split_at(rest.partition_point(|found| found.key == key));
+        if rest.is_empty() || newer.iter().any(CheckpointListing::sealed) {
+            return Ok(None);
+        }
+        let restorable = |found: &CheckpointListing| match decide(
+            &tiers,
+            &*storage.disk,
+            attempts,
+            &request_for(&found.key),
+        ) {
+            Ok(_) => Some(Ok(found.key.clone())),
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => None,
+            Err(e) => Some(Err(e)),
+        };
+        let is_durable = |found: &_| is_in(found, TierKind::Disk) || is_in(found, TierKind::Object);
+        let left = before.iter().filter(|found| is_durable(found) || !notes.is_deleted(&found.key));
+        let older = left.rev().find_map(restorable).transpose()?;
+        // Nodes that only share a folder do not see each other's shards in RAM.
+        let has_newer = newer.iter().find_map(restorable).transpose()?.is_some()
+            || (!newer.is_empty() && decisions_of(storage, last).has_several_nodes()?);
+        let is_requested = |older: &CheckpointKey| {
+            !how.only_new
+                && how.wish.step.is_none_or(|step| step == older.step)
+                && how.wish.attempt.is_none_or(|number| number == older.attempt.number)
+        };
+        let doubts = [
+            (absence == Absence::Unknown, "the folder may have been replaced by an older copy"),
+            (has_newer, "a newer step was saved after it"),
+            (own.iter().any(|own| is_in(own, TierKind::Object)), "the bucket still has it"),
+            (own.iter().any(|own| is_in(own, TierKind::Disk)), "other nodes still have it on disk"),
+            (around.nodes.may_grow() || !silent.is_empty(), "a node or a tier does not answer"),
+            (
+                older.is_none()
+                    || !before.iter().any(|it| it.sealed() && is_in(it, TierKind::Disk)),
+                "no older step is left on disk",
+            ),
+            (!older.as_ref().is_some_and(is_requested), "the job has asked for this step"),
+        ];
+        let doubt = doubts.into_iter().find_map(|(applies, why)| applies.then_some(why));
+        Ok(Some(Self { key, older, doubt }))
+    }
+
+    /// The options of the start, if it goes back.
+    pub(super) fn rollback(&self, how: &StartOptions) -> Option<StartOptions> {
+        let older = self.older.as_ref().filter(|_| self.doubt.is_none())?;
+        let wish = ResumeRequest { accept_older: how.wish.accept_older, ..request_for(older) };
+        Some(StartOptions { wish, rollback: true, ..StartOptions::default() })
+    }
+
+    /// Logs what the start, which resumes from `parent`, has done about the step.
+    pub(super) fn report(&self, storage: &RankStorage, parent: &CheckpointKey) {
+        let (step, resumed, home) = (self.key.step, parent.step, storage.config.home());
+        let path = home.display();
+        let text = match self.doubt {
+            None => format!(
+                "{step} was deleted from {path}, so the run resumes from {resumed} and abandons the \
+                 copy of {step} in memory"
+            ),
+            Some(_) if *parent < self.key => return,
+            Some(why) => {
+                let way_back = match &self.older {
+                    Some(older) => format!(
+                        "To go back, call restore(state, step={}, rollback=True)",
+                        older.step.0
+                    ),
+                    None => "To start over at step 0, use Checkpointer(..., fresh=True)".into(),
+                };
+                format!(
+                    "{step} is no longer in {path}, but the run resumes from {resumed}, because {why}. \
+                     {way_back}"
+                )
+            }
+        };
+        storage.observer.warn("deleted_step", Some(step.0), text);
+    }
+}

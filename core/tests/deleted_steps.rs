@@ -1,0 +1,132 @@
+//! The user deletes a step's folder while RAM still has the step.
+
+use std::fs;
+
+use tierkeep::{
+    checkpointer::Checkpointer,
+    config::{Config, bucket::Bucket},
+    persist::save::Level,
+};
+
+use crate::common::{Model, Places, SMALL, close, events, files, resume, train, wait};
+
+fn config(places: &Places) -> Config {
+    Config { keep_last: 5, ..places.alone() }
+}
+
+/// Saves steps 1 to 3, and ends as a kill does: RAM keeps steps 2 and 3.
+fn killed(config: Config) {
+    let ckpt = Checkpointer::open(config).unwrap();
+    resume(&ckpt, &SMALL).unwrap();
+    train(&ckpt, &SMALL, 1..=3);
+}
+
+fn folder(places: &Places, step: u64) -> std::path::PathBuf {
+    places.destination().join(format!("{step:020}"))
+}
+
+fn delete(places: &Places, steps: &[u64]) {
+    steps.iter().for_each(|step| fs::remove_dir_all(folder(places, *step)).unwrap());
+}
+
+/// Checks the step of a restart and its one warning. Without `words` there must be none.
+#[track_caller]
+fn restart(config: Config, step: u64, words: &str) -> Checkpointer {
+    let ckpt = Checkpointer::open(config).unwrap();
+    assert_eq!(resume(&ckpt, &SMALL).unwrap(), step);
+    let events = events(&ckpt);
+    assert_eq!(events.len(), usize::from(!words.is_empty()), "{events:?}");
+    assert!(events.concat().contains(words), "{events:?}");
+    ckpt
+}
+
+#[test]
+fn deleted_steps_stay_deleted_through_restarts() {
+    for (deleted, left) in [(&[3][..], 2), (&[2, 3], 1)] {
+        let places = Places::new();
+        killed(config(&places));
+        restart(config(&places), 3, "");
+        delete(&places, deleted);
+        restart(config(&places), left, "step 3 was deleted");
+        close(&restart(config(&places), left, ""));
+        assert!(deleted.iter().all(|step| !folder(&places, *step).exists()));
+    }
+}
+
+#[test]
+fn deleted_kept_step_is_not_written_again() {
+    let places = Places::new();
+    let config = || Config { keep_every: Some(2), ..config(&places) };
+    killed(config());
+    delete(&places, &[2]);
+    close(&restart(config(), 3, ""));
+    assert!(!folder(&places, 2).exists());
+}
+
+#[test]
+fn emptied_folder_does_not_make_the_run_go_back() {
+    let places = Places::new();
+    killed(config(&places));
+    delete(&places, &[1, 2, 3]);
+    restart(config(&places), 3, "fresh=True");
+    restart(config(&places), 3, "");
+}
+
+#[test]
+fn older_copy_of_the_folder_does_not_make_the_run_go_back() {
+    for is_snapshot in [false, true] {
+        let places = Places::new();
+        killed(config(&places));
+        delete(&places, &[3]);
+        let (run, old) = (places.destination(), places.destination().with_file_name("old"));
+        if is_snapshot {
+            fs::File::open(&run).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        } else {
+            fs::rename(&run, &old).unwrap();
+            for file in files(&old).iter().filter(|file| old.join(file).is_file()) {
+                fs::create_dir_all(run.join(file).parent().unwrap()).unwrap();
+                fs::copy(old.join(file), run.join(file)).unwrap();
+            }
+        }
+        restart(config(&places), 3, "older copy. To go back, call restore(state, step=2,");
+    }
+}
+
+#[test]
+fn step_that_never_reached_the_disk_is_resumed() {
+    for (deleted, words) in [(&[][..], ""), (&[4], "step=2, rollback=True")] {
+        let places = Places::new();
+        let config = || Config { disk_every: 2, ..config(&places) };
+        let ckpt = restart(config(), 0, "");
+        train(&ckpt, &SMALL, [2, 4]);
+        wait(&Model::at(0, &SMALL, 5).save(&ckpt, 5).unwrap(), Level::Ram);
+        drop(ckpt);
+        delete(&places, deleted);
+        restart(config(), 5, words);
+    }
+}
+
+#[test]
+fn step_that_retention_deleted_is_resumed_from_ram() {
+    let places = Places::new();
+    let config = || Config { keep_last: 1, keep_every: Some(10), ..places.alone() };
+    let ckpt = restart(config(), 0, "");
+    train(&ckpt, &SMALL, 10..=12);
+    crate::agent::world::until("step 11 is deleted", || !folder(&places, 11).exists());
+    drop(ckpt);
+    delete(&places, &[12]);
+    restart(config(), 11, "step 12 was deleted");
+    restart(config(), 11, "");
+}
+
+#[test]
+fn step_that_the_bucket_still_has_is_resumed_with_a_warning() {
+    let places = Places::new();
+    let url = format!("file://{}", places.destination().with_file_name("bucket").display());
+    let config = || Config { bucket: Some(Bucket::new(&url, 1).unwrap()), ..config(&places) };
+    let ckpt = restart(config(), 0, "");
+    train(&ckpt, &SMALL, 1..=3);
+    close(&ckpt);
+    delete(&places, &[3]);
+    restart(config(), 3, "the bucket still has it. To go back, call restore(state, step=2,");
+}
