@@ -221,7 +221,7 @@ fn check_all(
 /// Reads the manifests of these ranks in one tier.
 fn read_all(finder: &CopyFinder<'_>, index: usize, ranks: &[Rank]) -> Result<CheckedShards> {
     let read = |rank: &Rank| {
-        let read = finder.read(index, *rank)?;
+        let read = finder.read(index, *rank, false)?;
         Ok((*rank, read.map(|(manifest, _)| Arc::new(ShardFacts::of(&manifest)))))
     };
     try_parallel_map(finder.threads(ranks.len()), ranks, read)

@@ -31,6 +31,7 @@ use crate::{
         manifest::{
             Identity, Seal, SealedShard, ShardManifest,
             facts::ShardFacts,
+            outline,
             replicated::{differences, say_the_same},
         },
         packed::decode_any,
@@ -42,7 +43,7 @@ use crate::{
     },
     ids::Rank,
     tier::{
-        Receipt, Tier, create_same, find_record, label, parallel_requests, read_manifest,
+        Receipt, Tier, create_same, find_record, label, parallel_requests, read_outline,
         read_record,
     },
     util::parallel::try_parallel_map,
@@ -224,7 +225,7 @@ pub fn gather(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Ga
         let (bytes, file) = (read_record(tier, &name)?, label(tier, &name));
         // The seal covers the manifest as it is stored, which may be the form for a compressed payload.
         let line = SealedShard::of(*rank, &bytes);
-        let (manifest, _) = decode_any(bytes, &file, key, Rank(*rank))?;
+        let (manifest, _) = decode_any(outline::decode, bytes, &file, key, Rank(*rank))?;
         let facts = ShardFacts::of(&manifest);
         let identity = Identity { savers: Vec::new(), ..manifest.identity };
         Ok(GatheredShard { file, line, identity, facts, non_finite: manifest.non_finite })
@@ -253,8 +254,8 @@ pub fn gather(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Ga
 /// Compares the replicated tensors of all ranks by their manifests.
 fn differences_in(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Vec<String>> {
     let read = |rank: &u32| -> Result<ShardManifest> {
-        let (mut manifest, _) = read_manifest(tier, key, Rank(*rank), None)?;
-        (manifest.tree, manifest.tensors) = (serde_json::Value::Null, Vec::new());
+        let (mut manifest, _) = read_outline(tier, key, Rank(*rank))?;
+        manifest.tensors = Vec::new();
         Ok(manifest)
     };
     Ok(differences(&try_parallel_map(parallel_requests(tier), savers, read)?))

@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 use super::survey::{CheckpointListing, read_good_seal};
 use crate::{
     error::{Error, Result},
-    format::manifest::{Seal, ShardManifest, manifest_label},
+    format::manifest::{Seal, ShardManifest, decode, manifest_label, outline},
     ids::{Id, Rank},
-    tier::{Tier, TierKind, label, packed::reader, parallel_requests, read_manifest},
+    tier::{Tier, TierKind, label, packed::reader, parallel_requests, read_manifest_with},
     util::parallel::try_parallel_map,
 };
 
@@ -93,7 +93,11 @@ impl<'a> CopyFinder<'a> {
             if !self.found.listings[index].has(rank) {
                 continue;
             }
-            let why = match self.read(index, rank)? {
+            // Uncompressed copies share one manifest.
+            let first = good.first().map(|copy: &ShardCopy| copy.manifest.clone());
+            let shared = first.filter(|first| first.payload.stored.is_none());
+            let needs_tree = shared.is_none();
+            let why = match self.read(index, rank, needs_tree)? {
                 // All tiers hold copies of one manifest. A different manifest is no copy,
                 // even if its checksum is right.
                 Ok((_, bytes)) if good.first().is_some_and(|g: &ShardCopy| *g.bytes != bytes) => {
@@ -101,7 +105,14 @@ impl<'a> CopyFinder<'a> {
                     format!("{file} is damaged: it differs from the copy in a nearer tier")
                 }
                 Ok((manifest, bytes)) => {
-                    let (manifest, bytes) = (Arc::new(manifest), Arc::new(bytes));
+                    let manifest = match shared {
+                        Some(shared) if manifest.payload.stored.is_none() => shared,
+                        Some(shared) => {
+                            Arc::new(ShardManifest { tree: shared.tree.clone(), ..manifest })
+                        }
+                        None => Arc::new(manifest),
+                    };
+                    let bytes = Arc::new(bytes);
                     good.push(ShardCopy { tier: index, manifest, bytes });
                     continue;
                 }
@@ -131,8 +142,9 @@ impl<'a> CopyFinder<'a> {
         &self,
         index: usize,
         rank: Rank,
+        needs_tree: bool,
     ) -> Result<Result<(ShardManifest, Vec<u8>), String>> {
-        match self.read_checked(index, rank) {
+        match self.read_checked(index, rank, needs_tree) {
             Ok(read) => Ok(Ok(read)),
             Err(Error::Damaged { file, why }) => Ok(Err(format!("{file} is damaged: {why}"))),
             // Somebody deleted the shard between the listing and this read.
@@ -141,9 +153,15 @@ impl<'a> CopyFinder<'a> {
         }
     }
 
-    fn read_checked(&self, index: usize, rank: Rank) -> Result<(ShardManifest, Vec<u8>)> {
+    fn read_checked(
+        &self,
+        index: usize,
+        rank: Rank,
+        needs_tree: bool,
+    ) -> Result<(ShardManifest, Vec<u8>)> {
         let (tier, key) = (self.tiers[index], &self.found.key);
-        let (manifest, bytes) = read_manifest(tier, key, rank, self.seal(index)?)?;
+        let decode = if needs_tree { decode } else { outline::decode };
+        let (manifest, bytes) = read_manifest_with(decode, tier, key, rank, self.seal(index)?)?;
         let file = label(tier, &manifest_label(key, rank));
         if self.run_id.is_some_and(|id| *id != manifest.identity.run_id) {
             return Err(Error::damaged(file, format!("it is of run {}", manifest.identity.run_id)));

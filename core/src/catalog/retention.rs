@@ -35,7 +35,7 @@ use crate::{
         record,
     },
     ids::Rank,
-    tier::{Tier, TierKind, find_record, read_manifest},
+    tier::{Tier, TierKind, find_record, read_outline},
 };
 
 pub(crate) const PINS: &str = "_pins";
@@ -99,7 +99,7 @@ pub fn learn_times(tier: &dyn Tier, found: &[CheckpointListing], saved: &mut Sav
             continue;
         }
         let Some(rank) = found.listings.iter().flat_map(|l| &l.manifests).min() else { continue };
-        match read_manifest(tier, &found.key, *rank, None) {
+        match read_outline(tier, &found.key, *rank) {
             Ok((manifest, _)) => drop(saved.insert(found.key.clone(), manifest.meta.saved_unix_ms)),
             Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
             Err(e) => {

@@ -13,6 +13,7 @@
 pub mod facts;
 pub(crate) mod head;
 pub(crate) mod hex;
+pub(crate) mod outline;
 pub mod replicated;
 mod seal;
 mod tensors;

@@ -29,7 +29,7 @@ use serde_json::value::RawValue;
 use crate::{
     error::{Error, Result},
     format::{
-        manifest::{PayloadInfo, ShardManifest, decode},
+        manifest::{PayloadInfo, ShardManifest, outline::Decode},
         paths::CheckpointKey,
         record,
     },
@@ -66,6 +66,7 @@ pub(crate) fn wrap(plain: &[u8], stored: &Stored) -> Result<Vec<u8>> {
 /// # Errors
 /// [`Error::Damaged`], [`Error::NewerFormat`].
 pub(crate) fn decode_any(
+    decode: Decode,
     bytes: Vec<u8>,
     file: &str,
     key: &CheckpointKey,

@@ -47,6 +47,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub(crate) use self::records::parallel_requests;
 pub use self::records::{create_same, find_record, label, read_manifest, read_record};
+pub(crate) use self::records::{read_manifest_with, read_outline};
 pub use crate::util::files::Created;
 
 use crate::{

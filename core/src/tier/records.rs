@@ -4,7 +4,10 @@ use super::{Created, Tier, TierKind};
 use crate::{
     error::{Error, Result},
     format::{
-        manifest::{Seal, ShardManifest},
+        manifest::{
+            Seal, ShardManifest, decode,
+            outline::{self, Decode},
+        },
         packed::decode_any,
         paths::CheckpointKey,
         record,
@@ -71,13 +74,33 @@ pub fn read_manifest(
     rank: Rank,
     seal: Option<&Seal>,
 ) -> Result<(ShardManifest, Vec<u8>)> {
+    read_manifest_with(decode, tier, key, rank, seal)
+}
+
+/// Reads a manifest without its tree, which is much faster.
+pub(crate) fn read_outline(
+    tier: &dyn Tier,
+    key: &CheckpointKey,
+    rank: Rank,
+) -> Result<(ShardManifest, Vec<u8>)> {
+    read_manifest_with(outline::decode, tier, key, rank, None)
+}
+
+/// [`read_manifest`] with a choice of how it is decoded.
+pub(crate) fn read_manifest_with(
+    decode: Decode,
+    tier: &dyn Tier,
+    key: &CheckpointKey,
+    rank: Rank,
+    seal: Option<&Seal>,
+) -> Result<(ShardManifest, Vec<u8>)> {
     let name = key.manifest(rank);
     let bytes = read_record(tier, &name)?;
     let file = label(tier, &name);
     if let Some(seal) = seal {
         seal.check(rank, &bytes, &file)?;
     }
-    decode_any(bytes, &file, key, rank)
+    decode_any(decode, bytes, &file, key, rank)
 }
 
 /// How many small requests, such as listings and manifests, a bucket gets in parallel.

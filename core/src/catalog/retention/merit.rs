@@ -18,7 +18,7 @@ use crate::{
     },
     error::{ErrorKind, Result},
     format::{manifest::Meta, paths::CheckpointKey},
-    tier::{Tier, read_manifest},
+    tier::{Tier, read_outline},
 };
 
 /// Metrics and tags of complete checkpoints as their manifests have them. Manifests never
@@ -48,7 +48,7 @@ pub fn learn_values(
         let Some(rank) = found.listings.iter().flat_map(|l| &l.manifests).min() else { continue };
         let mut meta = match metas.get(&found.key) {
             Some(known) => known.clone(),
-            None => match read_manifest(tier, &found.key, *rank, None) {
+            None => match read_outline(tier, &found.key, *rank) {
                 Ok((manifest, _)) => {
                     metas.insert(found.key.clone(), manifest.meta.clone());
                     manifest.meta

@@ -240,7 +240,7 @@ impl SlotPool {
                 }
                 // If there are several payloads, the manifest names the valid one.
                 // Without a manifest, none is valid.
-                let named = crate::tier::read_manifest(&*self.tier, &key, self.rank, None)
+                let named = crate::tier::read_outline(&*self.tier, &key, self.rank)
                     .map(|(manifest, _)| manifest.payload.file);
                 for file in files.iter().filter(|f| parse_payload_name(&f.name) == Some(self.rank))
                 {
