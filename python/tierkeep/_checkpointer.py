@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo, newest
-from tierkeep._restore._copy_plan import Strict
+from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _atexit

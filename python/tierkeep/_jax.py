@@ -165,7 +165,7 @@ def children(node: Any) -> list[tuple[Any, Any]] | None:
     if not is_node(node):
         return None
     flat, _ = if_imported().tree_util.tree_flatten_with_path(node, is_leaf=lambda x: x is not node)
-    return [(_key(path[0]), child) for path, child in flat]
+    return [(path_key(path[0]), child) for path, child in flat]
 
 
 def key_impl(key: Any) -> str:
@@ -194,7 +194,8 @@ def rebuilt(node: Any, values: list[Any]) -> Any:
     return jax.tree_util.tree_unflatten(treedef, values)
 
 
-def _key(entry: Any) -> Any:
+def path_key(entry: Any) -> Any:
+    """The key in a state for an entry of a path of JAX."""
     for name in ("key", "name", "idx"):
         if hasattr(entry, name):
             key = getattr(entry, name)

@@ -88,7 +88,7 @@ class _JaxStore:
         self._client.key_value_delete(f"{key}/text")
 
 
-def _store_of(rank: int, size: int) -> _Store | None:
+def store_of(rank: int, size: int) -> _Store | None:
     dist = _ranks.distributed()
     if dist is not None and (dist.get_rank(), dist.get_world_size()) == (rank, size):
         store = inner = dist.distributed_c10d._get_default_store()
@@ -114,7 +114,7 @@ class Group:
         """None if these ranks have no process group, or no common id."""
         if size == 1:
             return cls(rank, size, None, "")
-        if attempt_id is None or (store := _store_of(rank, size)) is None:
+        if attempt_id is None or (store := store_of(rank, size)) is None:
             return None
         _groups_by_id[attempt_id] += 1
         return cls(rank, size, store, f"tierkeep/{attempt_id}-{_groups_by_id[attempt_id]}")

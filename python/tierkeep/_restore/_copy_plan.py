@@ -14,7 +14,6 @@ from typing import Any
 from tierkeep import _cuda, _jax
 from tierkeep._restore._builder import Builder, Key, Make, Part, empty, key_of
 from tierkeep._restore._differences import Differences
-from tierkeep._restore._differences import Strict as Strict
 from tierkeep._restore._loads import Loads
 from tierkeep._state import _markers, _sharded, _types
 from tierkeep._state._paths import Exclude, Keys, place

@@ -16,7 +16,8 @@ from typing import Any
 
 from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
-from tierkeep._state import _tree
+from tierkeep._state import _tree, _types
+from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -45,14 +46,11 @@ def prepare(session: Session, state: Any) -> None:
     Raises:
         InvalidError: the memory budget is too small for `state`; the message has the sum.
     """
-    if any(map(_is_shape_alone, _leaves(state))):
+    if any(map(_is_shape_alone, leaves := _leaves(state))):
         return
     _prepare(session, state)
-    torch = sys.modules.get("torch")
-    if torch is None:
-        return
-    for leaf in _leaves(state):
-        if isinstance(leaf, torch.optim.Optimizer) and not leaf.state:
+    for leaf in map(unnamed, leaves):
+        if _types.is_optimizer(leaf) and not getattr(leaf, "state", None):
             _after_first_step(leaf, session, state)
 
 

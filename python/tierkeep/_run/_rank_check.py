@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from tierkeep._nodes.group import _store_of, listed, until
+from tierkeep._nodes.group import listed, store_of, until
 from tierkeep._nodes.place import read, replace
 from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session
@@ -147,7 +147,7 @@ class RankCheck:
                 _log_failure(error)
 
         try:
-            arguments = (take().paths, _store_of(session.rank, session.world_size))
+            arguments = (take().paths, store_of(session.rank, session.world_size))
             thread = threading.Thread(None, exchange, "tierkeep-ranks", arguments, daemon=True)
             thread.start()
             self._threads.append(thread)
@@ -212,4 +212,6 @@ class RankCheck:
 
 
 def _log_failure(error: Exception) -> None:
-    logger.info("could not check that the ranks have identical states: %s", error)
+    # A saving rank that is slower than `close` waits is no fault.
+    level = logging.INFO if isinstance(error, TimeoutError) else logging.WARNING
+    logger.log(level, "could not check that the ranks have identical states: %s", error)

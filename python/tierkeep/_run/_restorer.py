@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from tierkeep._facts import Restored, newest
-from tierkeep._restore._copy_plan import Strict
+from tierkeep._restore._differences import Strict
 from tierkeep._restore._plan import Wish, planned
 from tierkeep._restore._rename import Rename
 from tierkeep._run import _early

@@ -14,7 +14,7 @@ import jax as _jax_module
 import numpy as np
 from orbax.checkpoint import RestoreArgs
 
-from tierkeep._jax import _key
+from tierkeep._jax import path_key
 from tierkeep._restore._builder import Builder, Make, Source
 from tierkeep._state import _markers, _types
 from tierkeep._state._paths import Exclude, Keys
@@ -147,7 +147,7 @@ def has_stand_ins(target: Any) -> bool:
 def placeholders(target: Any) -> Exclude:
     """The paths at which `target` has Orbax's `PLACEHOLDER`: a restore reads nothing for them."""
     leaves = jax.tree_util.tree_leaves_with_path(target)
-    paths = (tuple(map(_key, path)) for path, leaf in leaves if leaf is ...)
+    paths = (tuple(map(path_key, path)) for path, leaf in leaves if leaf is ...)
     return Exclude([glob.escape(join_path(keys)) for keys in paths], "PLACEHOLDER")
 
 
@@ -164,4 +164,4 @@ def _kind(key: Any) -> str:
 
 def path_text(path: Any) -> str:
     """A path of JAX's as text."""
-    return "/".join(str(_key(entry)) for entry in path)
+    return "/".join(str(path_key(entry)) for entry in path)
