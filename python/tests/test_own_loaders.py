@@ -2,6 +2,7 @@
 
 import argparse
 import collections
+import copy
 import dataclasses
 import random
 from typing import Any, NamedTuple
@@ -251,7 +252,8 @@ def test_generators_continue_their_sequence(run):
         return [torch.rand((), generator=of_torch), *(one.random() for one in others)]
 
     old, new = generators(1), generators(2)
-    resumed(run, old, [*new], lambda: draws(*old))
+    resumed(run, old, [*new], lambda: (draws(*old), old[2].spawn(2)))
+    assert new[2].bit_generator.seed_seq.n_children_spawned == 2
     assert draws(*new) == draws(*old) == draws(*tierkeep.load(run))
 
 
@@ -296,3 +298,53 @@ def test_pickle_that_a_restore_would_refuse_is_reported_at_the_start(run, caplog
         assert 'add "test_own_loaders:Holder" to allow_pickle' in caplog.text
         ckpt.save(1, [argparse.Namespace(inner=torch.ones(2))])
     assert tierkeep.load(run, allow_pickle=allowed)[0].inner.tolist() == [1, 1]
+
+
+def test_frozen_weights_that_change_through_data_are_saved(run):
+    old = layers().requires_grad_(False)
+    new = copy.deepcopy(old)
+    states = (training_state(model, trainable_only=True) for model in (old, new))
+    resumed(run, *states, lambda: old[0].weight.data.mul_(0.9))
+    assert torch.equal(new[0].weight, old[0].weight)
+    assert list(tierkeep.load(run)["model"]) == ["0.weight"]
+
+
+def test_one_container_at_two_paths_is_separated_if_the_saved_values_differ(run):
+    first = {"loss": 9}
+    saved = [{"loss": 1}, {"loss": 2}, {"loss": 1}]
+    state = resumed(run, saved, [first] * 3)
+    assert state == saved
+    assert state[0] is state[2] is first
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ({"sampler": torch.utils.data.RandomSampler(range(8))}, "RandomSampler has no state"),
+        ({"shuffle": True, "generator": torch.Generator()}, "Add its generator"),
+        ({"shuffle": True}, None),
+    ],
+)
+def test_loader_that_cannot_resume_exactly_is_reported_at_the_start(run, caplog, options, warning):
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"loader": StatefulDataLoader(range(8), **options)})
+    assert warning in caplog.text if warning else not caplog.text
+
+
+def test_iterator_from_before_the_restore_is_reported(run, caplog):
+    old, new = (StatefulDataLoader(range(8)) for _ in range(2))
+    iter(new)
+    resumed(run, [old], [new])
+    assert "Call iter() on the loader after restore" in caplog.text
+
+
+@pytest.mark.parametrize("module", [random, numpy.random], ids=["python", "numpy"])
+@pytest.mark.parametrize("seed", [0, 1])
+def test_rank_that_does_not_save_keeps_a_separate_seed(run, module, seed):
+    module.seed(0)
+    resumed(run, {"rng": tierkeep.Rng()}, {"rng": tierkeep.Rng()}, module.random)
+    of_rank_0 = module.random()
+    module.seed(seed)
+    other = tierkeep.Checkpointer(run, rank=1, world_size=2, ranks=[0])
+    other.restore({"rng": tierkeep.Rng()}, read_only=True)
+    assert (module.random() == of_rank_0) is (seed == 0)

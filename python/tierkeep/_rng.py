@@ -9,6 +9,7 @@ import importlib
 import logging
 import random
 import sys
+import zlib
 from typing import Any
 
 logger = logging.getLogger("tierkeep")
@@ -158,3 +159,22 @@ def _current_device(torch: Any) -> int | None:
         return int(torch.cuda.current_device())
     except (RuntimeError, AttributeError):  # No driver, or a build of torch without CUDA.
         return None
+
+
+def checksums() -> dict[str, int]:
+    """A checksum of each global generator that does not reveal its seed, by its module."""
+    found = {"random": zlib.crc32(array.array("I", random.getstate()[1]))}
+    if "numpy" in sys.modules:
+        state = sys.modules["numpy"].random.get_state(legacy=False)["state"]
+        found["numpy.random"] = zlib.crc32(state["key"] if "key" in state else repr(state).encode())
+    return found
+
+
+def separate(rank: int, own: dict[str, int], saved: dict[str, int]) -> None:
+    """Called after a restore of another rank's state. Gives new seeds to the generators that began
+    differently on the two ranks. `own` and `saved` are their `checksums` from before the training.
+    """
+    for name, now in checksums().items():
+        if name in own and own[name] not in (now, saved.get(name, own[name])):
+            module = sys.modules[name]
+            module.seed(zlib.crc32(f"{rank} {module.random()}".encode()))

@@ -6,6 +6,7 @@ Mutable containers and tensors are changed in place. Immutable ones are replaced
 from __future__ import annotations
 
 import collections
+import copy
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -25,6 +26,8 @@ from tierkeep._torch import (
     _wrappers,
 )
 
+_MUTABLE = (_markers.Mapping, _markers.Set, _markers.Deque, _markers.Dataclass)
+
 
 class Containers:
     """The part of a restore's plan that is about everything outside objects.
@@ -37,6 +40,8 @@ class Containers:
         self._context = context
         self._builder, self._differences = context.builder, context.differences
         self._objects, self._is_new = objects, is_new
+        #: Maps the id of each planned container to itself and its saved value.
+        self._planned: dict[int, tuple[Any, Any]] = {}
 
     def match(self, saved: Any, live: Any, keys: Keys, included: bool = False) -> Make:
         """Plans the restore of the value at the path `keys`. Returns a function that produces the
@@ -53,6 +58,8 @@ class Containers:
             self._differences.lacks = True
             self._missing(live, keys)
             return lambda: live
+        if included and self._was_separate(saved, live):
+            live = copy.copy(live)
         if live is not MISSING and is_object(live):
             self._objects.match(saved, live, keys, included)
             return lambda: live
@@ -91,6 +98,17 @@ class Containers:
         if type(live) not in _tree.SCALARS and not isinstance(saved, _markers.Pickle):
             self._missing(live, keys)
         return self._match_leaf(saved, live, keys)
+
+    def _was_separate(self, saved: Any, live: Any) -> bool:
+        """Whether `live` is also at an earlier path, which has another saved value. An example is
+        `last = best = {}`, if training has replaced one of the two.
+        """
+        if type(saved) is not list and not isinstance(saved, _MUTABLE):
+            return False
+        if live is MISSING or type(live) in _tree.SCALARS or is_object(live):
+            return False
+        _, first = self._planned.setdefault(id(live), (live, saved))
+        return first is not saved and repr(first) != repr(saved)
 
     def _match_tensor(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Make:
         if not is_tensor(live):

@@ -309,7 +309,9 @@ class CopyPlan:
                 if same and self._differences.strict:
                     both = f"{_name(name)} and {_name(before[2])}"
                     self._differences.add(
-                        both, "saved as two tensors, but they share one memory in the state"
+                        both,
+                        "saved as two tensors, but they share one memory in the state",
+                        "Create the state with a separate tensor for each path (clone)",
                     )
                 # Read into a buffer. `fill` copies from the buffers one after the other.
                 live = self.targets.pop(name)

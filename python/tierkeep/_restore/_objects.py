@@ -107,6 +107,11 @@ class Objects:
                 f"has {length} now. The loader skips as many rows as it had read. If this is "
                 f"another dataset, restore(exclude={[where]}) starts at its first row"
             )
+        if _data_position.is_iterating(live):
+            self._context.differences.warnings.append(
+                f"{where}: an iterator that was created before the restore keeps its old position. "
+                "Call iter() on the loader after restore"
+            )
         return _data_position.fitted(live, now, state, job.worlds, where)
 
     def _load_numbers(self, live: Rng, state: Any, keys: Keys) -> None:

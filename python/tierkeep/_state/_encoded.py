@@ -210,7 +210,16 @@ def accessors(value: Any) -> Accessors | None:
         return Accessors(value.getstate, value.setstate)
     if _types.name_of(type(value)) == "numpy.random._generator:Generator":
         bits = value.bit_generator
-        return Accessors(lambda: bits.state, functools.partial(setattr, bits, "state"))
+
+        def spawned() -> int:
+            return getattr(bits.seed_seq, "n_children_spawned", 0)
+
+        def load(state: dict[str, Any]) -> None:
+            bits.state = state
+            if state["spawned"] > spawned():
+                bits.seed_seq.spawn(state["spawned"] - spawned())
+
+        return Accessors(lambda: {**bits.state, "spawned": spawned()}, load)
     return None
 
 

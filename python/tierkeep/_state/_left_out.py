@@ -20,7 +20,7 @@ from typing import Any
 
 from tierkeep._state import _tree, _types
 from tierkeep._state._paths import Keys, place
-from tierkeep._torch import _tensors
+from tierkeep._torch import _data_position, _tensors
 
 logger = logging.getLogger("tierkeep")
 
@@ -56,6 +56,10 @@ class LeftOut:
         self._copies = [(keys, _identity(live)) for keys, live in found if is_copy(live)]
         if torch is None:
             return
+        for keys, live in found:
+            is_loader = _data_position.is_loader(live)
+            if is_loader and (why := _data_position.inexact(live, [one for _, one in found])):
+                logger.warning("%s cannot resume exactly: %s", place(keys), why)
         # `training_state` wraps the optimizer.
         inner = [getattr(live, "optimizer", live) for _, live in found if not is_copy(live)]
         optimizers = {id(live): live for live in inner if _types.is_optimizer(live)}

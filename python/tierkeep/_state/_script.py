@@ -27,7 +27,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierkeep._restore import _merge
-from tierkeep._rng import Rng
+from tierkeep._rng import Rng, checksums, separate
 from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
@@ -59,6 +59,9 @@ class Record(NamedTuple):
     world_size: int | None
     #: The strides of tensors in objects, by name (`python/src/tree/strides.rs`).
     strides: dict[str, list[int]]
+    #: The rank that saved, and `_rng.checksums` from before its restore.
+    rank: int | None = None
+    seeds: dict[str, int] | None = None
 
 
 class _Stored(NamedTuple):
@@ -123,7 +126,14 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
         if strides and "text" not in fields:
             return Record({}, {}, None, strides)
         members = json.loads(fields["text"])
-        return Record(members["values"], members["params"], members["world_size"], strides)
+        return Record(
+            members["values"],
+            members["params"],
+            members["world_size"],
+            strides,
+            members.get("rank"),
+            members.get("seeds"),
+        )
     except (TypeError, ValueError, KeyError):
         return None
 
@@ -135,6 +145,7 @@ class Script:
         self._rank, self._world_size = rank, world_size
         self._before: Values | None = None
         self._values: Values = {}
+        self._seeds: dict[str, int] = {}
         self._params = _Params()
         self._stored: _Stored | None = None
         self._has_begun = False
@@ -145,6 +156,7 @@ class Script:
         """
         if not self._has_begun:
             self._before = self._values = plain_values(state)
+            self._seeds = checksums()
 
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
@@ -159,9 +171,11 @@ class Script:
                 "values": self._values,
                 "params": self._params.names,
                 "world_size": self._world_size,
+                "rank": self._rank,
+                "seeds": self._seeds,
             }
             self._stored = _Stored(json.dumps(members))
-        is_needed = type(state) is dict or self._params.names
+        is_needed = type(state) is dict or self._params.names or self._world_size > 1
         return _with_record(state, self._stored) if is_needed else state
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
@@ -182,6 +196,8 @@ class Script:
         """Warns of changed settings that a restore has undone, and notes the
         settings that apply now.
         """
+        if record is not None and record.seeds and record.rank != self._rank:
+            separate(self._rank, self._seeds, record.seeds)
         if self._before is None or self._has_begun:
             return
         before, after = self._before, plain_values(state)

@@ -55,6 +55,28 @@ def dataset_length(loader: Any) -> int | None:
         return None
 
 
+def inexact(loader: Any, others: list[Any]) -> str | None:
+    """Why the loader's own state is not enough to resume it, and the fix; None if it is enough.
+    `others` are the other values of the state.
+    """
+    data, sampler = sys.modules["torch"].utils.data, _sampler(loader)
+    if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler):
+        return (
+            f"its {type(sampler).__name__} has no state, so a resume within an epoch repeats some "
+            "rows and misses others. Use shuffle=True, or a sampler with a state_dict"
+        )
+    if loader.generator is not None and not any(one is loader.generator for one in others):
+        return "later epochs get another order after a resume. Add its generator to the state"
+    return None
+
+
+def is_iterating(loader: Any) -> bool:
+    """Whether the script has created an iterator of the loader, and has not used it up."""
+    members = vars(loader)
+    is_open = not getattr(members.get("_iterator"), "_finished", True)
+    return is_open and not members.get("_initial_iter_for_state_dict")
+
+
 def fitted(
     loader: Any, now: dict[str, Any], saved: dict[str, Any], worlds: Worlds | None, where: str
 ) -> dict[str, Any]:

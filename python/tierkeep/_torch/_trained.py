@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterable, Sized
 from typing import Any
 
-from tierkeep._state import _encoded, _markers, _tree
+from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._torch import _modules, _tensors, _wrappers
 from tierkeep.errors import InvalidError
 
@@ -37,6 +37,7 @@ class Trained:
         base = {name: value for name, value in base.items() if _is_tensor(value)}
         #: Maps the entries that saves leave out to the version of their tensor.
         self.frozen = {name: _version(value) for name, value in base.items()}
+        self._samples = {name: _sample(value) for name, value in base.items()}
         self.base = Base(_sha256(base), self.frozen)
 
     def state_dict(self) -> dict[str, Any]:
@@ -45,10 +46,18 @@ class Trained:
         self.keep(
             name
             for name, value in state.items()
-            if name in self.frozen and (value.requires_grad or _version(value) != self.frozen[name])
+            if name in self.frozen and self._has_changed(name, value)
         )
         trained = {name: value for name, value in state.items() if name not in self.frozen}
         return {name: v.detach() if _is_tensor(v) else v for name, v in trained.items()}
+
+    def _has_changed(self, name: str, tensor: Any) -> bool:
+        if tensor.requires_grad or _version(tensor) != self.frozen[name]:
+            return True
+        before, now = self._samples[name], _sample(tensor)
+        self._samples[name] = now or before
+        # A cast or a new sharding is the script's, and happens again at the next start.
+        return bool(before and now and before[0] == now[0] and before[1] != now[1])
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads the result of `state_dict`."""
@@ -106,6 +115,22 @@ def _is_tensor(value: Any) -> bool:
 def _version(tensor: Any) -> int:
     """torch counts the writes to a tensor, except those through `.data`."""
     return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def _sample(tensor: Any) -> tuple[Any, list[int]] | None:
+    """The form of a tensor and the bytes of some elements. They show an update through `.data`,
+    such as that of a teacher network. None if the tensor cannot be read cheaply.
+    """
+    local = getattr(tensor, "_local_tensor", tensor)
+    if type(local) not in _types.plain_tensor_types() or _encoded.is_composite(local):
+        return None
+    if local.is_meta or not local.numel() or _tensors.lacks_storage(local):
+        return None
+    torch, flat = sys.modules["torch"], local.detach()
+    while not flat.is_contiguous():
+        flat = flat[0]
+    some = flat.view(-1)[:: flat.numel() // 32 | 1].clone(memory_format=torch.contiguous_format)
+    return (local.dtype, local.shape, local.stride()), some.view(torch.uint8).tolist()
 
 
 def _sha256(tensors: dict[str, Any]) -> str:

@@ -116,7 +116,8 @@ class OptimizerState(NamedOptimizer):
             if any(id(param) not in known for param in group):
                 raise InvalidError(
                     f"group {index} of the optimizer has a parameter that the model does not have: "
-                    "create the optimizer after you wrap or shard the model"
+                    "create the optimizer after you wrap or shard the model. If it trains other "
+                    "parameters too, pass one module that has all, such as an nn.ModuleDict"
                 )
         self._names = [[known[id(param)] for param in group] for group in params]
         self._params = [list(group) for group in params]
