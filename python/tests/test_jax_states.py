@@ -9,9 +9,10 @@ import equinox as eqx
 import grain
 import jax
 import jax.numpy as jnp
+import numpy
 import optax
 import pytest
-from flax import nnx
+from flax import nnx, struct
 
 import tierkeep
 
@@ -106,3 +107,48 @@ def test_object_gets_its_modules_and_sharded_arrays_back(run):
     resumed(run, {"trainer": old}, {"trainer": new})
     assert (new.model(jnp.ones(2)) == old.model(jnp.ones(2))).all()
     assert (new.average.sharding, new.average.tolist()) == (by_rows(), [1] * 4)
+
+
+@struct.dataclass
+class Train:
+    total: jax.Array
+    weights: jax.Array
+    phase: int = struct.field(pytree_node=False, default=0)
+
+
+def test_dtypes_that_training_changed_come_back_unless_the_script_changed(run):
+    start = Train(jnp.array(0), numpy.ones(2))
+    trained = jax.jit(lambda state: state.replace(total=state.total + 0.5))(start)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(start)
+        ckpt.save(1, trained)
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert eqx.tree_equal(ckpt.restore(start).state, trained, typematch=True)
+        with pytest.raises(tierkeep.MismatchError, match="weights: saved as"):
+            ckpt.restore(start.replace(weights=numpy.ones(3)))
+
+
+def test_64_bit_values_are_not_truncated(run):
+    (count,) = resumed(run, [numpy.array(3 << 30)], [jax.ShapeDtypeStruct((), "int64")])
+    assert int(count) == 3 << 30
+
+
+def test_abstract_state_gets_the_current_mesh(run):
+    def create():
+        return {"w": jnp.ones(4, out_sharding=jax.P("x")), "step": 7}
+
+    with jax.set_mesh(jax.make_mesh((4,), ("x",), (jax.sharding.AxisType.Explicit,))):
+        state = resumed(run, create(), jax.eval_shape(create))
+        assert (state["w"].sharding, state["step"]) == (create()["w"].sharding, 7)
+
+
+def test_static_attributes_with_state_are_reported(run, caplog):
+    model, train = nnx.Linear(2, 2, rngs=nnx.Rngs(0)), Train(0, 0)
+    model.noise = numpy.random.default_rng()
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"model": model, "train": train})
+        ckpt.save(1, {"model": model, "train": train.replace(phase=1)})
+    assert [message.split(",")[0] for message in caplog.messages] == [
+        "model/noise has a state",
+        "train/phase has changed during training",
+    ]

@@ -348,3 +348,12 @@ def test_rank_that_does_not_save_keeps_a_separate_seed(run, module, seed):
     other = tierkeep.Checkpointer(run, rank=1, world_size=2, ranks=[0])
     other.restore({"rng": tierkeep.Rng()}, read_only=True)
     assert (module.random() == of_rank_0) is (seed == 0)
+
+
+def test_tensor_that_training_has_resized_comes_back_unless_it_is_an_alias(run):
+    state, points = {"points": torch.zeros(2)}, torch.zeros(2)
+    resumed(run, state, {"points": points}, lambda: state.update(points=torch.ones(5)))
+    assert points.tolist() == [1] * 5
+    owner = torch.zeros(2)
+    with pytest.raises(tierkeep.MismatchError):
+        tierkeep.Checkpointer(run).restore({"points": owner.detach()}, read_only=True)

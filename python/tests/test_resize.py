@@ -88,3 +88,9 @@ def test_weights_that_differ_between_ranks_are_an_error(run, caplog):
     job(run, experts[2:], strict="state")
     assert torch.equal(experts[2]["model"].weight, experts[0]["model"].weight)
     assert "differed between the ranks: model/weight" in caplog.text
+
+
+def test_object_with_get_state_is_reported_on_more_ranks(run, caplog):
+    job(run, [{"noise": torch.Generator()}], save=1)
+    job(run, [{"noise": torch.Generator()} for _ in range(2)])
+    assert "noise: its state was saved with 1 ranks, and the job has 2" in caplog.text

@@ -105,13 +105,19 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     """
     jax, numpy = if_imported(), sys.modules["numpy"]
     shape, dtype = tuple(live.shape), live.dtype
-    sharding = live.sharding
+    sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+    if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
+        mesh = jax.sharding.get_mesh()
+        if mesh.empty and not sharding.mesh.empty:
+            raise InvalidError(
+                "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
+            )
+        sharding = None if sharding.mesh.empty else sharding.update(mesh=mesh)
+    sharding = sharding or default
     # An array that is not committed to its device can be used together with arrays on any mesh.
-    is_free = sharding is None or (
-        not getattr(live, "committed", True) and len(sharding.device_set) == 1
-    )
-    if sharding is None:
-        sharding = jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
+    is_free = sharding == default and not getattr(live, "committed", False)
+    if not is_free and _would_truncate(dtype):
+        raise InvalidError(f"JAX would truncate an array of {dtype}: turn on jax_enable_x64")
     boxes: dict[Offset, Any] = {}
     devices = []
     for device, index in sharding.addressable_devices_indices_map(shape).items():
@@ -132,9 +138,23 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
 
 
 def array(memory: Any, is_weak: bool = False) -> Any:
-    """An uncommitted array with the values in `memory`, which nobody may change after this."""
+    """An uncommitted array with the values in `memory`, which nobody may change after this.
+    It stays an array of numpy if JAX would truncate it.
+    """
+    if _would_truncate(memory.dtype):
+        return memory
     made = if_imported().numpy.asarray(memory)
     return _weak(made) if is_weak else made
+
+
+def abstract(like: Any, dtype: str, shape: tuple[int, ...]) -> Any:
+    """An abstract array with the sharding of `like`. `dtype` is a name of safetensors."""
+    jax, name = if_imported(), {**_types.NUMPY_DTYPES, **_types.ML_DTYPES}[dtype]
+    return jax.ShapeDtypeStruct(shape, jax.numpy.dtype(name), sharding=like.sharding)
+
+
+def _would_truncate(dtype: Any) -> bool:
+    return bool(if_imported().dtypes.canonicalize_dtype(dtype) != dtype)
 
 
 def _weak(strong: Any) -> Any:
@@ -185,6 +205,23 @@ def key_data(key: Any) -> Any:
         return jax.random.key_data(key)
     data = jax.eval_shape(jax.random.key_data, key)
     return jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=key.sharding)
+
+
+def node_of(rows: dict[Any, Any]) -> Any:
+    """A registered node with these children. It is stored as any other node with them."""
+    return _node_class()(rows)
+
+
+@functools.cache
+def _node_class() -> Any:
+    trees = if_imported().tree_util
+    cls = type("Node", (dict,), {})
+    trees.register_pytree_with_keys(
+        cls,
+        lambda node: ([(trees.DictKey(key), child) for key, child in node.items()], tuple(node)),
+        lambda keys, values: cls(zip(keys, values, strict=True)),
+    )
+    return cls
 
 
 def rebuilt(node: Any, values: list[Any]) -> Any:

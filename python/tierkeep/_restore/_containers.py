@@ -15,6 +15,7 @@ from tierkeep import _jax
 from tierkeep._restore import _arguments, _merge
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
+from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
 from tierkeep._state import _encoded, _markers, _nnx, _tree, _types
 from tierkeep._state._left_out import is_copy
@@ -78,10 +79,20 @@ class Containers:
         if isinstance(saved, _markers.Object):
             # The checkpoint has an object here, and the state has a plain value, such as the dict
             # from the object's `state_dict()`.
+            if live is None and included:
+                self._differences.warnings.append(
+                    f"{place(keys)} was saved as an object and is None in the state, so it is now "
+                    "a dict of that object's values. Create the object before restore"
+                )
             return self.match(saved.tree, live, keys, included)
         if isinstance(saved, _markers.Tensor):
             return self._match_tensor(saved, live, keys) if included else lambda: live
         if is_tensor(live):
+            is_number = type(saved) in (bool, int, float) and _jax.is_array(live) and not live.shape
+            # `jax.eval_shape` turns a number into an abstract array.
+            is_open = keys in self._context.job.as_created or not hasattr(live, "devices")
+            if included and is_number and is_open:
+                return lambda: saved
             if included:
                 self._differences.add(
                     keys, f"saved as {_markers.kind(saved)}, a tensor in the state"
@@ -117,17 +128,32 @@ class Containers:
             return self._builder.make_tensor(saved, keys)
         if _jax.is_key(live):  # The script saved `jax.random.key_data(key)`.
             return self._match_key(_jax.key_impl(live), saved, live, keys)
+        is_changed = keys in self._context.job.as_created and self._is_changed(saved, live, keys)
         if _jax.is_array(live):
-            return self._context.copies.into_array(saved, live, keys)
-        if self._context.copies.replaces_empty(saved, live, keys):
+            dtype, shape = self._builder.entry(saved, keys)
+            if is_changed and (saved.lib != "jax" or len(shape) != live.ndim):
+                return self._builder.make_tensor(saved, keys)
+            like = _jax.abstract(live, dtype, shape) if is_changed else live
+            return self._context.copies.into_array(saved, like, keys)
+        if is_changed or self._context.copies.replaces_empty(saved, live, keys):
             make = self._builder.make_tensor(saved, keys)
-            if not hasattr(live, "detach"):
+            if not hasattr(live, "detach") or id(live) in self._context.resized:
                 return make
             self._context.resized.add(id(live))
             self._context.copies.from_empty.append((live, make))
             return lambda: live
         self._context.copies.into(saved, live, keys)
         return lambda: live
+
+    def _is_changed(self, saved: _markers.Tensor, live: Any, keys: Keys) -> bool:
+        """Whether `saved` does not fit `live`, and can replace it without leaving a stale alias."""
+        facts = facts_of(live, keys)
+        fits = (facts["dtype"], facts["shape"]) == self._builder.entry(saved, keys)
+        if (fits and facts.get("writable", True)) or self._context.copies.may_cast:
+            return False
+        if hasattr(live, "detach"):
+            return saved.lib == "torch" and _tensors.owns_memory(live)
+        return saved.lib == "jax" or _jax.is_array(live)
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)

@@ -33,6 +33,9 @@ class Job(NamedTuple):
     is_resized: bool = False
     #: The settings that the checkpoint records, by path.
     saved_settings: Mapping[str, Any] = MappingProxyType({})
+    #: The paths of the tensors outside objects, if the script creates them as it did before. Then
+    #: training has caused any other dtype or shape in the checkpoint.
+    as_created: Container[Keys] = ()
 
 
 @dataclass(slots=True)

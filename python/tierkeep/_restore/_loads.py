@@ -199,7 +199,8 @@ def _put_back(row: Load) -> bool:
 
 def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
     kind = type(row.live).__name__
-    what = f"{row.where}: {kind}.load_state_dict refuses the saved state ({_in_words(error)})"
+    method = "load_state_dict" if _tree.is_object(row.live) else "set_state"
+    what = f"{row.where}: {kind}.{method} refuses the saved state ({_in_words(error)})"
     if failed:
         cls = _mixed(InvalidError, type(error))
         raised = cls(

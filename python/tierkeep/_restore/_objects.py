@@ -58,6 +58,13 @@ class Objects:
         """Plans an object that has `get_state` and `set_state` instead."""
         accessors = _encoded.accessors(live)
         assert accessors is not None
+        worlds = self._context.job.worlds
+        if worlds is not None and worlds.saved != worlds.now:
+            self._context.differences.warnings.append(
+                f"{place(keys)}: its state was saved with {worlds.saved} ranks, and the job has "
+                f"{worlds.now} now. If each rank reads its own part of the data or draws its own "
+                "numbers, some are now repeated or skipped: set its position after the restore"
+            )
         _arguments.load_with_undo(
             self._context,
             saved,

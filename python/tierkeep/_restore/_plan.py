@@ -159,4 +159,9 @@ def _job(found: Found, state: Any, wish: Wish, record: _script.Record | None) ->
     guest = None if wish.rank in wish.savers else wish.rank
     flat = _fsdp1.sharded_optimizers(state) if worlds and worlds.saved != worlds.now else ()
     new_rank, settings = wish.rank if is_new else None, record.values if record else {}
-    return Job(new_rank, guest, worlds, saved_params, params, flat, savers != wish.savers, settings)
+    checksum, tensors = _script.loose_tensors(state) if record and record.forms else (None, set())
+    is_resized = savers != wish.savers
+    as_created = tensors if record and record.forms == checksum and not is_resized else ()
+    return Job(
+        new_rank, guest, worlds, saved_params, params, flat, is_resized, settings, as_created
+    )

@@ -155,7 +155,7 @@ def _differing(
             elif _markers.children(value) != {}:
                 yield (*keys, key), True
     elif isinstance(ours, _markers.Tensor) and isinstance(theirs, _markers.Tensor):
-        if ours.name == theirs.name and ours.name in tensors:
+        if ours.name == theirs.name and ours.name.removesuffix("#") in tensors:
             yield keys, False
     elif isinstance(ours, _markers.Set) and isinstance(theirs, _markers.Set):
         if set(map(repr, ours.items)) != set(map(repr, theirs.items)):

@@ -7,8 +7,8 @@ follow the optimizer.
 
 # Invariants
 
-- A save looks at one parameter, whatever the size of the state, and waits for a device at most a
-  few times in a run.
+- A save looks at one parameter, whatever the size of the state. It waits for a device, or walks a
+  pytree, at most a few times in a run.
 - Nothing here keeps a tensor alive.
 """
 
@@ -16,9 +16,11 @@ from __future__ import annotations
 
 import logging
 import weakref
+from collections.abc import Iterator
 from typing import Any
 
-from tierkeep._state import _tree, _types
+from tierkeep import _jax
+from tierkeep._state import _encoded, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _data_position, _tensors
 
@@ -29,6 +31,29 @@ _READS_MAX = 3
 #: An AMP scaler skips steps now and then, and the gradients of a skipped step are no loss. So one
 #: save with gradients is no sign yet.
 _SAVES_BEFORE_WARNING = 2
+#: The saves at which the static numbers of pytree nodes are compared with those at the start.
+_COMPARED_SAVES = (1, 32, 1024)
+
+
+def _static(state: Any, keys: Keys) -> Iterator[tuple[Keys, Any]]:
+    """The attributes of pytree nodes that are not children, with their paths."""
+    for at, node in _tree.leaves(state, keys, tensors=False, is_leaf=_tree.is_node):
+        if _tree.is_node(node) and not _nnx.is_variable(node):
+            below = dict(_jax.children(node) or ())
+            attributes = getattr(node, "__dict__", {}).items()
+            names = set(map(str, below))
+            if names <= {name for name, _ in attributes}:  # Else the children have other keys.
+                yield from (((*at, name), v) for name, v in attributes if name not in names)
+            yield from _static(below, at)
+
+
+def _warn_of_static(keys: Keys, why: str) -> None:
+    logger.warning(
+        "%s %s, but it is a static attribute of its pytree node, which no checkpoint has. Make it "
+        "a leaf (nnx.data, nnx.Variable, or a field that is not static)",
+        place(keys),
+        why,
+    )
 
 
 def is_copy(live: Any) -> bool:
@@ -47,6 +72,9 @@ class LeftOut:
         self._gradients: _Gradients | None = None
         #: The names at the top of the state that the restore got.
         self._names: set[Any] = set()
+        #: The static numbers of pytree nodes at the start, and how many saves have followed.
+        self._static: dict[Keys, Any] = {}
+        self._saves = 0
 
     def look(self, state: Any, strict: bool = True) -> None:
         """Called with the state that the training begins with. `strict`: every name had to fit."""
@@ -54,6 +82,13 @@ class LeftOut:
         torch = _types.torch_if_imported()
         found = _tree.leaves(state, tensors=False, is_leaf=is_copy)
         self._copies = [(keys, _identity(live)) for keys, live in found if is_copy(live)]
+        self._static, self._saves = {}, 0
+        saved = {id(live) for _, live in found}
+        for keys, live in _static(state, ()) if _jax.if_imported() else ():
+            if type(live) in (int, float) and live == live:
+                self._static[keys] = live
+            elif (_encoded.accessors(live) or _tree.is_object(live)) and id(live) not in saved:
+                _warn_of_static(keys, "has a state")
         if torch is None:
             return
         for keys, live in found:
@@ -83,6 +118,16 @@ class LeftOut:
                     place(keys),
                 )
         self._copies = []
+        self._saves += 1
+        if self._static and self._saves in _COMPARED_SAVES:
+            for keys, live in _static(state, ()):
+                if (
+                    type(live) in (int, float)
+                    and keys in self._static
+                    and self._static[keys] != live
+                ):
+                    _warn_of_static(keys, "has changed during training")
+                    self._static = {}
         if isinstance(state, dict) and (missing := self._names - set(state)):
             logger.warning(
                 "step %d was saved without %s, which restore(state) had: a restore of it into the "

@@ -23,15 +23,17 @@ import json
 import logging
 import pathlib
 import weakref
+import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from tierkeep import _jax
 from tierkeep._restore import _merge
 from tierkeep._rng import Rng, checksums, separate
 from tierkeep._state import _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._tierkeep import join_path
-from tierkeep._torch import _data_position, _wrappers
+from tierkeep._torch import _data_position, _tensors, _wrappers
 
 logger = logging.getLogger("tierkeep")
 
@@ -62,6 +64,8 @@ class Record(NamedTuple):
     #: The rank that saved, and `_rng.checksums` from before its restore.
     rank: int | None = None
     seeds: dict[str, int] | None = None
+    #: The checksum of `loose_tensors`, from before the restore.
+    forms: int | None = None
 
 
 class _Stored(NamedTuple):
@@ -103,7 +107,9 @@ def _with_record(state: Any, stored: _Stored) -> Any:
     if type(state) in (list, tuple):
         return type(state)([*state, stored])
     fields = _tree.children(state)
-    if not isinstance(fields, dict) or _tree.is_node(state):
+    if isinstance(fields, dict) and _tree.is_node(state):
+        return _jax.node_of({**fields, _markers.SCRIPT: stored})
+    if not isinstance(fields, dict):
         return state
     if getattr(state, "__dict__", {}).keys() - fields.keys():
         return state  # The save refuses attributes that are no fields.
@@ -133,6 +139,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             strides,
             members.get("rank"),
             members.get("seeds"),
+            members.get("forms"),
         )
     except (TypeError, ValueError, KeyError):
         return None
@@ -146,6 +153,7 @@ class Script:
         self._before: Values | None = None
         self._values: Values = {}
         self._seeds: dict[str, int] = {}
+        self._forms: int | None = None
         self._params = _Params()
         self._stored: _Stored | None = None
         self._has_begun = False
@@ -156,7 +164,7 @@ class Script:
         """
         if not self._has_begun:
             self._before = self._values = plain_values(state)
-            self._seeds = checksums()
+            self._seeds, self._forms = checksums(), loose_tensors(state)[0]
 
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
@@ -173,10 +181,10 @@ class Script:
                 "world_size": self._world_size,
                 "rank": self._rank,
                 "seeds": self._seeds,
+                "forms": self._forms,
             }
             self._stored = _Stored(json.dumps(members))
-        is_needed = type(state) is dict or self._params.names or self._world_size > 1
-        return _with_record(state, self._stored) if is_needed else state
+        return _with_record(state, self._stored)
 
     def is_new(self, keys: Keys, record: Record | None) -> bool:
         """Whether the script has added the plain value at `keys` since the run began. Called for
@@ -239,6 +247,20 @@ def _tell(changed: list[tuple[str, Any, Any]]) -> None:
 def _same(one: Any, other: Any) -> bool:
     # NaN counts as equal to NaN, and True does not count as equal to 1.
     return type(one) is type(other) and (one == other or (one != one and other != other))
+
+
+def loose_tensors(state: Any) -> tuple[int | None, set[Keys]]:
+    """A checksum of the paths, dtypes and shapes of the tensors outside objects, and these paths.
+    None for a state with very many values at its top, which is the `state_dict()` of a model.
+    """
+    if len(_tree.children(state) or ()) > _LOOSE_MAX:
+        return None, set()
+    forms = {
+        keys: (str(live.dtype), tuple(live.shape))
+        for keys, live in _tree.leaves(state)
+        if _tree.is_tensor(live) and not _tensors.is_lazy(live)
+    }
+    return zlib.crc32(repr(forms).encode()), set(forms)
 
 
 # -- plain values ----------------------------------------------------------------------------

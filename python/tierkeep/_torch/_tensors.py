@@ -64,6 +64,14 @@ def empty_strided(like: Any, strides: list[int]) -> Any:
     return torch.empty_permuted(like.shape, order, dtype=like.dtype, device=like.device)
 
 
+def owns_memory(live: Any) -> bool:
+    """Whether no other tensor uses the memory of this one, as a view or a `state_dict()` does."""
+    if type(live) not in _types.plain_tensor_types():
+        return False
+    storage = live.untyped_storage()  # This object is the second user.
+    return bool(sys.modules["torch"]._C._storage_Use_Count(storage._cdata) <= 2)  # noqa: SLF001
+
+
 def assign(live: Any, source: Any) -> None:
     """Like `copy`, for a sparse or quantized tensor, or one of a subclass."""
     torch = sys.modules["torch"]
