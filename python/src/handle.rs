@@ -228,21 +228,21 @@ impl Handle {
             return Ok(0);
         }
         let tensors = self.walk(state, None, true)?.tensors;
-        let sum = tensors.iter().try_fold(0_u64, |sum, t| Ok(sum.saturating_add(t.spec.bytes()?)));
-        sum.raise(py)
+        bytes_of(&tensors).raise(py)
     }
 
-    /// Sizes the slots for a state of this form, and allocates their pages in the background.
-    fn prepare(&self, state: &Bound<'_, PyAny>) -> PyResult<()> {
+    /// Sizes the slots for a state of this form, and allocates their pages in the background. Returns
+    /// the same as `examine`.
+    fn prepare(&self, state: &Bound<'_, PyAny>) -> PyResult<u64> {
         let py = state.py();
         self.check_pid(py)?;
         if !self.core.config().saves() {
-            return Ok(());
+            return Ok(0);
         }
         // The walk does not read the tensors' bytes.
         let tensors = self.walk(state, None, true)?.tensors;
         let core = self.core();
-        py.detach(move || core.prepare(&tensors)).raise(py)
+        py.detach(move || core.prepare(&tensors).and_then(|()| bytes_of(&tensors))).raise(py)
     }
 
     /// Decides which checkpoint of another run all ranks initialise from. Returns `wish`, or the choice
@@ -428,4 +428,8 @@ impl Handle {
     fn core(&self) -> Checkpointer {
         Checkpointer::clone(&self.core)
     }
+}
+
+fn bytes_of(tensors: &[tierkeep::state::Tensor]) -> tierkeep::Result<u64> {
+    tensors.iter().try_fold(0_u64, |sum, t| Ok(sum.saturating_add(t.spec.bytes()?)))
 }

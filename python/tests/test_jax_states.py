@@ -152,3 +152,22 @@ def test_static_attributes_with_state_are_reported(run, caplog):
         "model/noise has a state",
         "train/phase has changed during training",
     ]
+
+
+def test_rngs_with_a_default_stream_resume_and_are_not_advanced(run):
+    old, new = nnx.Rngs(1), nnx.Rngs(2)
+    resumed(run, {"rngs": old}, {"rngs": new})
+    assert old() == new() == nnx.Rngs(1)()
+
+
+def test_average_that_shares_variables_does_not_overwrite_the_model(run):
+    model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
+    shared = {"model": model, "ema": nnx.state(model)}
+    resumed(run.with_name("equal"), shared, shared)
+    with pytest.raises(tierkeep.MismatchError, match="one variable in the state"):
+        resumed(run, {**shared, "ema": jax.tree.map(lambda x: x + 1, shared["ema"])}, shared)
+
+
+def test_objects_that_the_script_has_not_created_are_reported(run, caplog):
+    resumed(run, {"ema": Net(1), "pool": [Net(1)]}, {"ema": None, "pool": []})
+    assert "the state lacks the saved objects ema, " in caplog.text

@@ -224,6 +224,16 @@ def _node_class() -> Any:
     return cls
 
 
+def are_equal(one: Any, other: Any) -> bool:
+    """Whether two trees have the same values."""
+    jax = if_imported()
+    sides = [[key_data(x) if is_key(x) else x for x in jax.tree.leaves(t)] for t in (one, other)]
+    return len(sides[0]) == len(sides[1]) and all(
+        jax.numpy.array_equal(a, b, equal_nan=True) if hasattr(a, "shape") else a == b
+        for a, b in zip(*sides, strict=True)
+    )
+
+
 def rebuilt(node: Any, values: list[Any]) -> Any:
     """A copy of `node` with these children."""
     jax = if_imported()

@@ -305,7 +305,7 @@ class Handle:
         rank has of it.
         """
 
-    def prepare(self, state: Any) -> None: ...
+    def prepare(self, state: Any) -> int: ...
     def agree_on_init(self, wish: str) -> str:
         """Which checkpoint of another run all ranks begin with."""
 

@@ -237,7 +237,7 @@ fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Looked> {
     }
     let Some(dtype) = numpy_dtype(&name) else {
         return Ok(Err(format!(
-            "a numpy array of dtype {dtype_object}: only bool, int, float and complex of the usual \
+            "an array of dtype {dtype_object}: only bool, int, float and complex of the usual \
              sizes can be stored (try a view with one of these dtypes)"
         )));
     };

@@ -27,6 +27,12 @@ impl<'py> Walk<'_, 'py> {
         if object.hasattr(intern!(py, "state_dict"))?
             && object.hasattr(intern!(py, "load_state_dict"))?
         {
+            // `nnx.Rngs` has every attribute, so for a node of a pytree only its class counts.
+            if !object.get_type().hasattr(intern!(py, "state_dict"))?
+                && let Some(value) = self.jax_node(object)?
+            {
+                return Ok(value);
+            }
             return self.object(object);
         }
         if let Some(value) = self.named_tuple(object)? {

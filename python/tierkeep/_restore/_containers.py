@@ -26,7 +26,9 @@ from tierkeep._torch import (
     _tensors,
     _wrappers,
 )
+from tierkeep.errors import MismatchError
 
+_GENERATORS = ("random:", "numpy.random.", "torch._C:")
 _MUTABLE = (_markers.Mapping, _markers.Set, _markers.Deque, _markers.Dataclass)
 
 
@@ -41,6 +43,10 @@ class Containers:
         self._context = context
         self._builder, self._differences = context.builder, context.differences
         self._objects, self._is_new = objects, is_new
+        #: The paths of saved objects that come back as their plain state.
+        self.not_created: list[str] = []
+        #: The path and the new value of each restored NNX variable, by id.
+        self._variables: dict[int, tuple[Keys, Any]] = {}
         #: Maps the id of each planned container to itself and its saved value.
         self._planned: dict[int, tuple[Any, Any]] = {}
 
@@ -79,11 +85,8 @@ class Containers:
         if isinstance(saved, _markers.Object):
             # The checkpoint has an object here, and the state has a plain value, such as the dict
             # from the object's `state_dict()`.
-            if live is None and included:
-                self._differences.warnings.append(
-                    f"{place(keys)} was saved as an object and is None in the state, so it is now "
-                    "a dict of that object's values. Create the object before restore"
-                )
+            if included:
+                self._note_if_not_created(live, keys)
             return self.match(saved.tree, live, keys, included)
         if isinstance(saved, _markers.Tensor):
             return self._match_tensor(saved, live, keys) if included else lambda: live
@@ -109,6 +112,11 @@ class Containers:
         if type(live) not in _tree.SCALARS and not isinstance(saved, _markers.Pickle):
             self._missing(live, keys)
         return self._match_leaf(saved, live, keys)
+
+    def _note_if_not_created(self, live: Any, keys: Keys) -> None:
+        """For a saved object that the state lacks. An empty state asks for dicts on purpose."""
+        if live is None or (live is MISSING and len(keys) > 1):
+            self.not_created.append(place(keys))
 
     def _was_separate(self, saved: Any, live: Any) -> bool:
         """Whether `live` is also at an earlier path, which has another saved value. An example is
@@ -153,7 +161,7 @@ class Containers:
             return False
         if hasattr(live, "detach"):
             return saved.lib == "torch" and _tensors.owns_memory(live)
-        return saved.lib == "jax" or _jax.is_array(live)
+        return saved.lib == "jax" or not facts.get("writable")
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)
@@ -169,6 +177,8 @@ class Containers:
         if kind is _encoded.State and _encoded.accessors(live):
             self._objects.match_accessors(saved.fields["state"], live, keys)
             return lambda: live
+        if kind is _encoded.State and not fields["type_name"].startswith(_GENERATORS):
+            self._note_if_not_created(live, keys)
         if not is_tensor(live):
             self._missing(live, keys)
             return self._builder.make(saved, keys, live)
@@ -402,6 +412,15 @@ class Containers:
             changed = {key: new[key] for key, old in rows if new.get(key, old) is not old}
             if not _nnx.is_mutable(live):
                 return _jax.rebuilt(live, [changed.get(key, old) for key, old in rows])
+            if changed and _nnx.is_variable(live):
+                first, value = self._variables.setdefault(id(live), (keys, new))
+                if value is not new and not _jax.are_equal(value, new):
+                    what = f"{place(first)} and {place(keys)}: saved with different values"
+                    raise MismatchError(
+                        f"{what}, but they are one variable in the state, which is now partly "
+                        "restored. Create one of them as a copy, with nnx.clone",
+                        [what],
+                    )
             for key, old in rows:
                 if key in changed:
                     self._context.loads.backup.add_undo(

@@ -18,7 +18,7 @@ from tierkeep._restore._builder import Builder, Make, Source, collector_paused
 from tierkeep._restore._containers import Containers
 from tierkeep._restore._context import Context, Job
 from tierkeep._restore._copy_plan import CopyPlan
-from tierkeep._restore._differences import Differences, Strict
+from tierkeep._restore._differences import Differences, Strict, some
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._rng import Rng
@@ -74,7 +74,8 @@ class Plan:
         copies.may_cast, copies.grow = wish.cast or wish.strict is False, Exclude(wish.grow, "grow")
         self.context = Context(wish.include, exclude, job, differences, builder, copies, self.loads)
         self._objects = Objects(self.context)
-        self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
+        self._containers = Containers(self.context, self._objects, lambda keys: self.is_new(keys))
+        self.context.match = self._containers.match
 
     def check(self) -> None:
         """Raises an error with every difference, if one of them is an error."""
@@ -112,6 +113,11 @@ class Plan:
 
     def tell(self) -> None:
         """Logs the warnings of a restore that has succeeded."""
+        if paths := self._containers.not_created:
+            self.context.differences.warnings.append(
+                f"the state lacks the saved objects {some(paths)}, so it now has dicts of their "
+                "values instead. Create the objects before restore"
+            )
         self.context.differences.warn()
 
 

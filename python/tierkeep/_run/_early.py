@@ -55,13 +55,12 @@ def prepare(session: Session, state: Any) -> None:
 
 
 def _prepare(session: Session, state: Any) -> None:
-    _look_at_disk(session, session.handle.examine(state))
     try:
-        session.handle.prepare(state)
+        _look_at_disk(session, session.handle.prepare(state))
     except InvalidError as error:
         if not str(error).startswith(_NO_ROOM) or not session.move_to_disk(str(error)):
             raise
-        session.handle.prepare(state)
+        _look_at_disk(session, session.handle.prepare(state))
     except TierkeepError as error:
         # For example, the agent does not answer. The first save tries again.
         logger.warning(

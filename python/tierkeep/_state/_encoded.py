@@ -185,9 +185,13 @@ def subclass_named(type_name: str, like: Any) -> Any:
 def is_code(value: Any) -> bool:
     """Whether `value` is a function, a type or a dtype."""
     module = type(value).__module__
+    if isinstance(value, functools.partial) and (jax := _jax.if_imported()):
+        return not any(map(_jax.is_array, jax.tree.leaves((value.args, value.keywords))))
     return (
         inspect.isroutine(value)
-        or isinstance(value, type | functools.partial)
+        or isinstance(value, type)
+        # A placeholder, such as that of `eqx.nn.Shared`.
+        or (module.startswith("equinox.") and getattr(value, "__dict__", None) == {})
         or module == "numpy.dtypes"
         or (callable(value) and module.startswith(("jax.", "jaxlib.", "numpy")))
     )
@@ -204,7 +208,7 @@ def accessors(value: Any) -> Accessors | None:
     """The accessors of an object that is stored as `State`; None for any other value."""
     if isinstance(value, type) or inspect.ismodule(value):
         return None
-    if hasattr(value, "get_state") and hasattr(value, "set_state"):
+    if hasattr(type(value), "get_state") and hasattr(type(value), "set_state"):
         return Accessors(value.get_state, value.set_state)
     if isinstance(value, random.Random):
         return Accessors(value.getstate, value.setstate)

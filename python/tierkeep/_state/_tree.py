@@ -49,6 +49,8 @@ def is_object(live: Any) -> bool:
         not isinstance(live, type)
         and hasattr(live, "state_dict")
         and hasattr(live, "load_state_dict")
+        # `nnx.Rngs` has every attribute.
+        and (hasattr(type(live), "state_dict") or not _jax.is_node(live))
     )
 
 
