@@ -60,7 +60,8 @@ def pytest_collection_modifyitems(
     chosen, others = [], []
     for item in items:
         tier = _tier_of_test(item)
-        if config.getoption("timeout") is None:
+        # `make test-hosts` runs without pytest-timeout.
+        if getattr(config.option, "timeout", 0) is None:
             item.add_marker(pytest.mark.timeout(TIME_LIMITS[tier]))  # A test's own mark is first.
         runs = tier == config.getoption("tier") or session.isinitpath(item.path)
         (chosen if runs else others).append(item)
