@@ -20,7 +20,7 @@ mod leaf;
 mod limits;
 mod pack;
 mod sharded;
-mod strides;
+mod attributes;
 mod walk;
 
 use std::collections::{HashMap, HashSet};

@@ -67,8 +67,8 @@ def test_a_new_group_keeps_the_settings_of_the_script(run: Path) -> None:
 
 
 def test_where_no_names_were_saved_shapes_must_agree(run: Path) -> None:
-    with tierkeep.Checkpointer(run) as ckpt:  # No `restore`: nothing is known of the script.
-        ckpt.save(1, stepped("abc", {"a": 5}))
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {key: one.state_dict() for key, one in stepped("abc", {"a": 5}).items()})
     live = stepped("bac", {"a": 5})
     with pytest.raises(
         tierkeep.MismatchError, match="optim: its parameters have other shapes, or another order"

@@ -10,7 +10,9 @@ from typing import Any, NamedTuple
 import numpy
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
@@ -357,3 +359,72 @@ def test_tensor_that_training_has_resized_comes_back_unless_it_is_an_alias(run):
     owner = torch.zeros(2)
     with pytest.raises(tierkeep.MismatchError):
         tierkeep.Checkpointer(run).restore({"points": owner.detach()}, read_only=True)
+
+
+def test_object_keeps_requires_grad_and_is_told_what_it_cannot_keep(run, caplog):
+    def holder(**late):
+        flat = torch.zeros(4)
+        return Holder(flat=flat, view=flat[:2], **late)
+
+    old, new = holder(alpha=torch.ones(1, requires_grad=True), ema=layers()), holder(ema=None)
+    resumed(run, {"h": old}, {"h": new})
+    assert new.alpha.requires_grad
+    assert "h/flat, h/view shared memory before the restore" in caplog.text
+    assert "the state lacks the saved objects h/ema" in caplog.text
+
+
+class Compressing(torch.optim.SGD):
+    def state_dict(self):
+        saved = super().state_dict()
+        saved["state"] = {n: {**one, "m": one["m"].bfloat16()} for n, one in saved["state"].items()}
+        return saved
+
+
+def test_only_moments_that_state_dict_compresses_are_widened_again(run):
+    param = nn.Parameter(torch.ones(2))
+    old, new = Compressing([param]), Compressing([param])
+    old.state[param] = {"m": torch.ones(2), "v": torch.ones(2).bfloat16()}
+    resumed(run, [old], [new])
+    torch.testing.assert_close(new.state[param], old.state[param])
+
+
+def test_moments_follow_renamed_weights_of_a_script_that_never_restored(run):
+    old, new = layers(), layers()
+    before, after = (torch.optim.Adam(model.parameters()) for model in (old, new))
+    step(before)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"m": old, "o": before})
+        swap = {"m/0.weight": "m/1.weight", "m/1.weight": "m/0.weight"}
+        ckpt.restore({"m": new, "o": after}, rename=swap, read_only=True)
+    torch.testing.assert_close(after.state[new[0].weight], before.state[old[1].weight])
+
+
+class Trainer:
+    def __init__(self, model):
+        self.parts = [model, torch.optim.Adam(model.parameters())]
+
+    def state_dict(self):
+        return {"parts": [part.state_dict() for part in self.parts]}
+
+    def load_state_dict(self, state):
+        for part, saved in zip(self.parts, state["parts"], strict=True):
+            part.load_state_dict(saved)
+
+
+def test_optimizer_inside_a_trainer_gets_sharded_moments(run):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        mesh = dist.device_mesh.init_device_mesh("cpu", (1,))
+        old, new = (Trainer(fully_shard(layers(), mesh=mesh)) for _ in range(2))
+
+        def train(trainer):
+            model, optimizer = trainer.parts
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            return model[0].weight.full_tensor()
+
+        resumed(run, {"t": old}, {"t": new}, lambda: train(old))
+        assert torch.equal(train(old), train(new))
+    finally:
+        dist.destroy_process_group()

@@ -9,6 +9,7 @@ import uuid
 
 import numpy as np
 import pytest
+import torch
 from processes import ended, start
 
 import tierkeep
@@ -71,6 +72,18 @@ def test_resume_names_a_stream_that_differed_only_during_training(job, options, 
 def test_each_rank_is_compared_with_the_rank_that_it_would_restore(job):
     [warning] = job([{"w": np.full(9999, value)} for value in (1, 1, 2, 2, 1)], ranks=[0, 2])
     assert "rank 4 does not save, but at step 1 it differs from rank 2 in w" in warning
+
+
+def test_extra_state_of_a_module_is_compared(job):
+    class Counting(torch.nn.Module):
+        count = 0
+
+        def get_extra_state(self):
+            return self.count
+
+    states = [{"model": Counting()} for _ in range(2)]
+    [warning] = job(states, lambda rank, state: setattr(state["model"], "count", rank))
+    assert "model/_extra_state" in warning
 
 
 def test_rank_that_never_steps_does_not_block_the_others(run, caplog):

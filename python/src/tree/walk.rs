@@ -16,12 +16,12 @@ use tierkeep::state::{
 
 use super::{
     Cache, Walked, Wishes,
+    attributes::Attributes,
     form::{Form, Known, form_of},
     leaf,
     limits::{Usage, VALUES_MAX},
     pack::{PACKED_BYTES_MIN, Packed},
     sharded::{KnownSharded, is_sharded},
-    strides::Strides,
 };
 use crate::{
     address::ByAddress,
@@ -62,7 +62,7 @@ pub(super) struct Walk<'a, 'py> {
     pub(super) in_node: bool,
     /// True inside the state of any object.
     pub(super) in_object: bool,
-    strides: Strides,
+    attributes: Attributes,
     tensors: Vec<Tensor>,
     forms: Vec<Arc<Form>>,
     /// `by_start`: the last tensor that begins at an address. `before`: for each tensor, the previous one
@@ -100,7 +100,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             tensor_bytes: 0,
             in_node: false,
             in_object: false,
-            strides: Strides::default(),
+            attributes: Attributes::default(),
             tensors: Vec::with_capacity(tensors),
             forms: Vec::with_capacity(tensors),
             by_start: HashMap::with_capacity_and_hasher(tensors, ByAddress::default()),
@@ -112,7 +112,7 @@ impl<'a, 'py> Walk<'a, 'py> {
     }
 
     pub(super) fn done(mut self, mut tree: Value) -> PyResult<Walked> {
-        std::mem::take(&mut self.strides).record_in(&mut tree);
+        std::mem::take(&mut self.attributes).record_in(&mut tree);
         self.reserve_for_save()?;
         self.cache.tidy(self.tensors.len());
         self.packed.finish(
@@ -413,7 +413,11 @@ impl<'a, 'py> Walk<'a, 'py> {
         };
         let name = self.plain(tensor, tensor, form.clone());
         if self.in_object && !self.in_module && lib == Lib::Torch {
-            self.strides.add(&name, &form);
+            let flag = |name| tensor.getattr(name)?.is_truthy();
+            let learns = !param
+                && flag(intern!(self.py, "requires_grad"))?
+                && flag(intern!(self.py, "is_leaf"))?;
+            self.attributes.add(&name, &form, learns);
         }
         Ok(Value::Tensor(TensorRef { name, lib, param, whole: None }))
     }

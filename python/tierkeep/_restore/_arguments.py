@@ -42,6 +42,9 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
             return context.match(saved, like, keys, True)
     if like is MISSING:
         return builder.make(saved, keys)
+    is_dict = isinstance(saved, _markers.Mapping) and isinstance(like, dict)
+    if is_dict and (add_moments := context.held.get(id(like.get("state")))):
+        like = {**like, "state": add_moments(saved, keys)}
     below = functools.partial(planned, context, in_place=in_place)
     return builder.make(saved, keys, like, below)
 
@@ -59,6 +62,7 @@ def _tensor(
     is_free = "sharded" in facts or key_of(saved, shape) not in builder.targets
     if saved.name in builder.strides and hasattr(like, "stride"):
         fits &= list(like.stride()) == builder.strides[saved.name]
+    in_place |= context.allocated.pop(id(like), None) is not None
     if in_place and fits and is_free and facts.get("writable", True) and not saved.param:
         copies.into(saved, like, keys, facts)
         return lambda: like

@@ -88,6 +88,10 @@ class Builder:
         self.found, self._exclude = found, exclude or Exclude()
         #: The strides for new memory, by the name of the tensor. Default: contiguous.
         self.strides: Mapping[str, list[int]] = {}
+        #: The names of the tensors that are trained, but are no parameters.
+        self.requires_grad: Container[str] = ()
+        #: The paths of saved objects that come back as their plain state.
+        self.not_created: list[Keys] = []
         #: Called before a tensor gets new memory.
         self.before_allocation: Callable[[Key], None] = lambda key: None
         #: Maps each path for which a tensor was planned to the name of that tensor.
@@ -133,6 +137,8 @@ class Builder:
         if _merge.is_gap(saved):
             return lambda: None
         if isinstance(saved, _markers.Object):
+            if like is None or like is MISSING:
+                self.not_created.append(keys)
             return self.make(saved.tree, keys, like, below)
         if isinstance(saved, _markers.Tensor):
             return self.make_tensor(saved, keys)
@@ -286,6 +292,8 @@ class Builder:
         self.targets[key] = empty(saved.lib, dtype, shape, keys)
         if isinstance(key, str) and key in self.strides and _is_torch(self.targets[key]):
             self.targets[key] = _tensors.empty_strided(self.targets[key], self.strides[key])
+        if saved.name in self.requires_grad and _is_torch(self.targets[key]):
+            self.targets[key].requires_grad_()
         return self.targets[key]
 
     def entry(self, saved: _markers.Tensor, keys: Keys) -> tuple[str, tuple[int, ...]]:

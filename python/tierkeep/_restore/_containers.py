@@ -43,8 +43,6 @@ class Containers:
         self._context = context
         self._builder, self._differences = context.builder, context.differences
         self._objects, self._is_new = objects, is_new
-        #: The paths of saved objects that come back as their plain state.
-        self.not_created: list[str] = []
         #: The path and the new value of each restored NNX variable, by id.
         self._variables: dict[int, tuple[Keys, Any]] = {}
         #: Maps the id of each planned container to itself and its saved value.
@@ -116,7 +114,7 @@ class Containers:
     def _note_if_not_created(self, live: Any, keys: Keys) -> None:
         """For a saved object that the state lacks. An empty state asks for dicts on purpose."""
         if live is None or (live is MISSING and len(keys) > 1):
-            self.not_created.append(place(keys))
+            self._builder.not_created.append(keys)
 
     def _was_separate(self, saved: Any, live: Any) -> bool:
         """Whether `live` is also at an earlier path, which has another saved value. An example is

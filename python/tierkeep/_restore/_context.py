@@ -60,3 +60,8 @@ class Context:
     resized: set[int] = field(default_factory=set)
     #: The ids of the parameters that their module has replaced while it loaded, with their paths.
     replaced: dict[int, str] = field(default_factory=dict)
+    #: The tensors that the plan has allocated for moments, by id. They are filled in place.
+    allocated: dict[int, Any] = field(default_factory=dict)
+    #: For optimizers inside other objects: maps the id of the "state" in their `state_dict()` to a
+    #: function of the saved optimizer and its path, which returns it with memory for new moments.
+    held: dict[int, Callable[[Any, Keys], Any]] = field(default_factory=dict)

@@ -14,6 +14,7 @@ from typing import Any
 
 from tierkeep._restore import _arguments
 from tierkeep._restore._context import Context
+from tierkeep._restore._differences import some
 from tierkeep._restore._loads import Load, Stage
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._restore._optimizers import Optimizers
@@ -24,6 +25,7 @@ from tierkeep._torch import (
     _data_position,
     _rates,
     _stateful,
+    _tensors,
 )
 from tierkeep._torch._trained import Base, Trained
 
@@ -47,7 +49,7 @@ class Objects:
         elif included and stage_of(live) is Stage.OPTIMIZER:
             self.optimizers.match(tree, live, keys)
         elif included:
-            now = live.state_dict()
+            now = self.optimizers.state_of_holder(live)
             difference = live.differs(tree) if isinstance(live, Base) else None
             if difference := difference or _stateful.object_differs(saved, live, now):
                 context.differences.add(keys, difference)
@@ -88,6 +90,9 @@ class Objects:
             load = Load(where, live, Stage.ADAPTER, lambda: _stateful.load(live, make(), where))
             context.loads.add(load)
         else:
+            is_known = _data_position.is_loader(live) or _rates.is_scheduler(live)
+            if not is_known and (shared := _sharing(now, keys)):
+                context.last.append(lambda: self._check_sharing(live, keys, shared))
             _arguments.load_with_undo(
                 context,
                 tree,
@@ -97,6 +102,13 @@ class Objects:
                 stage=stage_of(live),
                 now=now,
                 adapt=lambda state: self._adapted(live, now, state, keys),
+            )
+
+    def _check_sharing(self, live: Any, keys: Keys, before: set[Keys]) -> None:
+        if lost := sorted(map(place, before - _sharing(live.state_dict(), keys))):
+            self._context.differences.warnings.append(
+                f"{some(lost)} shared memory before the restore, and are separate now. If they "
+                "must stay shared, make load_state_dict copy into them or create the views again"
             )
 
     def _adapted(self, live: Any, now: Any, state: Any, keys: Keys) -> Any:
@@ -130,6 +142,17 @@ class Objects:
             _stateful.load(live, state if is_own else for_other_rank(state), place(keys))
         else:
             live.load_for_rank(state, rank)
+
+
+def _sharing(state: Any, keys: Keys) -> set[Keys]:
+    """The paths of the entries of an object's state that are one list, dict or storage."""
+    owners: dict[int, list[Keys]] = {}
+    for key, value in state.items() if isinstance(state, dict) else ():
+        if type(value) in (list, dict):
+            owners.setdefault(id(value), []).append((*keys, key))
+        elif _tensors.is_dense(value) and (address := value.untyped_storage().data_ptr()):
+            owners.setdefault(address, []).append((*keys, key))
+    return {path for paths in owners.values() if len(paths) > 1 for path in paths}
 
 
 def stage_of(live: Any) -> Stage:

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -56,6 +57,25 @@ class Optimizers:
             self._differences.add(keys, difference)
         else:
             self._match_named(tree, live, keys)
+
+    def state_of_holder(self, live: Any) -> Any:
+        """`live.state_dict()`. Notes the parts of it that come from optimizers, whose new moments
+        must be sharded like their parameters.
+        """
+
+        def note(optimizer: Any, now: Any) -> None:
+            def with_moments(tree: Any, keys: Keys) -> Any:
+                state = dict(now["state"])
+                self._add_moments(tree, state, _optimizers.params_by_index(optimizer), keys)
+                return state
+
+            if _optimizers.is_standard(now):
+                self._context.held[id(now["state"])] = with_moments
+
+        with contextlib.ExitStack() as hooks:
+            for optimizer in _optimizers.held_by(live):
+                hooks.enter_context(optimizer.register_state_dict_post_hook(note))
+            return live.state_dict()
 
     def for_scheduler(self, scheduler: Any, now: Any, saved: Any) -> Any:
         """The state for a scheduler of torch to load. `now` is its current state."""
@@ -277,4 +297,4 @@ class Optimizers:
             for name, value in self._builder.entries(of_param, where):
                 if name != "step" and isinstance(value, _markers.Tensor):
                     like = _tensors.empty_like_param(param, *self._builder.entry(value, where))
-                    state[index][name] = like
+                    state[index][name] = self._context.allocated[id(like)] = like

@@ -23,7 +23,7 @@ from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
 from tierkeep._rng import Rng
 from tierkeep._state import _script
-from tierkeep._state._paths import Exclude, Include, Keys
+from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._tierkeep import Found
 from tierkeep._torch import (
     _fsdp1,
@@ -74,8 +74,7 @@ class Plan:
         copies.may_cast, copies.grow = wish.cast or wish.strict is False, Exclude(wish.grow, "grow")
         self.context = Context(wish.include, exclude, job, differences, builder, copies, self.loads)
         self._objects = Objects(self.context)
-        self._containers = Containers(self.context, self._objects, lambda keys: self.is_new(keys))
-        self.context.match = self._containers.match
+        self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
 
     def check(self) -> None:
         """Raises an error with every difference, if one of them is an error."""
@@ -113,7 +112,7 @@ class Plan:
 
     def tell(self) -> None:
         """Logs the warnings of a restore that has succeeded."""
-        if paths := self._containers.not_created:
+        if paths := [place(keys) for keys in self.context.builder.not_created]:
             self.context.differences.warnings.append(
                 f"the state lacks the saved objects {some(paths)}, so it now has dicts of their "
                 "values instead. Create the objects before restore"
@@ -140,7 +139,9 @@ def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
         plan = Plan(found, wish, job, others)
         plan.loads.numbers, plan.record = numbers, record
-        plan.context.builder.strides = record.strides if record else {}
+        if record is not None:
+            builder = plan.context.builder
+            builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
         return plan, plan.context.match(_rename.renamed(tree, wish.rename), state, (), False)
 
     plan, make = plan_of(own_tree, None)
@@ -160,8 +161,10 @@ def _job(found: Found, state: Any, wish: Wish, record: _script.Record | None) ->
         if saved is None and len(savers) > 1 and len(wish.savers) == wish.world_size:
             saved = len(savers)
         worlds = None if saved is None else Worlds(saved, wish.world_size)
-    saved_params = record.params if record is not None and wish.rename is None else {}
+    saved_params = record.params if record is not None else {}
     params = _script.param_names(state) if saved_params else {}
+    if wish.rename is not None and saved_params:
+        saved_params = _renamed_params(found.tree, wish.rename, saved_params, params)
     guest = None if wish.rank in wish.savers else wish.rank
     flat = _fsdp1.sharded_optimizers(state) if worlds and worlds.saved != worlds.now else ()
     new_rank, settings = wish.rank if is_new else None, record.values if record else {}
@@ -171,3 +174,19 @@ def _job(found: Found, state: Any, wish: Wish, record: _script.Record | None) ->
     return Job(
         new_rank, guest, worlds, saved_params, params, flat, is_resized, settings, as_created
     )
+
+
+def _renamed_params(
+    tree: Any, how: _rename.Rename, saved: dict[str, list[str]], live: dict[str, list[str]]
+) -> dict[str, list[str]]:
+    """The saved names of each optimizer's parameters after `rename`. Optimizers whose names do not
+    all map to live ones are left out, and are restored by position.
+    """
+    renamed = {}
+    moves = {old.replace("/", "."): _rename.new_path(old, how) for old, _ in _rename.tensors(tree)}
+    for where, names in saved.items():
+        known = {name.replace("/", "."): name for name in live.get(where, ())}
+        new = [moves.get(name.replace("/", "."), name).replace("/", ".") for name in names]
+        if set(new) == known.keys():
+            renamed[where] = [known[name] for name in new]
+    return renamed

@@ -68,6 +68,11 @@ def _tops(path: str) -> Iterator[str]:
         yield path
 
 
+def new_path(path: str, how: Rename) -> str:
+    """The path of a tensor after the renaming."""
+    return how(path) if callable(how) else _moved(path, how)
+
+
 def _moved(path: str, moves: Mapping[str, str]) -> str:
     old = next((top for top in _tops(path) if top in moves), None)
     return path if old is None else moves[old] + path[len(old) :]

@@ -75,7 +75,13 @@ class Fingerprint:
     def _state_of(self, live: Any) -> Any:
         live = live.model if isinstance(live, Trained) else live
         if self._torch and isinstance(live, self._torch.nn.Module):
-            return dict(live.named_parameters()) if self._tensors else None
+            if not self._tensors:
+                return None
+            return dict(live.named_parameters()) | {
+                f"{name}._extra_state".lstrip("."): part.get_extra_state()
+                for name, part in live.named_modules()
+                if type(part).get_extra_state is not self._torch.nn.Module.get_extra_state
+            }
         # ZeroRedundancyOptimizer raises on all ranks but the one that has gathered its state.
         with contextlib.suppress(Exception):
             return live.state_dict() if hasattr(live, "state_dict") else live.get_state()

@@ -58,6 +58,7 @@ class Include:
         if self.unused:
             raise InvalidError(
                 f"include: nothing in the checkpoint matches {', '.join(sorted(self.unused))}"
+                " (restore can include a part of a module, but other objects only entirely)"
             )
 
 

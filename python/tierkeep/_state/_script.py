@@ -59,8 +59,9 @@ class Record(NamedTuple):
     #: Maps the path of each optimizer to the names of its parameters, in its order.
     params: dict[str, list[str]]
     world_size: int | None
-    #: The strides of tensors in objects, by name (`python/src/tree/strides.rs`).
+    #: The strides of tensors in objects, by name (`python/src/tree/attributes.rs`).
     strides: dict[str, list[int]]
+    requires_grad: list[str]
     #: The rank that saved, and `_rng.checksums` from before its restore.
     rank: int | None = None
     seeds: dict[str, int] | None = None
@@ -127,21 +128,19 @@ def _with_field(kind: type, names: tuple[str, ...]) -> Any:
 
 
 def _decoded(fields: dict[str, Any]) -> Record | None:
+    if not fields:
+        return None
     try:
-        strides = json.loads(fields.get("strides", "{}"))
-        if strides and "text" not in fields:
-            return Record({}, {}, None, strides)
-        members = json.loads(fields["text"])
+        members = json.loads(fields.get("text", "{}"))
         return Record(
-            members["values"],
-            members["params"],
-            members["world_size"],
-            strides,
-            members.get("rank"),
-            members.get("seeds"),
-            members.get("forms"),
+            members.get("values", {}),
+            members.get("params", {}),
+            members.get("world_size"),
+            json.loads(fields.get("strides", "{}")),
+            json.loads(fields.get("requires_grad", "[]")),
+            *(members.get(name) for name in ("rank", "seeds", "forms")),
         )
-    except (TypeError, ValueError, KeyError):
+    except (TypeError, ValueError, AttributeError):
         return None
 
 
@@ -169,11 +168,11 @@ class Script:
     def beside(self, state: Any) -> Any:
         """`state` with the record, ready to be saved."""
         self._has_begun = True
-        if self._before is None:
-            return state
         if not self._params.holds(state):
             self._params = _Params.of(state)
             self._stored = None
+        if self._before is None and not self._params.names:
+            return state
         if self._stored is None:
             members = {
                 "values": self._values,

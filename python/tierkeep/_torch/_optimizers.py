@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
-from tierkeep._state import _markers, _types
+from tierkeep._state import _markers, _tree, _types
 from tierkeep._torch._modules import hooks_of
 from tierkeep._torch._stateful import load
 from tierkeep._torch._tensors import dtype_name
 from tierkeep.errors import InvalidError
+
+# A larger container holds data, and is not searched for optimizers.
+_HELD_MAX = 256
 
 
 def loads_by_reference(optimizer: Any) -> bool:
@@ -53,6 +56,16 @@ def optimizer_state(optimizer: Any) -> Any:
 def unnamed(live: Any) -> Any:
     """The optimizer inside a `NamedOptimizer`; any other value itself."""
     return getattr(live, "optimizer", live) if hasattr(live, "tierkeep_params") else live
+
+
+def held_by(live: Any, depth: int = 4) -> Iterator[Any]:
+    """The optimizers in the attributes of an object, and of the objects that it holds."""
+    if _types.is_optimizer(live) and hasattr(live, "_optimizer_state_dict_post_hooks"):
+        yield live
+    elif depth:
+        below = getattr(live, "__dict__", {}) if _tree.is_object(live) else _tree.children(live)
+        for _, value in _tree.items(below) if below and len(below) <= _HELD_MAX else ():
+            yield from held_by(value, depth - 1)
 
 
 def is_standard(state: Any) -> bool:
@@ -258,7 +271,35 @@ def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
     mended = _mend(optimizer, tree)
     if mended is not None:
         raise InvalidError(f"{where}/{mended}: load_state_dict of the optimizer changed the dtype")
+    has_own_saver = (
+        type(optimizer).state_dict is not sys.modules["torch"].optim.Optimizer.state_dict
+    )
+    if has_own_saver or hooks_of(optimizer, "_optimizer_state_dict_post_hooks"):
+        _widen_compressed(optimizer)
     return optimizer
+
+
+def _widen_compressed(optimizer: Any) -> None:
+    """Casts to their parameter's dtype the moments that only `state_dict()` makes smaller, as
+    torch's loader does. One moment of each name is tried to find that out.
+    """
+    is_compressed: dict[Any, bool] = {}
+    for index, param in params_by_index(optimizer).items():
+        moments = getattr(optimizer, "state", {}).get(param)
+        for name, value in list(moments.items()) if isinstance(moments, dict) else ():
+            is_float = name != "step" and hasattr(value, "detach") and value.is_floating_point()
+            if (
+                not is_float
+                or value.itemsize >= param.itemsize
+                or not is_compressed.get(name, True)
+            ):
+                continue
+            optimizer.state[param][name] = value.to(param.dtype)
+            if name not in is_compressed:
+                saved = _tree.at(optimizer_state(optimizer), ("state", index, name))
+                is_compressed[name] = getattr(saved, "dtype", None) == value.dtype
+            if not is_compressed[name]:
+                optimizer.state[param][name] = value
 
 
 def _with_options(tree: Any, live: list[dict[str, Any]]) -> Any:
@@ -294,9 +335,6 @@ def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
     if not isinstance(tree, dict) or not is_standard(tree) or not isinstance(state, dict):
         return None
     saved, groups = tree["state"], tree["param_groups"]
-    # Such an optimizer may store its moments in a smaller dtype than it computes with.
-    has_own_saver = type(optimizer).state_dict is not torch.optim.Optimizer.state_dict
-    may_widen = has_own_saver or hooks_of(optimizer, "_optimizer_state_dict_post_hooks")
     indices = [index for group in groups for index in group["params"]]
     params = [param for group in optimizer.param_groups for param in group["params"]]
     whole = loads_by_reference(optimizer)
@@ -307,9 +345,6 @@ def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
         if not isinstance(ours, dict) or not isinstance(theirs, dict):
             continue
         for name, value in ours.items():
-            is_cast = _is_cast(value, theirs.get(name), torch)
-            if is_cast and may_widen and value.element_size() < theirs[name].element_size():
-                continue
             if name in theirs:
                 theirs[name] = _uncast(value, theirs[name], whole, torch)
                 if _is_cast(value, theirs[name], torch):

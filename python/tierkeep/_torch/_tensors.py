@@ -48,7 +48,8 @@ def placed_like(new: Any, live: Any) -> Any:
     if data is not new and isinstance(new, torch.nn.Parameter):
         data = torch.nn.Parameter(data, requires_grad=False)
     if live.is_leaf and new.dtype == live.dtype:
-        data.requires_grad_(live.requires_grad)
+        is_trained = new.requires_grad and not isinstance(new, torch.nn.Parameter)
+        data.requires_grad_(is_trained or live.requires_grad)
     return data
 
 
@@ -129,12 +130,12 @@ def is_plain(param: Any) -> bool:
     """Whether `param` is on the CPU, in the default memory format, and not sharded."""
     if param.device.type != "cpu" or _sharded.look(param) is not None:
         return False
-    return not _is_dense(param) or bool(param.is_contiguous())
+    return not is_dense(param) or bool(param.is_contiguous())
 
 
-def _is_dense(tensor: Any) -> bool:
-    strided = sys.modules["torch"].strided
-    return type(tensor) in _types.plain_tensor_types() and tensor.layout == strided
+def is_dense(tensor: Any) -> bool:
+    """Whether `tensor` is a tensor of torch that is neither sparse nor of a subclass."""
+    return type(tensor) in _types.plain_tensor_types() and str(tensor.layout) == "torch.strided"
 
 
 def empty_like_param(param: Any, dtype: str, shape: tuple[int, ...]) -> Any:

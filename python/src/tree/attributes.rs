@@ -1,7 +1,7 @@
-//! Records the strides of tensors in the states of objects.
+//! Records the strides and `requires_grad` of tensors in the states of objects.
 //!
 //! The payload has every tensor in row-major order. But kernels round differently for a transposed matrix,
-//! so an optimizer such as SOAP resumes bit for bit only if it gets its strides back. They are a field of
+//! so an optimizer such as SOAP resumes bit for bit only if it gets its strides back. They are fields of
 //! the record at the end of the tree (`tierkeep/_state/_script.py`), which all releases skip.
 
 use tierkeep::state::{Memory, value::Value};
@@ -12,26 +12,32 @@ const RECORD_TYPE: &str = "tierkeep._merge:Gap";
 const RECORD_KEY: &str = "tierkeep:script";
 const RECORD_FIELD: &str = "tierkeep_script_";
 
-/// The names of the tensors that are not contiguous, and their strides in elements.
 #[derive(Default)]
-pub(super) struct Strides(serde_json::Map<String, serde_json::Value>);
+pub(super) struct Attributes {
+    /// In elements, for the tensors that are not contiguous.
+    strides: serde_json::Map<String, serde_json::Value>,
+    requires_grad: Vec<String>,
+}
 
-impl Strides {
-    pub(super) fn add(&mut self, name: &str, form: &Form) {
+impl Attributes {
+    pub(super) fn add(&mut self, name: &str, form: &Form, requires_grad: bool) {
+        if requires_grad {
+            self.requires_grad.push(name.into());
+        }
         let item = form.dtype.bits() as isize / 8;
         if matches!(form.memory, Memory::Strided(_)) && form.writable() && item > 0 {
-            self.0.insert(name.into(), form.strides.iter().map(|stride| stride / item).collect());
+            self.strides
+                .insert(name.into(), form.strides.iter().map(|stride| stride / item).collect());
         }
     }
 
     pub(super) fn record_in(self, tree: &mut Value) {
-        if !self.0.is_empty()
+        if !(self.strides.is_empty() && self.requires_grad.is_empty())
             && let Some(Value::NamedTuple { fields, .. }) = record_of(tree)
         {
-            fields.push((
-                "strides".into(),
-                Value::Str(serde_json::Value::Object(self.0).to_string()),
-            ));
+            let text = |json: serde_json::Value| Value::Str(json.to_string());
+            fields.push(("strides".into(), text(self.strides.into())));
+            fields.push(("requires_grad".into(), text(self.requires_grad.into())));
         }
     }
 }
