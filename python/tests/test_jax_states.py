@@ -171,3 +171,9 @@ def test_average_that_shares_variables_does_not_overwrite_the_model(run):
 def test_objects_that_the_script_has_not_created_are_reported(run, caplog):
     resumed(run, {"ema": Net(1), "pool": [Net(1)]}, {"ema": None, "pool": []})
     assert "the state lacks the saved objects ema, " in caplog.text
+
+
+def test_initial_weights_inside_a_frozen_node_are_not_changed(run):
+    reference = {"layer": {"w": jnp.zeros(())}}
+    state = resumed(run, Train(0, {"layer": {"w": jnp.ones(())}}), Train(0, reference))
+    assert (state.weights["layer"]["w"], reference["layer"]["w"]) == (1, 0)

@@ -428,3 +428,16 @@ def test_optimizer_inside_a_trainer_gets_sharded_moments(run):
         assert torch.equal(train(old), train(new))
     finally:
         dist.destroy_process_group()
+
+
+def test_two_saved_modules_are_not_loaded_into_one(run):
+    old, new = layers(), layers()
+    with pytest.raises(tierkeep.MismatchError, match="share one memory"):
+        resumed(run, {"pool": old, "opponent": old[1]}, {"pool": new, "opponent": new[0]})
+
+
+def test_placeholders_get_the_values_that_training_put_there(run):
+    old, new = ({"frames": [torch.zeros(())] * 3, "alpha": None} for _ in range(2))
+    trained = {"frames": [*torch.rand(2), None], "alpha": torch.ones(1, requires_grad=True)}
+    assert resumed(run, old, new, lambda: old.update(trained)) == trained
+    assert new["alpha"].requires_grad

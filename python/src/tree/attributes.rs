@@ -1,4 +1,4 @@
-//! Records the strides and `requires_grad` of tensors in the states of objects.
+//! Records the strides and `requires_grad` of tensors outside modules.
 //!
 //! The payload has every tensor in row-major order. But kernels round differently for a transposed matrix,
 //! so an optimizer such as SOAP resumes bit for bit only if it gets its strides back. They are fields of
@@ -17,10 +17,13 @@ pub(super) struct Attributes {
     /// In elements, for the tensors that are not contiguous.
     strides: serde_json::Map<String, serde_json::Value>,
     requires_grad: Vec<String>,
+    /// Only then is a record added. The trees of adapters that store files have no objects and no record.
+    has_objects: bool,
 }
 
 impl Attributes {
-    pub(super) fn add(&mut self, name: &str, form: &Form, requires_grad: bool) {
+    pub(super) fn add(&mut self, name: &str, form: &Form, requires_grad: bool, in_object: bool) {
+        self.has_objects |= in_object;
         if requires_grad {
             self.requires_grad.push(name.into());
         }
@@ -33,7 +36,7 @@ impl Attributes {
 
     pub(super) fn record_in(self, tree: &mut Value) {
         if !(self.strides.is_empty() && self.requires_grad.is_empty())
-            && let Some(Value::NamedTuple { fields, .. }) = record_of(tree)
+            && let Some(Value::NamedTuple { fields, .. }) = record_of(tree, self.has_objects)
         {
             let text = |json: serde_json::Value| Value::Str(json.to_string());
             fields.push(("strides".into(), text(self.strides.into())));
@@ -42,23 +45,29 @@ impl Attributes {
     }
 }
 
-/// The record of a tree, which is added if there is none. `None` if the root is no container.
-fn record_of(tree: &mut Value) -> Option<&mut Value> {
-    fn last<T>(items: &mut Vec<T>, is_record: impl Fn(&T) -> bool, new: T) -> Option<&mut T> {
+/// The record of a tree, which `may_add` adds if there is none. `None` if the root is no container.
+fn record_of(tree: &mut Value, may_add: bool) -> Option<&mut Value> {
+    fn last<T>(
+        items: &mut Vec<T>,
+        is_record: impl Fn(&T) -> bool,
+        new: Option<T>,
+    ) -> Option<&mut T> {
         if !items.last().is_some_and(is_record) {
-            items.push(new);
+            items.push(new?);
         }
         items.last_mut()
     }
-    let new = Value::NamedTuple { type_name: RECORD_TYPE.into(), fields: Vec::new() };
+    let new =
+        may_add.then(|| Value::NamedTuple { type_name: RECORD_TYPE.into(), fields: Vec::new() });
     match tree {
-        Value::Object(state) => record_of(state),
+        Value::Object(state) => record_of(state, may_add),
         Value::Dict(entries) | Value::OrderedDict(entries) | Value::DefaultDict { entries, .. } => {
             let key = Value::Str(RECORD_KEY.into());
-            last(entries, |entry| entry.0 == key, (key.clone(), new)).map(|entry| &mut entry.1)
+            last(entries, |entry| entry.0 == key, new.map(|new| (key.clone(), new)))
+                .map(|entry| &mut entry.1)
         }
         Value::NamedTuple { fields, .. } | Value::Dataclass { fields, .. } => {
-            last(fields, |field| field.0 == RECORD_FIELD, (RECORD_FIELD.into(), new))
+            last(fields, |field| field.0 == RECORD_FIELD, new.map(|new| (RECORD_FIELD.into(), new)))
                 .map(|field| &mut field.1)
         }
         Value::List(items) | Value::Tuple(items) => last(

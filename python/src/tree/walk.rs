@@ -412,12 +412,12 @@ impl<'a, 'py> Walk<'a, 'py> {
             _ => (Lib::Numpy, false),
         };
         let name = self.plain(tensor, tensor, form.clone());
-        if self.in_object && !self.in_module && lib == Lib::Torch {
+        if !self.in_module && lib == Lib::Torch {
             let flag = |name| tensor.getattr(name)?.is_truthy();
             let learns = !param
                 && flag(intern!(self.py, "requires_grad"))?
                 && flag(intern!(self.py, "is_leaf"))?;
-            self.attributes.add(&name, &form, learns);
+            self.attributes.add(&name, &form, learns, self.in_object);
         }
         Ok(Value::Tensor(TensorRef { name, lib, param, whole: None }))
     }

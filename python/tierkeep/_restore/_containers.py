@@ -45,7 +45,7 @@ class Containers:
         self._objects, self._is_new = objects, is_new
         #: The path and the new value of each restored NNX variable, by id.
         self._variables: dict[int, tuple[Keys, Any]] = {}
-        #: Maps the id of each planned container to itself and its saved value.
+        #: Maps the id of each planned container or tensor to itself and its saved value.
         self._planned: dict[int, tuple[Any, Any]] = {}
 
     def match(self, saved: Any, live: Any, keys: Keys, included: bool = False) -> Make:
@@ -92,7 +92,8 @@ class Containers:
             is_number = type(saved) in (bool, int, float) and _jax.is_array(live) and not live.shape
             # `jax.eval_shape` turns a number into an abstract array.
             is_open = keys in self._context.job.as_created or not hasattr(live, "devices")
-            if included and is_number and is_open:
+            is_cleared = saved is None and keys in self._context.job.as_created
+            if included and ((is_number and is_open) or is_cleared):
                 return lambda: saved
             if included:
                 self._differences.add(
@@ -122,7 +123,7 @@ class Containers:
         """
         if type(saved) is not list and not isinstance(saved, _MUTABLE):
             return False
-        if live is MISSING or type(live) in _tree.SCALARS or is_object(live):
+        if live is MISSING or type(live) in _tree.SCALARS or is_object(live) or is_tensor(live):
             return False
         _, first = self._planned.setdefault(id(live), (live, saved))
         return first is not saved and repr(first) != repr(saved)
@@ -141,6 +142,12 @@ class Containers:
                 return self._builder.make_tensor(saved, keys)
             like = _jax.abstract(live, dtype, shape) if is_changed else live
             return self._context.copies.into_array(saved, like, keys)
+        is_item = keys and type(keys[-1]) is int and not getattr(live, "requires_grad", False)
+        if is_item and keys in self._context.job.as_created:
+            # One placeholder for several items, as in `[zeros] * 4`, which training has replaced.
+            _, first = self._planned.setdefault(id(live), (live, saved))
+            if first.name != saved.name:
+                return _arguments.planned(self._context, saved, live, keys)
         if is_changed or self._context.copies.replaces_empty(saved, live, keys):
             make = self._builder.make_tensor(saved, keys)
             if not hasattr(live, "detach") or id(live) in self._context.resized:
@@ -403,6 +410,9 @@ class Containers:
         """Plans a node of a JAX pytree. An NNX object is updated in place; any other is rebuilt."""
         rows = _jax.children(live) or []
         current = dict(rows)
+        if getattr(getattr(live, "__dataclass_params__", None), "frozen", False):
+            # The script may still use the dict of initial weights, as for a reference model.
+            current = _with_new_containers(current)
         match = self._match_mapping(tree, current, keys, included)
 
         def make() -> Any:
@@ -428,6 +438,13 @@ class Containers:
             return live
 
         return make
+
+
+def _with_new_containers(live: Any) -> Any:
+    """`live` with copies of its dicts and lists."""
+    if type(live) is dict:
+        return {key: _with_new_containers(value) for key, value in live.items()}
+    return type(live)(map(_with_new_containers, live)) if type(live) in (list, tuple) else live
 
 
 def _items(saved: Any) -> Sequence[Any]:

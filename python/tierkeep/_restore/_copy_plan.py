@@ -299,6 +299,11 @@ class CopyPlan:
         because two threads must not write to the same memory. With `strict`, two names of exactly
         the same memory are a difference, because the checkpoint has two tensors.
         """
+        owners = {span: key for key, span in self._spans.items()} if self.copies else {}
+        for live, key in self.copies:
+            facts = describe(live)
+            if facts["contiguous"] and 0 not in facts["shape"]:
+                self._refuse_shared(key, owners.setdefault((facts["span"], True), key))
         end = -1
         before: tuple[tuple[int, int], bool, Key] | None = None
         spans = [(span, contiguous, key) for key, (span, contiguous) in self._spans.items()]
@@ -306,19 +311,22 @@ class CopyPlan:
             (low, high), contiguous, name = row
             if before is not None and low < end and high > low:
                 same = before[0] == (low, high) and contiguous and before[1]
-                if same and self._differences.strict:
-                    both = f"{_name(name)} and {_name(before[2])}"
-                    self._differences.add(
-                        both,
-                        "saved as two tensors, but they share one memory in the state",
-                        "Create the state with a separate tensor for each path (clone)",
-                    )
+                if same:
+                    self._refuse_shared(name, before[2])
                 # Read into a buffer. `fill` copies from the buffers one after the other.
                 live = self.targets.pop(name)
                 self.copies.append((live, name))
                 self.targets[name] = _tensors.like(live)
             if high > end:
                 end, before = high, row
+
+    def _refuse_shared(self, one: Key, other: Key) -> None:
+        if one != other and self._differences.strict:
+            self._differences.add(
+                f"{_name(one)} and {_name(other)}",
+                "saved as two tensors, but they share one memory in the state",
+                "Create the state with a separate tensor for each path (clone)",
+            )
 
     # -- reading -----------------------------------------------------------------------------
 

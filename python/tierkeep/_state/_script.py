@@ -59,7 +59,7 @@ class Record(NamedTuple):
     #: Maps the path of each optimizer to the names of its parameters, in its order.
     params: dict[str, list[str]]
     world_size: int | None
-    #: The strides of tensors in objects, by name (`python/src/tree/attributes.rs`).
+    #: The strides of tensors outside modules, by name (`python/src/tree/attributes.rs`).
     strides: dict[str, list[int]]
     requires_grad: list[str]
     #: The rank that saved, and `_rng.checksums` from before its restore.
