@@ -340,12 +340,24 @@ impl Persister {
             self.disk.check_fence()?;
         }
         self.shards.report_shards()?;
-        let open: Vec<Shard> =
-            self.shards.lock().shards.values().filter(|s| !s.complete).cloned().collect();
+        let mut open: Vec<Shard> =
+            self.shards.lock().shards.values().filter(|s| !s.complete).rev().cloned().collect();
         let (mut moved, mut oldest) = (false, None);
-        for shard in open {
+        let (mut incomplete, mut repeated) = (Vec::new(), None);
+        while let Some(shard) = open.pop() {
             let step = shard.key.step;
             let completeness = self.shards.completeness(&shard.key)?;
+            if matches!(completeness, Completeness::Whole)
+                && oldest.is_some()
+                && repeated < Some(step)
+            {
+                // The older steps may have become complete since they were checked. Check them again
+                // first, or the lanes would skip one that is kept.
+                (repeated, oldest) = (Some(step), None);
+                open.push(shard);
+                open.extend(incomplete.drain(..).rev());
+                continue;
+            }
             if !matches!(completeness, Completeness::Missing(_)) {
                 self.context.read_marks()?;
                 if self.context.kept.is_due(Lane::Disk, step.0) {
@@ -362,6 +374,7 @@ impl Persister {
                 Completeness::Missing(missing) => {
                     self.shards.set_waiting_for(step.0, &missing);
                     oldest.get_or_insert((step, missing));
+                    incomplete.push(shard);
                     // The missing rank may have gone on to a newer start of the job.
                     self.disk.check_fence()?;
                     continue;

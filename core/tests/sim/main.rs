@@ -38,7 +38,7 @@ fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
     seeds::check(24, usize::MAX, trial::run);
     if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
         // These have found faults that no other test covers.
-        seeds::replay(&[661, 715, 1439, 1504], trial::run);
+        seeds::replay(&[661, 715, 1439, 1504, 1902], trial::run);
     }
 }
 
