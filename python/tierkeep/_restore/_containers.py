@@ -166,7 +166,7 @@ class Containers:
             return False
         if hasattr(live, "detach"):
             return saved.lib == "torch" and _tensors.owns_memory(live)
-        return saved.lib == "jax" or not facts.get("writable")
+        return saved.lib == "jax" or _jax.is_array(live)
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)
