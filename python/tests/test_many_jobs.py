@@ -188,6 +188,7 @@ def test_jobs_in_a_row_get_their_replicas_and_leave_ram_empty(
     runs: list[Run] = []
     endings: collections.Counter[str] = collections.Counter()
     restarts = 0
+    deleted: list[Path] = []
     with cluster(tmp_path, ram, idle_s) as nodes:
         for job in range(jobs):
             if runs and rng.random() < 0.5:
@@ -208,10 +209,15 @@ def test_jobs_in_a_row_get_their_replicas_and_leave_ram_empty(
                 until(functools.partial(is_written, run, nodes), 10)
                 for node in nodes:
                     assert until(functools.partial(delete, node.disk / run.path.name), 10)
+                    deleted.append(node.disk / run.path.name)
             else:
                 runs.append(run)
 
-        until(lambda: not any(node.shards() for node in nodes), idle_s + 90)
+        def is_empty() -> bool:
+            # Between the deletions on two nodes, an agent may have replaced the "lost" copy.
+            return all(map(delete, deleted)) and not any(node.shards() for node in nodes)
+
+        until(is_empty, idle_s + 90)
         assert [file for node in nodes for file in node.shards()] == []
         print(
             f"{jobs} jobs ({restarts} restarts; {dict(endings)}) on {NODES} agents with "
