@@ -539,3 +539,8 @@ def test_a_metric_that_is_missing_is_left_out_and_a_wrong_one_named(run: Path) -
                 ckpt.save(2, STATE, metrics=wrong)  # type: ignore[arg-type]
         (info,) = ckpt.steps()
     assert info.metrics == {"loss": 0.5}
+
+
+def test_negative_number_is_still_an_overflow_error(run: Path) -> None:
+    with pytest.raises(OverflowError, match="keep_last = -1"):
+        tierkeep.Checkpointer(run, keep_last=-1)

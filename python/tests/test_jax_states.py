@@ -173,7 +173,7 @@ def test_objects_that_the_script_has_not_created_are_reported(run, caplog):
     assert "the state lacks the saved objects ema, " in caplog.text
 
 
-def test_initial_weights_inside_a_frozen_node_are_not_changed(run):
-    reference = {"layer": {"w": jnp.zeros(())}}
-    state = resumed(run, Train(0, {"layer": {"w": jnp.ones(())}}), Train(0, reference))
-    assert (state.weights["layer"]["w"], reference["layer"]["w"]) == (1, 0)
+def test_dicts_inside_a_frozen_node_are_filled_in_place(run):
+    live = Train(0, {"layer": {"w": jnp.zeros(())}})
+    resumed(run, Train(0, {"layer": {"w": jnp.ones(())}}), live)
+    assert live.weights["layer"]["w"] == 1

@@ -410,9 +410,6 @@ class Containers:
         """Plans a node of a JAX pytree. An NNX object is updated in place; any other is rebuilt."""
         rows = _jax.children(live) or []
         current = dict(rows)
-        if getattr(getattr(live, "__dataclass_params__", None), "frozen", False):
-            # The script may still use the dict of initial weights, as for a reference model.
-            current = _with_new_containers(current)
         match = self._match_mapping(tree, current, keys, included)
 
         def make() -> Any:
@@ -438,13 +435,6 @@ class Containers:
             return live
 
         return make
-
-
-def _with_new_containers(live: Any) -> Any:
-    """`live` with copies of its dicts and lists."""
-    if type(live) is dict:
-        return {key: _with_new_containers(value) for key, value in live.items()}
-    return type(live)(map(_with_new_containers, live)) if type(live) in (list, tuple) else live
 
 
 def _items(saved: Any) -> Sequence[Any]:

@@ -20,6 +20,10 @@ _COUNTS = (
 _OF_32_BITS = ("rank", "world_size", "replicas", "attempt")
 
 
+class OutOfRangeError(InvalidError, OverflowError):
+    """A number does not fit its argument. Released programs catch this as `OverflowError`."""
+
+
 def count(name: str, value: Any) -> None:
     """Checks that `value` is None or fits an unsigned integer."""
     try:
@@ -27,9 +31,9 @@ def count(name: str, value: Any) -> None:
     except TypeError as error:
         raise TypeError(f"{name} = {value!r}: {error}") from None
     if number < 0:
-        raise InvalidError(f"{name} = {number}: must not be negative")
+        raise OutOfRangeError(f"{name} = {number}: must not be negative")
     if number >> (bits := 32 if name in _OF_32_BITS else 64):
-        raise InvalidError(f"{name} = {number}: must be less than 2**{bits}")
+        raise OutOfRangeError(f"{name} = {number}: must be less than 2**{bits}")
 
 
 def counts(arguments: Mapping[str, Any]) -> None:
