@@ -12,10 +12,11 @@ import sys
 import weakref
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from tierkeep._events import Callback
 from tierkeep._facts import Restored, StepInfo
+from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._inference import outside_inference_mode
 from tierkeep._restore._rename import Rename
@@ -47,6 +48,8 @@ from tierkeep.errors import (
 )
 
 if TYPE_CHECKING:
+    from typing_extensions import Self
+
     from tierkeep._settings._replicas import Replicated
 
 logger = logging.getLogger("tierkeep")
@@ -391,7 +394,7 @@ class Checkpointer:
             return self._restorer.restore(found, state, request)
         except CorruptError as error:
             if found is not None and not read_only and step is None:
-                error.add_note("The next start skips this step and restores the one before")
+                add_note(error, "The next start skips this step and restores the one before")
             raise
 
     # -- saving ------------------------------------------------------------------------------

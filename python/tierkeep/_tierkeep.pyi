@@ -4,7 +4,9 @@ this one.
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, Self, final
+from typing import Any, Literal, final
+
+from typing_extensions import Self
 
 from tierkeep._restore._builder import Key
 

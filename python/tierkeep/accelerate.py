@@ -34,7 +34,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate import Accelerator
@@ -48,6 +48,9 @@ from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 logger = logging.getLogger("tierkeep")
 

@@ -32,7 +32,8 @@ def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
         folder, single_file_per_rank=False, sync_files=False, per_thread_copy_ahead=0
     )
     try:
-        with warnings.catch_warnings(action="ignore"):  # That there is no process group.
+        with warnings.catch_warnings():  # That there is no process group.
+            warnings.simplefilter("ignore")
             save(state, storage_writer=writer, planner=planner, no_dist=True)
     except CheckpointException as error:
         raise error.failures[0][0] from None

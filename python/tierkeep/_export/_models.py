@@ -167,7 +167,8 @@ class _Model:
             return
         self.record = {"path": join_path(self._keys), "inner": self._inner}
         try:
-            with warnings.catch_warnings(action="ignore"):
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
                 self._describe(self.model())
         except Exception as error:  # The library's code may raise anything.
             self.record["error"] = f"{type(error).__name__}: {error}"

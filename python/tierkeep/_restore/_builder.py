@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from typing import Any, NamedTuple, Protocol
 
 from tierkeep import _jax
+from tierkeep._notes import add_note
 from tierkeep._restore import _merge
 from tierkeep._state import _encoded, _markers, _pickles, _tree, _types
 from tierkeep._state._paths import Exclude, Keys, place
@@ -242,7 +243,7 @@ class Builder:
             if isinstance(saved, _markers.Pickle):
                 return _pickles.loads(saved.data, self.allow_pickle)
         except TierkeepError as error:
-            error.add_note(f"(at {place(keys)})")
+            add_note(error, f"(at {place(keys)})")
             raise
         return saved
 

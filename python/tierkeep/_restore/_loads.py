@@ -23,6 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
+from tierkeep._notes import add_note
 from tierkeep._restore._backup import Backup
 from tierkeep._rng import Rng
 from tierkeep._state import _encoded, _tree, _types
@@ -215,7 +216,7 @@ def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
             [what],
         )
     for note in getattr(error, "__notes__", ()):
-        raised.add_note(note)
+        add_note(raised, note)
     return raised
 
 

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from tierkeep._facts import Restored
+from tierkeep._notes import add_note
 from tierkeep._restore._plan import Wish, planned
 from tierkeep._restore._request import Request
 from tierkeep._run import _early
@@ -223,7 +224,7 @@ class Restorer:
         try:
             path, step, state = resume(source, self._resume_step, state, wish, agree, threads)
         except TierkeepError as error:
-            error.add_note(f"(resume_from={source!r})")
+            add_note(error, f"(resume_from={source!r})")
             raise
         self.script.restored(state, None)
         if not request.read_only:

@@ -12,6 +12,7 @@ import weakref
 from dataclasses import dataclass
 
 from tierkeep._events import Callback, Event
+from tierkeep._notes import add_note
 from tierkeep._tierkeep import Save
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
@@ -139,10 +140,11 @@ def with_way_out(error: TierkeepError, newest: Save, run: str, gc_flags: str) ->
     """Adds what to do about a newest step that did not get to where it should be."""
     if newest.progress().ram:
         run = shlex.quote(run)
-        error.add_note(
+        add_note(
+            error,
             f"Step {newest.step} is still in this machine's memory. Remove the cause: on a full "
             f"disk, `tierkeep gc {run} {gc_flags} --dry-run` shows what could go. Then start "
-            f"the training again, or run `tierkeep restore {run} --to {run}`"
+            f"the training again, or run `tierkeep restore {run} --to {run}`",
         )
     return error
 

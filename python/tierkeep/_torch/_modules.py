@@ -8,6 +8,7 @@ import itertools
 import sys
 from typing import Any, NamedTuple
 
+from tierkeep._notes import add_note
 from tierkeep._torch import _wrappers
 
 _HOOKS = ("_load_state_dict_pre_hooks", "_load_state_dict_post_hooks", "_state_dict_hooks")
@@ -120,6 +121,6 @@ def load_module(
         else:
             module.load_state_dict(tree, strict=False)
     except Exception as error:
-        error.add_note(f"(while restoring {where})")
+        add_note(error, f"(while restoring {where})")
         raise
     return module

@@ -7,6 +7,7 @@ import logging
 import sys
 from typing import Any
 
+from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._state import _markers
 from tierkeep._torch import _data_position
@@ -33,7 +34,7 @@ def load(live: Any, tree: Any, where: str) -> Any:
             # `restore` puts back last.
             live.state_dict()
     except Exception as error:
-        error.add_note(f"(while restoring {where})")
+        add_note(error, f"(while restoring {where})")
         raise
     return live
 

@@ -172,7 +172,10 @@ def entry_of(tensor: Any) -> Entry:
 
 def copy_box(target: Any, whole: Any, key: Key) -> None:
     """Copies the part of `whole` that `key` selects into `target`."""
-    box = whole[(*_slices(key), ...)] if isinstance(key, Part) else whole
+    box = whole
+    if isinstance(key, Part):
+        index = (*_slices(key), ...)
+        box = whole[index]
     if hasattr(box, "detach") != hasattr(target, "detach") and 0 not in box.shape:
         # torch and NumPy do not know each other's bfloat16, so the bytes are copied.
         dense = box.detach().contiguous() if hasattr(box, "detach") else box.copy()

@@ -14,7 +14,6 @@ import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
-from typing import Self
 
 from tierkeep.errors import InvalidError
 
@@ -39,7 +38,7 @@ class Repository:
     branch: str | None = None
 
     @classmethod
-    def parse(cls, address: str) -> Self:
+    def parse(cls, address: str) -> Repository:
         """Reads `hf://org/model` or `hf://org/model@branch`."""
         found = re.fullmatch(r"hf://([\w.-]+/[\w.-]+)(?:@([\w./-]+))?", address)
         if found is None:

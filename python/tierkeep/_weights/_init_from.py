@@ -16,6 +16,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._export._models import note_source
+from tierkeep._notes import add_note
 from tierkeep._restore import _rename
 from tierkeep._restore._builder import Make, Source
 from tierkeep._restore._context import Job
@@ -74,9 +75,9 @@ class Origin:
                     note_source(live, names, self.path)
             return filled, filling.summary()
         except TierkeepError as error:
-            error.add_note(f"(init_from={self.path!r})")
+            add_note(error, f"(init_from={self.path!r})")
             if isinstance(error, MismatchError) and filling and filling.copies.misfits:
-                error.add_note("restore(strict=False) keeps the script's values of another shape")
+                add_note(error, "restore(strict=False) keeps the script's values of another shape")
             raise
 
     def _source(self, allow_pickle: set[str]) -> tuple[Source, str]:

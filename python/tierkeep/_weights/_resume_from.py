@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from tierkeep import _jax
+from tierkeep._notes import add_note
 from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
 from tierkeep._restore._differences import some
@@ -85,7 +86,7 @@ def resume(
         plan.check()
     except MismatchError as error:
         if arranged.unused:
-            error.add_note(f"Unused entries of the checkpoint: {some(arranged.unused, 10)}")
+            add_note(error, f"Unused entries of the checkpoint: {some(arranged.unused, 10)}")
         raise
     view.check(plan.context.copies.targets)
     plan.fill(threads)

@@ -209,7 +209,8 @@ class _Dcp:
             for item in dcp.planner_helpers.create_read_items_for_chunk_list(fqn, described, [box]):
                 spans = zip(item.dest_offsets, item.lengths, strict=True)
                 local = target.detach() if hasattr(target, "detach") else target
-                self._targets[id(item)] = local[(*(slice(a, a + n) for a, n in spans), ...)]
+                region = (*(slice(a, a + n) for a, n in spans), ...)
+                self._targets[id(item)] = local[region]
                 items.append(item)
         try:
             self._reader.read_data(dcp.LoadPlan(items), self).wait()

@@ -11,6 +11,7 @@ import torch
 
 from tierkeep._checkpointer import Level, driver
 from tierkeep._load import load
+from tierkeep._notes import add_note
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
@@ -138,9 +139,10 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                 allow_pickle=() if weights_only else self._allow_pickle,
             )
         except CheckpointNotFoundError as error:
-            error.add_note(
+            add_note(
+                error,
                 f"({os.fspath(path)} only names step {marker.step} of {marker.run}: the data is in "
-                "the run, so move or copy both together)"
+                "the run, so move or copy both together)",
             )
             raise
         moved: dict[str, Any] = _moved(checkpoint, map_location)

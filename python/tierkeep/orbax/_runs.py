@@ -31,6 +31,7 @@ from orbax.checkpoint import multihost
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
+from tierkeep._notes import add_note
 from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import Wish
 from tierkeep._run._restorer import Part, fill
@@ -216,7 +217,7 @@ def _find(reference: _places.Reference, how: How) -> Found:
             return reader.choose_for(rank, step, attempt)
         except CheckpointNotFoundError as error:
             missing = error
-    missing.add_note(f"(Orbax committed step {step}, but {run} no longer has it)")
+    add_note(missing, f"(Orbax committed step {step}, but {run} no longer has it)")
     raise missing
 
 

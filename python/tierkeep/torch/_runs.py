@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._notes import add_note
 from tierkeep._settings._address import run_key
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import Kept
@@ -192,7 +193,7 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
         driver(ckpt).replace(below)
     except InvalidError as error:  # An agent of release 0.1 can only roll back.
         if (before := _complete_before(ckpt, below)) is None:
-            error.add_note(f"(while replacing step {step}: if the agent is of 0.1, upgrade it)")
+            add_note(error, f"(while replacing step {step}: if the agent is of 0.1, upgrade it)")
             raise
         why = "%s goes back to step %s, because it cannot replace step %s atomically: %s"
         logger.warning(why, run, before, step, error)
