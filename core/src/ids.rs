@@ -80,7 +80,7 @@ impl serde::Serialize for Id {
 impl<'de> serde::Deserialize<'de> for Id {
     fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let text = String::deserialize(d)?;
-        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("an id has 32 hex digits"))
+        Self::parse(&text).ok_or_else(|| serde::de::Error::custom("an id must have 32 hex digits"))
     }
 }
 

@@ -94,18 +94,18 @@ fn lie(places: &Places, from: &str, to: &str) {
 fn a_manifest_that_lies_is_damage() {
     let huge = u64::MAX.to_string();
     let cases = [
-        ("\"step\":2", "\"step\":3", "it is of step 3"),
-        ("\"rank\":0", "\"rank\":1", "not in its own saver set"),
+        ("\"step\":2", "\"step\":3", "it belongs to step 3"),
+        ("\"rank\":0", "\"rank\":1", "not in its list of saving ranks"),
         ("\"savers\":[0]", "\"savers\":[0,1]", ""),
         ("\"length\":", "\"length\":9", "its manifest says"),
-        ("\"chunk_bytes\":4194304", "\"chunk_bytes\":1", "chunks of 1 bytes"),
-        ("\"chunk_bytes\":4194304", &format!("\"chunk_bytes\":{huge}"), "chunks of"),
+        ("\"chunk_bytes\":4194304", "\"chunk_bytes\":1", "chunk size of 1 bytes"),
+        ("\"chunk_bytes\":4194304", &format!("\"chunk_bytes\":{huge}"), "chunk size of"),
         ("\"shape\":[40000]", &format!("\"shape\":[{huge},{huge}]"), "[18446744073709551615"),
         ("\"shape\":[40000]", "\"shape\":[39999]", "in 40000 bytes"),
         ("\"dtype\":\"U8\"", "\"dtype\":\"Q8\"", "unknown dtype"),
         ("\"name\":\"t1\",\"dtype\"", "\"name\":\"t0\",\"dtype\"", "two tensors are named t0"),
-        ("\"file\":\"rank-000000-", "\"file\":\"../../../etc/passwd-", "it names the payload"),
-        ("\"kind\":\"shard\"", "\"kind\":\"parity\"", "it is fragment"),
+        ("\"file\":\"rank-000000-", "\"file\":\"../../../etc/passwd-", "unexpected tensor file"),
+        ("\"kind\":\"shard\"", "\"kind\":\"parity\"", "unsupported type of checkpoint part"),
     ];
     for (from, to, why) in cases {
         let places = two_steps();
@@ -224,7 +224,7 @@ fn a_shard_of_another_run_or_attempt_is_damage() {
     write(&ours, &std::fs::read(theirs).unwrap());
     let (step, said) = resumed(&places);
     assert_eq!(step, 1);
-    assert!(said.contains("it is of attempt") || said.contains("not the manifest"), "{said}");
+    assert!(said.contains("it belongs to attempt") || said.contains("has changed since"), "{said}");
 }
 
 #[test]
@@ -412,7 +412,8 @@ fn a_wished_step_of_an_abandoned_branch_is_found_by_its_attempt() {
     let error = reader.choose(&wish).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "step 2 (attempt 1 has it, on an abandoned branch; the run has step 1) was not found"
+        "step 2 (attempt 1 has it, but a rollback or fresh=True abandoned it; \
+         the run has step 1) was not found"
     );
     assert_eq!(error.hint(), Some(Hint::NameAttempt(1)));
     wish.attempt = Some(1);

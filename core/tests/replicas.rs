@@ -316,7 +316,7 @@ fn what_ranks_say_must_be_the_same() {
     let why = failure(&saves[0], Level::Ram);
     assert!(why.contains("t2 is declared replicated over ranks 0, 1, but not by rank 1; t0 is U8"));
     assert!(why.contains("t0 is U8 [4194328] on rank 0 and U8 [13] on rank 1"), "{why}");
-    assert!(!why.contains("who stores"), "{why}");
+    assert!(!why.contains("which of them stores"), "{why}");
 }
 
 #[test]

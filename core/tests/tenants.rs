@@ -152,7 +152,7 @@ fn whoever_shows_no_good_token_is_not_served() {
     let e = refused(agent.open("../team-a", "/runs/gpt"));
     assert!(e.chain().contains("not a valid name of a namespace"), "{}", e.chain());
     let e = refused(agent.open("team-b/trainer", "/runs/../../../team-a/trainer/gpt"));
-    assert!(e.chain().contains("no place of team-b/trainer's own"), "{}", e.chain());
+    assert!(e.chain().contains("not allowed for team-b/trainer"), "{}", e.chain());
     let nowhere = Some("/nowhere/token".into());
     let e = refused(Checkpointer::open(Config { token_file: nowhere, ..agent.config("/gpt") }));
     assert!(e.chain().contains("/nowhere/token"), "{}", e.chain());

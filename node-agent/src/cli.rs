@@ -12,7 +12,7 @@ pub(crate) use self::agent::AgentArgs;
 use crate::export::{Float, StateFormat};
 
 const EXIT_CODES: &str = "\
-Results go to stdout (as JSON with --json, under names that do not change), messages to stderr.
+Results go to stdout (as JSON with --json, with stable keys), messages to stderr.
 
 Exit codes:
   0  done
@@ -20,14 +20,14 @@ Exit codes:
   2  the command line is wrong
   3  there is no such run, step, rank or tensor
   4  the command found damage
-  5  a running training, or a newer start of it, owns the run";
+  5  a running job, or a newer start of it, is using the run";
 
-/// Look at the checkpoints of a run and take care of them, while the training runs or after it has ended.
+/// Inspect and manage the checkpoints of a run, during or after training.
 ///
-/// RUN is what the training gave to `Checkpointer(...)`: a folder such as ckpt/gpt, or a place in a bucket
-/// such as s3://bucket/gpt (gs://, az://, file://). tierkeep finds what this machine's memory has of the run
-/// by itself, and asks this node's agent for what other nodes have (TIERKEEP_AGENT=off prevents that).
-/// The run's own folder in memory can be given too.
+/// RUN is the path that the job passes to `Checkpointer(...)`: a folder such as ckpt/gpt, or a bucket URL
+/// such as s3://bucket/gpt (gs://, az://, file://). tierkeep also finds the run's checkpoints in this
+/// machine's memory, and on other nodes through this node's agent (unless TIERKEEP_AGENT=off). RUN may also
+/// be the run's folder in shared memory.
 #[derive(Debug, Parser)]
 #[command(name = "tierkeep", version, after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -36,10 +36,10 @@ pub(crate) struct Cli {
     /// Print JSON instead of text
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Where runs have their copies in memory [default: TIERKEEP_RAM_DIR, else /dev/shm/tierkeep-<uid>]
+    /// The directory for checkpoints in RAM [default: TIERKEEP_RAM_DIR, else /dev/shm/tierkeep-<uid>]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) ram_dir: Option<PathBuf>,
-    /// An option of the bucket, as in aws_endpoint=http://host:9000; AWS_*, GOOGLE_* and AZURE_* count too
+    /// A bucket option, as in aws_endpoint=http://host:9000; AWS_*, GOOGLE_* and AZURE_* also apply
     #[arg(long = "option", global = true, value_name = "NAME=VALUE", value_parser = option)]
     pub(crate) options: Vec<(String, String)>,
 }
@@ -53,21 +53,21 @@ fn option(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List a run's checkpoints and the one that the training resumes from; without RUN, the runs in memory
+    /// List a run's checkpoints and the one that the job resumes from; without RUN, the runs in memory
     #[command(after_help = "Example: tierkeep ls ckpt/gpt")]
     Ls(Ls),
-    /// Show the tensors and values of a checkpoint, and which copies there are
+    /// Show the tensors and values of a checkpoint, and where it is stored
     #[command(after_help = "Example: tierkeep inspect ckpt/gpt --tensors 'model/*'")]
     Inspect(Inspect),
     /// Read every copy of every checkpoint and report damage
     ///
-    /// Also clears the mark of a rank that once found no good copy of a step, if all copies are good now: the
-    /// next resume may then take the step again.
+    /// If an earlier restore marked a step as damaged and all its copies are intact now, this clears the
+    /// mark, so that the job can resume from that step again.
     #[command(after_help = "Example: tierkeep verify ckpt/gpt")]
     Verify(Verify),
-    /// Copy a checkpoint to another folder or bucket, every byte checked
+    /// Copy a checkpoint to another folder or bucket, and verify every byte
     ///
-    /// Copied to the run itself, a step that is only in memory gets to disk.
+    /// To write a step that is only in memory to disk, pass the run itself as --to.
     #[command(after_help = "Example: tierkeep restore s3://bucket/gpt --to ./gpt")]
     Restore(Restore),
     /// Write a checkpoint's model, tensors or training state to files that other programs load
@@ -81,34 +81,35 @@ Examples:
     /// Protect a checkpoint from deletion until you remove the pin
     #[command(after_help = "Example: tierkeep pin ckpt/gpt 1000")]
     Pin(Pin),
-    /// Delete old checkpoints, and what killed trainings left behind
+    /// Delete old checkpoints, and files that killed jobs left behind
     ///
-    /// Without --keep-last it deletes no complete checkpoint that a resume could reach. It never deletes the
-    /// newest one, pinned ones, or what a running training writes.
+    /// Without --keep-last it deletes no complete checkpoint that the job could resume from. It never deletes
+    /// the newest one, pinned ones, or one that a running job is writing.
     #[command(after_help = "Example: tierkeep gc ckpt/gpt --keep-last 3 --dry-run")]
     Gc(Gc),
     /// Remove a run from the memory and the disks of all nodes, pinned steps included
     ///
-    /// It needs an agent on this node, and refuses a run that a job uses. A node that is away deletes its
+    /// It needs an agent on this node, and refuses a run that a job uses. A node that is offline deletes its
     /// part when it is back. Checkpoints in a bucket stay.
     #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
     Rm(Rm),
-    /// Run this node's agent, which keeps the checkpoints in memory when a training dies
+    /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies
     ///
-    /// It takes each setting from a file (/etc/tierkeep/agent.toml where you name no other), then from
-    /// TIERKEEP_* variables, then from flags; the last one counts. SIGTERM ends it. What it has in memory
-    /// stays there for the next agent: an upgrade costs no checkpoint.
+    /// Settings come from a file (/etc/tierkeep/agent.toml by default). TIERKEEP_* variables override the
+    /// file, and flags override both. SIGTERM stops the agent. Checkpoints in memory survive a restart or an
+    /// upgrade of the agent.
     #[command(after_help = "Example: tierkeep agent --ram-bytes-max 64GiB")]
     Agent(Box<AgentArgs>),
-    /// Show what this node's agent keeps, and what is wrong
+    /// Show this node's runs, their checkpoints and any problems (needs an agent)
     #[command(after_help = "Example: tierkeep status --cluster")]
     Status(Status),
-    /// Show the status live, with rates; Ctrl-C ends it
+    /// Show the status live, with transfer rates, until Ctrl-C (needs an agent)
     ///
-    /// In a terminal, each update replaces the last one; otherwise all are printed (with --json, one a line).
+    /// In a terminal, each update replaces the last one; otherwise all are printed (with --json, one per
+    /// line).
     #[command(after_help = "Example: tierkeep top --interval 5s")]
     Top(Top),
-    /// Check whether this machine is ready for a training: memory, disk or bucket, limits
+    /// Check whether this machine is ready for training: memory, disk or bucket, limits
     ///
     /// Writes a test file of 64 MiB (to a bucket 128 MiB) beside RUN, or where it will be, and removes it.
     #[command(after_help = "Example: tierkeep doctor /nvme/ckpt/gpt --need 160GiB")]
@@ -117,10 +118,10 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// The run's folder, or its place in a bucket; it need not exist yet
+    /// The run's folder or bucket URL; it need not exist yet
     #[arg(value_name = "RUN")]
     pub(crate) dest: Option<PathBuf>,
-    /// The memory that the training will need here, as in 160GiB: the bytes of a rank's state, times the
+    /// The memory that the job will need here, as in 160GiB: the bytes of a rank's state, times the
     /// ranks on this machine, times `slots` (2)
     #[arg(long, value_name = "SIZE")]
     pub(crate) need: Option<ByteSize>,
@@ -139,14 +140,14 @@ pub(crate) struct Doctor {
 /// Which agent.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Node {
-    /// The agent's socket [default: TIERKEEP_AGENT, else the one that a training would find]
+    /// The agent's socket [default: TIERKEEP_AGENT, else the one that a job would use]
     #[arg(long, value_name = "SOCKET")]
     pub(crate) agent: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
-    /// Write all steps that are only in memory to disk, and report the result; trainings continue
+    /// Write all steps that are only in memory to disk, and report the result; jobs keep running
     #[command(after_help = "Example: tierkeep agent drain --deadline 2min")]
     Drain(Drain),
     /// Fetch the checkpoint that ranks will resume from to this node, before they start here
@@ -155,7 +156,7 @@ pub(crate) enum AgentCommand {
     /// Offer this node's agent to pods that may not mount folders of the host, as a Kubernetes device plugin
     ///
     /// A pod that asks for the resource gets the folder with the agent's socket. The plugin needs a user who
-    /// may write to the kubelet's folder (root), and no other right.
+    /// may write to the kubelet's folder (root), and no other privilege.
     #[command(after_help = "Example: tierkeep agent device-plugin --places 64")]
     DevicePlugin(DevicePlugin),
     /// Run the agent that a job has set up for itself in this directory
@@ -192,16 +193,16 @@ pub(crate) struct DevicePlugin {
 pub(crate) struct Prefetch {
     #[command(flatten)]
     pub(crate) node: Node,
-    /// The run's folder, as the training names it
+    /// The run's folder, as the job passes it to Checkpointer
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// A rank that this node will have, or several, as in 8-15; may be given more than once
+    /// A rank that will run on this node, or several, as in 8-15; may be given more than once
     #[arg(long = "rank", value_name = "RANKS", required = true, value_parser = ranks)]
     pub(crate) ranks: Vec<RangeInclusive<u32>>,
     /// The user and group who own the run, as numbers [default: the user who runs the agent]
     #[arg(long, value_name = "UID:GID", value_parser = user)]
     pub(crate) user: Option<(u32, u32)>,
-    /// How long it may take, as in 2min
+    /// The timeout, as in 2min
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = time)]
     pub(crate) deadline: Duration,
 }
@@ -218,7 +219,7 @@ fn ranks(text: &str) -> Result<RangeInclusive<u32>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?, number(last)?);
     if first > last {
-        return Err(format!("{first} is more than {last}"));
+        return Err(format!("the range starts at {first}, which is after its end, {last}"));
     }
     if last - first >= RANKS_MAX {
         return Err(format!("give {RANKS_MAX} ranks at most"));
@@ -238,7 +239,7 @@ fn user(text: &str) -> Result<(u32, u32), String> {
 pub(crate) struct Drain {
     #[command(flatten)]
     pub(crate) node: Node,
-    /// How long it may take, as in 2min
+    /// The timeout, as in 2min
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = time)]
     pub(crate) deadline: Duration,
 }
@@ -276,17 +277,17 @@ fn time(text: &str) -> Result<Duration, String> {
 /// Which checkpoint, where it need not be named.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Which {
-    /// The step [default: the one that the training resumes from]
+    /// The step [default: the one that the job resumes from]
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
-    /// The start of the training (ATTEMPT in `ls`) that saved it, where several saved this step
+    /// The start of the job (ATTEMPT in `ls`) that saved the step, if several did
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// The run's folder, or its place in a bucket [default: list the runs in this machine's memory]
+    /// The run's folder or bucket URL [default: list the runs in this machine's memory]
     #[arg(value_name = "RUN")]
     pub(crate) dest: Option<PathBuf>,
     /// List the runs of all nodes, with their memory and disk space
@@ -299,7 +300,7 @@ pub(crate) struct Ls {
 
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     #[command(flatten)]
@@ -318,7 +319,7 @@ pub(crate) struct Inspect {
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// Only this step
@@ -334,13 +335,13 @@ pub(crate) struct Verify {
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
-    /// The folders that other nodes have of this run, to join them without agents
+    /// The run's folders from other nodes, to merge them without agents
     #[arg(value_name = "FOLDER")]
     pub(crate) others: Vec<PathBuf>,
-    /// The folder, or the place in a bucket, to copy to: a new one, or one of the same run
+    /// The folder or bucket URL to copy to: a new one, or one of the same run
     #[arg(long, value_name = "RUN")]
     pub(crate) to: PathBuf,
     #[command(flatten)]
@@ -349,7 +350,7 @@ pub(crate) struct Restore {
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// The file to write: .safetensors, or .pt or .pth for torch.load. Or a folder, which exists or ends in
@@ -407,19 +408,19 @@ pub(crate) struct Export {
     /// From the Python package: the folder with the files of the Hub model that --config names
     #[arg(long, hide = true)]
     pub(crate) downloaded: Option<PathBuf>,
-    /// The size from which a folder gets several files and an index
+    /// Split a folder's weights into files of this size, with an index
     #[arg(long, value_name = "SIZE", default_value = "5GB")]
     pub(crate) max_shard_size: ByteSize,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Pin {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// The step
     pub(crate) step: u64,
-    /// The start of the training (ATTEMPT in `ls`) that saved it, where several saved this step
+    /// The start of the job (ATTEMPT in `ls`) that saved the step, if several did
     #[arg(long, value_name = "N")]
     pub(crate) attempt: Option<u32>,
     /// Remove the pin
@@ -429,13 +430,13 @@ pub(crate) struct Pin {
 
 #[derive(Debug, Args)]
 pub(crate) struct Gc {
-    /// The run's folder, or its place in a bucket
+    /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// Keep this many of the newest checkpoints
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep_last: Option<u64>,
-    /// Also keep steps that this number divides
+    /// Also keep steps that are multiples of this number
     #[arg(long, value_name = "N", requires = "keep_last",
           value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep_every: Option<u64>,
@@ -449,7 +450,7 @@ pub(crate) struct Gc {
     /// The metric's name in `save(metrics=...)` [default: TIERKEEP_METRIC]
     #[arg(long, value_name = "NAME", requires = "keep_last")]
     pub(crate) metric: Option<String>,
-    /// min where small values are good, max where large ones are [default: TIERKEEP_MODE]
+    /// min if lower values are better, max if higher ones are [default: TIERKEEP_MODE]
     #[arg(long, value_name = "MODE", requires = "keep_last")]
     pub(crate) mode: Option<Mode>,
     /// In a bucket, leave the bytes of a deleted checkpoint for this long, for programs that still read them,
@@ -466,7 +467,7 @@ pub(crate) struct Gc {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The run, as its job names it
+    /// The run, as the job passes it to Checkpointer
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// Only show which nodes have the run

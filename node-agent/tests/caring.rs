@@ -40,7 +40,12 @@ fn verify_names_file_and_chunk_of_each_damage() {
     let kinds: [(&str, &[&str], u64, &str); 5] = [
         ("payload", &["00030/", "rank-000001-", ".safetensors"], (4 << 20) + 7, "chunk 1 of 2"),
         ("header", &["00030/", "rank-000000-", ".safetensors"], 20, "chunk 0 of 2"),
-        ("manifest", &["00030/", "rank-000000.json"], 300, "not the manifest that was sealed"),
+        (
+            "manifest",
+            &["00030/", "rank-000000.json"],
+            300,
+            "changed since the checkpoint was committed",
+        ),
         ("seal", &["00030/", "CHECKPOINT.json"], 40, "its checksum is"),
         ("record", &["attempts", "00000001.json"], 90, "its checksum is"),
     ];
@@ -107,7 +112,7 @@ fn verify_names_what_is_gone_and_what_does_not_belong() {
         .says("step 10 of attempt 1: good");
     // A shard of another step in this one's place.
     std::fs::copy(place.file(&["00010/", "rank-000001.json"]), &manifest).unwrap();
-    place.on("verify", &["--step", "30"]).says("not the manifest that was sealed");
+    place.on("verify", &["--step", "30"]).says("changed since the checkpoint was committed");
     std::fs::remove_file(place.file(&["attempts", ".json"])).unwrap();
     place.on("verify", &["--step", "10"]).says("00000001.json: it is missing, its copy is there");
     std::fs::remove_file(place.file(&["attempts", ".copy"])).unwrap();
@@ -174,7 +179,7 @@ fn verify_clears_the_marks_of_a_step_that_is_good() {
     assert!(mark.exists(), "it is not good yet");
     flip(&payload, 9);
     let ran = place.on("verify", &[]).ok();
-    assert!(ran.err.contains("cleared the mark that rank 1 left"), "{ran:?}");
+    assert!(ran.err.contains("rank 1 had marked"), "{ran:?}");
     assert!(!mark.exists());
     assert_eq!(place.on("ls", &["--json"]).json()["resume"]["step"], 30);
 }

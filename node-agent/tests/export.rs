@@ -222,10 +222,7 @@ fn what_cannot_be_done_is_said() {
     let place = run(model);
     let (_, to) = file(&place, "out.safetensors");
     let (_, other) = file(&place, "out.npz");
-    place
-        .on("export", &["--to", &other])
-        .fails(2, "no ending of a known format")
-        .hints(".safetensors");
+    place.on("export", &["--to", &other]).fails(2, "unknown file extension").hints(".safetensors");
     let (_, folder) = file(&place, "state/");
     place.on("export", &["--to", &folder, "--state", "--rank", "0"]).fails(2, "the Python package");
     place.on("export", &["--to", &to, "--rank", "4"]).fails(3, "no rank 4");

@@ -101,7 +101,7 @@ fn a_step_on_an_abandoned_branch_is_found_with_the_flag_of_the_hint() {
     let place = two_ranks();
     let wish = ResumeRequest { step: Some(Step(10)), ..ResumeRequest::default() };
     place.train(2, &[11], &StartOptions { wish, rollback: true, ..StartOptions::default() }, model);
-    let ran = place.on("pin", &["30"]).fails(3, "attempt 1 has it, on an abandoned branch");
+    let ran = place.on("pin", &["30"]).fails(3, "attempt 1 has it, but a rollback");
     let ran = ran.hints("add `--attempt 1`");
     assert!(!ran.err.contains("attempt="), "{ran:?}");
     place.on("pin", &["30", "--attempt", "1"]).ok().says("step 30 of attempt 1 is pinned");

@@ -474,7 +474,8 @@ fn a_drain_says_what_made_it() {
     std::fs::remove_dir_all(&run).unwrap();
     std::fs::File::create(&run).unwrap();
     let ran = serving.tierkeep(&["agent", "drain", "--deadline", "1s"]);
-    let ran = ran.fails(1, "1 rank would lose steps with this host's memory").hints("--deadline");
+    let ran =
+        ran.fails(1, "1 rank would lose steps if this host shut down now").hints("--deadline");
     let said = format!("rank 0 of {}: step 8 is only in RAM, step 7 is on disk", run.display());
     assert!(ran.out.starts_with(&said), "{ran:#?}");
     serving.tierkeep(&["status"]).ok().says("nothing goes to disk: could not ");

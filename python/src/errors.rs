@@ -53,16 +53,16 @@ fn in_words(error: &Error) -> String {
     let hint = match error.hint() {
         None => return error.chain(),
         Some(Hint::AcceptOlder) => {
-            "restore(accept_older=True) goes on without it, and so does TIERKEEP_ACCEPT_OLDER=1"
+            "restore(accept_older=True) resumes without it, and so does TIERKEEP_ACCEPT_OLDER=1"
                 .into()
         }
-        Some(Hint::NameAttempt(number)) => format!("attempt={number} takes it anyway"),
+        Some(Hint::NameAttempt(number)) => format!("attempt={number} restores it anyway"),
         Some(Hint::RestoreFirst) => {
             "call restore(state) before the first save, or start over at step 0 with fresh=True"
                 .into()
         }
         Some(Hint::Rollback) => {
-            "restore(state, step=..., read_only=True) only looks at an older step; rollback=True \
+            "restore(state, step=..., read_only=True) only reads an older step; rollback=True \
              goes back to it and abandons newer ones"
                 .into()
         }

@@ -110,7 +110,8 @@ impl Handle {
         let Ok(mut cache) = self.cache.try_lock() else {
             return Err(invalid(
                 py,
-                "another call is walking the state: do not save inside state_dict(), nor from two threads",
+                "another call is reading the state: do not save inside state_dict(), nor from two \
+                 threads",
             ));
         };
         let config = self.core.config();

@@ -52,7 +52,7 @@ pub(crate) fn settings_for<'py>(
         let file = config.destination.display();
         return Err(invalid(
             py,
-            format!("{file} is a file: the run must be a directory, <root>/<run>"),
+            format!("{file} is a file: the run must be a directory, such as ckpt/gpt"),
         ));
     }
     let asked = config.clone();

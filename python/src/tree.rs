@@ -182,8 +182,9 @@ fn key_to_python<'py>(py: Python<'py>, key: &Key) -> PyResult<Bound<'py, PyAny>>
 /// Splits an escaped path into its keys.
 #[pyfunction]
 pub(crate) fn split_path<'py>(py: Python<'py>, path: &str) -> PyResult<Bound<'py, PyList>> {
-    let keys = path::split(path)
-        .ok_or_else(|| invalid(py, format!("{path:?} is not a path of a state tree")))?;
+    let keys = path::split(path).ok_or_else(|| {
+        invalid(py, format!("{path:?} is not a valid path of a value in the state"))
+    })?;
     let keys: PyResult<Vec<_>> = keys.iter().map(|key| key_to_python(py, key)).collect();
     PyList::new(py, keys?)
 }

@@ -66,7 +66,7 @@ fn pyo3_json(py: Python<'_>, json: &str) -> PyResult<serde_json::Value> {
 }
 
 fn damaged(py: Python<'_>, why: String) -> PyErr {
-    exception(py, &tierkeep::Error::Damaged { file: "the tree".into(), why })
+    exception(py, &tierkeep::Error::Damaged { file: "the saved state".into(), why })
 }
 
 impl<'a, 'py> Marks<'a, 'py> {

@@ -348,7 +348,7 @@ def test_a_reentrant_save_is_refused(run: Path) -> None:
 
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({})
-        with pytest.raises(tierkeep.InvalidError, match="walking the state"):
+        with pytest.raises(tierkeep.InvalidError, match="reading the state"):
             ckpt.save(1, {"a": Again()})
 
 

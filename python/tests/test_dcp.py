@@ -254,7 +254,7 @@ def test_a_run_goes_on_from_what_was_loaded(run: Path, caplog: pytest.LogCapture
     dcp.load(found, storage_reader=StorageReader(run / "step-2"))
     assert found["w"].tolist() == [2, 2]
     dcp.save({"w": torch.full((2,), 30)}, storage_writer=StorageWriter(run / "step-3"))
-    assert "goes on from step 2 and abandons newer steps" in caplog.text
+    assert "resumes from step 2 and abandons newer steps" in caplog.text
     assert loaded(run, found)["w"].tolist() == [30, 30]
 
 

@@ -195,7 +195,7 @@ def test_what_was_loaded_is_where_it_goes_on_from(
     # In the same process, after the loss went up.
     assert w_of(engine, run, "global_step6") == [6.0, 6.0]
     save(engine, run, "global_step9", **filled(-9))
-    assert "goes on from global_step6 and abandons newer steps" in caplog.text
+    assert "resumes from global_step6 and abandons newer steps" in caplog.text
     assert w_of(engine, run, "global_step9") == [-9.0, -9.0]
     # In the next one, of the newest, which is saved again at once.
     engine = opened()

@@ -159,7 +159,7 @@ def test_what_fresh_has_given_up_can_be_taken_back(
 def test_an_older_step_is_looked_at_before_anything_is_abandoned(run: Path) -> None:
     saved(run, steps=2)
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
-        with pytest.raises(tierkeep.InvalidError, match="looks at an older step"):
+        with pytest.raises(tierkeep.InvalidError, match="reads an older step"):
             ckpt.restore(job(), step=1)
         assert ckpt.restore(job(), step=1, read_only=True).step == 1
 

@@ -73,40 +73,39 @@ class Checkpointer:
     A `step` is a number of completed training steps. The state is any tree of tensors (torch, JAX,
     numpy), plain values, and objects with `state_dict` and `load_state_dict`: put in the objects
     themselves. A save copies the state to RAM (files in /dev/shm, which survive the process). From
-    there tierkeep copies it to disk and to a bucket while training goes on; with an agent on the
+    there tierkeep copies it to disk and to a bucket while training continues; with an agent on the
     node, even after this process died.
 
     For an argument that is not given, tierkeep reads the environment variable `TIERKEEP_` with the
     name in capitals, as in `TIERKEEP_EVERY`; if there is none, the default applies.
 
     Args:
-        destination: the run, `<root>/<run>`: a directory, shared or on each node's own disk; or a
-            place in a bucket, as in `s3://bucket/root/run` (`gs://`, `az://`, `file://`).
+        destination: the run's directory, which may be shared or on each node's own disk; or a
+            bucket URL, as in `s3://bucket/root/run` (`gs://`, `az://`, `file://`).
         disk: only for a destination in a bucket: a directory on this node. Checkpoints go to
             `<disk>/<run>` first. Default: none; then they go from RAM straight to the bucket.
         storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
             in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
             environment.
         every: `step` saves the steps that are divisible by this number; default: 1.
-        every_minutes: of these steps, `step` saves one in this many minutes, the same on all ranks.
-            Default: all. The ranks ask each other at every step divisible by `every`: choose
-            `every` so that these steps are seconds apart.
+        every_minutes: `step` saves at most one of those steps every N minutes, the same on all
+            ranks. Default: no limit. The ranks coordinate at every step divisible by `every`:
+            choose `every` so that these steps are seconds apart.
         rank, world_size: the number of this process and the number of processes in the job.
             Default: from torch.distributed or jax.distributed if initialised; else from torchrun,
-            mpirun, srun, Kubeflow or an indexed Job; else one process alone.
+            mpirun, srun, Kubeflow or an indexed Job; else a single process.
         ranks: the ranks that save, the same list on all ranks; default: all. If all ranks have the
             same state, as with DDP, use `[0]`. On the other ranks `save` copies nothing, and the
             `Save` that it returns follows the checkpoint of the ranks that save. Such a rank
             restores the state of the nearest saving rank below it, or else of the first. It logs a
             warning if its own state differs from that one.
-        replicated: tensors that several ranks hold alike; the same value on all ranks. These ranks
-            store each tensor once, share the work, and all restore it. Every save compares
-            their checksums: if one differs, the save fails and the error names tensor and ranks.
-            True: every tensor, over all ranks that save; patterns over paths, as in `["model/*"]`;
-            ranks or a process group; or a mapping from patterns to one of these, with False for
-            what each rank has alone, as BatchNorm's running statistics and random number states
-            (the first match counts). Each rank always stores its own plain values. Only for tensors
-            in host memory.
+        replicated: CPU tensors that are identical on several ranks. Pass the same value on all
+            ranks. Each such tensor is stored once, and the ranks divide the work. Every save
+            compares their checksums, and fails with the tensor's name if they differ. Pass True for
+            all tensors on all saving ranks; path patterns, as in `["model/*"]`; a list of ranks or
+            a process group; or a mapping from patterns to one of these. In a mapping, the first
+            match applies, and False marks per-rank tensors such as BatchNorm's running statistics
+            and RNG states. Each rank always stores its own plain values.
         job: a name that the job keeps over restarts; the run of another job is not resumed.
         attempt_id: 32 hex digits that name this start of the job (an "attempt"): new at each start,
             the same on all ranks. Default: sent over the process group, else found on the host.
@@ -123,25 +122,26 @@ class Checkpointer:
             copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
         slots: how many snapshots RAM holds for this rank: at least 2, or 3 without a disk.
         disk_every: steps divisible by this number go to disk.
-        disk_replicas: whether another node's disk gets them too. Default: unless there is a bucket.
-        keep_last, keep_every: what stays on disk: this many of the newest checkpoints, and the
-            steps divisible by this number.
-        keep_best, metric, mode: this many of the best checkpoints stay too, on disk and in the
-            bucket, whatever the schedules of these say. `metric` is the name of a number in
-            `save(metrics=)`; `mode` is `"min"` if small values are good (a loss), `"max"` if large
-            ones are (an accuracy). With several ranks, the lowest rank's counts. Default: none.
-        object_every: steps divisible by this number go on to the bucket, one at a time: a slow
-            bucket gets fewer checkpoints, each of them complete. Default: `disk_every`.
-        object_every_minutes: of these steps, at most one in this many minutes. Default: no limit.
-        object_keep_last, object_keep_every: for the bucket, as for the disk; default: 3, none.
-        object_keep_hours: the first checkpoint of each period of this many hours stays there too.
-        object_bytes_per_second_max: limit for what this rank sends to the bucket.
-        object_compress: compress floats on their way to the bucket, where that saves space.
+        disk_replicas: also write those steps to another node's disk. Default: on, if the run has
+            replicas and no bucket or shared folder.
+        keep_last, keep_every: keep the newest `keep_last` checkpoints on disk (default: 2), and all
+            steps that are multiples of `keep_every`.
+        keep_best, metric, mode: also keep this many of the best checkpoints, on disk and in the
+            bucket, regardless of `disk_every` and `object_every`. `metric` is the name of a number
+            in `save(metrics=)`; `mode` is `"min"` if small values are good (a loss), `"max"` if
+            large ones are (an accuracy). With several ranks, the lowest rank's metric is used.
+        object_every: steps divisible by this number are uploaded to the bucket, one at a time: a
+            slow bucket gets fewer checkpoints, each of them complete. Default: `disk_every`.
+        object_every_minutes: upload at most one checkpoint every N minutes. Default: no limit.
+        object_keep_last, object_keep_every: retention in the bucket, as on disk; default: 3, none.
+        object_keep_hours: also keep the first checkpoint of every N hours in the bucket.
+        object_bytes_per_second_max: the upload rate limit of this rank.
+        object_compress: compress floats losslessly for the upload, if that saves space.
         capture: `"now"` (the default): `save` returns after everything is copied. `"overlap"`:
             tierkeep copies the tensors of optimizers given to `guard` in the background, and the
             next step of these optimizers waits for the copy.
         busy: what a save does while every slot is in use: `"wait"` (the default), or `"skip"` the
-            step, unless `keep_every` singles it out. If rank 0 waits, all ranks do.
+            step, unless it is a multiple of `keep_every`. If rank 0 waits, all ranks do.
         fresh: start over at step 0, and abandon the checkpoints that are there.
         init_from: what `restore` loads at step 0 if this run has no checkpoint yet: another run's
             newest checkpoint (in a bucket too, with the same `storage_options`), `hf://org/model`,
@@ -154,16 +154,16 @@ class Checkpointer:
         stop_signals: the signals that `stop_requested` reports, as in `["SIGUSR1"]`. Default:
             SIGTERM, and SIGUSR1 and SIGUSR2 (which Slurm and submitit send before the end) unless
             the script handles them itself.
-        threads: number of threads of a copy. Default: as many as help.
+        threads: the number of copy threads. By default, it depends on the size and the cores.
         publish: a repository of the Hugging Face Hub, as in `"hf://org/model"`. The lowest rank
-            sends the tensors below `model` there: of each pinned step, and of the last one, for
-            which `close` waits. A failure is logged, and fails nothing else.
+            uploads the `model` of each pinned step and of the last step, which `close` waits for. A
+            failed upload is logged, and does not affect training.
         allow_pickle: `module:Name` of types whose instances tierkeep may pickle and unpickle.
         timeouts_s: seconds by name, in place of the defaults: `lock_wait_s`, `attempt_wait_s`,
             `slot_wait_s`, `peer_wait_s`, `disk_wait_s`, `object_wait_s`, `object_grace_s`.
 
     tierkeep leaves no file and takes no lock before `restore` or the first save: a process that
-    only looks (`steps`, `latest_step`, `restore(read_only=True)`) disturbs no job.
+    only reads (`steps`, `latest_step`, `restore(read_only=True)`) does not affect a running job.
 
     Raises:
         InvalidError: an argument is wrong; the message says what it must be.
@@ -340,11 +340,11 @@ class Checkpointer:
 
         If the run has no checkpoint and `init_from` was given, `restore` loads weights from there:
         torch modules as their library would, and the tensors and JAX arrays in `state`. A tensor
-        that gets nothing, and is not tied to one that does, is an error. With `strict=False` it
-        keeps the script's values, and so does a tensor of another shape; a warning names them. Use
-        this for a new head or adapter. Optimizers, other objects and plain values stay unchanged,
-        unless the source is a run and `include` names them. `include` applies to every restore, so
-        remove it once this run has its own checkpoints.
+        that the source lacks, and that is not tied to a loaded one, is an error. With
+        `strict=False` it keeps the script's values, and so does a tensor of another shape; a
+        warning names them. Use this for a new head or adapter. Optimizers, other objects and plain
+        values stay unchanged, unless the source is a run and `include` names them. `include`
+        applies to every restore, so remove it once this run has its own checkpoints.
 
         Args:
             state: the same tree that you pass to `save`.
@@ -430,21 +430,21 @@ class Checkpointer:
 
         Returns after the state is copied to RAM. With `capture="overlap"` it returns after all but
         the tensors of guarded optimizers are copied (on CUDA: the current stream waits for the
-        copy, not the CPU). If a save fails later, training goes on: tierkeep logs the error at
+        copy, not the CPU). If a save fails later, training continues: tierkeep logs the error at
         ERROR, keeps it in `last_error`, and raises it in `wait` of the returned `Save`.
 
         A second save of the same step returns the first one and adds new metrics and tags, as those
         of a late evaluation. It does not store weights that have changed since, and logs that at
         ERROR. tierkeep warns at the first NaN or infinity in the weights, and always keeps the
-        newest checkpoint without them. `busy="skip"` never skips a save with metrics or tags. With
-        one process alone, it does not skip a second save of a skipped step either: so
+        newest checkpoint without them. `busy="skip"` never skips a save with metrics or tags. In a
+        single-process job, it does not skip a second save of a skipped step either: so
         `save(total, state)` after the loop always stores the last step.
 
         Args:
-            step: completed training steps; must rise from save to save.
+            step: completed training steps; must increase from save to save.
             state: the same tree each time.
             metrics: numbers to store with the checkpoint, by name; None values are left out.
-            tags: words to store with the checkpoint.
+            tags: strings to store with the checkpoint.
 
         Raises:
             InvalidError: something in the state cannot be stored (the message has its path); or the
@@ -461,8 +461,7 @@ class Checkpointer:
         for it. `restore` does this too. An optimizer has its full size only after its first step.
 
         Raises:
-            InvalidError: the memory budget is too small (the message has the sum), or something
-                in the state cannot be stored.
+            InvalidError: the memory budget is too small, or a value in the state cannot be stored.
         """
         self._session.handle.prepare(state)
 
@@ -475,7 +474,7 @@ class Checkpointer:
         graph, and before you replay one that changes them.
 
         Args:
-            optimizers: of torch, with `register_step_pre_hook`.
+            optimizers: PyTorch optimizers, or others with `register_step_pre_hook`.
 
         Raises:
             InvalidError: one of them has no such hook.
@@ -531,16 +530,16 @@ class Checkpointer:
             if ckpt.stop_requested():
                 break
 
-        Call it after each step. One process alone stops after the next step that `step` can save,
+        Call it after each step. A single process stops after the next step that `step` can save,
         whatever `every` is. Several ranks stop after the same step, and no rank waits for another:
         a rank with the signal proposes, at the next step divisible by `every`, the step two times
         `every` later. The first proposal counts, even if its rank dies, and the others find it at
         such a step. So the job stops after up to three times `every` steps, at one that `step`
-        saves. This save goes to disk whatever `disk_every` says, and is never skipped.
+        saves. This save goes to disk regardless of `disk_every`, and is never skipped.
 
         Ranks that drift apart by `every` steps or more may find the proposal too late: they stop at
         once, and a warning names both steps. If the run's directory does not answer, tierkeep logs
-        this, and training goes on. Several ranks cannot agree before `restore` or the first save:
+        this, and training continues. Several ranks cannot agree before `restore` or the first save:
         until then it returns False.
 
         The first call installs the signal handlers, on the main thread. They also call the script's

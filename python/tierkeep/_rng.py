@@ -31,7 +31,7 @@ class Rng:
     """
 
     def state_dict(self) -> dict[str, Any]:
-        """The states as they are now."""
+        """Returns the current states of the generators."""
         version, words, gauss = random.getstate()
         # 625 words of 32 bits. As bytes they take a tenth of the space of a list of ints.
         packed = array.array("I", words).tobytes()
@@ -47,7 +47,7 @@ class Rng:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Puts them back, those of CUDA devices as far as this process has as many. The current
+        """Restores the generators, except for CUDA devices that this process lacks. The current
         device gets the state of the device that was current in the save.
         """
         python = state["python"]

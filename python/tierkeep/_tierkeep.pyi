@@ -53,13 +53,14 @@ class Progress:
         rank: this process.
         bytes: bytes of this rank's shard.
         peer_bytes: sent to other nodes so far, all copies together.
-        disk_bytes: of them, written to disk so far.
-        object_bytes: of them, sent to the bucket so far.
+        disk_bytes: bytes written to disk so far.
+        object_bytes: bytes sent to the bucket so far.
         staged: the state may be changed again.
-        ram: the whole checkpoint survives the process.
+        ram: the whole checkpoint survives a crash of the process.
         peer: the whole checkpoint survives the loss of nodes: others hold copies of every shard.
         disk: the whole checkpoint survives a reboot.
-        object: the whole checkpoint survives the cluster: it is sealed in the bucket.
+        object: the whole checkpoint survives the loss of the cluster: it is committed in the
+            bucket.
         skipped: why the step was skipped, if it was.
         error: the first failure, with its causes.
         done: nothing more will change.
@@ -109,11 +110,11 @@ class Save:
 
     @property
     def is_due_for_disk(self) -> bool:
-        """Its step is one of those that go to disk."""
+        """Whether this step is scheduled to go to disk."""
 
     @property
     def is_due_for_object(self) -> bool:
-        """Its step is one of those that go to the bucket."""
+        """Whether this step is scheduled to go to the bucket."""
 
     def staged(self, timeout_s: float | None = None) -> Self:
         """Waits until the state is copied: after this you may change it in place.
@@ -137,8 +138,8 @@ class Save:
             DeadlineError: not within `timeout_s` seconds (None: an hour); it names the ranks that
                 were missing.
             UnavailableError: the step was skipped or has failed, or there is no bucket. For
-                `"peer"` at once where there are no other nodes, or `replicas=0`; where too few are
-                alive, after `peer_wait_s`.
+                `"peer"` it is raised at once without other nodes or with `replicas=0`. If too few
+                nodes are alive, it is raised after `peer_wait_s`.
             InvalidError: there is no such tier, or the step does not go to disk.
             TierkeepError: the save failed.
         """

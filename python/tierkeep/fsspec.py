@@ -5,12 +5,12 @@
     fsspec.open("tierkeep:///ckpt/gpt/step-100/rank-0.safetensors")
 
 A run is a directory of steps. A step is a directory with one `.safetensors` file for each rank.
-These files have whole tensors, even if several ranks hold the parts. Only the bytes that a program
-asks for are read, and they are checked. The files cannot be written, because a checkpoint exists
-only after its commit, and files have no commit. For a path that begins with `tierkeep://`, torch's
-writers and readers are those of `tierkeep.torch`.
+These files have unsharded tensors, even if several ranks hold the parts. Only the bytes that a
+program asks for are read, and they are checked. The files cannot be written, because a checkpoint
+exists only after its commit, and files have no commit. For a path that begins with `tierkeep://`,
+torch's writers and readers are those of `tierkeep.torch`.
 
-Scripts take a step for complete if it has torch's file `.metadata`. So `exists` and `isfile` find
+Scripts treat a step as complete if it has torch's file `.metadata`. So `exists` and `isfile` find
 that name in each complete step. It is not listed and cannot be opened.
 """
 
@@ -116,7 +116,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
         titan = sys.modules.get("tierkeep.torch._titan")
         if not (titan and isinstance(path, str) and titan.is_managed(path)):
             raise _NotRemoved(
-                f"{path}: a run removes its old steps itself. Say how many stay with "
+                f"{path}: a run removes its old steps itself. Set how many stay with "
                 "TIERKEEP_KEEP_LAST (in a bucket: TIERKEEP_OBJECT_KEEP_LAST), or use `tierkeep gc`"
             )
 
@@ -151,7 +151,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
     def _check_complete(self, path: str) -> None:
         at = place(path)
         if at.step is None:
-            raise CheckpointNotFoundError(f"{path} is no step")
+            raise CheckpointNotFoundError(f"{path} is not a step")
         self._chosen(at)
 
     def _reader(self, at: Place) -> Reader:

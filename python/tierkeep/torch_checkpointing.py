@@ -326,13 +326,13 @@ class Storage(host.Storage):
     def _file(self, path: Path) -> tuple[Place, str]:
         at, name = self._parts(path)
         if at is None or not name:
-            raise InvalidError(f"{path} is no file of a step: use <run>/step_<number>/<file>")
+            raise InvalidError(f"{path} is not a file of a step: use <run>/step_<number>/<file>")
         return at, name
 
     def _step(self, path: Path) -> Place:
         at, name = self._parts(path)
         if at is None or name:
-            raise InvalidError(f"{path} is no step: use <run>/step_<number>")
+            raise InvalidError(f"{path} is not a step: use <run>/step_<number>")
         return at
 
     def _reader(self, run: str) -> Reader:

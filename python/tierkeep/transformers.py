@@ -14,14 +14,14 @@ beginning of the training, each rank restores everything large from RAM, straigh
 tensors. (A directory in Hugging Face's layout would need one more write and read of the state, and
 a gather if it is sharded.) The Trainer must not look for weights in this directory, so its method
 `_load_from_checkpoint` is replaced for this one path. This is the only method that is replaced. If
-a later Trainer does not have it, the path causes an error, and the Trainer does not go on with
+a later Trainer does not have it, the path causes an error, and the Trainer does not continue with
 wrong weights. (Callbacks with a state come back with
 `restore_callback_states_from_checkpoint=True`, as in any resume.)
 
 When a save is taken: at the beginning of the next step, not at the end of its own step. In between,
 the Trainer logs, evaluates, finds the best metric, and draws random numbers for this. A resumed run
 gets its random numbers back at the same point. It gets those from the beginning of the epoch back
-where the Trainer draws the order of the rows. So the run goes on bit for bit, with one exception:
+where the Trainer draws the order of the rows. So the run resumes bit for bit, with one exception:
 if rows are made with random numbers of the process itself, one or two of them were fetched before
 the save, as in the Trainer's own resume.
 
@@ -130,7 +130,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         _accelerate_common.check(trainer.accelerator)
         if trainer.args.auto_find_batch_size:
             raise InvalidError(
-                "auto_find_batch_size starts the training several times, which tierkeep does not "
+                "auto_find_batch_size restarts training several times, which tierkeep does not "
                 "support: find the size first, then set per_device_train_batch_size"
             )
         if self.ckpt is not None:
@@ -193,7 +193,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             )
         if self._held is not None:
             raise InvalidError(
-                "the keeper still belongs to a training that did not end: call "
+                "the keeper still belongs to a train() call that did not end: call "
                 "keeper.newest(trainer) once for each call of train"
             )
         found = self._found

@@ -119,7 +119,8 @@ fn fill(socket: &UnixStream, into: &mut [u8], fds: &mut Vec<OwnedFd>) -> io::Res
                 have += n;
                 fds.extend(came);
                 if fds.len() > FDS_MAX {
-                    let why = "more descriptors than one message may have";
+                    let why = "a message between the agent and a training process has too many \
+                               file descriptors";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why));
                 }
             }
@@ -130,7 +131,8 @@ fn fill(socket: &UnixStream, into: &mut [u8], fds: &mut Vec<OwnedFd>) -> io::Res
 }
 
 fn too_long(len: usize) -> io::Error {
-    let why = format!("a message of {len} bytes: {FRAME_BYTES_MAX} at most");
+    let why =
+        format!("a message of {len} bytes exceeds the agent's limit of {FRAME_BYTES_MAX} bytes");
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 

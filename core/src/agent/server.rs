@@ -211,7 +211,8 @@ impl AgentServer {
         // Everybody may connect if the agent identifies each process itself.
         let is_open = users.are_many() || settings.tenancy.is_some();
         let mode = std::fs::Permissions::from_mode(if is_open { 0o666 } else { 0o600 });
-        std::fs::set_permissions(&settings.socket, mode).at("set the mode of", &settings.socket)?;
+        std::fs::set_permissions(&settings.socket, mode)
+            .at("set the permissions of", &settings.socket)?;
         let node = Arc::new(NodeState {
             settings,
             job,
@@ -268,7 +269,7 @@ impl AgentServer {
         let rounds = std::thread::Builder::new().name("tierkeep-rounds".into());
         rounds.spawn(move || host.maintain()).doing(|| "start a thread".into())?;
         while !self.is_ending() {
-            if !process::readable(listener, ROUND).at("wait at", socket)? {
+            if !process::readable(listener, ROUND).at("wait for connections at", socket)? {
                 continue;
             }
             match listener.accept() {
@@ -417,7 +418,7 @@ impl AgentServer {
             };
             let thread = std::thread::Builder::new().name("tierkeep-ending".into());
             if let Err(e) = thread.spawn(end) {
-                tracing::error!("could not start a thread to end a rank: {e}");
+                tracing::error!("could not start a thread to close a rank's session: {e}");
             }
         }
         drop(done);

@@ -130,14 +130,21 @@ impl AttemptRecord {
 
     fn check(&self, number: u32) -> Result<(), String> {
         if self.attempt.number != number || number == 0 {
-            return Err(format!("it holds the record of attempt {}", self.attempt.number));
+            return Err(format!(
+                "it describes a different launch of the job (attempt {}) than its file name says",
+                self.attempt.number
+            ));
         }
         if self.parent.is_some_and(|p| p.attempt.number >= number) {
-            return Err("the parent attempt is not older".into());
+            return Err(
+                "it claims to resume from a launch of the job that is not an earlier one".into()
+            );
         }
         let summarized = self.summary.as_ref().and_then(|summary| summary.0.last());
         if summarized.is_some_and(|last| last.attempt.number >= number) {
-            return Err("an attempt of its summary is not older".into());
+            return Err(
+                "its list of earlier launches of the job includes one that is not earlier".into()
+            );
         }
         if self.savers.is_empty() || !self.savers.is_sorted_by(|a, b| a < b) {
             return Err("its ranks are not in ascending order".into());
@@ -181,8 +188,8 @@ impl Attempts {
             Some((number, why)) => Err(Error::damaged(
                 attempt_file(*number),
                 format!(
-                    "{why}; this record may hold a rollback, so the resume point is unknown: name \
-                     a step and its attempt"
+                    "{why}; this record may contain a rollback, so the resume point is unknown: \
+                     name a step and its attempt (`tierkeep ls` shows both)"
                 ),
             )),
             None => Ok(()),
@@ -391,7 +398,9 @@ pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<
 
 fn store_once(tiers: &[&dyn Tier], draft: &AttemptRecord, bytes: &[u8]) -> Result<bool> {
     let Some((first, copies)) = tiers.split_first() else {
-        return Err(Error::Bug("no tier for attempt records".into()));
+        return Err(Error::Bug(
+            "there is no storage in which to record this launch of the job".into(),
+        ));
     };
     let name = attempt_file(draft.attempt.number);
     if !create_same(*first, &name, bytes)? {
@@ -429,7 +438,10 @@ pub(crate) fn keep_missing(attempts: &Attempts, from: &[&dyn Tier], to: &dyn Tie
         let (_, bytes) = read(from, number)?;
         for name in [attempt_file(number), copy_file(number)] {
             if !create_same(to, &name, &bytes)? {
-                let why = format!("{} belongs to another run or attempt", label(to, &name));
+                let why = format!(
+                    "{} belongs to another run or attempt (launch of the job)",
+                    label(to, &name)
+                );
                 return Err(Error::Fenced { why });
             }
         }

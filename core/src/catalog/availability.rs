@@ -205,7 +205,7 @@ fn check_all(
                 }
                 Ok(facts) => {
                     let file = label(*tier, &manifest_label(&found.key, rank));
-                    format!("{file} is damaged: it is of run {}", facts.run_id)
+                    format!("{file} is damaged: it belongs to another run, {}", facts.run_id)
                 }
                 Err(why) => why,
             };

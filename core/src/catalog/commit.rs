@@ -127,7 +127,13 @@ pub fn publish_shard(
     if create_same(tier, &name, manifest)? {
         return Ok(());
     }
-    Err(Error::Fenced { why: format!("another process wrote {}", label(tier, &name)) })
+    Err(Error::Fenced {
+        why: format!(
+            "another process wrote {} with different content: check that only one job uses this \
+             run",
+            label(tier, &name)
+        ),
+    })
 }
 
 /// Marks a checkpoint on a node-local disk as complete. Such a disk holds only the shards of its own node, so
@@ -232,7 +238,7 @@ pub fn gather(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Ga
     };
     let shards = try_parallel_map(parallel_requests(tier), savers, read)?;
     let Some(first) = shards.first() else {
-        return Err(Error::Bug("a checkpoint of no ranks".into()));
+        return Err(Error::Bug("tried to commit a checkpoint that has no ranks".into()));
     };
     let expected = ShardFacts { savers: ranges(savers).into(), ..first.facts.clone() };
     for shard in &shards {

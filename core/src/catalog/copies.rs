@@ -102,7 +102,7 @@ impl<'a> CopyFinder<'a> {
                 // even if its checksum is right.
                 Ok((_, bytes)) if good.first().is_some_and(|g: &ShardCopy| *g.bytes != bytes) => {
                     let file = label(*tier, &manifest_label(&self.found.key, rank));
-                    format!("{file} is damaged: it differs from the copy in a nearer tier")
+                    format!("{file} is damaged: it differs from the copy in a faster tier")
                 }
                 Ok((manifest, bytes)) => {
                     let manifest = match shared {
@@ -164,7 +164,10 @@ impl<'a> CopyFinder<'a> {
         let (manifest, bytes) = read_manifest_with(decode, tier, key, rank, self.seal(index)?)?;
         let file = label(tier, &manifest_label(key, rank));
         if self.run_id.is_some_and(|id| *id != manifest.identity.run_id) {
-            return Err(Error::damaged(file, format!("it is of run {}", manifest.identity.run_id)));
+            return Err(Error::damaged(
+                file,
+                format!("it belongs to another run, {}", manifest.identity.run_id),
+            ));
         }
         let payload = key.file(manifest.payload.stored_file());
         let there = match reader::open(tier, key, &manifest.payload) {
@@ -177,7 +180,7 @@ impl<'a> CopyFinder<'a> {
         if there != manifest.payload.length {
             return Err(Error::damaged(
                 label(tier, &payload),
-                format!("it has {there} bytes, its manifest says {}", manifest.payload.length),
+                format!("it has {there} bytes, but its manifest says {}", manifest.payload.length),
             ));
         }
         Ok((manifest, bytes))

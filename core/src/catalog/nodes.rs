@@ -57,7 +57,7 @@ impl Roster {
     /// Stores the roster in each tier that takes it, and deletes those of older attempts.
     pub(crate) fn keep_in(&self, tiers: [&dyn Tier; 2]) {
         for e in tiers.into_iter().filter_map(|tier| self.keep(tier).err()) {
-            tracing::warn!("could not record the nodes of this start: {}", e.chain());
+            tracing::warn!("could not record which nodes the job runs on: {}", e.chain());
         }
     }
 

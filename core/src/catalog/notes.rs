@@ -133,7 +133,9 @@ pub(crate) fn keep(
 ) -> Result<()> {
     let all = tiers;
     let mut tiers = tiers.iter().filter(|tier| keeps(&***tier));
-    let home = tiers.next().ok_or_else(|| Error::Bug("no tier keeps notes".into()))?;
+    let home = tiers
+        .next()
+        .ok_or_else(|| Error::Bug("there is no storage for metrics and tags".into()))?;
     if has_gone(all, &**home, key)? {
         return Err(Error::invalid(
             "the checkpoint has been deleted meanwhile: raise keep_last, or pin the checkpoint \

@@ -126,7 +126,8 @@ pub(crate) fn decide_once(
             bad.iter().find(|(s, n, _)| *s == found.key.step && *n == found.key.attempt.number)
         {
             pass(format!(
-                "{rank} found no good copy of its shard (clear the mark with `tierkeep verify`)"
+                "{rank} found no good copy of its shard in an earlier restore (`tierkeep verify` \
+                 checks the step again)"
             ));
             continue;
         }
@@ -296,7 +297,7 @@ fn not_there(
         [(key, why)] => return Error::Broken { what: key.to_string(), why: why.clone() },
         several => {
             let why: Vec<String> = several.iter().map(|(k, why)| format!("{k}: {why}")).collect();
-            let what = wish.attempt.map_or(wished, |n| format!("what attempt {n} saved"));
+            let what = wish.attempt.map_or(wished, |n| format!("the checkpoints of attempt {n}"));
             return Error::Broken { what, why: why.join("; ") };
         }
     }
@@ -306,7 +307,11 @@ fn not_there(
         .iter()
         .filter(|f| Some(f.key.step) == wish.step && !lineage.contains(&f.key))
         .map(|f| f.key.attempt.number);
-    notes.extend(elsewhere.clone().map(|n| format!("attempt {n} has it, on an abandoned branch")));
+    notes.extend(
+        elsewhere
+            .clone()
+            .map(|n| format!("attempt {n} has it, but a rollback or fresh=True abandoned it")),
+    );
     if wish.step.is_some() {
         notes.extend(newest_steps(found, lineage));
     }

@@ -92,7 +92,7 @@ impl SealNotes {
         let Some((id, time)) = self.disk_state() else { return };
         self.remove(key);
         if let Err(e) = symlink(format!("{} {id} {time}", self.attempt.dir()), self.path(key)) {
-            tracing::debug!("could not note that {key} is on disk: {e}");
+            tracing::debug!("could not record that {key} is on disk: {e}");
         }
         self.keys().iter().rev().skip(NOTES_MAX).for_each(|old| self.remove(old));
     }

@@ -82,7 +82,7 @@ impl Layout {
         for (index, spec) in specs.iter().enumerate() {
             if let Some(first) = seen.insert(&*spec.name, index) {
                 return Err(Error::invalid(format!(
-                    "two tensors have the path {} (places {first} and {index} of the state)",
+                    "two tensors have the path {} (tensors {first} and {index} of the state)",
                     spec.name
                 )));
             }
@@ -117,7 +117,7 @@ impl Layout {
             &mut serde_json::Serializer::new(&mut tensors_json),
             entries,
         )
-        .map_err(|e| Error::Bug(format!("tensor table: {e}")))?;
+        .map_err(|e| Error::Bug(format!("could not encode the list of tensors: {e}")))?;
         let elsewhere = elsewhere.into_iter().map(|index| (index, sizes[index])).collect();
         let len = at;
         let unused = unused(rules, &specs, rank);
@@ -233,7 +233,8 @@ struct HeaderEntry<'a> {
 }
 
 fn header(specs: &[Arc<TensorSpec>], order: &[usize], sizes: &[u64]) -> Result<Vec<u8>> {
-    let bug = |e: serde_json::Error| Error::Bug(format!("safetensors header: {e}"));
+    let bug =
+        |e: serde_json::Error| Error::Bug(format!("could not encode the safetensors header: {e}"));
     // The Hugging Face libraries require the member "format".
     let mut json = br#"{"__metadata__":{"format":"pt","tierkeep":"1"}"#.to_vec();
     let mut at = 0_u64;

@@ -80,13 +80,19 @@ impl Identity {
 
     fn check(&self) -> Result<(), String> {
         if self.savers.is_empty() || self.savers.len() > RANKS_MAX {
-            return Err(format!("{} ranks in the saver set", self.savers.len()));
+            return Err(format!(
+                "it lists {} saving ranks, which is out of range",
+                self.savers.len()
+            ));
         }
         if !self.savers.is_sorted_by(|a, b| a < b) {
-            return Err("the saver set is not in ascending order".into());
+            return Err("its list of saving ranks is not in ascending order".into());
         }
         if self.savers.binary_search(&self.rank).is_err() {
-            return Err(format!("rank {} is not in its own saver set", self.rank));
+            return Err(format!(
+                "it was saved by rank {}, which is not in its list of saving ranks",
+                self.rank
+            ));
         }
         Ok(())
     }
@@ -139,18 +145,27 @@ impl PayloadInfo {
 
     fn check(&self) -> Result<(), String> {
         if self.algorithm != "crc32" || self.codec != "none" {
-            return Err(format!("checksum {:?}, codec {:?}", self.algorithm, self.codec));
+            return Err(format!(
+                "it uses an unsupported checksum ({:?}) or compression ({:?})",
+                self.algorithm, self.codec
+            ));
         }
         if !(CHUNK_BYTES_MIN..=CHUNK_BYTES_MAX).contains(&self.chunk_bytes)
             || !self.chunk_bytes.is_multiple_of(CHUNK_BYTES_MIN)
         {
-            return Err(format!("chunks of {} bytes", self.chunk_bytes));
+            return Err(format!("its chunk size of {} bytes is out of range", self.chunk_bytes));
         }
         if self.chunks.len() as u64 != chunk_count(self.length, self.chunk_bytes) {
-            return Err(format!("{} checksums for {} bytes", self.chunks.len(), self.length));
+            return Err(format!(
+                "it has {} checksums, which is the wrong number for {} bytes",
+                self.chunks.len(),
+                self.length
+            ));
         }
         if combine(&self.chunks, self.length, self.chunk_bytes) != self.crc {
-            return Err("the chunk checksums do not add up to the payload's".into());
+            return Err(
+                "the checksums of the chunks do not match the checksum of the entire file".into()
+            );
         }
         Ok(())
     }
@@ -363,22 +378,31 @@ impl ShardManifest {
         let identity = &self.identity;
         identity.check()?;
         if identity.step != key.step.0 {
-            return Err(format!("it is of step {}, but lies at {}", identity.step, key.step));
+            return Err(format!(
+                "it belongs to step {}, but is stored under {}",
+                identity.step, key.step
+            ));
         }
         if !key.attempt.is(&identity.attempt) {
             return Err(format!(
-                "it is of attempt {:?}, but lies at {}",
+                "it belongs to attempt {:?}, but is stored under {}",
                 identity.attempt, key.attempt
             ));
         }
         if identity.rank != rank.0 {
-            return Err(format!("it is of rank {}, but lies at {rank}", identity.rank));
+            return Err(format!(
+                "it belongs to rank {}, but is stored under {rank}",
+                identity.rank
+            ));
         }
         if self.fragment.kind != "shard" || self.fragment.index != 0 {
-            return Err(format!("it is fragment {:?}", self.fragment));
+            return Err(format!(
+                "it describes an unsupported type of checkpoint part, {:?}",
+                self.fragment
+            ));
         }
         if self.payload.file != identity.payload_name() {
-            return Err(format!("it names the payload {:?}", self.payload.file));
+            return Err(format!("it refers to an unexpected tensor file, {:?}", self.payload.file));
         }
         self.payload.check()?;
         let mut names = HashSet::with_capacity(self.tensors.len());
@@ -448,7 +472,11 @@ mod metrics_json {
                     "nan" => f64::NAN,
                     "inf" => f64::INFINITY,
                     "-inf" => f64::NEG_INFINITY,
-                    _ => return Err(D::Error::custom(format!("{word:?} is no metric"))),
+                    _ => {
+                        return Err(D::Error::custom(format!(
+                            "{word:?} is not a valid value for a metric"
+                        )));
+                    }
                 },
             };
             Ok((name, x))
@@ -490,14 +518,22 @@ impl Stored {
     pub(crate) fn check(&self, manifest: &ShardManifest) -> Result<(), String> {
         let payload = &manifest.payload;
         if self.codec != CODEC || self.file != manifest.identity.packed_name() {
-            return Err(format!("it is stored as {:?}, codec {:?}", self.file, self.codec));
+            return Err(format!(
+                "it has an unexpected name ({:?}) or codec ({:?}) for the compressed file",
+                self.file, self.codec
+            ));
         }
         if self.lengths.len() != payload.chunks.len() {
-            return Err(format!("{} stored chunks", self.lengths.len()));
+            return Err(format!(
+                "it lists {} compressed chunks, which differs from the number of checksums",
+                self.lengths.len()
+            ));
         }
         let whole = |index| chunk_len(payload.length, payload.chunk_bytes, index);
         match self.lengths.iter().enumerate().find(|(i, len)| **len == 0 || **len > whole(*i)) {
-            Some((index, length)) => Err(format!("chunk {index} is stored in {length} bytes")),
+            Some((index, length)) => {
+                Err(format!("chunk {index} has an invalid compressed size of {length} bytes"))
+            }
             None => Ok(()),
         }
     }

@@ -179,7 +179,7 @@ const RUN_NAME_BYTES_MAX: usize = 255 - 2 * "-01234567".len();
 /// [`Error::Invalid`] that says what is wrong with the name.
 pub fn check_run_name(name: &str) -> Result<()> {
     let wrong = if name.is_empty() {
-        "the destination ends without a run name: give <root>/<run>, in UTF-8".into()
+        "the destination ends without a run name: give a path such as ckpt/gpt, in UTF-8".into()
     } else if let Some(c) = name.chars().find(|c| c.is_control() || *c == '/') {
         format!(
             "run name {name:?} has {c:?}: a run name may have neither '/' nor control characters"

@@ -57,7 +57,8 @@ pub(crate) fn requires(bytes: &[u8], feature: &str) -> bool {
 /// [`Error::Damaged`] or [`Error::NewerFormat`].
 pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8], file: &str) -> Result<T> {
     check(bytes).map_err(|why| Error::damaged(file, why))?;
-    let head = Head::of(bytes).map_err(|e| Error::damaged(file, format!("not a record: {e}")))?;
+    let head = Head::of(bytes)
+        .map_err(|e| Error::damaged(file, format!("it is not a valid metadata file: {e}")))?;
     if head.format > FORMAT {
         return Err(Error::NewerFormat {
             file: file.into(),
@@ -72,7 +73,8 @@ pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8], file: &str) -> Result<T> {
             known: format!("{FORMAT} without it"),
         });
     }
-    serde_json::from_slice(bytes).map_err(|e| Error::damaged(file, format!("not a record: {e}")))
+    serde_json::from_slice(bytes)
+        .map_err(|e| Error::damaged(file, format!("it is not a valid metadata file: {e}")))
 }
 
 #[derive(serde::Deserialize)]
@@ -113,7 +115,7 @@ fn check(bytes: &[u8]) -> Result<(), String> {
     let found = format!("{:08x}", hasher.finalize());
     if found.as_bytes() != digits {
         return Err(format!(
-            "its checksum is {found}, it says {}",
+            "its checksum is {found}, but should be {}",
             String::from_utf8_lossy(digits)
         ));
     }

@@ -49,8 +49,8 @@ impl Quota {
         let tier = if self.tier == TierKind::Ram { "memory" } else { "disk" };
         Ok((sum > self.bytes_max).then(|| {
             format!(
-                "{} would have {} of this node's {tier}, and may have {} ({} of its agent): free some with \
-                 `tierkeep gc RUN`, delete old runs, or raise the limit",
+                "{} would use {} of this node's {tier}, but its quota is {} ({} of its agent): \
+                 free some with `tierkeep gc RUN`, delete old runs, or raise the limit",
                 self.owner,
                 human(sum),
                 human(self.bytes_max),

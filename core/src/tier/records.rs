@@ -23,7 +23,10 @@ pub fn read_record(tier: &dyn Tier, name: &str) -> Result<Vec<u8>> {
     let source = tier.open(name)?;
     let len = source.len();
     if len > record::RECORD_BYTES_MAX {
-        return Err(Error::damaged(label(tier, name), format!("{len} bytes are too many")));
+        return Err(Error::damaged(
+            label(tier, name),
+            format!("it has {len} bytes, which is too large for a metadata file"),
+        ));
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
     source.read_at(0, &mut bytes)?;

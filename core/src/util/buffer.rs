@@ -79,7 +79,7 @@ impl AlignedBuf {
         match Layout::from_size_align(len, ALIGN) {
             Ok(layout) => layout,
             // The length of a buffer is limited by CHUNK_BYTES_MAX, so this is a bug.
-            Err(_) => panic!("a buffer of {len} bytes"),
+            Err(_) => panic!("cannot allocate a buffer of {len} bytes"),
         }
     }
 }

@@ -15,7 +15,7 @@ pub(crate) fn at_home(path: &Path) -> Result<PathBuf> {
     let Ok(below_home) = path.strip_prefix("~") else { return Ok(literal) };
     if literal.exists() {
         tracing::warn!(
-            "{} means {}, because that directory exists",
+            "{} is interpreted as {}, because that directory exists",
             path.display(),
             literal.display()
         );

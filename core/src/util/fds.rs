@@ -63,9 +63,9 @@ pub fn receive(socket: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Vec
     }
     if got.flags.contains(ReturnFlags::CTRUNC) {
         let why = format!(
-            "a file did not arrive: this process may open no more files (`ulimit -n`), or SELinux \
-             refused it (on the node, `chcon -R -t container_file_t` on the agent's directories), or \
-             it came with more than {} others",
+            "a file descriptor did not arrive over the agent's socket: this process may open no \
+             more files (`ulimit -n`), or SELinux refused it (on the node, `chcon -R -t \
+             container_file_t` on the agent's directories), or it came with more than {} others",
             FDS_MAX - 1
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
@@ -74,7 +74,7 @@ pub fn receive(socket: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Vec
 }
 
 fn too_many() -> io::Error {
-    let why = format!("more than {FDS_MAX} descriptors in one message");
+    let why = format!("more than {FDS_MAX} file descriptors in one message on the agent's socket");
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 

@@ -150,7 +150,9 @@ impl Staged {
     /// # Errors
     /// None: a staged file is open until it appears.
     pub fn file(&self) -> Result<&File> {
-        self.file.as_ref().ok_or_else(|| Error::Bug("a staged file that is closed".into()))
+        self.file
+            .as_ref()
+            .ok_or_else(|| Error::Bug("a temporary file was used after it was closed".into()))
     }
 
     /// The path of the staging file, for messages.

@@ -240,7 +240,7 @@ pub fn is_held(path: &Path) -> Result<bool> {
     match sys::open_regular(OpenOptions::new().read(true), path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
         Err(e) => Err(e).at("open", path),
-        Ok(file) => Ok(sys::holder(&file).at("ask for the lock of", path)?.is_some()),
+        Ok(file) => Ok(sys::holder(&file).at("check the lock on", path)?.is_some()),
     }
 }
 

@@ -77,8 +77,8 @@ fn wait_if_listed(parent: &Path, path: &Path) -> io::Result<()> {
     let is_it = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.path() == path);
     while fs::symlink_metadata(path).is_err() && fs::read_dir(parent)?.any(is_it) {
         if deadline.left(&SystemClock).is_none() {
-            let why =
-                "the mount lists it, but does not find it: mount it with `negative_timeout=0`";
+            let why = "the file system lists the file, but cannot open it: mount it with \
+                       `negative_timeout=0`";
             return Err(io::Error::other(why));
         }
         SystemClock.pause(Duration::from_millis(50));

@@ -44,7 +44,9 @@ pub(crate) fn try_parallel_map<T: Sync, R: Send>(
     let done = done.into_iter().map(|(_, result)| result).collect::<Result<Vec<R>>>()?;
     match done.len() == all.len() {
         true => Ok(done),
-        false => Err(Error::Bug("some of many were left out".into())),
+        false => {
+            Err(Error::Bug("a parallel operation returned fewer results than it had tasks".into()))
+        }
     }
 }
 

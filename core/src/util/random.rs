@@ -13,7 +13,7 @@ impl Id {
     pub fn random() -> Result<Self> {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).map_err(|e| Error::Io {
-            what: "draw a random id".into(),
+            what: "generate a random ID".into(),
             source: std::io::Error::other(e.to_string()),
         })?;
         Ok(Self(bytes))

@@ -154,7 +154,10 @@ fn another_protocol_and_an_unknown_question_are_answered_with_a_sentence() {
         failure.message
     };
     let newer = refusal(7, 9);
-    assert!(newer.starts_with("tierkeep 9.0 speaks protocol 7 to 9, the agent"), "{newer}");
+    assert!(
+        newer.starts_with("tierkeep 9.0 supports protocol versions 7 to 9, but the agent"),
+        "{newer}"
+    );
     assert!(newer.contains("upgrade tierkeep 0.1"), "{newer}");
     assert!(refusal(0, 0).ends_with("upgrade tierkeep 9.0"));
     let mut client = Client::new(places.ram());
@@ -163,9 +166,9 @@ fn another_protocol_and_an_unknown_question_are_answered_with_a_sentence() {
     let Some((Answer::Failure(failure), _)) = client.hear() else { panic!("no answer") };
     assert!(failure.message.contains("does not know this request"), "{}", failure.message);
     let first = Client::new(places.ram()).refused(Call::Slots(Slots {})).message;
-    assert_eq!(first, "a trainer greets first");
+    assert_eq!(first, "before the handshake");
     let unknown = client.refused(Call::Slots(Slots {})).message;
-    assert_eq!(unknown, "no rank is opened");
+    assert_eq!(unknown, "before it opened a run");
 }
 
 #[test]
@@ -202,16 +205,16 @@ fn slots_lengths_and_names_that_lie_are_refused() {
     let mut client = Client::new(places.ram());
     client.greet();
     assert!(matches!(client.open(&places.destination()), Some(Answer::Opened(_))));
-    assert_eq!(client.refused(lease(1)).message, "no attempt has begun");
+    assert_eq!(client.refused(lease(1)).message, "must start or resume the run");
     assert!(matches!(client.ask(Call::Begin(Begin::default())), Some((Answer::Begun(_), _))));
     let Some((Answer::Leased(leased), fds)) = client.ask(lease(1)) else { panic!("no slot") };
     assert_eq!(fds.len(), 1);
     let slot = leased.slot;
     let mut says = |call: Publish| client.refused(Call::Publish(call)).message;
-    assert!(says(publish(slot + 1, 1)).contains("is not being filled"));
-    assert!(says(publish(slot, 2)).contains("is not being filled"));
+    assert!(says(publish(slot + 1, 1)).contains("an unfinished save"));
+    assert!(says(publish(slot, 2)).contains("an unfinished save"));
     let lies = Publish { bytes: u64::MAX, ..publish(slot, 1) };
-    assert!(says(lies).contains("bytes and 1 checksums for a slot of"));
+    assert!(says(lies).contains("bytes and 1 checksums, which does not match"));
     for (name, kind) in [
         ("../../etc/passwd", Kind::Invalid),
         ("/etc/passwd", Kind::Invalid),
@@ -253,7 +256,7 @@ fn a_slot_is_given_back_for_the_step_that_it_was_in_hand_for() {
     let Some((Answer::Leased(leased), _)) = client.ask(lease(3)) else { panic!("no slot") };
     client.ask(Call::Abandon(Abandon { slot: leased.slot, step: Some(3) }));
     let failure = client.refused(Call::Publish(publish(leased.slot, 3)));
-    assert!(failure.message.contains("is not being filled"), "{}", failure.message);
+    assert!(failure.message.contains("an unfinished save"), "{}", failure.message);
 }
 
 #[test]

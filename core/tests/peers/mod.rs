@@ -233,7 +233,7 @@ fn what_a_newer_agent_asks_is_refused_in_words_and_what_it_adds_is_not_in_the_wa
         b.host.answer(wire::Request::decode(&bytes[..]).unwrap()).answer.unwrap()
     };
     let Answer::Failure(refused) = asked(None) else { panic!("answered") };
-    assert!(format!("{refused:?}").contains("does not know the request because it is older"));
+    assert!(format!("{refused:?}").contains("too old to understand the request"));
     let look = wire::Look { tier: 1, names_only: true, ..Default::default() };
     let Answer::Seen(seen) = asked(Some(Ask::Look(look))) else { panic!("no answer") };
     assert!(seen.files.iter().any(|file| file.name.ends_with("rank-000000.json")), "{seen:?}");
@@ -280,9 +280,9 @@ fn what_a_liar_offers_is_refused() {
     let mut flipped = manifest.clone();
     flipped[300] ^= 1;
     refused(site(), offer(1, &attempt, 0, flipped), "its checksum is");
-    refused(site(), offer(2, &attempt, 0, manifest.clone()), "it is of step 1");
-    refused(site(), offer(1, "00000002-aaaaaaaa", 0, manifest.clone()), "it is of attempt");
-    refused(site(), offer(1, &attempt, 1, manifest.clone()), "it is of rank 0");
+    refused(site(), offer(2, &attempt, 0, manifest.clone()), "it belongs to step 1");
+    refused(site(), offer(1, "00000002-aaaaaaaa", 0, manifest.clone()), "it belongs to attempt");
+    refused(site(), offer(1, &attempt, 1, manifest.clone()), "it belongs to rank 0");
     refused(site(), offer(1, "../../etc", 0, manifest.clone()), "without the name of an attempt");
     assert_eq!(b.host.peers().unwrap().offers_refused, 5);
     for path in ["/tmp/../etc/run", "relative/run", "/tmp/x/..", "/tmp/_run"] {
@@ -294,7 +294,7 @@ fn what_a_liar_offers_is_refused() {
         wire::request::Ask::Open(wire::Open { tier: 1, name: name.into(), chunk_bytes })
     };
     refused(site(), open("../../../etc/passwd", 4096), "is not a name in a tier");
-    refused(site(), open("attempts/00000001.json", 1), "chunks of 1 bytes");
+    refused(site(), open("attempts/00000001.json", 1), "chunk size of 1 bytes");
     // Chunks that nobody offered, and those past the end.
     assert!(b.host.incoming(&[7; 16]).is_err());
     let wire::reply::Answer::Opened(opened) = ask(site(), open("attempts/00000001.json", 4096))
@@ -322,7 +322,7 @@ fn what_a_liar_offers_is_refused() {
         batch(vec![news, open("attempts/00000001.json", 4096), batch(vec![]), decide("../x")]);
     let wire::reply::Answer::Replies(said) = ask(site(), asked) else { panic!("no batch") };
     let said = said.replies.into_iter().map(|reply| format!("{reply:?}")).collect::<Vec<_>>();
-    assert!(said[..3].iter().all(|reply| reply.contains("does not belong in a batch")), "{said:?}");
+    assert!(said[..3].iter().all(|reply| reply.contains("cannot be batched")), "{said:?}");
     assert!(said[3].contains("is no decision"), "{said:?}");
 }
 

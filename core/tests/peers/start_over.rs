@@ -182,7 +182,10 @@ fn a_rank_does_not_compare_itself_with_a_dead_start() {
         let attempt_wait = Duration::from_millis(600);
         let config = Config { attempt_id: None, attempt_wait, ..world.config("b", 1, 2, 0) };
         let error = begin(config, &StartOptions::default()).unwrap_err().chain();
-        assert!(!error.contains("the same list") && !error.contains("living leader"), "{error}");
+        assert!(
+            !error.contains("the same list") && !error.contains("running lead rank"),
+            "{error}"
+        );
     }
 }
 

@@ -35,7 +35,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
 const START_OR_NAME: &str = "start one with `tierkeep agent`; if one runs, give its socket with \
                              --agent (or TIERKEEP_AGENT), and its control socket with \
-                             TIERKEEP_CONTROL if that lies elsewhere";
+                             TIERKEEP_CONTROL if that is elsewhere";
 
 /// A connection to an agent.
 pub(super) struct Reached {
@@ -104,7 +104,7 @@ impl Reached {
         let _inside = self.runtime.enter();
         let hear = |kind| {
             let heard = signal(kind);
-            heard.map_err(|source| Error::Io { what: "hear signals".into(), source })
+            heard.map_err(|source| Error::Io { what: "install signal handlers".into(), source })
         };
         Ok(Stops { ctrl_c: hear(SignalKind::interrupt())?, term: hear(SignalKind::terminate())? })
     }
@@ -221,7 +221,8 @@ fn whole(named: &Path) -> Result<OsString, Failure> {
         return Ok(text.to_owned());
     }
     let whole = std::path::absolute(named);
-    let whole = whole.map_err(|source| Error::Io { what: "find this directory".into(), source })?;
+    let whole = whole
+        .map_err(|source| Error::Io { what: "determine the current directory".into(), source })?;
     Ok(whole.into())
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn run(
         text::json(out, &Data { durable: exposed == 0 && stranded.is_none(), ranks })?;
     } else {
         if ranks.is_empty() {
-            print_line("note: the agent owns no rank, so there is nothing to write to disk");
+            print_line("note: no job uses this agent, so there is nothing to write to disk");
         }
         for rank in &ranks {
             writeln!(out, "{}", text::safe(&sentence(rank)))?;
@@ -56,7 +56,7 @@ pub(crate) fn run(
     }
     Err(Failure::own(
         FAILED,
-        format!("{} would lose steps with this host's memory", text::count(exposed, "rank")),
+        format!("{} would lose steps if this host shut down now", text::count(exposed, "rank")),
         "drain again with a longer --deadline; `tierkeep status` shows what is wrong",
     ))
 }

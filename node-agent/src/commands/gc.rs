@@ -75,7 +75,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     }
     context.warn_of_unreached(&reader);
     if plan.live {
-        print_line("note: a job is running, so gc left its unfinished steps alone");
+        print_line("note: a job is running, so gc kept its unfinished steps");
     }
     if superseded {
         return Err(Failure::own(

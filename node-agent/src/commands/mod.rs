@@ -142,7 +142,7 @@ pub(crate) fn choose(
 /// The error for a place without a run.
 pub(crate) fn no_run(dest: &Path) -> Failure {
     let hint = match runs_below(dest).as_slice() {
-        [] => "give <root>/<run>, the job's destination".to_owned(),
+        [] => "give the path that the job passes to Checkpointer".to_owned(),
         runs => format!("these look like runs: {}", runs.join(", ")),
     };
     Failure::own(NOT_FOUND, format!("{} holds no run", dest.display()), hint)

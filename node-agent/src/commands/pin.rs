@@ -51,9 +51,9 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
         if !is_there {
             let (run, step) = (shell_word(context.dest), args.step);
             print_line(&format!(
-                "warning: {key} is only in memory, where newer steps replace it although it is pinned\n\
-                 hint: `tierkeep restore {run} --step {step} --to {run}` writes it to disk; while the \
-                 training runs, copy it to another folder"
+                "warning: {key} is only in memory, where newer steps replace it although it is \
+                 pinned\nhint: `tierkeep restore {run} --step {step} --to {run}` writes it to \
+                 disk; while the job is running, copy it to another folder"
             ));
         }
         reader.set_pin(&key, true)?;

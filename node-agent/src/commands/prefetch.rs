@@ -32,8 +32,8 @@ struct RankData {
 pub(crate) fn run(args: &Prefetch, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
     let is_url = args.dest.to_str().is_some_and(tierkeep::tier::object::address::is_url);
     let destination = if is_url { Ok(args.dest.clone()) } else { std::path::absolute(&args.dest) };
-    let destination =
-        destination.map_err(|source| Error::Io { what: "find this directory".into(), source })?;
+    let destination = destination
+        .map_err(|source| Error::Io { what: "determine the current directory".into(), source })?;
     let ranks: Vec<u32> = args.ranks.iter().cloned().flatten().collect();
     let request = PrefetchRequest {
         destination: destination.as_os_str().as_bytes().to_vec(),

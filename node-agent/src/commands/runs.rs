@@ -64,7 +64,7 @@ pub(super) fn of_cluster(
 ) -> Result<i32, Failure> {
     let (runs, silent) = Access::new(None, ram_dir).runs()?;
     for why in silent {
-        print_line(&format!("warning: the list lacks {why}"));
+        print_line(&format!("warning: the list is incomplete: {why}"));
     }
     if json {
         text::json(out, &runs)?;

@@ -176,13 +176,17 @@ fn clear(reader: &Reader, verdict: &Verdict) -> Vec<u32> {
     match reader.clear_marks(&verdict.key) {
         Ok(ranks) => {
             for rank in &ranks {
-                print_line(&format!("note: cleared the mark that {rank} left on {}", verdict.key));
+                print_line(&format!(
+                    "note: {rank} had marked {} as damaged; it is intact now, so the mark was \
+                     cleared",
+                    verdict.key
+                ));
             }
             ranks.iter().map(|r| r.0).collect()
         }
         Err(e) => {
             print_line(&format!(
-                "warning: could not clear the marks of {}: {}",
+                "warning: could not clear the damage marks of {}: {}",
                 verdict.key,
                 e.chain()
             ));

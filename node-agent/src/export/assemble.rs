@@ -125,6 +125,6 @@ fn too_large(job: &Job<'_>, number: f64) -> Failure {
     Failure::own(
         FAILED,
         format!("{name} has {number}, which is infinite as {dtype}"),
-        "use --dtype bf16, which has the range of f32, or spare it with --keep-dtype",
+        "use --dtype bf16, which has the range of f32, or exclude the tensor with --keep-dtype",
     )
 }

@@ -61,7 +61,7 @@ impl Folder {
             _ => false,
         };
         if !Path::new(name).components().all(is_plain) {
-            return Err(record::invalid(&format!("it names the file {name:?}")));
+            return Err(record::invalid(&format!("it has the invalid file name {name:?}")));
         }
         let path = self.path.join(name);
         path.parent().map(|parent| self.create(parent)).transpose()?;

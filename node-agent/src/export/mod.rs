@@ -231,7 +231,10 @@ impl Export<'_> {
             print_line(&format!("note: {differ} (--rank N exports another rank's)"));
         }
         if plan.is_renamed {
-            print_line("note: removed what module wrappers add to names (--keep-names keeps it)");
+            print_line(
+                "note: removed the prefixes of module wrappers from tensor names (--keep-names \
+                 keeps them)",
+            );
         }
         let to = self.args.to.display().to_string();
         let bytes = plan.outputs.iter().map(|o| o.bytes).sum();
@@ -300,8 +303,13 @@ fn format_of(to: &Path) -> Result<Format, Failure> {
     if to.starts_with("hf:") {
         return Err(Failure::own(
             USAGE,
-            format!("{}: the command of the Python package sends models to the Hub", to.display()),
-            "pip install huggingface_hub beside it, or export to a folder, and upload that",
+            format!(
+                "{}: only the `tierkeep` command of the Python package can upload models to the \
+                 Hub",
+                to.display()
+            ),
+            "use that command after `pip install huggingface_hub`, or export to a folder, and \
+             upload that",
         ));
     }
     if to.as_os_str().as_bytes().ends_with(b"/") || to.is_dir() {
@@ -312,7 +320,7 @@ fn format_of(to: &Path) -> Result<Format, Failure> {
         Some("pt" | "pth") => Ok(Format::Torch),
         _ => Err(Failure::own(
             USAGE,
-            format!("{}: the name has no ending of a known format", to.display()),
+            format!("{}: unknown file extension", to.display()),
             "end the name in .safetensors, in .pt or .pth for torch.load, or in / for a folder",
         )),
     }

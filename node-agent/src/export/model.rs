@@ -37,7 +37,7 @@ pub(super) fn select<'a>(export: &'a Export<'_>) -> Result<(Option<&'a Model>, P
     let is_used = |inner: &&str| plan.outputs.iter().any(|output| output.name.starts_with(inner));
     let inner = model.inners().into_iter().find(is_used).unwrap_or(&model.inner);
     if named.is_none() && !plan.outputs.iter().all(|output| output.name.starts_with(inner)) {
-        let why = format!("{prefix} is a module of the script, which from_pretrained cannot open");
+        let why = format!("{prefix} is a custom module, which from_pretrained cannot open");
         let inside: Vec<String> =
             models.iter().filter(|m| m.path == prefix).map(Model::prefix).collect();
         let hint = format!("--prefix exports a model inside it: {}", listed(&inside));
@@ -170,7 +170,9 @@ fn arrange(layout: &Layout, outputs: &[Output]) -> Result<Vec<Output>, Failure> 
         }
         let made =
             (inputs.len() == names.len()).then(|| rearrange::outputs(entry, inputs)).flatten();
-        arranged.extend(made.ok_or_else(|| invalid(&format!("{} cannot be made", entry.name)))?);
+        arranged.extend(made.ok_or_else(|| {
+            invalid(&format!("the tensor {} cannot be built from the saved tensors", entry.name))
+        })?);
         for name in names {
             unchanged.remove(name);
         }

@@ -101,7 +101,8 @@ pub(super) fn write(
                 "note: the folder has only weights; --config adds a {CONFIG} if their loader needs one"
             )),
             Some(card) if card.contains_key(CONFIG) => print_line(
-                "warning: config.json is that of --config, and was not checked against the weights",
+                "warning: config.json was copied from --config, and was not checked against the \
+                 weights",
             ),
             Some(_) => {
                 return Err(no_config(&format!(

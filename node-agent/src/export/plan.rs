@@ -86,7 +86,10 @@ pub(super) struct Piece {
 pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan, Failure> {
     let trees = if wanted.rank.is_some() { &sources[..1] } else { sources };
     let gathered = Gathered::read(trees)?;
-    let tensors = gathered.tree.tensors().map_err(|e| damaged(format!("the tree: {e}")))?;
+    let tensors = gathered
+        .tree
+        .tensors()
+        .map_err(|e| damaged(format!("could not decode the saved state: {e}")))?;
     let places: Vec<String> = tensors.iter().map(|(keys, _)| join(keys)).collect();
     let plain = if wanted.keep_names { places.clone() } else { without_wrappers(&places) };
     let stored = Stored::of(sources, wanted.rank);
@@ -115,7 +118,9 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
             (Some(whole), _) => (Some(whole.dtype), whole.shape.as_slice()),
             (None, Some((_, entry))) => (Dtype::parse(&entry.dtype), entry.global()),
             (None, None) => {
-                return Err(damaged(format!("{place} names a tensor that is not there, {path}")));
+                return Err(damaged(format!(
+                    "{place} refers to the tensor {path}, which is missing from the checkpoint"
+                )));
             }
         };
         let mut output = output(sources, name.clone(), path, form, &parts)?;
@@ -210,7 +215,7 @@ fn output(
 ) -> Result<Output, Failure> {
     let sized = dtype.and_then(|dtype| Some((dtype, dtype.bytes_of(shape)?)));
     let Some((dtype, bytes)) = sized else {
-        return Err(damaged(format!("{path} has an unknown type, or {shape:?} elements")));
+        return Err(damaged(format!("{path} has an unknown dtype or an invalid shape, {shape:?}")));
     };
     let shape = shape.to_vec();
     let stored = (None, path.to_owned());
@@ -231,7 +236,7 @@ fn output(
     for (source, entry) in parts.iter().filter(|(_, e)| e.at[0] < e.at[1]) {
         let region = entry.region();
         let runs = Runs::new(dtype.bits(), &output.shape, &region).ok_or_else(|| {
-            let why = format!("{path}: the box {region} does not begin and end with a byte");
+            let why = format!("{path}: the saved slice {region} is not aligned to bytes");
             Failure::own(FAILED, why, "select other tensors with --include")
         })?;
         // If several ranks have the same part, take the lowest rank's.
@@ -243,7 +248,7 @@ fn output(
     let covered = covered.fold(0_u64, u64::saturating_add);
     let boxes: Vec<&Region> = seen.iter().collect();
     if any_overlap(&boxes) {
-        return Err(conflict(format!("{path} has boxes that overlap without being the same")));
+        return Err(conflict(format!("the ranks saved slices of {path} that partly overlap")));
     }
     if covered != bytes {
         let ranks =

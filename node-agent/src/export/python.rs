@@ -41,7 +41,7 @@ impl Task {
             };
             return Err(Failure::own(
                 code,
-                format!("{what} needs the command of the Python package"),
+                format!("{what} needs the `tierkeep` command of the Python package"),
                 "run it in the job's Python environment; `tierkeep restore --to` copies a checkpoint there",
             ));
         };

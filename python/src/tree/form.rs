@@ -90,7 +90,7 @@ fn describe_shard(shard: &Bound<'_, PyAny>) -> PyResult<Looked> {
     let (name, shape, start, device): (String, Vec<u64>, usize, Option<String>) =
         shard.call_method0("form")?.extract()?;
     let Some(dtype) = numpy_dtype(&name).or_else(|| ml_dtype(&name)) else {
-        return Ok(Err(format!("an array of dtype {name}, which safetensors does not know")));
+        return Ok(Err(format!("an array of dtype {name}, which safetensors does not support")));
     };
     let form = checked_form(dtype, shape, (start, 0), (&[], &[]), true);
     Ok(form.map(|form| Form { device, read_only: true, ..form }))
@@ -104,7 +104,7 @@ fn refusal(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Option<String>>
         let name = ty.fully_qualified_name()?.to_string();
         if !ty.getattr("__torch_dispatch__")?.is(&torch.no_dispatch) {
             return Ok(Some(format!(
-                "{name} is no plain tensor: store the plain tensors that it is made of"
+                "{name} is not a plain tensor: store the plain tensors that it is made of"
             )));
         }
     }
@@ -163,7 +163,7 @@ fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Looked> 
     }
     let dtype_object = tensor.getattr(intern!(py, "dtype"))?;
     let Some(dtype) = torch.dtype_of(&dtype_object) else {
-        return Ok(Err(format!("a tensor of {dtype_object}, which safetensors does not know")));
+        return Ok(Err(format!("a tensor of {dtype_object}, which safetensors does not support")));
     };
     if is_lazy(tensor, dtype)? {
         return Ok(Err("a lazily conjugated or negated tensor: store `tensor.resolve_conj()\
@@ -189,7 +189,11 @@ fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Looked> 
         // Each element of torch's tensor has two float4 numbers, and safetensors counts the numbers.
         match logical.last_mut() {
             Some(last) => *last *= 2,
-            None => return Ok(Err("a single packed pair of float4: give it a dimension".into())),
+            None => {
+                return Ok(Err(
+                    "a float4 tensor with no dimensions: store `tensor.reshape(1)`".into()
+                ));
+            }
         }
     }
     let contiguous = tensor.call_method0(intern!(py, "is_contiguous"))?.is_truthy()?;

@@ -163,7 +163,8 @@ impl<'py> Walk<'_, 'py> {
             let name = name.to_string();
             if !fields.contains(&name) {
                 return Err(self.refuse(format!(
-                    "a {} with the attribute {name}, which is no field: make it one, or remove it",
+                    "a {} with the attribute {name}, which is not a dataclass field: make it one, \
+                     or remove it",
                     object.get_type()
                 )));
             }

@@ -41,7 +41,9 @@ impl<'py> Walk<'_, 'py> {
             error
         })?;
         if found.is_none() {
-            return self.encoded(array)?.ok_or_else(|| self.refuse("an array without bytes"));
+            return self
+                .encoded(array)?
+                .ok_or_else(|| self.refuse("the JAX array has no data in host memory"));
         }
         self.lends = true;
         let value = self.lent(array, &found);
@@ -63,7 +65,7 @@ impl<'py> Walk<'_, 'py> {
         let name = name.cast_into::<PyString>()?.to_string();
         let dtype = numpy_dtype(&name).or_else(|| ml_dtype(&name));
         let dtype = dtype.ok_or_else(|| {
-            self.refuse(format!("an array of {name}, which safetensors does not know"))
+            self.refuse(format!("an array of {name}, which safetensors does not support"))
         })?;
         self.boxes_of(array, found, dtype, (Lib::Jax, param))
     }

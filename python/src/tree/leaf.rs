@@ -66,7 +66,7 @@ fn int(x: &Bound<'_, PyInt>) -> Result<Value, String> {
     // of them.
     let text = x.call_method1(intern!(x.py(), "__format__"), (intern!(x.py(), "#x"),));
     let text: String = text.and_then(|text| text.extract()).map_err(|e| e.to_string())?;
-    Value::int(&text).ok_or_else(|| format!("an int that is written {text}"))
+    Value::int(&text).ok_or_else(|| format!("the int has an invalid hexadecimal form, {text}"))
 }
 
 /// The name of a type in the manifest: `module:QualName`.

@@ -90,7 +90,7 @@ impl<'py> Walk<'_, 'py> {
             let form = self.form(&found.local, exact)?;
             if form.dtype != dtype {
                 return Err(self.refuse(format!(
-                    "a {dtype} tensor whose part on this rank is {}",
+                    "the tensor has dtype {dtype}, but its shard on this rank has dtype {}",
                     form.dtype
                 )));
             }
@@ -193,7 +193,7 @@ impl<'py> Walk<'_, 'py> {
     fn dtype_of(&self, tensor: &Bound<'py, PyAny>, torch: &Torch) -> PyResult<Dtype> {
         let dtype = tensor.getattr(intern!(self.py, "dtype"))?;
         torch.dtype_of(&dtype).ok_or_else(|| {
-            self.refuse(format!("a tensor of {dtype}, which safetensors does not know"))
+            self.refuse(format!("a tensor of {dtype}, which safetensors does not support"))
         })
     }
 }

@@ -454,7 +454,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             return Ok(known.form.clone());
         }
         let looked = form_of(tensor).map_err(|cause| {
-            let error = self.refuse(format!("a {} without bytes", tensor.get_type()));
+            let error = self.refuse(format!("the {} has no data in memory", tensor.get_type()));
             error.set_cause(self.py, Some(cause));
             error
         })?;

@@ -66,7 +66,7 @@ def _base_model(details: dict[str, Any]) -> Any:
     [name] = settings["architectures"]
     cls: Any = getattr(transformers, name, None)
     if transformers.PreTrainedModel not in getattr(cls, "__mro__", ()):
-        raise InvalidError(f"cannot merge: {name} is no class of transformers. {_BY_HAND}")
+        raise InvalidError(f"cannot merge: {name} is not a transformers class. {_BY_HAND}")
     if settings.pop("quantization_config", None):
         if not details["is_partial"]:
             raise InvalidError(f"cannot merge into quantized weights. {_BY_HAND}")

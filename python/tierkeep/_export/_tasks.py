@@ -63,8 +63,8 @@ def _download(name: str, patterns: list[str]) -> str:
     except Exception as error:  # The errors of the library's HTTP client have no common type.
         reason = str(error).strip().partition("\n")[0]
         raise CheckpointNotFoundError(
-            f"--config {name} is no folder, and its download from the Hub failed ({reason}). Check "
-            "the name; a private model needs HF_TOKEN"
+            f"--config {name} is not a folder, and its download from the Hub failed ({reason}). "
+            "Check the name; a private model needs HF_TOKEN"
         ) from error
 
 

@@ -38,7 +38,7 @@ def check(accelerator: Any) -> None:
     kind = accelerator.distributed_type.name
     if kind in _REFUSED:
         raise InvalidError(
-            f"tierkeep cannot save this training: {_REFUSED[kind]}. Use accelerator.save_state(), "
+            f"tierkeep cannot save this job: {_REFUSED[kind]}. Use accelerator.save_state(), "
             "or the Trainer's own checkpoints (save_steps=)"
         )
     if kind == "FSDP" and not accelerator.is_fsdp2:

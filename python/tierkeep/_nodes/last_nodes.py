@@ -62,7 +62,7 @@ def refusal(places: list[Place]) -> str | None:
         advice = "Unless the run was deleted, check that they are mounted and were not wiped"
     return (
         f"{run} was last saved on the local disks of {listed(names)}, and this job finds it on "
-        f"none of those disks. {advice}. To go on with what this job's nodes have, or at step 0 if "
-        f"that is nothing, delete {_file(run)}. A run in a bucket or a shared folder can move to "
-        "any nodes"
+        f"none of those disks. {advice}. To resume from what this job's nodes have, or at step 0 "
+        f"if that is nothing, delete {_file(run)}. A run in a bucket or a shared folder can move "
+        "to any nodes"
     )

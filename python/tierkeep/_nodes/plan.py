@@ -83,7 +83,7 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
             )
         return Plan("own_agents", why, is_shared=not apart and len(nodes) > 1)
     if not apart:
-        warning = "the job gets no replicas, because it has no agents that know each other"
+        warning = "the job gets no replicas, because it has no connected agents"
         return Plan("as_given", warning if wants_replicas and not had_installed else "")
     if kinds == {"none"}:
         return Plan(
@@ -123,7 +123,7 @@ def _with_mesh(nodes: list[Node], patience_s: float) -> Plan:
     instead = "or set TIERKEEP_AGENT=job on all nodes, so that the job starts its own"
     if without := [node for node in nodes if node.place.agent != "mesh"]:
         having = _hosts(node for node in nodes if node.place.agent == "mesh")
-        text = f"an agent that gossips runs on {having}, but none on {_hosts(without)}"
+        text = f"a connected agent runs on {having}, but none on {_hosts(without)}"
         return Plan("refuse", f"{text}: start one there, {instead}", patience_s)
     known = set(first.agent_names)
     if unknown := [node for node in nodes if node.place.agent_names[0] not in known]:

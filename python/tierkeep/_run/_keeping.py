@@ -100,7 +100,7 @@ class Keeping:
             run = shlex.quote(os.fsdecode(self._settings["destination"]))
             logger.warning(
                 "step %d, the last one, is only in memory, because the schedule leaves it out. To "
-                "keep it when this machine goes, run `tierkeep restore %s --step %d --to %s`",
+                "keep it if this machine is lost, run `tierkeep restore %s --step %d --to %s`",
                 newest.step,
                 run,
                 newest.step,

@@ -143,8 +143,8 @@ def with_way_out(error: TierkeepError, newest: Save, run: str, gc_flags: str) ->
         add_note(
             error,
             f"Step {newest.step} is still in this machine's memory. Remove the cause: on a full "
-            f"disk, `tierkeep gc {run} {gc_flags} --dry-run` shows what could go. Then start "
-            f"the training again, or run `tierkeep restore {run} --to {run}`",
+            f"disk, `tierkeep gc {run} {gc_flags} --dry-run` shows what it can delete. Then start "
+            f"the job again, or run `tierkeep restore {run} --to {run}`",
         )
     return error
 

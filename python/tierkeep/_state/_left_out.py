@@ -140,7 +140,7 @@ class LeftOut:
             self._gradients = None
             logger.warning(
                 "step %d was saved between a backward pass and optimizer.step(): a checkpoint has "
-                "no gradients, so a training that resumes from it loses those. Save right after "
+                "no gradients, so a job that resumes from it loses those. Save right after "
                 "optimizer.step()",
                 step,
             )

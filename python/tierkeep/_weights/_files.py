@@ -114,7 +114,7 @@ class _Safetensors:
         shape = tuple(int(n) for n in row["shape"])
         begin, end = (int(n) for n in row["data_offsets"])
         if not 0 <= begin <= end <= size - data or min(shape, default=0) < 0:
-            raise ValueError(f"{name} lies outside the file")
+            raise ValueError(f"{name} is outside the file")
         self.tensors[name] = (str(row["dtype"]), shape)
         self._spans[name] = (data + begin, end - begin)
 

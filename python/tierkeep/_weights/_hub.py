@@ -43,7 +43,7 @@ class Repository:
         found = re.fullmatch(r"hf://([\w.-]+/[\w.-]+)(?:@([\w./-]+))?", address)
         if found is None:
             raise InvalidError(
-                f"{address!r} is no repository of the Hub: give hf://ORGANIZATION/MODEL, with "
+                f"{address!r} is not a Hub repository: give hf://ORGANIZATION/MODEL, with "
                 "@BRANCH after it for another branch than main"
             )
         return cls(*found.groups())

@@ -358,7 +358,9 @@ class _Filling:
     def _warn(self) -> None:
         if self.copies.misfits:
             left = ", ".join(map(join_path, self.copies.misfits))
-            logger.warning("%s has other shapes of %s: the script's stay", self._where, left)
+            logger.warning(
+                "%s has other shapes of %s: they keep their initial values", self._where, left
+            )
         if self._missing:
             logger.warning(
                 "init_from: %s lacks %d tensors of the state. They keep their initial values: %s",

@@ -127,7 +127,7 @@ def _opened(path: str, wish: Wish) -> Weights:
         return _trees.of_folder(path, tool, wish.allow_pickle)
     weights = _sources.opened(path, wish.allow_pickle)
     if weights is None or (tool != _formats.TRAINER and weights.tree is None):
-        raise InvalidError(f"{path} is no training state. For weights only, use init_from")
+        raise InvalidError(f"{path} is not a training state. For weights only, use init_from")
     if tool != _formats.TRAINER:
         return weights
     tree = {

@@ -367,7 +367,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         )
 
     def _open(self, place: _files.Place) -> Reading:
-        """Opens the checkpoint that `place` names, and notes that the job goes on from it."""
+        """Opens the checkpoint that `place` names, and notes that the job resumes from it."""
         known = self._reading
         ours = _same(place.run, self._run)
         if known is None or known.found.step != place.step or not _same(known.run, place.run):
@@ -399,7 +399,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             return
         back = driver(self.ckpt).has_begun or loaded[0] != self.ckpt.latest_step()
         if back:
-            logger.warning("%s goes on from %s and abandons newer steps", self._run, loaded[1])
+            logger.warning("%s resumes from %s and abandons newer steps", self._run, loaded[1])
         driver(self.ckpt).find(loaded[0] if back else None, rollback=back)
         self._saved = loaded
 

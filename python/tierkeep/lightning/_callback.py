@@ -129,7 +129,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self.restored is not None:
             if trainer.ckpt_path:
                 logger.warning(
-                    "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training goes on "
+                    "fit(ckpt_path=...) is ignored, because %s has a checkpoint: training resumes "
                     "from step %d",
                     self._destination,
                     self.restored.step,

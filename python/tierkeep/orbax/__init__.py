@@ -1,4 +1,4 @@
-"""tierkeep under the interfaces that Orbax's users know.
+"""The Orbax integration.
 
     with ocp.CheckpointManager("/ckpt/gpt", options=options) as manager:
         manager.save(step, args=tierkeep.orbax.Save(state))

@@ -13,7 +13,7 @@
   pin is removed after Orbax has deleted the directory.
 - Orbax's clean-up deletes no run, because the directories of runs are marked first (`_cleanup`).
 - If a process dies during a commit, it leaves a directory that Orbax ignores, or a checkpoint
-  that no directory names. The next attempt goes on from the step that was restored through Orbax,
+  that no directory names. The next attempt resumes from the step that was restored through Orbax,
   and saves the step again.
 """
 
@@ -140,7 +140,7 @@ def restore(
     directory: epath.Path, how: How, target: Any, *, partial: bool, restore_args: Any = None
 ) -> Any:
     """The tree of a committed directory. This takes no lock. An attempt that begins
-    later goes on from this step.
+    later resumes from this step.
     """
     reference = _reference(directory)
     found = _find(reference, how)
@@ -278,7 +278,7 @@ def _begin(ckpt: Checkpointer, run: str, step: int) -> None:
             logger.warning("%s starts over and abandons step %s", run, found.step)
             driver(ckpt).find(fresh=True)
     elif (before.step, before.attempt) != (found.step, found.attempt):
-        logger.warning("%s goes on from step %s and abandons newer steps", run, before.step)
+        logger.warning("%s resumes from step %s and abandons newer steps", run, before.step)
         driver(ckpt).find(before.step, before.attempt, rollback=True)
 
 

@@ -1,11 +1,11 @@
-"""tierkeep under the interfaces that PyTorch's users know.
+"""The PyTorch integration.
 
 `StorageWriter` and `StorageReader` are for `torch.distributed.checkpoint`:
 
     dcp.save(state_dict, storage_writer=tierkeep.torch.StorageWriter("/ckpt/gpt/step-100"))
     dcp.load(state_dict, storage_reader=tierkeep.torch.StorageReader("/ckpt/gpt/step-100"))
 
-so does `checkpoint_id="tierkeep:///ckpt/gpt/step-100"`, without them.
+Passing `checkpoint_id="tierkeep:///ckpt/gpt/step-100"` instead has the same effect.
 
 `training_state` gathers what a `tierkeep.Checkpointer` saves and restores:
 

@@ -35,8 +35,8 @@ class StorageReader(_StorageReader):
         dcp.load(state_dict, storage_reader=reader)
 
     It reads only the chunks that the job needs, from the nearest tier, and checks them. It takes no
-    lock and writes nothing. It needs a shared directory or a bucket: if each node has its own
-    directory, it sees only this node's shards.
+    lock and writes nothing. If each node has its own directory, it needs this node's agent to read
+    the shards of other nodes.
 
     Args:
         path: `<run>/step-100`, or the run: then it reads the newest complete checkpoint.

@@ -117,7 +117,7 @@ def handle(
 
 
 def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
-    """Begins the attempt that saves `step`, if no attempt is running. It goes on from `before`,
+    """Begins the attempt that saves `step`, if no attempt is running. It resumes from `before`,
     else from the newest checkpoint before `step`, because torch's tools do not say where a job goes
     on. Newer checkpoints are abandoned, and stay until `tierkeep gc --abandoned`.
 
@@ -145,10 +145,10 @@ def begin(ckpt: Checkpointer, run: str, step: int, before: int | None) -> None:
     if before is None:
         raise InvalidError(
             f"step {step} comes before all checkpoints of {run} (the newest is {found.step}): "
-            "to start over and abandon them, use fresh=True; for another training, another path"
+            "to start over and abandon them, use fresh=True; for a new run, use another path"
         )
     if before != found.step:
-        logger.warning("%s goes on from step %s and abandons newer steps", run, before)
+        logger.warning("%s resumes from step %s and abandons newer steps", run, before)
         driver(ckpt).find(before, rollback=True)
     _forget_after(run, before)
 
@@ -184,7 +184,7 @@ def _replace(ckpt: Checkpointer, run: str, step: int, before: int | None) -> Non
     if before is None:
         logger.info("%s replaces step %s, because it is saved again", run, step)
     else:
-        logger.warning("%s goes on from step %s and abandons newer steps", run, before)
+        logger.warning("%s resumes from step %s and abandons newer steps", run, before)
     below = step if before is None else before + 1
     if _keeps_one(ckpt):
         kept = _complete_before(ckpt, below)

@@ -168,10 +168,15 @@ pub(crate) fn config(open: &wire::Open, ram_root: PathBuf) -> Result<Config> {
     config.check()?;
     if config.replicas.is_some_and(|replicas| replicas > REPLICAS_MAX) {
         let replicas = config.replicas.unwrap_or(0);
-        return Err(Error::invalid(format!("replicas = {replicas}: at most {REPLICAS_MAX}")));
+        return Err(Error::invalid(format!(
+            "replicas = {replicas}: must be at most {REPLICAS_MAX}"
+        )));
     }
     if config.slots > SLOTS_MAX {
-        return Err(Error::invalid(format!("slots = {}: at most {SLOTS_MAX}", config.slots)));
+        return Err(Error::invalid(format!(
+            "slots = {}: must be at most {SLOTS_MAX}",
+            config.slots
+        )));
     }
     Ok(config)
 }
@@ -240,7 +245,7 @@ pub(crate) fn restorable(
     let mut copy = |copy: &wire::Copy| {
         let kind = tier_kind(copy.tier)?;
         let tier = tiers.iter().position(|t| t.kind() == kind);
-        let tier = tier.ok_or_else(|| Error::Bug(format!("no {kind} tier")))?;
+        let tier = tier.ok_or_else(|| Error::Bug(format!("this run has no {kind} tier")))?;
         if let (true, Some(first)) = (copy.manifest.is_empty(), &first) {
             return Ok(ShardCopy { tier, ..first.clone() });
         }
@@ -254,7 +259,9 @@ pub(crate) fn restorable(
         |bad: &wire::Bad| tier_kind(bad.tier).map(|tier| BadCopy { tier, why: bad.why.clone() });
     let copies: Vec<ShardCopy> = said.copies.iter().map(&mut copy).collect::<Result<_>>()?;
     if copies.is_empty() {
-        return Err(Error::Bug(format!("{key}, {rank}: a shard without a copy")));
+        return Err(Error::Bug(format!(
+            "{key}, {rank}: the agent listed a shard but no location for it"
+        )));
     }
     let others = said.others.iter().map(|other| restorable(other, tiers, observer, care));
     let bad = said.bad.iter().map(bad).collect::<Result<_>>()?;

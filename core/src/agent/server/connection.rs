@@ -145,7 +145,9 @@ impl Connection {
             Ok(false)
         };
         let Some(hello) = request.hello else {
-            return refused(&Error::invalid("a trainer greets first"));
+            return refused(&Error::invalid(
+                "protocol error: the client sent a request before the handshake",
+            ));
         };
         self.peer.learn(&hello.process, fds);
         self.grows_slots.get_or_init(|| request.grows_slots);
@@ -164,7 +166,8 @@ impl Connection {
         if protocol < oldest.max(hello.oldest) {
             let older = if hello.newest < oldest { &hello.program } else { &program() };
             return refused(&Error::invalid(format!(
-                "{} speaks protocol {} to {}, the agent ({}) {oldest} to {newest}: upgrade {older}",
+                "{} supports protocol versions {} to {}, but the agent ({}) supports {oldest} to \
+                 {newest}: upgrade {older}",
                 hello.program,
                 hello.oldest,
                 hello.newest,
@@ -245,7 +248,8 @@ impl Connection {
             let taken = self.hands.take(Box::new(move || connection.serve(id, call)))?;
             if !taken {
                 locked(&self.open).remove(&id);
-                let why = format!("more than {OPEN_MAX} requests at once");
+                let why =
+                    format!("the client sent the agent more than {OPEN_MAX} requests at once");
                 self.answer(id, Answer::Failure(convert::failure(&Error::invalid(why))), &[]);
             }
         }
@@ -259,7 +263,7 @@ impl Connection {
         let sent = send(&self.socket, &reply, &beside);
         if let Err(e) = &sent {
             if e.kind() == io::ErrorKind::InvalidData {
-                let why = Error::invalid(format!("the answer does not fit a message: {e}"));
+                let why = Error::invalid(format!("the agent's reply is too large to send: {e}"));
                 let failure = Answer::Failure(convert::failure(&why));
                 return send(&self.socket, &Reply { id, answer: Some(failure) }, &[]).is_ok();
             }

@@ -59,7 +59,7 @@ impl AgentServer {
                     let care = move || host.retire_or_recover(&place, &rank_entry, &hosted);
                     let thread = std::thread::Builder::new().name("tierkeep-care".into());
                     if let Err(e) = thread.spawn(care) {
-                        tracing::error!("could not start a thread to maintain a rank: {e}");
+                        tracing::error!("could not start a thread to clean up idle ranks: {e}");
                     }
                 }
             }

@@ -41,15 +41,25 @@ pub(super) fn read(hosted: &HostedRank, record: &AttemptRecord, name: &str) -> A
     let key = parent(record)?;
     let file = name.strip_prefix(&format!("{}/", key.dir()));
     let rank = file.and_then(parse_payload_name);
-    let rank = rank.ok_or_else(|| Error::invalid(format!("{name} is no shard of {key}")))?;
+    let rank = rank.ok_or_else(|| {
+        Error::invalid(format!(
+            "the requested file {name} does not belong to the checkpoint at {key}"
+        ))
+    })?;
     let source = open(&hosted.session.storage, record, &key, rank)?;
-    let opened = source.file().ok_or_else(|| Error::Bug("a file without one".into()))?;
-    let fd = opened.try_clone().doing(|| format!("hand out {name}"))?;
+    let opened = source.file().ok_or_else(|| {
+        Error::Bug("a checkpoint file was opened but has no file descriptor".into())
+    })?;
+    let fd = opened.try_clone().doing(|| format!("pass {name} to the training process"))?;
     Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
 }
 
 /// The checkpoint that the attempt resumes from.
 fn parent(record: &AttemptRecord) -> Result<CheckpointKey> {
-    let parent = record.parent.ok_or_else(|| Error::invalid("nothing was restored"))?;
+    let parent = record.parent.ok_or_else(|| {
+        Error::invalid(
+            "the client asked for another rank's checkpoint data before it began a restore",
+        )
+    })?;
     Ok(parent.key())
 }

@@ -97,7 +97,10 @@ impl Outgoing {
     pub fn chunk(&self, index: u64) -> Result<(u64, u64)> {
         let at = index.checked_mul(self.chunk_bytes).filter(|at| *at < self.source.len());
         let at = at.ok_or_else(|| {
-            Error::invalid(format!("chunk {index} of a file of {} bytes", self.source.len()))
+            Error::invalid(format!(
+                "the requested chunk {index} is past the end of the file, which has {} bytes",
+                self.source.len()
+            ))
         })?;
         let length = (self.source.len() - at).min(self.chunk_bytes);
         add(&self.tally.given_bytes, length); // The caller reads it next.
@@ -184,14 +187,16 @@ impl PeerService {
     fn answer(&self, request: wire::Request) -> wire::Reply {
         let from = request.from.clone();
         let answer = self.answer_peer(request).unwrap_or_else(|e| {
-            tracing::debug!("refused a request of {from:?}: {}", e.chain());
+            tracing::debug!("refused a request from {from:?}: {}", e.chain());
             Answer::Failure(convert::failure(&e))
         });
         wire::Reply { answer: Some(answer) }
     }
 
     fn answer_peer(&self, request: wire::Request) -> Result<Answer> {
-        let site = request.site.ok_or_else(|| Error::invalid("a question about no run"))?;
+        let site = request
+            .site
+            .ok_or_else(|| Error::invalid("the request from another agent does not name a run"))?;
         let site = RunLocation::of(site)?;
         if let Some(query) = request.ask.as_ref().and_then(Query::of) {
             return self.answer_query(&site, query?);
@@ -211,7 +216,9 @@ impl PeerService {
                     self.answer_one(&site, &from, request.ask.clone())
                 }
                 // One long answer would hold up the others, and many would take too much memory.
-                _ => Err(Error::invalid("a request that does not belong in a batch")),
+                _ => Err(Error::invalid(
+                    "another agent sent a batch with a type of request that cannot be batched",
+                )),
             })
         };
         let has_offers =
@@ -255,31 +262,36 @@ impl PeerService {
             Some(Ask::Relay(relay)) => self.relay(site, from, *relay),
             Some(Ask::TakeInventory(_)) => self.take_inventory(site, from == READER),
             Some(Ask::CheckShards(check)) => self.check_shards(site, &check),
-            Some(Ask::Batch(_)) | None => Err(Error::invalid(
-                "this agent does not know the request because it is older: upgrade it",
-            )),
+            Some(Ask::Batch(_)) | None => {
+                Err(Error::invalid("this agent is too old to understand the request: upgrade it"))
+            }
         }
     }
 
     fn incoming(&self, ticket: &Ticket) -> Result<Arc<IncomingShard>> {
         match self.transfer(ticket)? {
             Transfer::In { incoming, .. } => Ok(incoming),
-            Transfer::Out(_) => Err(Error::invalid("this ticket is for reading")),
+            Transfer::Out(_) => Err(Error::invalid(
+                "another agent tried to upload data in a transfer that was opened for download",
+            )),
         }
     }
 
     fn outgoing(&self, ticket: &Ticket) -> Result<Arc<Outgoing>> {
         match self.transfer(ticket)? {
             Transfer::Out(outgoing) => Ok(outgoing),
-            Transfer::In { .. } => Err(Error::invalid("this ticket is for sending")),
+            Transfer::In { .. } => Err(Error::invalid(
+                "another agent tried to download data in a transfer that was opened for upload",
+            )),
         }
     }
 
     fn transfer(&self, ticket: &Ticket) -> Result<Transfer> {
         let mut transfers = locked(&self.transfers);
         let open = transfers.open.get_mut(ticket);
-        let (transfer, used) =
-            open.ok_or_else(|| Error::NotFound { what: "this transfer".into() })?;
+        let (transfer, used) = open.ok_or_else(|| Error::NotFound {
+            what: "the requested transfer, which may have ended or expired,".into(),
+        })?;
         *used = self.clock.monotonic();
         Ok(transfer.clone())
     }
@@ -350,7 +362,15 @@ impl PeerService {
         // A node that was cut off may send steps before it hears of the attempt that has replaced its own.
         if let Some(led) = self.cluster.led(site).filter(|_| offer.owner.is_empty())
             && led.record.attempt.number > offer.attempt
-            && led.record.run_id == decode(&offer.manifest, "an offer", &key, rank)?.identity.run_id
+            && led.record.run_id
+                == decode(
+                    &offer.manifest,
+                    "the manifest of a replica from another node",
+                    &key,
+                    rank,
+                )?
+                .identity
+                .run_id
         {
             let why = format!("a newer start of this run has begun ({})", led.record.attempt);
             return Err(Error::Fenced { why });
@@ -394,15 +414,20 @@ impl PeerService {
     }
 
     fn finish(&self, ticket: &[u8]) -> Result<Answer> {
-        let ticket = ticket.try_into().map_err(|_| Error::invalid("a ticket has 16 bytes"))?;
+        let ticket = ticket.try_into().map_err(|_| {
+            Error::invalid("the request has an invalid transfer ID: expected 16 bytes")
+        })?;
         let Transfer::In { place, incoming } = self.transfer(&ticket)? else {
-            return Err(Error::invalid("this ticket is for reading"));
+            return Err(Error::invalid(
+                "another agent tried to upload data in a transfer that was opened for download",
+            ));
         };
         let replica_store = locked(&self.replica_stores)
             .get(&place)
             .map(|(_, replica_store)| replica_store.clone());
-        let replica_store = replica_store
-            .ok_or_else(|| Error::Fenced { why: "the rank runs on this node now".into() })?;
+        let replica_store = replica_store.ok_or_else(|| Error::Fenced {
+            why: "this node refuses the replica, because the rank runs on this node now".into(),
+        })?;
         let store = replica_store.store().0.to_vec();
         let missing: Vec<u64> = incoming.missing().iter().map(|chunk| *chunk as u64).collect();
         if missing.is_empty() {
@@ -479,7 +504,9 @@ impl PeerService {
     fn open_for(&self, site: &RunLocation, open: &wire::Open) -> Result<Answer> {
         let chunk_bytes = open.chunk_bytes;
         if !(CHUNK_BYTES_MIN..=CHUNK_BYTES_MAX).contains(&chunk_bytes) {
-            return Err(Error::invalid(format!("chunks of {chunk_bytes} bytes")));
+            return Err(Error::invalid(format!(
+                "the requested chunk size of {chunk_bytes} bytes is out of range"
+            )));
         }
         let kind = convert::tier_kind(open.tier)?;
         let absent = || Error::NotFound { what: open.name.clone() };

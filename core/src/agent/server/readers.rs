@@ -75,7 +75,7 @@ impl AgentServer {
             .at("create the directory of", socket)?;
         let listener = UnixListener::bind(socket).at("listen at", socket)?;
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o600))
-            .at("set the mode of", socket)?;
+            .at("set the permissions of", socket)?;
         let host = self.clone();
         let serve = move || {
             while !host.is_ending() {
@@ -249,7 +249,11 @@ impl Stream<'_> {
         mut read: impl FnMut(u64, &mut [u8], usize) -> Result<usize, Broken>,
     ) -> Result<(), Broken> {
         if self.len > CHUNK_BYTES || self.has_begun.swap(true, Ordering::AcqRel) {
-            return Err(Error::invalid("the chunk is too long, or its transfer broke off").into());
+            return Err(Error::invalid(
+                "a chunk of checkpoint data from another node is too long, or its transfer was \
+                 interrupted",
+            )
+            .into());
         }
         let what = || "send a chunk to a reader".into();
         send(self.socket, &reply_of(Ok(Answer::Done(wire::Done {}))), &[]).doing(what)?;

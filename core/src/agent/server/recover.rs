@@ -112,7 +112,10 @@ impl NodeState {
     pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(Who, Vec<u8>)> {
         let meta = std::fs::symlink_metadata(file).at("stat", file)?;
         if !meta.is_file() || meta.len() > BYTES_MAX {
-            return Err(Error::damaged(file.display().to_string(), "no agent writes such a file"));
+            return Err(Error::damaged(
+                file.display().to_string(),
+                "it is too large for a state file of the agent, or is not a regular file",
+            ));
         }
         let who = Who { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
         self.users.act_as(&who)?;
@@ -147,7 +150,10 @@ impl AgentServer {
             }
         };
         if let Err(e) = std::thread::Builder::new().name("tierkeep-left".into()).spawn(own) {
-            tracing::error!("could not start a thread to recover the ranks of the last agent: {e}");
+            tracing::error!(
+                "could not start a thread to recover the checkpoints from before the agent's \
+                 restart: {e}"
+            );
         }
     }
 
@@ -158,7 +164,7 @@ impl AgentServer {
         let Some(wire::Kept { open: Some(open), pid, started }) = kept else {
             return Err(Error::damaged(
                 file.display().to_string(),
-                "it is not the record of a client process",
+                "it is not a valid registration of a training process",
             ));
         };
         let mut config = convert::config(&open, self.node.users.root_of(uid))?;

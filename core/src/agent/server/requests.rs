@@ -98,11 +98,13 @@ impl Connection {
 
     pub(super) fn call(self: &Arc<Self>, id: u64, call: Call) -> Answered {
         match call {
-            Call::Hello(_) => Err(Error::invalid("it has greeted already")),
+            Call::Hello(_) => Err(Error::invalid("the client repeated the handshake")),
             Call::Interrupt(_) => done(), // `Connection::listen` has handled it.
             Call::Open(open) => self.open(&open),
             other => {
-                let hosted = self.hosted().ok_or_else(|| Error::invalid("no rank is opened"))?;
+                let hosted = self.hosted().ok_or_else(|| {
+                    Error::invalid("the client sent a request before it opened a run")
+                })?;
                 self.call_on(&hosted, id, other)
             }
         }
@@ -169,8 +171,12 @@ impl Connection {
             }
             Call::Read(read) => {
                 let source = tier(hosted, read.tier)?.open(&read.name)?;
-                let file = source.file().ok_or_else(|| Error::Bug("a file without one".into()))?;
-                let fd = file.try_clone().doing(|| format!("hand out {}", read.name))?;
+                let file = source.file().ok_or_else(|| {
+                    Error::Bug("a checkpoint file was opened but has no file descriptor".into())
+                })?;
+                let fd = file
+                    .try_clone()
+                    .doing(|| format!("pass {} to the training process", read.name))?;
                 Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
             }
             Call::Mend(mend) => repair_shard(hosted, &mend),
@@ -184,20 +190,21 @@ impl Connection {
                 let own = || CheckpointKey::new(Step(note.step), &record.attempt);
                 let key = parent.map_or_else(own, |parent| parent.key());
                 let meta = serde_json::from_slice(&note.meta);
-                let meta = meta.map_err(|e| Error::invalid(format!("metrics and tags: {e}")))?;
+                let meta =
+                    meta.map_err(|e| Error::invalid(format!("invalid metrics or tags: {e}")))?;
                 session.note(&key, &meta)?;
                 published(hosted.save(note.step).as_ref()) // It may be due for the bucket now.
             }
             Call::Close(close) => self.close(hosted, &close),
             Call::Hello(_) | Call::Open(_) | Call::Interrupt(_) => {
-                Err(Error::Bug("a question in the wrong place".into()))
+                Err(Error::Bug("a request reached the wrong handler in the agent".into()))
             }
         }
     }
 
     fn open(self: &Arc<Self>, open: &wire::Open) -> Answered {
         if self.hosted().is_some() {
-            return Err(Error::invalid("it has a rank already"));
+            return Err(Error::invalid("the client has already opened a run on this connection"));
         }
         let host = &self.host;
         let open = &self.own(open)?;
@@ -271,7 +278,8 @@ impl Connection {
     fn own(&self, open: &wire::Open) -> Result<wire::Open> {
         let settings = self.host.settings();
         let Some(tenancy) = &settings.tenancy else { return Ok(open.clone()) };
-        let tenant = self.tenant.get().ok_or_else(|| Error::Bug("nobody's trainer".into()))?;
+        let tenant =
+            self.tenant.get().ok_or_else(|| Error::Bug("the client was not identified".into()))?;
         tenancy.own(tenant, &settings.buckets, open)
     }
 
@@ -333,7 +341,7 @@ impl Connection {
         // nothing would copy the shard to other tiers.
         hosted.session.check_open(false)?;
         if lease.bytes == 0 {
-            return Err(Error::invalid("a payload of no bytes"));
+            return Err(Error::invalid("the client asked to save a checkpoint of 0 bytes"));
         }
         let save = hosted.follow_save(lease.step);
         persister.mark_due(&save);
@@ -369,7 +377,7 @@ impl Connection {
                 return published(Some(&save));
             }
             // The trainer has made no mistake. Its save fails, and its training continues.
-            let what = format!("slot {slot}, which is not being filled with step {step},");
+            let what = format!("an unfinished save of step {step} in RAM buffer {slot}");
             return Err(Error::NotFound { what });
         };
         let published = self.publish_filled(hosted, &record, in_hand, publish);
@@ -405,14 +413,15 @@ impl Connection {
         if bytes > file.capacity() as u64 || chunks.len() as u64 != chunk_count(bytes, CHUNK_BYTES)
         {
             return Err(Error::invalid(format!(
-                "step {step}: {bytes} bytes and {} checksums for a slot of {}",
+                "step {step}: the client reported {bytes} bytes and {} checksums, which does not \
+                 match its RAM buffer of {} bytes",
                 chunks.len(),
                 file.capacity()
             )));
         }
         if file.file_len()? != bytes {
             return Err(Error::damaged(
-                format!("the slot of step {step}"),
+                format!("the shared memory file of step {step}"),
                 "its length was changed",
             ));
         }
@@ -473,17 +482,23 @@ impl Connection {
 
 fn attempt(hosted: &HostedRank) -> Result<LocalAttempt> {
     hosted.session.check_open(true)?;
-    hosted.session.attempt().ok_or_else(|| Error::invalid("no attempt has begun"))
+    hosted.session.attempt().ok_or_else(|| {
+        Error::invalid("the client must start or resume the run before this request")
+    })
 }
 
 fn tier(hosted: &HostedRank, said: i32) -> Result<Arc<dyn Tier>> {
     let kind = convert::tier_kind(said)?;
     let tier = hosted.session.tiers().into_iter().find(|tier| tier.kind() == kind);
-    tier.ok_or_else(|| Error::Bug(format!("no {kind} tier")))
+    tier.ok_or_else(|| Error::Bug(format!("this run has no {kind} tier")))
 }
 
 fn descriptor(slot: &Slot) -> Result<OwnedFd> {
-    Ok(slot.file().try_clone().doing(|| "hand out a slot".into())?.into())
+    Ok(slot
+        .file()
+        .try_clone()
+        .doing(|| "pass a shared memory file to the training process".into())?
+        .into())
 }
 
 fn os_bytes(path: &std::path::Path) -> Vec<u8> {
@@ -520,7 +535,9 @@ fn reconnect(
 /// Repairs chunks that the trainer found damaged. The trainer only names the chunks. The good bytes
 /// come from copies that the agent reads.
 fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
-    let shard = hosted.shard().ok_or_else(|| Error::invalid("nothing was restored"))?;
+    let shard = hosted.shard().ok_or_else(|| {
+        Error::invalid("the client reported damaged checkpoint data before it began a restore")
+    })?;
     let rank = Rank(mend.rank);
     let all = std::iter::once(&shard).chain(&shard.others);
     let storage = &hosted.session.storage;
@@ -528,7 +545,11 @@ fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
         Some(found) => found.clone(),
         // The trainer reads parts of it, because its tensors are cut in another way now.
         None if mend.from_peers => shard_here(storage, &attempt(hosted)?.record, &shard.key, rank)?,
-        None => return Err(Error::invalid(format!("{rank} was not restored"))),
+        None => {
+            return Err(Error::invalid(format!(
+                "the client reported damaged data of {rank}, but has not restored that rank"
+            )));
+        }
     };
     if mend.lost {
         found.mark_lost();
@@ -559,8 +580,11 @@ fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
     }
     let from_bucket =
         storage.bucket.as_ref().map(|it| with_bucket(it, found)?.repair_all(&damaged));
-    let nowhere =
-        || Err(Error::NotFound { what: format!("another place that may have {}", found.key) });
+    let nowhere = || {
+        Err(Error::NotFound {
+            what: format!("another node or a bucket from which to repair {}", found.key),
+        })
+    };
     from_bucket.or(from_peers).unwrap_or_else(nowhere)?;
     done()
 }

@@ -141,7 +141,10 @@ impl Tenancy {
                 Component::Normal(name) if is_plain(name.as_bytes()) => real.push(name),
                 _ => {
                     let named = named.display();
-                    return Err(Error::invalid(format!("{named} is no place of {tenant}'s own")));
+                    return Err(Error::invalid(format!(
+                        "the path {named} is not allowed for {tenant}: no part of it may begin \
+                         with `.` or `_`"
+                    )));
                 }
             }
         }
@@ -277,7 +280,7 @@ mod tests {
             "/disk/team-a/trainer/../../team-b/trainer/gpt",
         ] {
             let e = tenancy().own(&tenant(), &[], &open(bad)).expect_err(bad);
-            assert!(e.chain().contains("no place of team-a/trainer's own"), "{}", e.chain());
+            assert!(e.chain().contains("not allowed for team-a/trainer"), "{}", e.chain());
         }
     }
 

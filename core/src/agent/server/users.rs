@@ -95,7 +95,8 @@ impl Users {
         if !self.are_many() {
             return Err(Error::invalid(format!("the agent does not serve user {uid}")));
         }
-        sys::files_as(uid, who.gid, &who.groups).doing(|| format!("act for user {uid}"))
+        sys::files_as(uid, who.gid, &who.groups)
+            .doing(|| format!("switch to the file permissions of user {uid}"))
     }
 
     /// The existing ram tiers of all users.
@@ -177,7 +178,9 @@ pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) ->
         let thread = std::thread::Builder::new()
             .spawn_scoped(scope, work)
             .doing(|| "start a thread".into())?;
-        thread.join().unwrap_or_else(|_| Err(Error::Bug("a request panicked".into())))
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(Error::Bug("the handler of a request panicked".into())))
     })
 }
 

@@ -112,13 +112,17 @@ impl TryFrom<Written> for Summary {
         let sets: Vec<Arc<str>> = written.savers.into_iter().map(Arc::from).collect();
         let mut all: Vec<Outline> = Vec::new();
         for (number, id, parent, savers, flags, withdraws) in written.attempts {
-            let wrong = |what| format!("attempt {number} of its summary {what}");
+            let wrong = |what| {
+                format!("in its list of earlier launches of the job, attempt {number} {what}")
+            };
             if number <= all.last().map_or(0, |last| last.attempt.number) {
                 return Err(wrong("is out of order"));
             }
             let parent = parent.map(|(older, step, id)| {
                 let id = id.or_else(|| Some(find(&all, older)?.attempt.id));
-                let id = id.filter(|_| older < number).ok_or_else(|| wrong("has no older parent"));
+                let id = id
+                    .filter(|_| older < number)
+                    .ok_or_else(|| wrong("does not resume from an earlier one"));
                 id.map(|id| Parent { attempt: AttemptRef { number: older, id }, step })
             });
             all.push(Outline {
@@ -197,7 +201,11 @@ impl Attempts {
 /// logged, because readers ignore these files and the next summary replaces them too.
 pub(super) fn prune(tier: &dyn Tier, record: &AttemptRecord) {
     if let Err(e) = try_prune(tier, record) {
-        tracing::warn!("{}: could not delete old attempt records: {}", tier.address(), e.chain());
+        tracing::warn!(
+            "{}: could not delete the records of old launches of the job: {}",
+            tier.address(),
+            e.chain()
+        );
     }
 }
 

@@ -21,13 +21,19 @@ fn unpack(stored: &[u8], mut into: &mut [u8], scratch: &mut Scratch) -> Result<(
     let mut stored = Stored(stored);
     let version = stored.next(1)?[0];
     if version != VERSION {
-        return Err(format!("version {version}, where {VERSION} is known"));
+        return Err(format!(
+            "it has compression format {version}, but this tierkeep reads format {VERSION}"
+        ));
     }
     while !into.is_empty() {
         let kind = stored.next(1)?[0];
         let len = number(stored.next(RUN_HEAD - 1)?);
         if kind & !(FLOAT | 3) != 0 || len == 0 || len > into.len() {
-            return Err(format!("a run of kind {kind} and {len} of {} bytes", into.len()));
+            return Err(format!(
+                "it has an invalid segment (type {kind}, {len} bytes, with {} bytes left to \
+                 decode)",
+                into.len()
+            ));
         }
         let (run, rest) = take(&mut into).split_at_mut(len);
         into = rest;
@@ -38,7 +44,7 @@ fn unpack(stored: &[u8], mut into: &mut [u8], scratch: &mut Scratch) -> Result<(
     }
     match stored.0.len() {
         0 => Ok(()),
-        len => Err(format!("{len} bytes after its end")),
+        len => Err(format!("it has {len} extra bytes after its end")),
     }
 }
 
@@ -81,8 +87,10 @@ impl Scratch {
 fn expand(frame: &[u8], zstd: &mut Decompressor<'_>, plane: &mut [u8]) -> Result<(), String> {
     match zstd.decompress_to_buffer(frame, plane) {
         Ok(len) if len == plane.len() => Ok(()),
-        Ok(len) => Err(format!("a plane of {len} bytes instead of {}", plane.len())),
-        Err(error) => Err(format!("a plane of {} bytes: {error}", plane.len())),
+        Ok(len) => Err(format!("a block decompressed to {len} bytes instead of {}", plane.len())),
+        Err(error) => {
+            Err(format!("could not decompress a block of {} bytes: {error}", plane.len()))
+        }
     }
 }
 
@@ -97,8 +105,9 @@ enum Plane<'a> {
 impl<'a> Stored<'a> {
     fn next(&mut self, len: usize) -> Result<&'a [u8], String> {
         let left = self.0.len();
-        let (next, rest) =
-            self.0.split_at_checked(len).ok_or_else(|| format!("{left} bytes instead of {len}"))?;
+        let (next, rest) = self.0.split_at_checked(len).ok_or_else(|| {
+            format!("it is truncated: {left} bytes are left, but {len} are needed")
+        })?;
         self.0 = rest;
         Ok(next)
     }
@@ -106,7 +115,7 @@ impl<'a> Stored<'a> {
     fn plane(&mut self, count: usize) -> Result<Plane<'a>, String> {
         let len = number(self.next(PLANE_HEAD)?);
         if len > count {
-            return Err(format!("a plane of {count} bytes stored in {len}"));
+            return Err(format!("a block of {count} bytes has the invalid compressed size {len}"));
         }
         let bytes = self.next(len)?;
         Ok(if len == count { Plane::Raw(bytes) } else { Plane::Frame(bytes) })

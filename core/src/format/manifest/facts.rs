@@ -45,11 +45,17 @@ impl ShardFacts {
         if self.savers != other.savers {
             let list = |text| ranks::parse(text).map_or_else(String::new, |all| paths::ranks(&all));
             let (own, others) = (list(&self.savers), list(&other.savers));
-            return Err(format!("it names the saving {own}, other shards name {others}"));
+            return Err(format!(
+                "it records that {own} saved this step, but the other ranks' files record \
+                 {others}"
+            ));
         }
         match (self.run_id, self.attempt) == (other.run_id, other.attempt) {
             true => Ok(()),
-            false => Err("it is of another run or attempt than the shard beside it".into()),
+            false => Err(
+                "it belongs to a different run or launch of the job than the other ranks' files"
+                    .into(),
+            ),
         }
     }
 }

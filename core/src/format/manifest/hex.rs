@@ -10,7 +10,7 @@ pub(crate) mod one {
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<u32, D::Error> {
         let text = String::deserialize(d)?;
-        super::parse_crc(&text).ok_or_else(|| D::Error::custom("a CRC-32 has 8 hex digits"))
+        super::parse_crc(&text).ok_or_else(|| D::Error::custom("a CRC-32 must have 8 hex digits"))
     }
 }
 
@@ -33,7 +33,8 @@ pub(crate) mod many {
             .as_bytes()
             .chunks(8)
             .map(|digits| std::str::from_utf8(digits).ok().and_then(super::parse_crc));
-        crcs.collect::<Option<_>>().ok_or_else(|| D::Error::custom("a CRC-32 has 8 hex digits"))
+        crcs.collect::<Option<_>>()
+            .ok_or_else(|| D::Error::custom("a CRC-32 must have 8 hex digits"))
     }
 }
 
@@ -65,7 +66,8 @@ pub(crate) mod some {
             digits => super::parse_crc(digits).map(Some),
         };
         let crcs = text.as_bytes().chunks(8).map(parse);
-        crcs.collect::<Option<_>>().ok_or_else(|| D::Error::custom("a CRC-32 has 8 hex digits"))
+        crcs.collect::<Option<_>>()
+            .ok_or_else(|| D::Error::custom("a CRC-32 must have 8 hex digits"))
     }
 }
 

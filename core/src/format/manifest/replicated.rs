@@ -77,15 +77,19 @@ impl Replicated {
             let rises = group.is_sorted_by(|a, b| a < b) && group.len() > 1;
             let known = group.iter().all(|rank| identity.savers.binary_search(rank).is_ok());
             if !rises || !known || group.binary_search(&identity.rank).is_err() {
-                return Err(format!("{group:?} is no group of rank {} that saves", identity.rank));
+                return Err(format!(
+                    "the ranks {group:?} of a replicated tensor must be saving ranks in ascending \
+                     order that include rank {}",
+                    identity.rank
+                ));
             }
         }
         if self.crcs.len() != self.tensors.len() {
             let (have, want) = (self.crcs.len(), self.tensors.len());
-            return Err(format!("{have} checksums for {want} replicated tensors"));
+            return Err(format!("it has {have} checksums for {want} replicated tensors"));
         }
         if !self.tensors.is_sorted_by(|a, b| a.name < b.name) {
-            return Err("replicated tensors are not in the order of their names".into());
+            return Err("replicated tensors are not sorted by name".into());
         }
         let stored: HashMap<&str, &TensorEntry> =
             stored.iter().map(|tensor| (tensor.name.as_str(), tensor)).collect();
@@ -93,7 +97,9 @@ impl Replicated {
             let name = &tensor.name;
             let group = self.groups.get(tensor.group);
             if group.is_none_or(|group| group.binary_search(&tensor.saver).is_err()) {
-                return Err(format!("{name} is stored by a rank outside of its group"));
+                return Err(format!(
+                    "the replicated tensor {name} is assigned to a rank that does not have it"
+                ));
             }
             let dtype = Dtype::parse(&tensor.dtype);
             if dtype.and_then(|dtype| dtype.bytes_of(&tensor.shape)).is_none() {
@@ -106,7 +112,10 @@ impl Replicated {
             let fits =
                 entry.is_none_or(|e| (&e.dtype, &e.shape, &e.global_shape, &e.offset) == form);
             if entry.is_some() != (tensor.saver == identity.rank) || !fits {
-                return Err(format!("{name} is not where the table of replicated tensors says"));
+                return Err(format!(
+                    "the replicated tensor {name} is not stored by the rank that it is assigned \
+                     to"
+                ));
             }
         }
         Ok(())
@@ -235,8 +244,8 @@ fn difference(name: &str, group: &[u32], said: &[Said<'_>]) -> Option<(Kind, Str
     // The ranks chose savers from different lists of tensors. The tensors that differ are reported too.
     let other = said.iter().find(|s| s.tensor.saver != first.tensor.saver)?;
     let text = format!(
-        "the ranks disagree on who stores {name}: rank {} according to rank {}, rank {} according \
-         to rank {}",
+        "the ranks disagree on which of them stores {name}: rank {} according to rank {}, rank {} \
+         according to rank {}",
         first.tensor.saver, first.rank, other.tensor.saver, other.rank
     );
     Some((Kind::Share, text))
@@ -295,22 +304,22 @@ mod tests {
             spoil(&mut table);
             table.check(&identity(0), &[stored("a", 2)]).unwrap_err()
         };
-        assert!(bad(&|t| t.groups[0] = vec![1, 0]).contains("no group of rank 0"));
-        assert!(bad(&|t| t.groups[0] = vec![0, 9]).contains("no group of rank 0"));
-        assert!(bad(&|t| t.groups[0] = vec![1, 2]).contains("no group of rank 0"));
-        assert!(bad(&|t| t.groups[0] = vec![0]).contains("no group of rank 0"));
+        assert!(bad(&|t| t.groups[0] = vec![1, 0]).contains("include rank 0"));
+        assert!(bad(&|t| t.groups[0] = vec![0, 9]).contains("include rank 0"));
+        assert!(bad(&|t| t.groups[0] = vec![1, 2]).contains("include rank 0"));
+        assert!(bad(&|t| t.groups[0] = vec![0]).contains("include rank 0"));
         assert!(bad(&|t| t.crcs.truncate(1)).contains("1 checksums for 2"));
-        assert!(bad(&|t| t.tensors.reverse()).contains("order of their names"));
-        assert!(bad(&|t| t.tensors[1].name = "a".into()).contains("order of their names"));
-        assert!(bad(&|t| t.tensors[1].group = 5).contains("outside of its group"));
-        assert!(bad(&|t| t.tensors[1].saver = 2).contains("outside of its group"));
+        assert!(bad(&|t| t.tensors.reverse()).contains("sorted by name"));
+        assert!(bad(&|t| t.tensors[1].name = "a".into()).contains("sorted by name"));
+        assert!(bad(&|t| t.tensors[1].group = 5).contains("does not have it"));
+        assert!(bad(&|t| t.tensors[1].saver = 2).contains("does not have it"));
         assert!(bad(&|t| t.tensors[1].dtype = "F99".into()).contains("b is F99"));
         assert!(bad(&|t| t.tensors[1].shape = vec![u64::MAX, 9]).contains("b is F32"));
         // The table says that this rank stores the tensor and it does not, the other way round, or in
         // another shape.
         for (rank, stored) in [(0, vec![]), (1, vec![stored("a", 2)]), (0, vec![stored("a", 4)])] {
             let why = table().check(&identity(rank), &stored).unwrap_err();
-            assert!(why.contains("is not where the table"), "{why}");
+            assert!(why.contains("is not stored by the rank"), "{why}");
         }
     }
 }

@@ -91,9 +91,11 @@ impl Seal {
     /// [`Error::Damaged`]: the seal lists another manifest, or has no entry for the rank.
     pub fn check(&self, rank: Rank, manifest: &[u8], file: &str) -> Result<()> {
         let line = self.shards.iter().find(|s| s.rank == rank.0);
-        let line = line.ok_or_else(|| Error::damaged(file, format!("the seal has no {rank}")))?;
+        let line = line.ok_or_else(|| {
+            Error::damaged(file, format!("it does not list {rank} as part of the checkpoint"))
+        })?;
         if line.length != manifest.len() as u64 || line.sha256 != sha256(manifest) {
-            return Err(Error::damaged(file, "it is not the manifest that was sealed"));
+            return Err(Error::damaged(file, "it has changed since the checkpoint was committed"));
         }
         Ok(())
     }

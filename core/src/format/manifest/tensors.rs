@@ -37,11 +37,14 @@ impl TensorEntry {
         let dtype = Dtype::parse(&self.dtype)
             .ok_or_else(|| format!("{}: unknown dtype {:?}", self.name, self.dtype))?;
         if begin > end || end > payload.length {
-            return Err(format!("{}: bytes {begin}..{end} of {}", self.name, payload.length));
+            return Err(format!(
+                "tensor {} has the invalid byte range {begin}..{end} in {} bytes of data",
+                self.name, payload.length
+            ));
         }
         if dtype.bytes_of(&self.shape) != Some(end - begin) {
             return Err(format!(
-                "{}: {dtype} {:?} in {} bytes",
+                "tensor {} is {dtype} {:?}, which does not match its size of {} bytes",
                 self.name,
                 self.shape,
                 end - begin
@@ -75,11 +78,19 @@ pub(super) fn check_box(
     let (global, offset) = match (global, offset) {
         (None, None) if !is_box => return Ok(()),
         (Some(global), Some(offset)) if is_box => (global, offset),
-        _ => return Err(format!("{name}: half a box")),
+        _ => {
+            return Err(format!(
+                "tensor {name} has incomplete sharding information: a slice needs both a global \
+                 shape and an offset"
+            ));
+        }
     };
     let region = Region { offset: offset.into(), shape: shape.into() };
     if name != box_name(path, offset) || !region.is_inside(global) {
-        return Err(format!("{name}: the box {offset:?}+{shape:?} of {global:?}"));
+        return Err(format!(
+            "tensor {name}: the slice at {offset:?} with shape {shape:?} does not fit the global \
+             shape {global:?}"
+        ));
     }
     Ok(())
 }

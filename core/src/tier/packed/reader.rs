@@ -31,7 +31,7 @@ pub(crate) fn open(
     let Some(stored) = &payload.stored else { return Ok(source) };
     let (there, said) = (source.len(), stored.length());
     if there != said {
-        let why = format!("it has {there} bytes, its manifest says {said}");
+        let why = format!("it has {there} bytes, but its manifest says {said}");
         return Err(Error::damaged(label(tier, &name), why));
     }
     Ok(Box::new(Unpacked::new(source, payload, stored)))
@@ -106,7 +106,9 @@ impl Unpacked {
         while at < end {
             let block = self.block(at / BLOCK)?;
             let Some(Ok(bytes)) = block.get() else {
-                return Err(Error::Bug("a block that was read is not there".into()));
+                return Err(Error::Bug(
+                    "a block of a compressed file is missing from the read cache".into(),
+                ));
             };
             let from = usize::try_from(at % BLOCK).unwrap_or(0);
             let count = usize::try_from((end - at).min(BLOCK - at % BLOCK)).unwrap_or(0);

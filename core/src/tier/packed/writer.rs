@@ -52,7 +52,7 @@ struct Spool {
 impl Spool {
     fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
         let write = self.file.write_all_at(bytes, self.len);
-        write.doing(|| "keep a compressed chunk".into())?;
+        write.doing(|| "write a compressed chunk to a temporary file".into())?;
         self.lengths.push(bytes.len() as u64);
         while !bytes.is_empty() {
             let room = usize::try_from(CHUNK_BYTES - self.len % CHUNK_BYTES).unwrap_or(0);
@@ -178,7 +178,9 @@ impl Worker {
         self.back.resize(len, 0);
         decompress(stored, &mut self.back, &mut self.check)?;
         if crc32fast::hash(&self.back) != info.chunks[index] {
-            return Err(Error::Bug(format!("chunk {index} does not come back as it was")));
+            return Err(Error::Bug(format!(
+                "chunk {index} differs from the original after compression and decompression"
+            )));
         }
         Ok(stored)
     }

@@ -213,7 +213,7 @@ impl Situation<'_> {
                 "saves_fail",
                 "failed",
                 format!(
-                    "on {node}, check the room in RAM (`df /dev/shm`, ram_bytes_max) and the \
+                    "on {node}, check the free RAM (`df /dev/shm`, ram_bytes_max) and the \
                      trainer's log. Until then, no checkpoint is made"
                 ),
             ),

@@ -119,7 +119,12 @@ impl PeerService {
                 certificate_expiry: self.network.get().and_then(|it| it.certificate_expiry()),
                 runs: self.known_sites().into_iter().map(Site::of).collect(),
             }),
-            Some(other) => return Err(Error::invalid(format!("unknown report {other:?}"))),
+            Some(other) => {
+                return Err(Error::invalid(format!(
+                    "another agent requested an unknown type of status report, {other:?}: run the \
+                     same version of tierkeep on all nodes"
+                )));
+            }
         };
         let text = text.map_err(|e| Error::Bug(format!("{HEALTH}: {e}")))?;
         Ok(Answer::Decided(wire::Decided { text: Some(text) }))
@@ -214,10 +219,10 @@ impl Network for Loopback {
     }
 
     fn push(&self, _: &str, _: &Ticket, _: &dyn Source, _: &Chunks<'_>) -> Result<()> {
-        Err(Error::invalid("this agent has no peers"))
+        Err(Error::invalid("this agent has no peers: start it with --gossip"))
     }
 
     fn pull(&self, _: &str, _: &Ticket, _: &dyn ChunkSink, _: &Chunks<'_>) -> Result<()> {
-        Err(Error::invalid("this agent has no peers"))
+        Err(Error::invalid("this agent has no peers: start it with --gossip"))
     }
 }

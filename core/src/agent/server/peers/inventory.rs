@@ -69,9 +69,16 @@ impl PeerService {
         relay: wire::Relay,
     ) -> Result<Answer> {
         let ask = relay.request.and_then(|request| request.ask).filter(may_relay);
-        let mut ask = ask.ok_or_else(|| Error::invalid("a request that is not passed on"))?;
+        let mut ask = ask.ok_or_else(|| {
+            Error::invalid(
+                "another agent asked to forward a type of request that cannot be forwarded",
+            )
+        })?;
         if relay.nodes.len() > RELAYED_MAX {
-            return Err(Error::invalid(format!("a request for {} nodes", relay.nodes.len())));
+            return Err(Error::invalid(format!(
+                "another agent asked to forward a request to {} nodes, which is too many",
+                relay.nodes.len()
+            )));
         }
         let peers = self.peers_of(site)?;
         if let Ask::Lead(lead) = &mut ask {
@@ -96,7 +103,8 @@ impl PeerService {
 
     pub(in crate::agent::server) fn peers_of(&self, site: &RunLocation) -> Result<Peers> {
         let network = self.network.get().cloned();
-        let network = network.ok_or_else(|| Error::invalid("this agent has no peers"))?;
+        let network = network
+            .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
         Ok(Peers { network, site: site.clone(), cluster: self.cluster.clone() })
     }
 }

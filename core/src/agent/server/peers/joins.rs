@@ -29,7 +29,9 @@ impl PeerService {
     ) -> Result<wire::Admitted> {
         let (hosted, record) = self.leader(site, &joins.attempt)?;
         if hosted.trainer().is_none() || hosted.has_lost_trainer(&self.clock) {
-            return Err(Error::NotFound { what: format!("a living leader of {}", joins.attempt) });
+            return Err(Error::NotFound {
+                what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
+            });
         }
         let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
         let (attempt, world) = (&record.attempt, storage.config.world);

@@ -78,7 +78,9 @@ impl PeerService {
 
     pub(in crate::agent::server) fn who_leads(&self, site: &RunLocation) -> Result<Answer> {
         let led = self.cluster.led(site);
-        let led = led.ok_or_else(|| Error::NotFound { what: "a leader of this run".into() })?;
+        let led = led.ok_or_else(|| Error::NotFound {
+            what: "the lead rank (usually rank 0) of this run".into(),
+        })?;
         Ok(Answer::Led(wire::Led {
             node: led.node.clone(),
             relay: led.relay.clone(),
@@ -129,7 +131,9 @@ impl PeerService {
         if !self.live_ranks_of(site).iter().any(is_other) {
             return Ok(());
         }
-        Err(Error::Fenced { why: format!("another job uses {} there", site.destination.display()) })
+        Err(Error::Fenced {
+            why: format!("another job uses {} on that node", site.destination.display()),
+        })
     }
 
     /// The leader, if it is on this node and has started this attempt.
@@ -215,7 +219,12 @@ impl PeerService {
         // A flush would create the directory of a deleted run again.
         let has_ended = hosted.trainer().is_none() && self.home(site).exists();
         let running = hosted.session.running().filter(|_| has_ended);
-        let (_, persister) = running.ok_or_else(|| Error::invalid("this job is not flushed"))?;
+        let (_, persister) = running.ok_or_else(|| {
+            Error::invalid(
+                "cannot write the job's last checkpoint to disk on request: the job is still \
+                 running, was closed, or its folder is gone",
+            )
+        })?;
         persister.flush_now();
         Ok(Answer::Decided(wire::Decided { text: None }))
     }
@@ -229,7 +238,8 @@ impl PeerService {
             if as_report(&format!("{topic}-0")).is_none() || ranks.iter().any(|rank| *rank >= world)
             {
                 return Err(Error::invalid(format!(
-                    "{topic:?} is no report of a job of {world} ranks"
+                    "another node sent the progress report {topic:?}, which is invalid for a job \
+                     of {world} ranks"
                 )));
             }
             board.report(topic, &ranks, text)?;
@@ -306,6 +316,9 @@ fn check_decision(name: &str, text: Option<&str>) -> Result<()> {
         && text.is_none_or(is_text)
     {
         true => Ok(()),
-        false => Err(Error::invalid(format!("{name:?} is no decision"))),
+        false => Err(Error::invalid(format!(
+            "another node sent a coordination record that this agent does not know, perhaps from \
+             a newer version: {name:?} is no decision"
+        ))),
     }
 }

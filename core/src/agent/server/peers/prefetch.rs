@@ -104,7 +104,7 @@ impl PeerService {
         self.act_as(&peers.site)?;
         while !peers.network.is_settled() {
             if deadline.left(&self.clock).is_none() {
-                let who = "gossip has not found all of them yet";
+                let who = "this agent has not discovered all of them yet";
                 return Err(deadline.passed("all agents of the cluster", who));
             }
             self.clock.pause(LOOK);
@@ -175,7 +175,8 @@ impl PeerService {
         let Some(first) = good.first() else {
             if inventory.plan(key, rank)?.is_some() {
                 return Err(Error::invalid(
-                    "only parity has its shard, which a restore or an export rebuilds",
+                    "cannot prefetch this rank's shard: it must be rebuilt from parity data, \
+                     which only a restore or an export does",
                 ));
             }
             return Err(Error::NotFound { what: format!("{rank}'s shard of {key}") });

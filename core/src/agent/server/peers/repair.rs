@@ -246,7 +246,7 @@ impl PeerService {
                     Ok(()) => copies.insert(node),
                     Err(e) => {
                         tracing::debug!(
-                            "{node} accepted no replica of {key}, {rank}: {}",
+                            "{node} did not accept the replica of {key}, {rank}: {}",
                             e.chain()
                         );
                         refused.insert(node)

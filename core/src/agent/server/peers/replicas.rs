@@ -68,7 +68,9 @@ impl PeerService {
             (Rank(place.1), self.ram_dir(site), self.budget(site, false)?);
         let mut replica_stores = locked(&self.replica_stores);
         if self.owns(&place) {
-            return Err(Error::Fenced { why: format!("{rank} runs on this node now") });
+            return Err(Error::Fenced {
+                why: format!("this node refuses the replica, because {rank} runs on this node now"),
+            });
         }
         if let Some((_, replica_store)) = replica_stores.get(&place) {
             return Ok((place, replica_store.clone()));
@@ -230,7 +232,7 @@ impl PeerService {
                 if let Err(e) = host.recover_store(&file) {
                     let file = file.display();
                     tracing::warn!(
-                        "{file}: could not recover the replicas of this record: {}",
+                        "{file}: could not recover the replicas that this file lists: {}",
                         e.chain()
                     );
                 }
@@ -254,7 +256,7 @@ impl PeerService {
         })?;
         let ram_dir = self.ram_dir(&site);
         if file != ram_dir.join(replica_owner::name(rank)) {
-            return Err(Error::damaged(name, "it lies in the wrong directory"));
+            return Err(Error::damaged(name, "it is stored in the wrong directory"));
         }
         let lock = lock::rank_lock(&self.home(&site), rank);
         if ram_dir.join(recover::name(rank.0)).exists() || lock::is_held(&lock)? {
