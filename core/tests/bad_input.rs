@@ -101,7 +101,7 @@ fn a_manifest_that_lies_is_damage() {
         ("\"chunk_bytes\":4194304", "\"chunk_bytes\":1", "chunk size of 1 bytes"),
         ("\"chunk_bytes\":4194304", &format!("\"chunk_bytes\":{huge}"), "chunk size of"),
         ("\"shape\":[40000]", &format!("\"shape\":[{huge},{huge}]"), "[18446744073709551615"),
-        ("\"shape\":[40000]", "\"shape\":[39999]", "in 40000 bytes"),
+        ("\"shape\":[40000]", "\"shape\":[39999]", "size of 40000 bytes"),
         ("\"dtype\":\"U8\"", "\"dtype\":\"Q8\"", "unknown dtype"),
         ("\"name\":\"t1\",\"dtype\"", "\"name\":\"t0\",\"dtype\"", "two tensors are named t0"),
         ("\"file\":\"rank-000000-", "\"file\":\"../../../etc/passwd-", "unexpected tensor file"),
