@@ -460,6 +460,9 @@ pub(crate) struct Gc {
     /// Also delete steps that the run abandoned by a rollback or `fresh=True`
     #[arg(long)]
     pub(crate) abandoned: bool,
+    /// Delete even if half of the run's nodes or more do not answer, and their pins are unknown
+    #[arg(long)]
+    pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -125,6 +125,30 @@ def test_pin_and_gc_reach_former_nodes_and_disk_replicas(lab: Lab) -> None:
     until(lambda: {int(step.name) for step in files(lab, "moved/0*")} == {1, 3})
 
 
+def test_rm_deletes_nothing_while_a_job_without_an_agent_uses_the_run(lab: Lab) -> None:
+    run, owner, node = f"{lab.here}/disk/used", User(lab, OWNER), lab.nodes[3]
+    ranks = owner.train(lab.nodes[:1], run, [1], agent=False, replicas=0, ram_dir="/dev/shm/other")
+    assert "in use on n0" in owner.tierkeep(node, "rm", run, code=5)
+    stop(ranks)
+    assert owner.json(node, "ls", run)["resume"]["step"] == 1
+    owner.tierkeep(node, "rm", run)
+    assert not files(lab, "used/*")
+
+
+def test_gc_needs_force_without_half_of_the_nodes() -> None:
+    needs_lab()
+    with Lab(2) as lab:
+        lab.start_agents()
+        run, root, node = f"{lab.here}/disk/half", User(lab), lab.nodes[0]
+        stop(root.train(lab.nodes, run, [1, 2], keep_last=9))
+        power_off(lab.nodes[1])
+        first = node.root / f"disk/half/{1:020}"
+        assert "pinned on n1" in root.tierkeep(node, "gc", run, "--keep-last", "1", code=5)
+        assert first.exists()
+        root.tierkeep(node, "gc", run, "--keep-last", "1", "--force")
+        assert not first.exists()
+
+
 def test_any_good_copy_serves_a_reader_and_verify_names_the_others(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/rot", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1]))

@@ -74,6 +74,14 @@ impl Plan {
     }
 }
 
+/// True if at least half of the run's nodes did not answer. They may have pins that a plan does not know.
+#[doc(hidden)]
+#[must_use]
+pub fn may_miss_pins(reader: &Reader) -> bool {
+    let is_local = reader.home().kind() == TierKind::Disk && !reader.home().is_shared();
+    is_local && reader.view.as_ref().is_some_and(|view| view.absent.len() >= view.folders.max(1))
+}
+
 /// Plans a collection of the disk tier, or of a bucket.
 ///
 /// # Errors

@@ -29,6 +29,8 @@ pub(crate) struct ClusterView {
     pub(crate) tiers: [Arc<dyn Tier>; 2],
     /// The nodes that may have shards and did not answer.
     pub(crate) absent: BTreeSet<String>,
+    /// How many folders of the run are on the nodes that have answered.
+    pub(crate) folders: usize,
     /// A job or an agent is writing checkpoints.
     pub(crate) is_live: bool,
     /// The run has other folders than the one that this process reads itself.

@@ -163,8 +163,9 @@ impl Ownership {
         }
         if how != How::TakesOverEmpty {
             let text = format!("{me}\n");
-            file.set_len(0)
-                .and_then(|()| file.write_all_at(text.as_bytes(), 0))
+            // Truncating first would free a block, which waits for a busy disk.
+            file.write_all_at(text.as_bytes(), 0)
+                .and_then(|()| file.set_len(text.len() as u64))
                 .at("write", path)?;
         }
         let in_force = Arc::new(AtomicU64::new(generation));
@@ -232,15 +233,29 @@ fn refused(source: std::io::Error, path: &Path) -> Error {
 /// # Errors
 /// The file system failed.
 pub fn is_held(path: &Path) -> Result<bool> {
+    Ok(holder(path)?.is_some())
+}
+
+/// Which process has a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) enum Holder {
+    ThisProcess,
+    OtherProcess,
+}
+
+/// `None` if the lock at `path` is free.
+pub(crate) fn holder(path: &Path) -> Result<Option<Holder>> {
     let table = locked(&TABLE);
-    let Some(id) = file_id(path)? else { return Ok(false) };
+    let Some(id) = file_id(path)? else { return Ok(None) };
     if table.owned.get(&id).is_some_and(|o| o.pid == std::process::id()) {
-        return Ok(true);
+        return Ok(Some(Holder::ThisProcess));
     }
     match sys::open_regular(OpenOptions::new().read(true), path) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e).at("open", path),
-        Ok(file) => Ok(sys::holder(&file).at("check the lock on", path)?.is_some()),
+        Ok(file) => {
+            Ok(sys::holder(&file).at("check the lock on", path)?.map(|_| Holder::OtherProcess))
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tierkeep::{
     catalog::retention::{Collected, Policy},
     config::{best::KeepBest, bucket::grace},
-    restore::gc::{Plan, collect, plan_beside},
+    restore::gc::{Plan, collect, may_miss_pins, plan_beside},
 };
 
 use super::Context;
@@ -44,6 +44,14 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     };
     let best = KeepBest::or_env(args.keep_best, args.metric.clone(), args.mode)?;
     let plan = plan_beside(&reader, &policy, best.as_ref())?;
+    if !(args.force || args.dry_run || plan.victims.is_empty()) && may_miss_pins(&reader) {
+        let nodes = reader.unreached().unwrap_or_default();
+        return Err(Failure::own(
+            FENCED,
+            format!("nothing was deleted: steps may be pinned on {nodes}, which did not answer"),
+            "wait for these nodes, or check the steps with --dry-run and then pass --force",
+        ));
+    }
     let (collected, uploads) = if args.dry_run {
         (Collected::All, 0)
     } else {

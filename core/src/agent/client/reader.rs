@@ -49,6 +49,7 @@ use crate::{
     },
     session::start::preview::Preview,
     tier::{Tier, TierKind, disk::DiskTier, object::address::Options},
+    util::lock::Holder,
 };
 
 /// How a process reaches the agent of its node, to read runs.
@@ -198,6 +199,7 @@ impl Cluster for Run {
             tiers: PeersTier::both(&inventory)
                 .map(|tier| Arc::new(tier.for_reader()) as Arc<dyn Tier>),
             absent: preview.absent()?,
+            folders: folders.len(),
             is_live: details.values().any(|node| node.is_in_use || node.is_copying)
                 || folders.iter().any(|(_, id)| id.is_none()), // An older agent does not report that.
             is_spread: destination.is_absolute() && folders.iter().any(|(_, id)| is_other(*id)),
@@ -223,10 +225,17 @@ fn refusal(inventory: &Inventory, silent: &mut Vec<(String, Error)>) -> Option<E
 }
 
 fn details_of(inventory: &Inventory) -> Result<BTreeMap<String, Details>> {
-    inventory
-        .named(DETAILS)
-        .map(|(text, node)| Ok((node.into(), decode(text.as_bytes())?)))
-        .collect()
+    let decoded =
+        inventory.named(DETAILS).map(|(text, node)| Ok((node.into(), decode(text.as_bytes())?)));
+    let mut details: BTreeMap<String, Details> = decoded.collect::<Result<_>>()?;
+    // In a shared folder, each agent also sees the locks of the other agents.
+    let locks = details.values().flat_map(|node| node.start_locks.clone());
+    let of_agents: BTreeMap<_, _> =
+        locks.filter(|(_, holder)| *holder == Holder::ThisProcess).collect();
+    for node in details.values_mut() {
+        node.is_in_use |= node.start_locks.keys().any(|lock| !of_agents.contains_key(lock));
+    }
+    Ok(details)
 }
 
 /// One error for the nodes that have failed, with the reason of the first.

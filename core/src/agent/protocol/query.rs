@@ -74,6 +74,9 @@ pub(crate) fn folder_id(home: &Path) -> Option<FolderId> {
 pub(crate) struct Details {
     pub(crate) folder: Option<FolderId>,
     pub(crate) is_in_use: bool,
+    /// The leaders' locks that are held in the node's folder. If no agent has one, a job without agents has.
+    #[serde(default)]
+    pub(crate) start_locks: BTreeMap<String, crate::util::lock::Holder>,
     pub(crate) is_copying: bool,
     /// Of the newest attempt on its disk.
     pub(crate) run_id: Option<crate::ids::Id>,

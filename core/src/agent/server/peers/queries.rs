@@ -33,7 +33,7 @@ use crate::{
     format::paths::ATTEMPTS,
     restore::{origin::Origin, reader::Reader, view::Change},
     tier::{TierKind, disk::DiskTier, memory::slots::SLOTS, quota::bytes_below},
-    util::lock::is_held,
+    util::lock::{Holder, holder, is_held},
 };
 
 /// A node with more shards of one checkpoint shares its folder, so the reader has their manifests.
@@ -112,6 +112,7 @@ impl PeerService {
             run_id: records.newest().map(|record| record.run_id),
             folder: folder_id(&self.home(site)),
             is_in_use: self.is_in_use(site),
+            start_locks: start_locks(&self.home(site)),
             is_copying: self.ranks_of(site).iter().any(|hosted| hosted.is_busy()),
             sizes: BTreeMap::new(),
         };
@@ -219,6 +220,14 @@ impl PeerService {
         let tenant = format!("{}/{}", parts.next()?.display(), parts.next()?.display());
         Some((tenant, Path::new("/").join(parts.as_path())))
     }
+}
+
+fn start_locks(folder: &Path) -> BTreeMap<String, Holder> {
+    let held = |lock: fs::DirEntry| {
+        let name = lock.file_name().into_string().ok().filter(|name| name.starts_with("start-"))?;
+        Some((name, holder(&lock.path()).ok()??))
+    };
+    fs::read_dir(folder.join("_locks")).into_iter().flatten().flatten().filter_map(held).collect()
 }
 
 fn find_runs(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {

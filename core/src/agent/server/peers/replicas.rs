@@ -32,6 +32,7 @@ use crate::{
     error::{Error, Result},
     ids::Rank,
     persist::stale_slots::ranks_in,
+    restore::origin::Origin,
     session::CloseMode,
     tier::memory::MemoryTier,
     util::{lock, notify::locked},
@@ -75,8 +76,10 @@ impl PeerService {
         if let Some((_, replica_store)) = replica_stores.get(&place) {
             return Ok((place, replica_store.clone()));
         }
+        Origin::check(&ram_dir, &site.destination)?;
         let replica_store =
-            Arc::new(ReplicaStore::open(site.destination.clone(), ram_dir, rank, budget)?);
+            Arc::new(ReplicaStore::open(site.destination.clone(), ram_dir.clone(), rank, budget)?);
+        Origin::name(&ram_dir, &site.destination)?;
         replica_stores.insert(place.clone(), (site.clone(), replica_store.clone()));
         Ok((place, replica_store))
     }
