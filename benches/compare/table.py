@@ -22,5 +22,6 @@ TOOLS = {
     "dcp.async_save, process": Entry("DcpProcess"),
     "torch_checkpointing": Entry("TorchCheckpointing", (TORCH, "torch_checkpointing==0.1.1")),
     "Orbax": Entry("Orbax", (TORCH, "orbax-checkpoint==0.12.13")),
+    "Moonclip": Entry("Moonclip", (TORCH, "moonclip==0.3.1")),
     "DLRover": Entry("Dlrover", (TORCH, "dlrover[k8s]==0.6.1")),
 }

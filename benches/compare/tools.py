@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -287,6 +288,36 @@ class Dlrover(Tool):
     def close(self) -> None:
         for path in Path("/dev/shm").glob(f"{os.environ['TORCHELASTIC_RUN_ID']}_*"):
             path.unlink()
+
+
+class Moonclip(Tool):
+    """Compression and deltas are off, because they cost time if every tensor changes."""
+
+    @staticmethod
+    def preload() -> None:
+        import moonclip.pytorch  # noqa: F401
+
+    def open(self) -> None:
+        from moonclip.pytorch import CheckpointManager
+
+        self.manager = CheckpointManager(
+            str(self.folder), compression_level=0, full_every_steps=1, keep_base_in_memory=False
+        )
+        self.model = SimpleNamespace(
+            state_dict=lambda: self.state,
+            load_state_dict=lambda loaded: copy_into(self.state, loaded),
+        )
+        self.snapshots: dict[int, str] = {}
+
+    def save(self, step: int) -> Wait:
+        self.snapshots[step] = self.manager.save(step, self.model)
+        return lambda: (self.manager.flush(), sync(self.folder))
+
+    def restore(self, step: int) -> None:
+        self.manager.load(self.snapshots[step], self.model)
+
+    def place(self, step: int) -> Path:
+        return self.folder
 
 
 class Tierkeep(Tool):
