@@ -13,8 +13,7 @@ use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 
 use memmap2::{Advice, MmapMut};
 
-/// The size of a transparent huge page, where ordinary pages have 4 KiB.
-const HUGE_PAGE: usize = 2 << 20;
+use super::huge_pages::HUGE_PAGE;
 
 /// The alignment that O_DIRECT needs for addresses, offsets and lengths, on every file system that we
 /// know.

@@ -495,11 +495,14 @@ fn allocate(
     len: u64,
     go_on: &dyn Fn() -> bool,
 ) -> Result<(), Option<rustix::io::Errno>> {
+    let mut has_huge_pages = true;
     while offset < len {
         if !go_on() {
             return Err(None);
         }
         let piece = (len - offset).min(PIECE_BYTES);
+        has_huge_pages =
+            has_huge_pages && crate::util::huge_pages::allocate(file, offset..offset + piece);
         rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, piece).map_err(Some)?;
         offset += piece;
     }

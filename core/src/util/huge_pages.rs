@@ -1,0 +1,104 @@
+//! Huge pages for files on tmpfs, and maps that can use them.
+//!
+//! With pages of 4 KiB, a new process spends as long on a slot's page tables as on its bytes. Most systems
+//! mount `/dev/shm` without huge pages, but since Linux 6.1 a process can ask for them with `MADV_COLLAPSE`.
+//! An administrator forbids that with `deny` in `/sys/kernel/mm/transparent_hugepage/shmem_enabled`.
+
+use std::{fs::File, ops::Range, os::fd::AsRawFd, os::unix::fs::MetadataExt, ptr::null_mut};
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::sys::page_bytes;
+
+/// The size of a huge page if ordinary pages have 4 KiB, and a multiple of every ordinary page size.
+pub(crate) const HUGE_PAGE: usize = 2 << 20;
+
+const MADV_COLLAPSE: libc::c_int = 25;
+
+/// For smaller files, the time of the page tables does not matter.
+const FILE_BYTES_MIN: u64 = 32 << 20;
+
+/// A read-only map of a file, at an address where the kernel can map huge pages with one entry each.
+#[derive(Debug)]
+pub(super) struct AlignedMap {
+    reserved: Range<usize>,
+    pub(super) addresses: Range<usize>,
+}
+
+impl AlignedMap {
+    /// Maps the first `len` bytes. `None` if the system refuses.
+    pub(super) fn new(file: &File, len: u64) -> Option<Self> {
+        let len = usize::try_from(len).ok()?;
+        let (room, anonymous) =
+            (len.checked_add(HUGE_PAGE)?, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        // SAFETY: the kernel chooses unused addresses.
+        let base = unsafe { libc::mmap(null_mut(), room, libc::PROT_NONE, anonymous, -1, 0) };
+        let base = (base != libc::MAP_FAILED).then_some(base as usize)?;
+        let start = base.next_multiple_of(HUGE_PAGE);
+        let map = Self { reserved: base..base + room, addresses: start..start + len };
+        let flags = libc::MAP_SHARED | libc::MAP_FIXED;
+        // SAFETY: this replaces only addresses that were reserved above.
+        let at =
+            unsafe { libc::mmap(start as _, len, libc::PROT_READ, flags, file.as_raw_fd(), 0) };
+        (at != libc::MAP_FAILED && map.advise(0..len, libc::MADV_DONTFORK)).then_some(map)
+    }
+
+    /// Returns false if the kernel refuses the advice.
+    pub(super) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> bool {
+        assert!(range.end <= self.addresses.len());
+        // SAFETY: the range is inside this map, and no advice that is used here changes the file's bytes.
+        unsafe {
+            libc::madvise((self.addresses.start + range.start) as _, range.len(), advice) == 0
+        }
+    }
+}
+
+impl Drop for AlignedMap {
+    fn drop(&mut self) {
+        // SAFETY: these addresses are ours, and no reference to them exists.
+        unsafe { libc::munmap(self.reserved.start as _, self.reserved.len()) };
+    }
+}
+
+/// Allocates huge pages for a range inside a file that has no pages from there on. Returns false if the
+/// kernel gave fewer than that: asking again would only make it compact memory in vain. The caller allocates
+/// the rest in either case.
+pub(crate) fn allocate(file: &File, range: Range<u64>) -> bool {
+    let huge = HUGE_PAGE as u64;
+    let (start, end) = (range.start.next_multiple_of(huge), range.end / huge * huge);
+    let is_new =
+        |meta: std::fs::Metadata| meta.len() >= FILE_BYTES_MIN && meta.blocks() * 512 <= start;
+    if page_bytes() != 4096
+        || start >= end
+        || !file.metadata().is_ok_and(is_new)
+        || !rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
+    {
+        return false;
+    }
+    // The kernel collapses only ranges that have a page. It takes the huge page from that page's NUMA node.
+    let seed = |at| fallocate(file, FallocateFlags::KEEP_SIZE, at, 1).is_ok();
+    let Some(map) = AlignedMap::new(file, end) else { return false };
+    (start..end).step_by(HUGE_PAGE).all(seed)
+        && map.advise(start as usize..end as usize, MADV_COLLAPSE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn huge_pages_stay_inside_the_range_and_keep_earlier_bytes() {
+        let (file, len) = (tempfile::tempfile_in("/dev/shm").unwrap(), FILE_BYTES_MIN + 5000);
+        file.set_len(len).unwrap();
+        file.write_all_at(b"kept", 0).unwrap();
+        assert!(!allocate(&file, 0..len), "collapsing would copy the pages that exist");
+        let is_granted = allocate(&file, 4..len);
+        let (meta, mut first) = (file.metadata().unwrap(), [0; 4]);
+        file.read_exact_at(&mut first, 0).unwrap();
+        assert_eq!((&first, meta.len()), (b"kept", len));
+        let least = if is_granted { FILE_BYTES_MIN - HUGE_PAGE as u64 } else { 0 };
+        assert!((least..=FILE_BYTES_MIN).contains(&(meta.blocks() * 512)));
+    }
+}
