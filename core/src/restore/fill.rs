@@ -12,8 +12,8 @@
 //! - Bytes from a disk or a bucket reach the caller's memory only after they were checked. Bytes that are in
 //!   memory already (a slot, the page cache) are checked while they are copied; if they are damaged, the
 //!   next copy overwrites them.
-//! - Only this process's own slots are read through a memory map. Other files are read by system calls,
-//!   because a call returns an error if the file was truncated, while a load would kill the process.
+//! - A file that is truncated during the read gives an error, and never kills the process, unless it is one
+//!   of this process's own slots.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -24,6 +24,7 @@ use std::{
 };
 
 use super::{
+    cached::CachedFile,
     priority::RESTORES,
     reshard::Catalog,
     shard::{READERS, ReadReport, ShardReader, read_chunk, run_on},
@@ -32,15 +33,13 @@ use super::{
 use crate::{
     error::{Error, ErrorKind, Result},
     ids::Rank,
-    state::copy::{Memory, Piece, Plan, restore, restore_chunk, restore_passing, threads_for},
+    state::copy::{Memory, Piece, Plan, restore, restore_chunk, threads_for},
     tier::{Source, TierKind, packed::reader},
     util::{buffer::AlignedBuf, events::add, notify::locked},
 };
 
 /// Bytes that are read from memory at a time. This many still are in the second-level cache when
-/// they are checked and copied. Mapping the file takes longer, because its pages are added to the
-/// page table and removed again (a new process, 1 GiB in a slot, two cores of an AMD EPYC: 155 ms
-/// with reads, 220 ms with a map).
+/// they are checked and copied.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// The state of reading one copy.
@@ -382,19 +381,24 @@ impl ShardRestore {
             },
         };
         let source = &**source;
+        let is_cached = |chunk: &usize| {
+            let range = plan.chunk(*chunk);
+            source.is_cached(range.start as u64, range.len())
+        };
+        let cached = chunks.first().is_some_and(is_cached);
+        let in_memory = CachedFile::new(source, plan, if cached { chunks.len() } else { 0 });
         let next = AtomicUsize::new(0);
         let bad = Mutex::new(Vec::new());
         let trouble = Mutex::new(None);
         let work = || {
             let mut buffer = AlignedBuf::new(PIECE_BYTES);
             while let Some(chunk) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let (range, crc) = (plan.chunk(*chunk), payload.chunks[*chunk]);
-                let good = if source.is_cached(range.start as u64, range.len()) {
-                    let read = |at: usize, into: &mut [u8]| source.read_at(at as u64, into);
+                let crc = payload.chunks[*chunk];
+                let good = if is_cached(chunk) {
                     let piece = &mut buffer[..PIECE_BYTES];
                     // SAFETY: the caller upholds the contract for the targets, and `next` gives
                     // each chunk to one thread only.
-                    unsafe { restore_passing(plan, *chunk, crc, piece, read) }
+                    unsafe { in_memory.restore(*chunk, crc, piece) }
                 } else {
                     read_chunk(source, payload, *chunk, &mut buffer)
                         // SAFETY: the caller upholds the contract for the targets, and `next` gives
@@ -413,10 +417,6 @@ impl ShardRestore {
         };
         // Threads that wait for a disk take no core, so their number is fixed. Threads that copy from memory
         // take one core each, as when reading from a slot.
-        let cached = chunks.first().is_some_and(|c| {
-            let range = plan.chunk(*c);
-            source.is_cached(range.start as u64, range.len())
-        });
         let copiers = || threads.unwrap_or_else(|| threads_for(plan.len()));
         let readers = if cached { copiers() } else { READERS };
         run_on(readers.min(chunks.len()), &work);

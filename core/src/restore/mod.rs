@@ -2,6 +2,7 @@
 //!
 //! This folder does not choose the checkpoint that a run resumes from: `catalog::resume_point` does.
 
+mod cached;
 pub(crate) mod cluster;
 pub mod copy;
 pub mod differing;

@@ -60,8 +60,6 @@
 //!   prefetch 0.80 at 8 KiB, and 0.79 without a checksum, so the checksum costs almost nothing.
 //! - AVX-512: 0.78, and 0.75 with four pages at a time. That gain is too small for a second loop.
 //! - Checksum before copy: 0.90 at best, with AVX2.
-//! - A checksum computed inside the copy loop was not tried: crc32fast uses VPCLMULQDQ, which leaves
-//!   nothing to gain.
 
 use std::{
     ops::Range,
@@ -75,6 +73,7 @@ use std::{
 
 use crc32fast::Hasher;
 
+pub(crate) use self::fill::restore_mapped;
 use self::floats::{Numbers, numbers};
 pub use self::{
     excerpt::Excerpt,
@@ -96,6 +95,9 @@ const BLOCK_BYTES_STRIDED: usize = 256 << 10;
 /// cache. In pieces shorter than one block the cost of the fence begins to show, and such tensors are
 /// few.
 const STREAM_BYTES_MIN: usize = BLOCK_BYTES;
+
+/// The length from which on a restore uses `fused`, which takes some microseconds to combine checksums.
+const FUSED_BYTES_MIN: usize = 32 << 10;
 
 /// The bytes for which another thread is worth its start. Starting a thread takes about 50 us, and
 /// copying 4 MiB five to ten times as long.
@@ -435,7 +437,11 @@ unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> P
                 Memory::Bytes(memory) => {
                     let ends = (memory.get().add(within), slot.add(at));
                     let (from, to) = if work.to_slot { ends } else { (ends.1, ends.0) };
-                    if n >= STREAM_BYTES_MIN && stream::available() {
+                    if !work.to_slot && work.checksum && n >= FUSED_BYTES_MIN {
+                        checksum.follow(at, 1);
+                        fused::copy(from, to, n, checksum.hasher.get_or_insert_default());
+                        checksum.done = at + n;
+                    } else if n >= STREAM_BYTES_MIN && stream::available() {
                         checksum.follow(at, 1);
                         let hasher = &mut checksum.hasher;
                         let looked = float.map(|float| (float, start));
@@ -523,6 +529,7 @@ mod excerpt;
 mod fill;
 /// The findings about the floats of a tensor.
 pub(crate) mod floats;
+mod fused;
 /// The plan: where every byte of a payload lies in memory.
 mod plan;
 /// Copies past the cache. Nobody reads a slot again soon, and a store through the cache first reads the

@@ -2,7 +2,7 @@
 
 use crc32fast::Hasher;
 
-use super::{Address, Memory, Moved, Plan, Work, on_threads, pass};
+use super::{Address, FUSED_BYTES_MIN, Memory, Moved, Plan, Work, fused, on_threads, pass};
 use crate::util::sys::populate_if_new;
 
 /// For smaller parts of tensors, asking the kernel costs more than it saves.
@@ -79,22 +79,56 @@ pub unsafe fn restore_passing<E>(
     chunk: usize,
     crc: u32,
     buffer: &mut [u8],
+    read: impl FnMut(usize, &mut [u8]) -> Result<(), E>,
+) -> Result<bool, E> {
+    // SAFETY: the caller's promise.
+    unsafe { restore_mapped(plan, chunk, crc, None, buffer, read) }
+}
+
+/// [`restore_passing`] that takes long contiguous tensors from `map`. Each byte of it is loaded once, so the
+/// checksum is that of the bytes in the tensors even if another process writes to the file.
+///
+/// # Safety
+///
+/// As [`restore_chunk`], and `map` is readable for `plan.len()` bytes.
+pub(crate) unsafe fn restore_mapped<E>(
+    plan: &Plan,
+    chunk: usize,
+    crc: u32,
+    map: Option<*const u8>,
+    buffer: &mut [u8],
     mut read: impl FnMut(usize, &mut [u8]) -> Result<(), E>,
 ) -> Result<bool, E> {
     assert!(!plan.overlaps, "a tensor whose elements share memory cannot be restored into");
     let work = Work { to_slot: false, moved: Moved::All, checksum: true };
-    let mut sum = Hasher::new();
-    let whole = plan.chunk(chunk);
+    let mut through_buffer = |from: usize, to: usize, sum: &mut Hasher| {
+        for start in (from..to).step_by(buffer.len()) {
+            let range = start..to.min(start + buffer.len());
+            let piece = &mut buffer[..range.len()];
+            read(start, piece)?;
+            // SAFETY: `piece` is as long as the range and is only read. The caller vouches for the memory
+            // of the plan.
+            let crc = unsafe { pass(plan, range.clone(), piece.as_mut_ptr(), work).crc };
+            sum.combine(&Hasher::new_with_initial_len(crc, range.len() as u64));
+        }
+        Ok(())
+    };
+    let (range, mut sum) = (plan.chunk(chunk), Hasher::new());
+    let mut done = range.start;
     populate(plan, chunk);
-    for start in whole.clone().step_by(buffer.len()) {
-        let range = start..whole.end.min(start + buffer.len());
-        let piece = &mut buffer[..range.len()];
-        read(start, piece)?;
-        // SAFETY: `piece` is as long as the range and is only read. The caller vouches for the memory of
-        // the plan.
-        let crc = unsafe { pass(plan, range.clone(), piece.as_mut_ptr(), work).crc };
-        sum.combine(&Hasher::new_with_initial_len(crc, range.len() as u64));
+    for (_, piece) in plan.pieces_in(&range) {
+        let start = piece.offset.max(range.start);
+        let len = piece.end().min(range.end) - start;
+        if let (Some(map), Memory::Bytes(tensor), FUSED_BYTES_MIN..) = (map, &piece.memory, len) {
+            through_buffer(done, start, &mut sum)?;
+            // SAFETY: the range is inside the payload and inside the tensor.
+            unsafe {
+                fused::copy(map.add(start), tensor.get().add(start - piece.offset), len, &mut sum)
+            };
+            done = start + len;
+        }
     }
+    through_buffer(done, range.end, &mut sum)?;
     Ok(sum.finalize() == crc)
 }
 

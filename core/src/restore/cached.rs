@@ -1,0 +1,120 @@
+//! Restores chunks from a file that is in memory: a slot, or a file in the page cache.
+//!
+//! A map saves one copy of each byte, but its pages must be mapped and unmapped. Which is faster depends on
+//! the size of the pages, the file system and the kernel: 1 GB on two cores of an AMD EPYC took 61 ms mapped
+//! and 83 ms read with huge pages, but 126 and 98 ms with small ones. So a restore times its first chunks
+//! both ways.
+//!
+//! # Invariants
+//!
+//! - Only a system call decides that a chunk is damaged or unreadable.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+
+use crate::{
+    error::Result,
+    state::copy::{Plan, restore_mapped, restore_passing},
+    tier::Source,
+    util::{
+        clock::{Clock, SystemClock},
+        guarded_map::GuardedMap,
+    },
+};
+
+/// How many chunks are timed, half of them each way. A smaller restore only reads.
+const TRIALS: usize = 12;
+
+/// One restore from one file. Several threads share it.
+pub(super) struct CachedFile<'a> {
+    source: &'a dyn Source,
+    plan: &'a Plan,
+    map: Option<GuardedMap>,
+    begun: AtomicUsize,
+    /// The shortest time of a chunk that was read, and of one that was mapped.
+    best_ns: [AtomicU64; 2],
+}
+
+impl<'a> CachedFile<'a> {
+    /// `chunks` is how many chunks are expected to come from memory.
+    pub(super) fn new(source: &'a dyn Source, plan: &'a Plan, chunks: usize) -> Self {
+        let file = source.file().filter(|_| chunks > TRIALS);
+        let map = file.and_then(|file| GuardedMap::new(file, plan.len() as u64));
+        Self { source, plan, map, begun: 0.into(), best_ns: [u64::MAX.into(), u64::MAX.into()] }
+    }
+
+    /// As [`restore_passing`].
+    ///
+    /// # Safety
+    /// As [`restore_passing`].
+    pub(super) unsafe fn restore(&self, chunk: usize, crc: u32, buffer: &mut [u8]) -> Result<bool> {
+        let (number, begun) = (self.begun.fetch_add(1, Relaxed), SystemClock.monotonic());
+        let [read_ns, mapped_ns] = self.best_ns.each_ref().map(|ns| ns.load(Relaxed));
+        let maps = if number < TRIALS { number % 2 == 1 } else { mapped_ns < read_ns };
+        let read = |at: usize, into: &mut [u8]| self.source.read_at(at as u64, into);
+        let mut is_good = false;
+        if let Some(map) = self.map.as_ref().filter(|_| maps) {
+            // SAFETY: the map is as long as the payload, and the caller vouches for the targets.
+            is_good =
+                unsafe { restore_mapped(self.plan, chunk, crc, Some(map.as_ptr()), buffer, read) }?;
+            map.release(self.plan.chunk(chunk));
+        }
+        // SAFETY: the caller vouches for the targets.
+        let is_good = is_good || unsafe { restore_passing(self.plan, chunk, crc, buffer, read) }?;
+        // The first chunk has the header, which is not copied.
+        if (1..TRIALS).contains(&number) {
+            self.best_ns[usize::from(maps)]
+                .fetch_min((SystemClock.monotonic() - begun).as_nanos() as u64, Relaxed);
+        }
+        Ok(is_good)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+    use crate::state::{
+        copy::{Memory, Piece},
+        strided::Address,
+    };
+
+    const CHUNK: usize = 128 << 10;
+
+    #[test]
+    fn mapped_and_read_chunks_give_the_same_bytes_damage_and_errors() {
+        let bytes = Vec::from_iter((0..16 * CHUNK).map(|at| (at % 251) as u8));
+        let (file, mut target) = (tempfile::tempfile().unwrap(), vec![0_u8; bytes.len()]);
+        file.write_all_at(&bytes, 0).unwrap();
+        let source =
+            crate::tier::directory::source(file.try_clone().unwrap(), "x".into(), false).unwrap();
+        let ends = [0, 9, CHUNK + 40_001, CHUNK + 40_004, 4 * CHUNK - 5, bytes.len()];
+        let base = target.as_mut_ptr();
+        let pieces = ends.windows(2).map(|end| {
+            let memory = Memory::Bytes(Address::new(base.wrapping_add(end[0])));
+            Piece { offset: end[0], len: end[1] - end[0], memory, now: false, tag: None }
+        });
+        let plan = Plan::new(pieces.collect(), bytes.len(), CHUNK).unwrap();
+        let crc = |chunk| crc32fast::hash(&bytes[plan.chunk(chunk)]);
+        for chunk in 0..plan.chunks() {
+            let read = |at: usize, into: &mut [u8]| source.read_at(at as u64, into);
+            let (map, buffer) = (Some(bytes.as_ptr()), &mut [0; 4096]);
+            // SAFETY: the plan covers `target`, which nothing else uses.
+            assert!(
+                unsafe { restore_mapped(&plan, chunk, crc(chunk), map, buffer, read) }.unwrap()
+            );
+        }
+        assert!(target == bytes);
+
+        let mut tries = std::iter::repeat_with(|| CachedFile::new(&*source, &plan, plan.chunks()));
+        let cached = tries.find(|cached| cached.map.is_some()).unwrap();
+        // SAFETY: as above.
+        let both_ways =
+            || [(); 2].map(|()| unsafe { cached.restore(5, crc(5), &mut [0; 4096]) }.ok());
+        assert_eq!(both_ways(), [Some(true); 2]);
+        file.write_all_at(&[255], 5 * CHUNK as u64 + 77).unwrap();
+        assert_eq!(both_ways(), [Some(false); 2]);
+        file.set_len(CHUNK as u64).unwrap();
+        assert_eq!(both_ways(), [None; 2]);
+    }
+}
