@@ -32,19 +32,9 @@ class Rng:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the current states of the generators."""
-        version, words, gauss = random.getstate()
-        # 625 words of 32 bits. As bytes they take a tenth of the space of a list of ints.
-        packed = array.array("I", words).tobytes()
-        state: dict[str, Any] = {"python": {"version": version, "words": packed, "gauss": gauss}}
         if "numpy" in sys.modules:
-            state["numpy"] = sys.modules["numpy"].random.get_state(legacy=False)
-        torch = sys.modules.get("torch")
-        if torch is not None:
-            state["torch"] = torch.get_rng_state()
-            if torch.cuda.is_initialized():
-                state["cuda"] = torch.cuda.get_rng_state_all()
-                state["cuda_device"] = _current_device(torch)
-        return state
+            importlib.import_module("numpy.random")  # numpy imports it only at its first use.
+        return imported_states()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restores the generators, except for CUDA devices that this process lacks. The current
@@ -116,6 +106,23 @@ class Rng:
         return "Rng()"
 
 
+def imported_states() -> dict[str, Any]:
+    """The states of the global generators that exist now."""
+    version, words, gauss = random.getstate()
+    # 625 words of 32 bits. As bytes they take a tenth of the space of a list of ints.
+    packed = array.array("I", words).tobytes()
+    state: dict[str, Any] = {"python": {"version": version, "words": packed, "gauss": gauss}}
+    if "numpy.random" in sys.modules:
+        state["numpy"] = sys.modules["numpy"].random.get_state(legacy=False)
+    torch = sys.modules.get("torch")
+    if torch is not None:
+        state["torch"] = torch.get_rng_state()
+        if torch.cuda.is_initialized():
+            state["cuda"] = torch.cuda.get_rng_state_all()
+            state["cuda_device"] = _current_device(torch)
+    return state
+
+
 def for_other_rank(state: dict[str, Any]) -> dict[str, Any]:
     """Adapts the state of an `Rng` for a rank that did not save it.
 
@@ -164,9 +171,12 @@ def _current_device(torch: Any) -> int | None:
 def checksums() -> dict[str, int]:
     """A checksum of each global generator that does not reveal its seed, by its module."""
     found = {"random": zlib.crc32(array.array("I", random.getstate()[1]))}
-    if "numpy" in sys.modules:
+    if "numpy.random" in sys.modules:
         state = sys.modules["numpy"].random.get_state(legacy=False)["state"]
         found["numpy.random"] = zlib.crc32(state["key"] if "key" in state else repr(state).encode())
+    elif "numpy" in sys.modules:
+        # It will get a random seed when it is imported, which takes 15 ms.
+        found["numpy.random"] = random.SystemRandom().getrandbits(32)
     return found
 
 
@@ -176,5 +186,5 @@ def separate(rank: int, own: dict[str, int], saved: dict[str, int]) -> None:
     """
     for name, now in checksums().items():
         if name in own and own[name] not in (now, saved.get(name, own[name])):
-            module = sys.modules[name]
+            module = importlib.import_module(name)
             module.seed(zlib.crc32(f"{rank} {module.random()}".encode()))

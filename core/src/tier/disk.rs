@@ -42,6 +42,7 @@ use crate::{
     },
     util::{
         buffer::{AlignedBuf, padded},
+        clock::{Clock, SystemClock},
         files::{STAGING, create_staged, move_file, publish_in, remove, staging_path, sweep_dead},
         mount::is_local,
         notify::locked,
@@ -391,8 +392,15 @@ const FREED_BEHIND_BYTES: u64 = 64 << 20;
 /// Closes the deleted file of a stopped write on a thread of its own. The close frees the file's blocks,
 /// which took 0.4 s for 1 GiB on ext4, and the restore that has stopped the write waits for the writer.
 fn close_behind(file: File) {
+    let close = move || {
+        // Meanwhile each sync on this disk waits too, so the restore's records go first if there is room.
+        let free = rustix::fs::fstatvfs(&file).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        if file.metadata().is_ok_and(|meta| free / 4 > meta.len()) {
+            SystemClock.pause(std::time::Duration::from_secs(1));
+        }
+    };
     // If no thread starts, the file is closed here.
-    let _ = std::thread::Builder::new().name("tierkeep-close".into()).spawn(move || drop(file));
+    let _ = std::thread::Builder::new().name("tierkeep-close".into()).spawn(close);
 }
 
 /// Writes the payload to an open file of any length, and cuts the file to the payload's length.

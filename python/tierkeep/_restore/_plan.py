@@ -22,7 +22,7 @@ from tierkeep._restore._copy_plan import CopyPlan
 from tierkeep._restore._differences import Differences, Strict, some
 from tierkeep._restore._loads import Loads
 from tierkeep._restore._objects import Objects
-from tierkeep._rng import Rng
+from tierkeep._rng import imported_states
 from tierkeep._state import _nnx, _script, _tree
 from tierkeep._state._paths import Exclude, Include, Keys, place
 from tierkeep._tierkeep import Found, split_path
@@ -143,7 +143,7 @@ def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
     lacks something that the state has, or that `include` names, looks in the shards of all ranks.
     Returns the plan, and a function that produces the restored state; call it after `Plan.fill`.
     """
-    numbers = Rng().state_dict()
+    numbers = imported_states()
     own_tree, record = _script.split_record(found.tree)
     job = _job(found, state, wish, record)
     if isinstance(state, dict) and "optim" in state and "optimizer" not in state:

@@ -277,10 +277,11 @@ def loose_tensors(state: Any) -> tuple[int | None, set[Keys]]:
     """
     if len(_tree.children(state) or ()) > _LOOSE_MAX:
         return None, set()
+    plain = _types.plain_tensor_types()
     forms = {
         keys: (str(live.dtype), tuple(live.shape))
         for keys, live in _tree.leaves(state)
-        if _tree.is_tensor(live) and not _tensors.is_lazy(live)
+        if type(live) in plain or (_tree.is_tensor(live) and not _tensors.is_lazy(live))
     }
     return zlib.crc32(repr(forms).encode()), set(forms)
 

@@ -119,12 +119,15 @@ def leaves(
         InvalidError: the state contains itself, or has too many levels or values.
     """
     skipped = SCALARS if tensors else SCALARS.union(_types.plain_tensor_types())
+    plain = _types.plain_tensor_types()
     parents: list[int] = []
     # For each container by id: itself, its children that matter, and the number of its leaves. A
     # container that is at many paths is entered only once, so the count is known before the list.
     known: dict[int, tuple[Any, list[tuple[Any, Any]], int]] = {}
 
     def count(live: Any, keys: Keys) -> int:
+        if type(live) in plain:
+            return 1
         if id(live) in known:
             return known[id(live)][2]
         below = None if is_leaf is not None and is_leaf(live) else children(live)
