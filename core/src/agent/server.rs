@@ -15,8 +15,8 @@
 //! - A rank has one `LocalSession`. A new trainer gets the rank if the trainer before it is dead, has
 //!   closed the rank, or is the same process.
 //! - A `LocalSession` outlives its trainer, so checkpoints in RAM still go to disk.
-//! - The agent never maps a file that a trainer can truncate, because reading beyond the end would kill
-//!   the agent.
+//! - The agent survives the truncation of a slot: it reads slots by system calls, and guards the maps
+//!   into which it receives replicas (`util::sigbus`).
 //! - As long as a live trainer may copy into a slot, nobody else gets that slot.
 
 mod connection;

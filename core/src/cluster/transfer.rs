@@ -20,11 +20,7 @@ use std::{
 use crate::{
     error::{Context, Error, Result},
     format::manifest::ShardManifest,
-    tier::memory::{
-        map::SlotMap,
-        slot::{Slot, SlotPayload},
-        slots::SlotGuard,
-    },
+    tier::memory::{map::SlotMap, slot::Slot, slots::SlotGuard},
     util::{buffer::AlignedBuf, notify::locked},
 };
 
@@ -67,6 +63,13 @@ impl<'a> Chunks<'a> {
     #[must_use]
     pub fn next(&self) -> Option<usize> {
         locked(&self.todo).pop_front()
+    }
+
+    /// How many chunks no connection has taken yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remaining(&self) -> usize {
+        locked(&self.todo).len()
     }
 
     /// The chunk did not get through, so it is transferred again.
@@ -127,9 +130,7 @@ pub trait Flow {
     /// # Errors
     /// The connection broke. `WouldBlock`: no bytes have arrived yet.
     fn receive(&mut self, into: &mut [u8]) -> io::Result<usize>;
-    /// True if the kernel itself writes to the buffer of [`Flow::receive`], and the call never waits. Such
-    /// a buffer may be a mapped slot: if its file was cut short, the call fails, whereas a store would have
-    /// ended this process.
+    /// True if [`Flow::receive`] never waits. Its buffer may then be a mapped slot.
     fn is_direct(&self) -> bool;
 }
 
@@ -190,8 +191,7 @@ const THERE: u8 = 2;
 #[derive(Debug)]
 pub struct IncomingShard {
     slot: Arc<Slot>,
-    /// The mapped slot, into which the kernel writes bytes from a socket without another copy. This process
-    /// neither loads from it nor stores to it, because the owner of the file may cut it short.
+    /// The mapped slot. Connections write to it in parallel, and checksum the bytes there.
     map: Option<Arc<SlotMap>>,
     filling: Mutex<Option<SlotGuard>>,
     /// Locked for reading while bytes are written. True: the transfer has ended.
@@ -220,7 +220,7 @@ impl IncomingShard {
     ) -> Self {
         let chunks = manifest.payload.chunks.iter().map(|_| AtomicU8::new(AWAY)).collect();
         let slot = filling.slot().clone();
-        let map = if often { slot.map_for_arrivals() } else { None };
+        let map = if often { slot.map_for_arrivals().filter(|map| map.can_fill()) } else { None };
         let (filling, ended) = (Mutex::new(Some(filling)), RwLock::new(false));
         Self { slot, map, filling, ended, turn: Mutex::default(), manifest, bytes, chunks }
     }
@@ -231,9 +231,10 @@ impl IncomingShard {
         self.chunks.iter().enumerate().filter(|(_, c)| !there(c)).map(|(i, _)| i).collect()
     }
 
-    /// Whether the file still has its full length: nobody has cut it short.
+    /// Whether the file still has its full length and all pages of its map: nobody has cut it short.
     pub(crate) fn has_its_length(&self) -> bool {
-        self.slot.file_len().is_ok_and(|len| len == self.manifest.payload.length)
+        self.map.as_ref().is_none_or(|map| map.can_fill())
+            && self.slot.file_len().is_ok_and(|len| len == self.manifest.payload.length)
     }
 
     /// Ends the transfer and returns the slot; `None` if another call has taken it. Nothing is
@@ -285,40 +286,54 @@ struct Chunk<'a> {
     done: bool,
 }
 
-/// How many bytes are received, and then checksummed, at a time. The checksum then finds them in the core's
-/// cache, which has room for them twice: in the slot and in a buffer.
+/// How many bytes are received, and then checksummed, at a time. The checksum then finds them in the cache.
+const MAPPED_PIECE_BYTES: u64 = 1 << 20;
+/// The same for bytes that pass through a buffer.
 const PIECE_BYTES: usize = 128 << 10;
 
 impl Chunk<'_> {
-    /// Receives the next bytes of the chunk into the slot and into `scratch`.
-    fn piece(&self, from: &mut dyn Flow, at: u64, scratch: &mut [u8]) -> Result<(), Broken> {
-        let direct = self.incoming.map.as_ref().filter(|_| from.is_direct() && !self.known);
-        let mut got = 0;
-        while got < scratch.len() {
-            let Some(map) = direct else {
-                got += some_of(from, &mut scratch[got..])?;
-                continue;
+    /// Receives the chunk straight into the slot. Returns its checksum.
+    fn receive_mapped(&self, from: &mut dyn Flow, map: &SlotMap) -> Result<u32, Broken> {
+        let (mut hasher, mut done) = (crc32fast::Hasher::new(), 0);
+        while done < self.len {
+            let len = (self.len - done).min(MAPPED_PIECE_BYTES) as usize;
+            let receive = |bytes: &mut [u8]| {
+                Ok(taken(from.receive(bytes))?.inspect(|count| hasher.update(&bytes[..*count])))
             };
-            let here = at + got as u64;
-            let into = |bytes: &mut [u8]| taken(from.receive(bytes));
-            match self.incoming.writing(|| map.fill(here, scratch.len() - got, into))? {
-                Some(n) => got += n,
+            let failed = || Error::Io {
+                what: format!("write {}", self.incoming.slot.path().display()),
+                source: io::Error::other("the file was truncated, or its file system is full"),
+            };
+            match self
+                .incoming
+                .writing(|| map.fill(self.at + done, len, receive).ok_or_else(failed)?)?
+            {
+                Some(count) => done += count as u64,
                 None => from.ready().map_err(Broken::Flow)?,
             }
         }
+        Ok(hasher.finalize())
+    }
+
+    /// The same through a buffer.
+    fn receive_buffered(&self, from: &mut dyn Flow) -> Result<u32, Broken> {
+        let (mut hasher, mut buffer) = (crc32fast::Hasher::new(), AlignedBuf::new(PIECE_BYTES));
         let slot = &self.incoming.slot;
-        if direct.is_some() {
-            // Read by a system call, not by a load. The reason is at `map`.
-            let payload = SlotPayload { slot: slot.clone(), len: at + scratch.len() as u64 };
-            payload.read_into(at, scratch)?;
-        } else if !self.known {
-            self.incoming.writing(|| {
-                let _turn = locked(&self.incoming.turn);
-                let written = slot.file().write_all_at(scratch, at);
-                written.at("write", &slot.path()).map_err(Broken::Place)
-            })?;
+        for done in (0..self.len).step_by(PIECE_BYTES) {
+            let piece = &mut buffer[..(self.len - done).min(PIECE_BYTES as u64) as usize];
+            let mut filled = 0;
+            while filled < piece.len() {
+                filled += some_of(from, &mut piece[filled..])?;
+            }
+            hasher.update(piece);
+            if !self.known {
+                self.incoming.writing(|| {
+                    let _turn = locked(&self.incoming.turn);
+                    Ok(slot.file().write_all_at(piece, self.at + done).at("write", &slot.path())?)
+                })?;
+            }
         }
-        Ok(())
+        Ok(hasher.finalize())
     }
 }
 
@@ -328,16 +343,11 @@ impl Arriving for Chunk<'_> {
     }
 
     fn take(mut self: Box<Self>, from: &mut dyn Flow) -> Result<bool, Broken> {
-        let mut scratch = AlignedBuf::new(PIECE_BYTES);
-        let mut hasher = crc32fast::Hasher::new();
-        let mut done = 0;
-        while done < self.len {
-            let piece = usize::try_from(self.len - done).unwrap_or(usize::MAX).min(PIECE_BYTES);
-            self.piece(from, self.at + done, &mut scratch[..piece])?;
-            hasher.update(&scratch[..piece]);
-            done += piece as u64;
-        }
-        let good = hasher.finalize() == self.crc;
+        let crc = match &self.incoming.map {
+            Some(map) if from.is_direct() && !self.known => self.receive_mapped(from, map)?,
+            _ => self.receive_buffered(from)?,
+        };
+        let good = crc == self.crc;
         if good && !self.known {
             self.incoming.chunks[self.index].store(THERE, Ordering::Release);
             self.done = true;

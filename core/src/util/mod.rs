@@ -2,6 +2,7 @@
 
 pub mod buffer;
 pub(crate) mod meter;
+pub(crate) mod cgroup;
 pub mod clock;
 pub(crate) mod env;
 pub mod events;
@@ -20,6 +21,7 @@ pub mod notify;
 pub(crate) mod parallel;
 pub(crate) mod random;
 pub(crate) mod recent;
+pub(crate) mod sigbus;
 pub(crate) mod size;
 pub(crate) mod sys;
 pub mod text;

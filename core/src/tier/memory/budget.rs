@@ -27,6 +27,7 @@ use crate::{
     error::{Context, Error, Result},
     tier::quota::{Quota, Usage, gone, usage_below},
     util::{
+        cgroup::{cgroup_limit, group_headroom},
         clock::{Clock, Deadline, SystemClock},
         notify::locked,
         sys,
@@ -294,7 +295,7 @@ impl Budget {
         make_root(root)?;
         let stat = rustix::fs::statvfs(root).at("stat", root)?;
         let whole = stat.f_blocks.saturating_mul(stat.f_frsize);
-        let allowed = groups().iter().map(|group| group.max.saturating_sub(SPARE_BYTES)).min();
+        let allowed = cgroup_limit().map(|max| max.saturating_sub(SPARE_BYTES));
         Ok(allowed.map_or(whole, |allowed| allowed.min(whole)) / 100 * SHARE_PERCENT)
     }
 
@@ -319,7 +320,7 @@ impl Budget {
             });
         }
         let needs = max.saturating_add(SPARE_BYTES);
-        match groups().iter().map(|group| group.max).min() {
+        match cgroup_limit() {
             Some(allowed) if allowed < needs => Err(Error::Budget {
                 sum: format!(
                     "ram_bytes_max {} + {} for the agent itself = {}, but its memory control group \
@@ -537,50 +538,6 @@ struct Guard {
 
 /// Memory that an agent needs in addition to its slots.
 const SPARE_BYTES: u64 = 64 << 20;
-
-/// A memory control group that limits this process.
-struct Group {
-    max: u64,
-    used: u64,
-}
-
-/// The memory that control groups (v2, then v1) leave to this process. `None` if there is no limit.
-fn group_headroom() -> Option<u64> {
-    groups().iter().map(|group| group.max.saturating_sub(group.used)).min()
-}
-
-/// All control groups of this process that have a limit.
-fn groups() -> Vec<Group> {
-    let number = |path: &Path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let Ok(own) = fs::read_to_string("/proc/self/cgroup") else { return Vec::new() };
-    let v2 = own.lines().find_map(|l| l.strip_prefix("0::/")).map(|p| ("/sys/fs/cgroup", p));
-    let v1 = own
-        .lines()
-        .find(|l| l.split(':').nth(1) == Some("memory"))
-        .and_then(|l| l.splitn(3, ':').nth(2))
-        .map(|p| ("/sys/fs/cgroup/memory", p.trim_start_matches('/')));
-    let mut all = Vec::new();
-    for ((mount, path), max, current) in [
-        (v2, "memory.max", "memory.current"),
-        (v1, "memory.limit_in_bytes", "memory.usage_in_bytes"),
-    ]
-    .into_iter()
-    .filter_map(|(place, max, current)| Some((place?, max, current)))
-    {
-        // The limits of parent groups apply too.
-        for dir in Path::new(mount).join(path).ancestors() {
-            if !dir.starts_with(mount) {
-                break;
-            }
-            if let (Some(max), Some(used)) = (number(&dir.join(max)), number(&dir.join(current)))
-                && max < u64::MAX / 4
-            {
-                all.push(Group { max, used });
-            }
-        }
-    }
-    all
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! The memory map through which a process fills a slot, with all pages allocated.
 //!
 //! The slot's owner may be another process: with an agent, the trainer receives the slot's descriptor over a
-//! socket and maps it, and the agent itself never maps the file for its own loads or stores.
+//! socket and maps it, and the agent itself touches a map only through [`SlotMap::fill`].
 //!
 //! # Invariants
 //!
@@ -14,7 +14,7 @@ use std::{
     mem::ManuallyDrop,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -23,7 +23,7 @@ use memmap2::{Advice, MmapOptions, MmapRaw};
 use super::budget::PIECE_BYTES;
 use crate::{
     error::{Context, Error, Result},
-    util::{buffer::padded, notify::locked, sys},
+    util::{buffer::padded, notify::locked, sigbus, sys},
 };
 
 /// A map reserves addresses for this many bytes and an eighth more than its file has, so that it can grow.
@@ -49,6 +49,8 @@ pub struct SlotMap {
     /// The largest `len` so far.
     capacity: AtomicUsize,
     known: Mutex<Known>,
+    /// Set if some pages of the map no longer belong to the file (`util::sigbus`).
+    is_detached: AtomicBool,
 }
 
 impl Drop for SlotMap {
@@ -80,7 +82,14 @@ impl SlotMap {
         // Ask for huge pages. Most kernels do not grant them for tmpfs, which does no harm.
         let _ = map.advise(Advice::HugePage);
         let (len, capacity) = (capacity.into(), capacity.into());
-        Ok(Self { file, map: ManuallyDrop::new(map), len, capacity, known: Mutex::default() })
+        Ok(Self {
+            file,
+            map: ManuallyDrop::new(map),
+            len,
+            capacity,
+            known: Mutex::default(),
+            is_detached: false.into(),
+        })
     }
 
     /// The mapped file.
@@ -173,15 +182,25 @@ impl SlotMap {
         self.capacity.load(Ordering::Acquire)
     }
 
-    /// Lets `deed` pass up to `len` bytes at `at` to a system call that fills them. `deed` itself
-    /// must not load or store these bytes, because the file may have been truncated. The system
-    /// call then returns an error.
-    pub(crate) fn fill<T>(&self, at: u64, len: usize, deed: impl FnOnce(&mut [u8]) -> T) -> T {
+    /// Whether [`fill`](Self::fill) may be used.
+    pub(crate) fn can_fill(&self) -> bool {
+        !self.is_detached.load(Ordering::SeqCst) && sigbus::install()
+    }
+
+    /// Lets `access` write and read `len` bytes at `at`. Returns `None` if the file was truncated, or if
+    /// tmpfs is full.
+    pub(crate) fn fill<T>(
+        &self,
+        at: u64,
+        len: usize,
+        access: impl FnOnce(&mut [u8]) -> T,
+    ) -> Option<T> {
         let at = usize::try_from(at).unwrap_or(usize::MAX);
         assert!(at.saturating_add(len) <= self.capacity(), "{at}+{len} of {}", self.capacity());
         // SAFETY: the range is inside the map. No other reference to it exists, because each chunk is
         // received by one call at a time, and readers cannot find a slot that is being filled.
-        deed(unsafe { std::slice::from_raw_parts_mut(self.map.as_mut_ptr().add(at), len) })
+        let bytes = unsafe { std::slice::from_raw_parts_mut(self.map.as_mut_ptr().add(at), len) };
+        sigbus::guarded(bytes, &self.is_detached, access)
     }
 
     /// The first `len` bytes, rounded up to whole pages.

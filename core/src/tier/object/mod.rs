@@ -27,6 +27,8 @@ mod errors;
 mod federation;
 mod generic;
 mod http;
+#[doc(hidden)]
+pub mod limits;
 mod memory;
 pub(crate) mod profile;
 mod read;
@@ -70,10 +72,6 @@ use crate::{
     util::{buffer::AlignedBuf, env::number, sys::AsItself},
 };
 
-/// Parallel requests for one payload, for uploads and downloads. Large stores give one connection 50 to 90
-/// MB/s, so this many fill 10 to 20 Gbit/s. Set with `TIERKEEP_OBJECT_REQUESTS_MAX`.
-const REQUESTS_MAX: usize = 32;
-
 /// A tier in a bucket, below one prefix.
 #[derive(Debug)]
 pub struct ObjectTier {
@@ -112,7 +110,8 @@ impl ObjectTier {
     /// # Errors
     /// The options do not fit the address.
     pub fn open(address: &Address, options: &Options) -> Result<Self> {
-        let requests = number("TIERKEEP_OBJECT_REQUESTS_MAX")?.unwrap_or(REQUESTS_MAX);
+        let limits = limits::Limits::load()?;
+        let requests = number("TIERKEEP_OBJECT_REQUESTS_MAX")?.unwrap_or(limits.requests());
         if requests == 0 {
             return Err(Error::invalid("TIERKEEP_OBJECT_REQUESTS_MAX = 0: must be at least 1"));
         }

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - For one object, at most `requests` ranges are requested or kept, each as long as the reader's own reads.
-//!   For all objects of this process, they are at most 256 MiB together.
+//!   For all objects of this process, they stay within `Limits::readahead_bytes`.
 //! - If a range that was read ahead has failed, the reader requests it again.
 //! - After the object is closed, no request is in flight.
 
@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::memory::READAHEAD_BYTES_MAX;
+use super::limits::Limits;
 use crate::util::notify::locked;
 
 /// Threads that read in sequence ask for chunks slightly out of order. A read that is at most this many
@@ -120,7 +120,7 @@ impl<T> Ahead<T> {
         reading.upto = reading.upto.max(reading.frontier);
         reading.window = (2 * reading.window).clamp(1, self.requests - 1);
         let until = reading.frontier.saturating_add(reading.window as u64 * len).min(self.len);
-        let has_room = || BYTES.load(Ordering::Relaxed) + len <= READAHEAD_BYTES_MAX;
+        let has_room = || BYTES.load(Ordering::Relaxed) + len <= Limits::get().readahead_bytes();
         while reading.upto < until && reading.kept.len() < reading.window && has_room() {
             let begin = reading.upto;
             let end = (begin + len).min(self.len);

@@ -9,18 +9,15 @@ use std::{future::Future, sync::LazyLock, time::Duration};
 
 use tokio::runtime::{Builder, Runtime};
 
+use super::limits::Limits;
 use crate::util::sys::AsItself;
-
-/// Threads that move bytes between sockets and buffers. TLS takes one core for each 1 to 2 GB/s. Two threads
-/// leave the other cores to the training.
-const THREADS: usize = 2;
 
 static HANDS: LazyLock<Runtime> = LazyLock::new(|| {
     // If two crypto providers are compiled in and none is installed, rustls panics at the first connection.
     // The call fails if the program has installed one already, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let built = Builder::new_multi_thread()
-        .worker_threads(THREADS)
+        .worker_threads(Limits::get().threads)
         .thread_name("tierkeep-object")
         .on_thread_start(|| std::mem::forget(AsItself::begin()))
         .enable_all()
