@@ -27,6 +27,7 @@ mod replicas;
 mod reshard;
 mod savers;
 mod shared_folder;
+mod slow_storage;
 mod tenants;
 mod thousand;
 mod tiers;

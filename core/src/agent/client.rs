@@ -76,7 +76,7 @@ const AWAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for the answer to a short request.
 const SHORT: Duration = Duration::from_secs(30);
 
-/// How long to wait for a shard that comes from other nodes: a hundred gigabytes over a slow network.
+/// How long to wait for a shard from other nodes or the bucket, counted from the last progress.
 const FETCH: Duration = Duration::from_secs(3600);
 
 /// An agent notifies its trainer of a change within a second.
@@ -519,7 +519,7 @@ impl RepairService for AgentRepair {
     fn fetch(&self, rank: Rank, damaged: &[BTreeSet<usize>]) -> bool {
         let damage = damage(damaged);
         let mend = wire::Mend { rank: rank.0, damage, from_peers: true, ..Default::default() };
-        match self.dial.ask(Call::Mend(mend), FETCH) {
+        match self.dial.ask_long(Call::Mend(mend), FETCH, FETCH) {
             Ok(_) => true,
             Err(e) => {
                 tracing::debug!("could not repair {rank}'s shard from other nodes: {}", e.chain());

@@ -36,6 +36,7 @@ pub(crate) mod replica;
 pub(crate) mod replica_owner;
 pub(crate) mod send;
 pub(crate) mod shared;
+pub(crate) mod shared_fetch;
 pub(crate) mod start_news;
 mod transfer;
 mod tree;

@@ -41,7 +41,7 @@ use crate::{
 pub(crate) struct PeerTier {
     peers: Peers,
     pub(crate) node: String,
-    kind: TierKind,
+    pub(crate) kind: TierKind,
     address: String,
     files: BTreeMap<String, Told>,
     /// The tiers that were listed together with this one.

@@ -47,7 +47,7 @@ pub struct Bucket {
     /// How often to read all checkpoints in the bucket again, slowly, to find damage.
     /// `TIERKEEP_OBJECT_SCRUB_HOURS`.
     pub scrub: Option<Duration>,
-    /// How long a step may take to be sealed in the bucket before it counts as failed.
+    /// How long the upload of a step may make no progress before it counts as failed.
     pub wait: Duration,
 }
 

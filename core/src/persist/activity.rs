@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A transfer that is shorter than a quarter of its deadline sends no message.
-//! - Progress extends only the wait for other ranks. A rank's own retries end at the original deadline, so a
+//! - A heartbeat extends only the wait for other ranks. It does not extend a rank's own retries, so a
 //!   transfer that fails again and again cannot keep a step open.
 //! - A step without progress fails after one to two times its deadline.
 

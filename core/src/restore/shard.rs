@@ -40,7 +40,9 @@ use crate::{
     },
     util::{
         buffer::{AlignedBuf, padded},
+        clock::SystemClock,
         events::{EventLog, add},
+        meter::Meter,
         notify::locked,
     },
 };
@@ -309,8 +311,13 @@ impl ShardReader {
     /// # Errors
     /// No copy has good bytes for a chunk, or a repair could not be written.
     pub(crate) fn repair_all(&self, damaged: &[BTreeSet<usize>]) -> Result<()> {
+        let what = (self.key.step.0, "repairing");
+        let meter = Meter::new((&SystemClock, &self.observer), what, 0, std::time::Duration::MAX);
         for (copy, chunks) in damaged.iter().enumerate().filter(|(_, chunks)| !chunks.is_empty()) {
-            chunks.iter().try_for_each(|chunk| self.repair_chunk(copy, *chunk))?;
+            for chunk in chunks {
+                self.repair_chunk(copy, *chunk)?;
+                meter.add(self.manifest().payload.chunk_bytes);
+            }
             self.report_repair(self.copies[copy].tier, Ok(()));
         }
         Ok(())

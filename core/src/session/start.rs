@@ -35,6 +35,7 @@ pub(crate) mod other_ranks;
 mod overtaken;
 pub(crate) mod preview;
 mod rescue;
+mod shared_copy;
 mod waiting;
 mod without_peers;
 
@@ -178,7 +179,10 @@ fn follow<'a>(
     let (mut refused, mut asking) = (None, Asking::default());
     let mut responder = Responder::default();
     let mut silence = Some(Deadline::after(&*storage.clock, REPORT_AFTER));
+    let mut report =
+        crate::util::meter::wait_reporter(&*storage.clock, &storage.observer, "the leader");
     loop {
+        report();
         let seen = storage.signal.seen();
         let joined = match storage.peers.as_ref().filter(|_| storage.is_spread()) {
             Some(peers) => {

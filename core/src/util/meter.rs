@@ -7,6 +7,24 @@ use super::{clock::Clock, events::EventLog, notify::locked};
 /// The time between two log lines.
 const LOG_EVERY: Duration = Duration::from_secs(15);
 
+/// The kind of the events that report progress. They extend a trainer's wait for its agent.
+pub(crate) const PROGRESS_EVENT: &str = "progress";
+
+/// Returns a function to call during a wait for another rank's transfer. It logs the wait once a minute.
+pub(crate) fn wait_reporter<'a>(
+    clock: &'a dyn Clock,
+    log: &'a EventLog,
+    what: &'a str,
+) -> impl FnMut() + 'a {
+    let mut last = clock.monotonic();
+    move || {
+        if clock.monotonic() >= last + 4 * LOG_EVERY {
+            last = clock.monotonic();
+            log.info(PROGRESS_EVENT, None, format!("the restore is still waiting for {what}"));
+        }
+    }
+}
+
 pub(crate) struct Meter<'a> {
     clock: &'a dyn Clock,
     log: &'a EventLog,
@@ -51,7 +69,7 @@ impl<'a> Meter<'a> {
         state.bytes += bytes;
         if elapsed >= state.next_log && state.bytes > 0 {
             state.next_log = elapsed + LOG_EVERY;
-            self.log.info("progress", Some(self.what.0), self.sentence(state.bytes, elapsed));
+            self.log.info(PROGRESS_EVENT, Some(self.what.0), self.sentence(state.bytes, elapsed));
         }
         let is_due = elapsed >= state.next_beat;
         if is_due {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tierkeep::{config::redundancy::Redundancy, persist::save::Level};
+use tierkeep::{StartOptions, config::redundancy::Redundancy, ids::Rank, persist::save::Level};
 
 use crate::{
     common::{self, Model, time::simulated_time},
@@ -91,4 +91,71 @@ fn the_ranks_of_a_node_share_one_fetch() {
     let job = start(&world, &["a", "c", "c", "c"], 1);
     assert_eq!(job.each(|ckpt| common::resume(ckpt, &LARGE).unwrap()), [1; 4]);
     assert_eq!(world.fetched.load(Ordering::Relaxed), CHUNKS);
+}
+
+#[test]
+fn the_ranks_of_a_node_share_one_fetch_when_they_reshard() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&["a", "b"]);
+    save(&start(&world, &["a", "b"], 2)).into_iter().for_each(|saved| assert!(saved.unwrap()));
+    world.begin("c");
+    let job = start(&world, &["a", "b", "c", "c"], 2);
+    let found = job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap().unwrap());
+    let before = world.fetched.load(Ordering::Relaxed);
+    for own in &found[2..] {
+        common::read_whole(&own.find_rest(&[Rank(0)]).unwrap()[0], &LARGE).unwrap();
+    }
+    assert_eq!(world.fetched.load(Ordering::Relaxed) - before, CHUNKS);
+    let open_copies = || {
+        let files = std::fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .flatten()
+            .flat_map(|fd| fd.path().read_link());
+        files.filter(|file| file.to_string_lossy().contains("_brought")).count()
+    };
+    assert!(open_copies() > 0);
+    drop(found);
+    assert_eq!(open_copies(), 0);
+}
+
+/// Five new nodes resume from the only copy of a shard. Returns how many copies its holder has sent.
+fn copies_sent_by_the_holder(meanwhile: impl FnOnce(&World, &[&str]) + Send) -> u64 {
+    let nodes = ["a", "b", "c", "d", "e", "f"];
+    let world = World::without_disk_replicas(&nodes);
+    let start = |nodes: &[&str]| {
+        start_with(&world, nodes, nodes.len() as u32, |config| {
+            (config.redundancy, config.replicas, config.savers) =
+                (Redundancy::Copies, Some(0), vec![0]);
+            (config.disk_every, config.attempt_wait) = (1000, DEADLINE);
+        })
+    };
+    start(&["a"])
+        .each(|ckpt| common::wait(&Model::at(0, &LARGE, 1).save(ckpt, 1).unwrap(), Level::Ram));
+    slow_down(&world, &nodes);
+    let job = start(&nodes);
+    std::thread::scope(|scope| {
+        scope.spawn(|| meanwhile(&world, &nodes[1..]));
+        assert_eq!(job.each(|ckpt| common::resume(ckpt, &LARGE).unwrap()), [1; 6]);
+    });
+    world.machine("a").host.peers().unwrap().given_bytes / LARGE[0] as u64
+}
+
+#[test]
+fn a_node_that_has_fetched_a_shard_passes_it_on() {
+    let Some(_time) = simulated_time() else { return };
+    assert_eq!(copies_sent_by_the_holder(|_, _| ()), 4);
+}
+
+#[test]
+fn the_holder_sends_a_shard_if_passing_it_on_fails() {
+    let Some(_time) = simulated_time() else { return };
+    let sent = copies_sent_by_the_holder(|world, new| {
+        while world.fetched.load(Ordering::Relaxed) <= 4 * CHUNKS {
+            std::thread::sleep(DEADLINE / 10);
+        }
+        let pairs =
+            new.iter().flat_map(|a| new.iter().map(move |b| (a.to_string(), b.to_string())));
+        world.cut.lock().unwrap().extend(pairs.filter(|(a, b)| a != b));
+    });
+    assert_eq!(sent, 5);
 }

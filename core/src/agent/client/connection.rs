@@ -52,6 +52,14 @@ const MESSAGE_WAIT: Duration = Duration::from_secs(10);
 /// How often a request that can be cancelled checks whether it was.
 const ASK: Duration = Duration::from_millis(100);
 
+/// When a request fails for lack of an answer.
+#[derive(Clone, Copy)]
+enum Timeout {
+    Fixed(Deadline),
+    /// After the deadline, once the agent has reported no progress for this long.
+    Idle(Deadline, Duration),
+}
+
 #[derive(Default)]
 struct State {
     socket: Option<Arc<UnixStream>>,
@@ -62,6 +70,8 @@ struct State {
     away: Option<Duration>,
     /// Why there will be no agent any more.
     over: Option<String>,
+    /// When the agent last reported the progress of a transfer.
+    last_progress: Option<Duration>,
 }
 
 /// The connection to the agent, whichever agent that is at the moment.
@@ -291,18 +301,39 @@ impl AgentConnection {
     /// # Errors
     /// The agent answered with an error, or there was no answer in time.
     pub(super) fn ask(&self, call: Call, within: Duration) -> Result<Came> {
-        self.ask_long(call, within, within)
+        self.ask_repeatedly(&call, Timeout::Fixed(Deadline::after(&*self.clock, within)), within)
     }
 
-    /// Like [`ask`](Self::ask), for a request that may take long: if there is no agent, waits for one only up
-    /// to `away`.
+    /// Notes that the agent has reported the progress of a transfer.
+    pub(super) fn note_progress(&self) {
+        locked(&self.state).last_progress = Some(self.clock.monotonic());
+    }
+
+    fn time_left(&self, timeout: Timeout) -> Option<Duration> {
+        match timeout {
+            Timeout::Fixed(deadline) => deadline.left(&*self.clock),
+            Timeout::Idle(deadline, length) => deadline.left(&*self.clock).or_else(|| {
+                let last = locked(&self.state).last_progress?;
+                last.saturating_add(length)
+                    .checked_sub(self.clock.monotonic())
+                    .filter(|left| !left.is_zero())
+            }),
+        }
+    }
+
+    /// Like [`ask`](Self::ask), for a request that moves a shard: `within` counts from the last progress.
+    /// If there is no agent, waits for one only up to `away`.
     pub(super) fn ask_long(&self, call: Call, within: Duration, away: Duration) -> Result<Came> {
         let deadline = Deadline::after(&*self.clock, within);
+        self.ask_repeatedly(&call, Timeout::Idle(deadline, within), away)
+    }
+
+    fn ask_repeatedly(&self, call: &Call, timeout: Timeout, away: Duration) -> Result<Came> {
         loop {
-            match self.try_once(&call, &deadline, None)? {
+            match self.try_once(call, timeout, None)? {
                 Some(came) => return answer(came),
                 None => {
-                    let left = deadline.left(&*self.clock).unwrap_or_default();
+                    let left = self.time_left(timeout).unwrap_or_default();
                     self.wait_for_agent(&Deadline::after(&*self.clock, left.min(away)))?;
                 }
             }
@@ -315,7 +346,7 @@ impl AgentConnection {
     /// The agent answered with an error, went away, or did not answer in time.
     pub(super) fn ask_now(&self, call: Call, within: Duration) -> Result<Came> {
         let deadline = Deadline::after(&*self.clock, within);
-        match self.try_once(&call, &deadline, None)? {
+        match self.try_once(&call, Timeout::Fixed(deadline), None)? {
             Some(came) => answer(came),
             None => Err(self.is_away()),
         }
@@ -332,7 +363,7 @@ impl AgentConnection {
         interrupted: Asked<'_>,
     ) -> Result<Option<Came>> {
         let deadline = Deadline::after(&*self.clock, within);
-        self.try_once(call, &deadline, interrupted)?.map(answer).transpose()
+        self.try_once(call, Timeout::Fixed(deadline), interrupted)?.map(answer).transpose()
     }
 
     /// Like [`ask_until`](Self::ask_until), but without an answer in time, closes the connection, so that a
@@ -347,7 +378,7 @@ impl AgentConnection {
         interrupted: Asked<'_>,
     ) -> Result<Option<Came>> {
         let deadline = Deadline::after(&*self.clock, within);
-        let came = self.try_once(call, &deadline, interrupted);
+        let came = self.try_once(call, Timeout::Fixed(deadline), interrupted);
         if matches!(came, Err(Error::Deadline { .. })) {
             self.reset();
         }
@@ -358,7 +389,7 @@ impl AgentConnection {
     fn try_once(
         &self,
         call: &Call,
-        deadline: &Deadline,
+        timeout: Timeout,
         interrupted: Asked<'_>,
     ) -> Result<Option<Came>> {
         let (sender, receiver) = channel();
@@ -386,7 +417,8 @@ impl AgentConnection {
         }
         let mut told = false;
         loop {
-            let Some(left) = deadline.left(&*self.clock) else {
+            let Some(left) = self.time_left(timeout) else {
+                let (Timeout::Fixed(deadline) | Timeout::Idle(deadline, _)) = timeout;
                 locked(&self.state).waiting.remove(&id);
                 let what = format!("an answer from the agent at {}", self.path.display());
                 return Err(deadline.passed(what, ""));
@@ -526,6 +558,22 @@ mod tests {
             0
         }
         fn pause(&self, _: Duration) {}
+    }
+
+    #[test]
+    fn only_a_long_request_counts_its_time_from_the_last_progress() {
+        let clock = Arc::new(Fast::default());
+        let connection =
+            AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());
+        let (socket, _silent_agent) = UnixStream::pair().unwrap();
+        connection.install(Arc::new(socket));
+        let (within, last_progress) = (Duration::from_secs(2), Duration::from_secs(12));
+        locked(&connection.state).last_progress = Some(last_progress);
+        let call = Call::Restored(tierkeep_proto::trainer::Restored {});
+        assert!(matches!(connection.ask(call.clone(), within), Err(Error::Deadline { .. })));
+        assert!(clock.monotonic() < last_progress);
+        assert!(matches!(connection.ask_long(call, within, within), Err(Error::Deadline { .. })));
+        assert!(clock.monotonic() > last_progress + within);
     }
 
     #[test]

@@ -22,6 +22,7 @@ use crate::{
     persist::save::Level,
     util::{
         events::{Counters, add},
+        meter::PROGRESS_EVENT,
         notify::locked,
     },
 };
@@ -67,7 +68,12 @@ fn run(shared: &Arc<Shared>, dial: &Arc<AgentConnection>, mut stream: Arc<UnixSt
 fn listen(shared: &Shared, dial: &AgentConnection, stream: &UnixStream) -> io::Result<()> {
     while let Some((reply, fds)) = receive::<Reply>(stream, FRAME_BYTES_MAX)? {
         match reply {
-            Reply { id: 0, answer: Some(Answer::Told(told)) } => learn(shared, told),
+            Reply { id: 0, answer: Some(Answer::Told(told)) } => {
+                if told.events.iter().any(|event| event.kind == PROGRESS_EVENT) {
+                    dial.note_progress();
+                }
+                learn(shared, told);
+            }
             other => dial.receive(other, fds),
         }
     }

@@ -57,8 +57,11 @@ impl Tier for AgentTier {
 
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let read = wire::Read { tier: convert::tier(self.kind).into(), name: name.into() };
-        let within = if self.kind == TierKind::Peer { FETCH } else { WAIT };
-        let (answer, fds) = self.dial.ask(Call::Read(read), within)?;
+        let (answer, fds) = if self.kind == TierKind::Peer {
+            self.dial.ask_long(Call::Read(read), FETCH, FETCH)?
+        } else {
+            self.dial.ask(Call::Read(read), WAIT)?
+        };
         let (Answer::Found(_), Some(fd)) = (answer, fds.into_iter().next()) else {
             return Err(connection::unexpected_answer("Read"));
         };

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     agent::protocol::{GREETING_BYTES_MAX, PROTOCOLS, convert, program, receive, send},
-    cluster::convert::FRAME_BYTES_MAX,
+    cluster::{convert::FRAME_BYTES_MAX, shared_fetch::SharedFetch},
     config::job::JobNames,
     error::{Context, Error, Result},
     util::{clock::Deadline, notify::locked},
@@ -63,6 +63,8 @@ pub(super) struct Connection {
     pub(super) over: AtomicBool,
     /// Requests that are being answered. True: the client process has cancelled its wait.
     pub(super) open: Mutex<HashMap<u64, bool>>,
+    /// Another rank's shard that the running restore has opened last. The node's other ranks may need it too.
+    pub(super) last_fetch: Mutex<Option<Arc<SharedFetch>>>,
     hands: WorkerPool,
 }
 
@@ -97,6 +99,7 @@ impl Connection {
             hosted: Mutex::default(),
             over: AtomicBool::new(false),
             open: Mutex::default(),
+            last_fetch: Mutex::default(),
             hands: WorkerPool::default(),
         }))
     }

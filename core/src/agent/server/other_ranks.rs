@@ -3,7 +3,10 @@
 
 use tierkeep_proto::trainer::{self as wire, reply::Answer};
 
-use super::{connection::Answered, rank::HostedRank};
+use super::{
+    connection::{Answered, Connection},
+    rank::HostedRank,
+};
 use crate::{
     agent::protocol::convert,
     catalog::attempt::AttemptRecord,
@@ -12,6 +15,7 @@ use crate::{
     ids::Rank,
     session::start::other_ranks::{ShardLocation, find_others, open},
     tier::TierKind,
+    util::notify::locked,
 };
 
 /// The manifests of these ranks' shards, and whether the shards are on this node.
@@ -37,7 +41,12 @@ pub(super) fn shards(hosted: &HostedRank, record: &AttemptRecord, ranks: &[u32])
 }
 
 /// Opens the payload of another rank's shard. If it is elsewhere, copies it to this node first.
-pub(super) fn read(hosted: &HostedRank, record: &AttemptRecord, name: &str) -> Answered {
+pub(super) fn read(
+    connection: &Connection,
+    hosted: &HostedRank,
+    record: &AttemptRecord,
+    name: &str,
+) -> Answered {
     let key = parent(record)?;
     let file = name.strip_prefix(&format!("{}/", key.dir()));
     let rank = file.and_then(parse_payload_name);
@@ -46,7 +55,8 @@ pub(super) fn read(hosted: &HostedRank, record: &AttemptRecord, name: &str) -> A
             "the requested file {name} does not belong to the checkpoint at {key}"
         ))
     })?;
-    let source = open(&hosted.session.storage, record, &key, rank)?;
+    let keep = |fetch| *locked(&connection.last_fetch) = Some(fetch);
+    let source = open(&hosted.session.storage, record, &key, rank, keep)?;
     let opened = source.file().ok_or_else(|| {
         Error::Bug("a checkpoint file was opened but has no file descriptor".into())
     })?;

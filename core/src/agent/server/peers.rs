@@ -41,7 +41,7 @@ use crate::{
         IncomingShard, RunLocation, SMALL_BYTES, Ticket, key_of, parity,
         replica::{OfferResult, ReplicaStore},
         replica_owner::ReplicaOwner,
-        reply_of,
+        reply_of, shared_fetch,
     },
     error::{Error, Result},
     format::manifest::decode,
@@ -254,6 +254,9 @@ impl PeerService {
             Some(Ask::Forward(forward)) => self.forward(site, from, *forward),
             Some(Ask::Roster(roster)) => self.roster(site, &roster),
             Some(Ask::Holders(holders)) => self.holders(site, &holders),
+            Some(Ask::Decide(decide)) if shared_fetch::is_request(&decide) => {
+                Ok(shared_fetch::answer(self.ram_dir(site).display().to_string(), from, &decide))
+            }
             Some(Ask::Decide(decide)) => match request_in(&decide) {
                 Some(request) => self.answer_disk_replicas(site, from, request),
                 None => self.decide(site, decide),

@@ -112,6 +112,9 @@ impl Connection {
 
     fn call_on(self: &Arc<Self>, hosted: &Arc<HostedRank>, id: u64, call: Call) -> Answered {
         let session = &hosted.session;
+        if matches!(call, Call::Begin(_) | Call::Restored(_) | Call::Lease(_)) {
+            *crate::util::notify::locked(&self.last_fetch) = None;
+        }
         match call {
             Call::Begin(how) => self.begin(hosted, &how),
             Call::Prepare(prepare) => session.prepare(prepare.bytes).and_then(|()| done()),
@@ -161,7 +164,7 @@ impl Connection {
                 other_ranks::shards(hosted, &attempt(hosted)?.record, &shards.ranks)
             }
             Call::Read(read) if convert::tier_kind(read.tier)? == TierKind::Peer => {
-                other_ranks::read(hosted, &attempt(hosted)?.record, &read.name)
+                other_ranks::read(self, hosted, &attempt(hosted)?.record, &read.name)
             }
             Call::List(list) => {
                 let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();

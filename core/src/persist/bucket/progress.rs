@@ -26,6 +26,9 @@ pub(super) const AGAIN_MAX: Duration = Duration::from_secs(30);
 pub(super) struct BucketTransfer {
     pub(super) step: u64,
     pub(super) deadline: Deadline,
+    /// The shard and the offset that the best try has reached. Only getting further renews the deadline, so
+    /// an upload that always fails at the same place ends.
+    pub(super) furthest: (u32, u64),
     pub(super) own_done: bool,
     /// This rank has reported to the leader that its shard is uploaded.
     pub(super) reported: bool,
@@ -38,7 +41,15 @@ pub(super) struct BucketTransfer {
 impl BucketTransfer {
     pub(super) fn new(step: u64, deadline: Deadline, saves: bool) -> Self {
         let (own_done, reported) = (!saves, !saves);
-        Self { step, deadline, own_done, reported, not_before: Duration::ZERO, pause: AGAIN }
+        Self {
+            step,
+            deadline,
+            furthest: (0, 0),
+            own_done,
+            reported,
+            not_before: Duration::ZERO,
+            pause: AGAIN,
+        }
     }
 }
 

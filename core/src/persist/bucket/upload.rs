@@ -22,18 +22,18 @@ use crate::{
         reader::Reader,
     },
     tier::{Payload, packed::writer::pack, payload::ObservedPayload},
-    util::{events::add, notify::locked},
+    util::{clock::Deadline, events::add, notify::locked},
 };
 
 impl BucketLane {
     /// Uploads this rank's shard of the chosen step.
     pub(super) fn send_own(&self) -> Result<bool> {
         let clock = &*self.context.clock;
-        let (step, deadline) = {
+        let step = {
             let state = locked(&self.state);
             let due = |now: &&BucketTransfer| !now.own_done && clock.monotonic() >= now.not_before;
             let Some(now) = state.now.as_ref().filter(due) else { return Ok(false) };
-            (now.step, now.deadline)
+            now.step
         };
         if self.context.resuming.delays(clock, wait_within(self.settings.wait)) {
             return Ok(false);
@@ -54,7 +54,7 @@ impl BucketLane {
                 Ok(true)
             }
             Err(_) if self.context.lifecycle.is_stopped() => Ok(false),
-            Err(e) if is_worth_retrying(&e) && deadline.left(clock).is_some() => {
+            Err(e) if is_worth_retrying(&e) && self.has_time_left() => {
                 self.wait_for_answer(step, &e);
                 Ok(false)
             }
@@ -65,6 +65,20 @@ impl BucketLane {
                 self.end_upload(step, &outcome);
                 Ok(true)
             }
+        }
+    }
+
+    fn has_time_left(&self) -> bool {
+        locked(&self.state)
+            .now
+            .as_ref()
+            .is_some_and(|now| now.deadline.left(&*self.context.clock).is_some())
+    }
+
+    fn note_progress(&self, reached: (u32, u64)) {
+        if let Some(now) = locked(&self.state).now.as_mut().filter(|now| reached > now.furthest) {
+            now.furthest = reached;
+            now.deadline = Deadline::after(&*self.context.clock, self.settings.wait);
         }
     }
 
@@ -125,7 +139,8 @@ impl BucketLane {
         let giving_way = RESTORES.giving_way(self.settings.wait);
         let moved =
             activity::meter(&self.context, key.step.0, RankProgress::InBucket, payload.len());
-        let on_block = |_, bytes: &[u8]| {
+        let on_block = |offset, bytes: &[u8]| {
+            self.note_progress((rank.0, offset));
             moved(bytes.len() as u64);
             giving_way.wait(&*self.context.clock);
             self.context.lifecycle.check()?;

@@ -7,21 +7,17 @@
 //!   rank's next session does not find a slot that is still written to.
 //! - A kept step that is not in its tier yet gives up its slot only after this node's disk has the shard.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, Weak},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{AGAIN, KnownReplicas, fetch_progress};
+use super::{AGAIN, KnownReplicas, fetch_progress, shared_copy::publish_copy};
 use crate::{
     catalog::{
         attempt::AttemptRecord,
         commit::{TierListing, publish_shard},
         copies::{ShardCopy, copies},
-        survey::{CheckpointListing, listing_for},
+        survey::CheckpointListing,
     },
     cluster::{
         IncomingShard, Peers, convert,
@@ -274,35 +270,15 @@ fn copy_here(
     (remotes, copies): (&[Arc<PeerTier>], Vec<ShardCopy>),
 ) -> Result<()> {
     let tiers = remotes.iter().map(|remote| remote.clone() as Arc<dyn Tier>).collect();
+    let mut holders: Vec<&str> = copies.iter().map(|copy| &*remotes[copy.tier].node).collect();
+    holders.sort_unstable();
+    holders.dedup();
     let copies = (copies, Vec::new());
     let there = ShardReader::of(key.clone(), rank, tiers, copies, storage.observer.clone());
-    add(&storage.observer.counters.peer_fetched_bytes, copy_beside(storage, start, &there)?);
+    let on_bytes = meter(storage, start, there.manifest().payload.length);
+    let bytes = publish_copy(storage, start.0, &there, &holders, &on_bytes)?;
+    add(&storage.observer.counters.peer_fetched_bytes, bytes);
     Ok(())
-}
-
-/// Copies the shard to a separate file in the ram tier, once for all ranks of this node. Returns the bytes
-/// that this call has fetched.
-fn copy_beside(storage: &RankStorage, start: Start<'_>, there: &ShardReader) -> Result<u64> {
-    static RUNNING: Mutex<BTreeMap<String, Weak<Mutex<()>>>> = Mutex::new(BTreeMap::new());
-    let manifest = there.manifest();
-    let name = there.key.file(&manifest.payload.file);
-    let turn = {
-        let mut running = locked(&RUNNING);
-        running.retain(|_, turn| turn.strong_count() > 0);
-        let known = running.entry(format!("{}/{name}", storage.ram.address())).or_default();
-        let turn = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&turn);
-        turn
-    };
-    let _turn = locked(&turn);
-    let listings = vec![listing_for(&*storage.ram, &there.key, there.rank)?];
-    let here = CheckpointListing { key: there.key.clone(), listings };
-    if !copies(&[&*storage.ram], &here, there.rank, Some(&start.0.run_id))?.0.is_empty() {
-        return Ok(0);
-    }
-    let receipt = storage.ram.put(&name, &metered(storage, start, &there.payload()))?;
-    publish_shard(&*storage.ram, &manifest.identity, there.manifest_bytes(), receipt)?;
-    Ok(manifest.payload.length)
 }
 
 /// Copies a shard that only the bucket has to this node: into a slot if it is this rank's shard, else
@@ -335,7 +311,9 @@ fn copy_from(
         let slot = acquire(storage, start, key, payload.length)?;
         fill(slot.slot(), &metered(storage, start, &there.payload()))?;
         keep(storage, there.manifest(), there.manifest_bytes(), key, slot)?;
-    } else if copy_beside(storage, start, there)? == 0 {
+    } else if publish_copy(storage, start.0, there, &[], &meter(storage, start, payload.length))?
+        == 0
+    {
         return Ok(0);
     }
 

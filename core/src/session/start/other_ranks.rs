@@ -10,7 +10,12 @@
 
 use std::{cell::OnceCell, collections::BTreeMap, sync::Arc};
 
-use super::{fetch::from_parity, locate::find_shard_in};
+use super::{
+    fetch::from_parity,
+    fetch_progress::rank_meter,
+    locate::find_shard_in,
+    shared_copy::{put, take_turn},
+};
 use crate::{
     catalog::{
         attempt::AttemptRecord, commit::TierListing, copies::copies, survey::CheckpointListing,
@@ -18,13 +23,14 @@ use crate::{
     cluster::{
         inventory::Inventory,
         remote_tier::{PeerTier, list_all},
+        shared_fetch::SharedFetch,
     },
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{Id, Rank},
     restore::shard::ShardReader,
     session::context::RankStorage,
-    tier::{Source, Tier},
+    tier::{Source, Tier, TierKind},
 };
 
 /// Where another rank's shard is.
@@ -66,7 +72,8 @@ pub(crate) fn find_others(
 }
 
 /// Opens the payload of one of these shards as a file of this node. A payload from elsewhere is copied
-/// to a file whose name is deleted after opening, so its memory is freed when the reader closes it.
+/// to a file whose name is deleted after opening, and which the ranks of this node share. Its memory is freed
+/// when all readers have closed it, and have dropped the [`SharedFetch`] that `keep` gets.
 ///
 /// # Errors
 /// The shard was not found, or this node has no room for it.
@@ -75,18 +82,27 @@ pub(crate) fn open(
     record: &AttemptRecord,
     key: &CheckpointKey,
     rank: Rank,
-) -> Result<Box<dyn Source>> {
+    keep: impl FnOnce(Arc<SharedFetch>),
+) -> Result<Arc<dyn Source>> {
     match shard_here(storage, record, key, rank) {
-        Ok(shard) => return shard.open_first(),
+        Ok(shard) => return shard.open_first().map(Arc::from),
         Err(e) if is_elsewhere(&e) => {}
         Err(e) => return Err(e),
     }
+    let fetch = SharedFetch::join(storage.ram.address(), &key.manifest(rank));
+    keep(fetch.clone());
+    let mut copy = take_turn(storage, &fetch)?;
+    if let Some(source) = &*copy {
+        return Ok(source.clone());
+    }
     let there = OtherNodes::find(storage, key)?.shard(storage, record, key, rank)?;
     let name = format!("_brought/{}-{}", Id::random()?, there.manifest().payload.file);
-    let brought = storage.ram.put(&name, &there.payload()).and_then(|_| storage.ram.open(&name));
+    let meter = rank_meter(storage, record.attempt, key.step.0, there.manifest().payload.length);
+    let brought = put(storage, &fetch, &name, &there, &|bytes| _ = meter(bytes))
+        .and_then(|_| storage.ram.open(&name));
     let gone = storage.ram.delete(&name);
     let source = brought?;
-    gone.map(|()| source)
+    gone.map(|()| copy.insert(source.into()).clone())
 }
 
 /// The copies of a rank's shard that this node has.
@@ -136,7 +152,7 @@ impl OtherNodes {
         rank: Rank,
     ) -> Result<ShardReader> {
         let tiers: Vec<&dyn Tier> = self.remotes.iter().map(|tier| &**tier as &dyn Tier).collect();
-        let (good, bad) = copies(&tiers, &self.found, rank, Some(&record.run_id))?;
+        let (mut good, bad) = copies(&tiers, &self.found, rank, Some(&record.run_id))?;
         if good.is_empty() {
             // Parity is of no use unless some node has a shard.
             let has_any = self.found.listings.iter().any(|listing| !listing.manifests.is_empty());
@@ -150,6 +166,10 @@ impl OtherNodes {
             let Some(bucket) = &storage.bucket else { return Err(nowhere(key, rank)) };
             return find_shard_in(storage, record, key, (rank, false), &[bucket]);
         }
+        // The first copy is read, so start at a random one of those in RAM.
+        let in_ram =
+            good.iter().take_while(|copy| self.remotes[copy.tier].kind == TierKind::Ram).count();
+        good[..in_ram].rotate_left(usize::from(storage.nonce.0[0]) % in_ram.max(1));
         let tiers = self.remotes.iter().map(|tier| tier.clone() as Arc<dyn Tier>).collect();
         Ok(ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.observer.clone()))
     }

@@ -37,6 +37,7 @@ use crate::{
     util::{
         clock::Deadline,
         lock::{is_held, start_lock_path},
+        meter::{Meter, wait_reporter},
     },
 };
 
@@ -148,6 +149,11 @@ impl Round<'_> {
         format!("{topic}-{}-{rank}", self.id)
     }
 
+    /// How the names of this round's heartbeats begin. A rank records them while its copy makes progress.
+    fn heartbeat_prefix(&self) -> String {
+        format!("heartbeat-{}-", self.id)
+    }
+
     /// Adds the new messages of a topic to `known`, by rank.
     fn read(&self, topic: &str, known: &mut BTreeMap<u32, String>) -> Result<()> {
         let prefix = format!("{topic}-{}-", self.id);
@@ -245,7 +251,10 @@ impl Round<'_> {
     /// The result of each rank that has work.
     fn wait_for_copies(&self, work: &Shards) -> Result<BTreeMap<u32, String>> {
         let clock = &*self.storage.clock;
-        let deadline = Deadline::after(clock, self.storage.config.disk_wait);
+        let mut deadline = Deadline::after(clock, self.storage.config.disk_wait);
+        let mut heartbeats = 0;
+        let mut report =
+            wait_reporter(clock, &self.storage.observer, "other ranks' copies to disk");
         let mut results = BTreeMap::new();
         loop {
             self.read("copied", &mut results)?;
@@ -255,9 +264,15 @@ impl Round<'_> {
                 return Ok(results);
             }
             if deadline.left(clock).is_none() {
-                let what = format!("the copy of {} from RAM to disk", self.key);
-                return Err(deadline.passed(what, ranks(&busy)));
+                let count = self.messages.names(&self.heartbeat_prefix())?.len();
+                if count <= heartbeats {
+                    let what = format!("the copy of {} from RAM to disk", self.key);
+                    return Err(deadline.passed(what, ranks(&busy)));
+                }
+                heartbeats = count;
+                deadline = Deadline::after(clock, self.storage.config.disk_wait);
             }
+            report();
             clock.pause(POLL);
             self.storage.check_closed()?;
         }
@@ -276,7 +291,10 @@ impl Round<'_> {
         let rank = self.storage.config.rank;
         let Some(shards) = self.messages.get(&self.name("copy", rank))? else { return Ok(()) };
         let shards = parse(&shards).unwrap_or_default();
-        let result = match shards.into_iter().try_for_each(|shard| self.copy(Rank(shard))) {
+        let (storage, what) = (self.storage, (self.key.step.0, "writing to disk"));
+        let meter =
+            Meter::new((&*storage.clock, &storage.observer), what, 0, storage.config.disk_wait);
+        let result = match shards.into_iter().try_for_each(|shard| self.copy(Rank(shard), &meter)) {
             Ok(()) => COPIED.into(),
             Err(e @ (Error::Lost { .. } | Error::Damaged { .. })) => {
                 format!("{DAMAGED}{:.500}", e.chain())
@@ -287,11 +305,18 @@ impl Round<'_> {
     }
 
     /// Copies one shard, and checks its bytes on the way.
-    fn copy(&self, rank: Rank) -> Result<()> {
+    fn copy(&self, rank: Rank, meter: &Meter<'_>) -> Result<()> {
         let (ram, disk) = (&self.storage.ram, &self.storage.disk);
         let shard = Reader::of(vec![ram.clone(), disk.clone()]).shard(&self.key, rank)?;
         let (identity, payload) = (&shard.manifest().identity, shard.payload());
-        let payload = ObservedPayload::new(&payload, |_, _| self.storage.check_closed());
+        let payload = ObservedPayload::new(&payload, |offset, bytes: &[u8]| {
+            if meter.add(bytes.len() as u64) {
+                let name = format!("{}{}-{offset}", self.heartbeat_prefix(), rank.0);
+                // A lost heartbeat is no reason to stop the copy.
+                let _ = self.messages.record(&name, COPIED);
+            }
+            self.storage.check_closed()
+        });
         let receipt = disk.put(&self.key.file(&identity.payload_name()), &payload)?;
         publish_shard(&**disk, identity, shard.manifest_bytes(), receipt)
     }
@@ -316,8 +341,9 @@ fn assign(needed: &[u32], offers: &Shards) -> (Shards, Vec<u32>) {
 /// Answers the leader's requests, on a rank that waits for the record of the attempt.
 #[derive(Debug, Default)]
 pub(super) struct Responder {
-    /// The rounds that this rank has answered, and when the leader gives each up at the latest.
-    rounds: Vec<(Id, Deadline)>,
+    /// The rounds that this rank has answered, the number of their heartbeats, and when the leader gives each
+    /// up at the latest.
+    rounds: Vec<(Id, usize, Deadline)>,
 }
 
 impl Responder {
@@ -328,17 +354,25 @@ impl Responder {
         let names = messages(storage).names("")?;
         for name in &names {
             let Some(round) = requested(storage, name, decision)? else { continue };
-            if self.rounds.iter().all(|(id, _)| *id != round.id) {
+            let longest = config.attempt_wait.saturating_add(config.disk_wait);
+            let renewed = Deadline::after(&*storage.clock, longest);
+            if self.rounds.iter().all(|(id, ..)| *id != round.id) {
                 round.offer()?;
-                let longest = config.attempt_wait.saturating_add(config.disk_wait);
-                self.rounds.push((round.id, Deadline::after(&*storage.clock, longest)));
+                self.rounds.push((round.id, 0, renewed));
             }
             let exists = |topic| names.binary_search(&round.name(topic, config.rank)).is_ok();
             if exists("copy") && !exists("copied") {
                 round.copy_assigned()?;
+                is_active = true;
             }
-            let has_time = |end: &Deadline| end.left(&*storage.clock).is_some();
-            is_active |= self.rounds.iter().any(|(id, end)| *id == round.id && has_time(end));
+            let prefix = round.heartbeat_prefix();
+            let count = names.iter().filter(|name| name.starts_with(&prefix)).count();
+            for (_, heartbeats, end) in self.rounds.iter_mut().filter(|(id, ..)| *id == round.id) {
+                if count > *heartbeats {
+                    (*heartbeats, *end) = (count, renewed);
+                }
+                is_active |= end.left(&*storage.clock).is_some();
+            }
         }
         Ok(is_active)
     }

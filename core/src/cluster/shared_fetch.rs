@@ -1,0 +1,129 @@
+//! Coordinates the ranks and nodes that fetch the same shard.
+//!
+//! The ranks of a node share one fetch. Nodes form trees below the shard's holders, in the order in which
+//! they ask the first holder: each waits until its parent has the shard, and fetches it from there.
+//!
+//! # Invariants
+//!
+//! - The tree only spreads the load. If a request fails, as with older agents, the node uses the holders.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, LazyLock, Mutex, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+
+use super::Peers;
+use crate::{
+    tier::Source,
+    util::{notify::locked, recent::Recent},
+};
+
+/// The names of the requests. They are sent as decisions of no attempt, which older agents refuse.
+const PARENT: &str = "fetch-parent";
+const PROGRESS: &str = "fetch-progress";
+
+/// How many nodes fetch from one node. Sending is several times as fast as receiving into new memory.
+const CHILDREN: usize = 4;
+
+/// The run's RAM directory, and a name for the shard.
+type FetchKey = (String, String);
+
+static RUNNING: Mutex<BTreeMap<FetchKey, Weak<SharedFetch>>> = Mutex::new(BTreeMap::new());
+/// The nodes that have asked for a parent, in that order.
+static TREES: LazyLock<Mutex<Recent<FetchKey, Vec<String>, 64>>> = LazyLock::new(Mutex::default);
+
+/// One shard that ranks of this node need. Each of them has a reference.
+#[derive(Default)]
+pub(crate) struct SharedFetch {
+    /// Locked by the rank that fetches. Afterwards it has the copy, if that is a file without a name.
+    pub(crate) copy: Mutex<Option<Arc<dyn Source>>>,
+    /// Grows while this node, or the node that it waits for, receives bytes.
+    pub(crate) progress: AtomicU64,
+}
+
+impl SharedFetch {
+    pub(crate) fn join(ram_dir: String, name: &str) -> Arc<Self> {
+        let mut running = locked(&RUNNING);
+        running.retain(|_, fetch| fetch.strong_count() > 0);
+        let entry = running.entry((ram_dir, name.into())).or_default();
+        let fetch = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&fetch);
+        fetch
+    }
+}
+
+/// The node that this one should fetch the file `name` from: one of `holders`, or a node that fetches it too.
+pub(crate) fn ask_parent(
+    peers: &Peers,
+    attempt: u32,
+    name: &str,
+    holders: &[&str],
+) -> Option<String> {
+    ask(peers, holders.first()?, PARENT, format!("{attempt}/{name} {}", holders.join(" ")))
+}
+
+/// The progress of `node` with the file `name`. `None` if it does not fetch that file now.
+pub(crate) fn ask_progress(peers: &Peers, node: &str, name: &str) -> Option<u64> {
+    ask(peers, node, PROGRESS, name.into())?.parse().ok()
+}
+
+fn ask(peers: &Peers, node: &str, name: &str, text: String) -> Option<String> {
+    let request = wire::Decide { name: name.into(), text: Some(text), ..Default::default() };
+    let Ok(Answer::Decided(answer)) = peers.ask(node, Ask::Decide(request)) else { return None };
+    answer.text
+}
+
+pub(crate) fn is_request(request: &wire::Decide) -> bool {
+    [PARENT, PROGRESS].contains(&&*request.name)
+}
+
+/// Answers one of these requests of the node `from`.
+pub(crate) fn answer(ram_dir: String, from: &str, request: &wire::Decide) -> Answer {
+    let mut words = request.text().split(' ');
+    let key = (ram_dir, words.next().unwrap_or_default().to_owned());
+    let text = if request.name == PROGRESS {
+        let fetch = locked(&RUNNING).get(&key).and_then(Weak::upgrade);
+        fetch.map(|fetch| fetch.progress.load(Ordering::Relaxed).to_string())
+    } else {
+        parent(locked(&TREES).entry(key), from, &words.collect::<Vec<_>>())
+    };
+    Answer::Decided(wire::Decided { text })
+}
+
+/// Adds `node` to `nodes`, and returns its parent. The nodes of a level get their children in turns.
+fn parent(nodes: &mut Vec<String>, node: &str, holders: &[&str]) -> Option<String> {
+    let index = nodes.iter().position(|other| other == node).unwrap_or_else(|| {
+        nodes.push(node.into());
+        nodes.len() - 1
+    });
+    let (mut level_start, mut width) = (0, holders.len().max(1));
+    while holders.len() + index >= level_start + width + width * CHILDREN {
+        (level_start, width) = (level_start + width, width * CHILDREN);
+    }
+    let mut all = holders.iter().copied().chain(nodes.iter().map(String::as_str));
+    all.nth(level_start + (holders.len() + index - level_start) % width).map(String::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_node_serves_few_others_and_the_tree_is_shallow() {
+        let mut nodes = Vec::new();
+        let mut depth_and_children =
+            BTreeMap::from(["a", "b"].map(|name| (name.to_owned(), (0, 0))));
+        for node in (0..168).map(|number: u32| number.to_string()) {
+            let chosen = parent(&mut nodes, &node, &["a", "b"]).unwrap();
+            assert_eq!(parent(&mut nodes, &node, &["a", "b"]).as_ref(), Some(&chosen));
+            let (depth, children) = depth_and_children[&chosen];
+            assert!(depth < 3 && children < CHILDREN, "{node}");
+            depth_and_children.extend([(chosen, (depth, children + 1)), (node, (depth + 1, 0))]);
+        }
+    }
+}
