@@ -13,7 +13,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     {
         let files = protox::compile(["control.proto", "deviceplugin.proto"], ["proto"])?;
         // Whoever connects brings the transport: a unix socket, or what agents have between them.
-        tonic_prost_build::configure().build_transport(false).compile_fds(files)?;
+        with_status_json(tonic_prost_build::configure())
+            .build_transport(false)
+            .compile_fds(files)?;
         let ask = tonic_prost_build::manual::Method::builder()
             .name("ask")
             .route_name("Ask")
@@ -29,4 +31,32 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         tonic_prost_build::manual::Builder::new().build_transport(false).compile(&[service]);
     }
     Ok(())
+}
+
+/// Makes `StatusReply` serialize as `tierkeep status --json` prints it.
+#[cfg(feature = "control")]
+fn with_status_json(mut builder: tonic_prost_build::Builder) -> tonic_prost_build::Builder {
+    for message in ["StatusReply", "Rank", "Counters", "Peers", "Share"] {
+        builder = builder
+            .type_attribute(format!(".tierkeep.control.{message}"), "#[derive(serde::Serialize)]");
+    }
+    // The field, its key in JSON, and the function of `json.rs` that converts its value.
+    for (field, key, function) in [
+        ("Share.on_disk", "tier", "tier"),
+        ("Rank.destination", "destination", "path"),
+        ("Rank.gone_ms", "gone_s", "millis"),
+        ("Rank.object_trouble_ms", "object_trouble_s", "millis"),
+        ("Counters.captured_ns", "captured_s", "nanos"),
+        ("Counters.disk_ns", "disk_s", "nanos"),
+        ("Counters.peer_ns", "peer_s", "nanos"),
+        ("Counters.object_ns", "object_s", "nanos"),
+    ] {
+        let attribute =
+            format!(r#"#[serde(rename = "{key}", serialize_with = "crate::json::{function}")]"#);
+        builder = builder.field_attribute(field, attribute);
+    }
+    // The JSON has these two below `agent`.
+    builder
+        .field_attribute("StatusReply.version", "#[serde(skip)]")
+        .field_attribute("StatusReply.uptime_ms", "#[serde(skip)]")
 }

@@ -1,6 +1,7 @@
 //! The arguments of all commands. The doc comments here are the texts of `--help`.
 
 mod agent;
+mod values;
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
@@ -8,8 +9,10 @@ use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand};
 use tierkeep::config::best::Mode;
 
-pub(crate) use self::agent::AgentArgs;
-use crate::export::{Float, StateFormat};
+pub(crate) use self::{
+    agent::{AgentArgs, KEYS},
+    values::{Float, SelfTest, StateFormat},
+};
 
 const EXIT_CODES: &str = "\
 Results go to stdout (as JSON with --json, with stable keys), messages to stderr.
@@ -167,7 +170,7 @@ pub(crate) enum AgentCommand {
     ReleaseNodes,
     /// Save and restore a small run, as one pod of `helm test`
     #[command(hide = true)]
-    SelfTest(crate::kubernetes::self_test::SelfTest),
+    SelfTest(SelfTest),
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,18 +1,17 @@
 //! The state of an agent and of its cluster as JSON. `tierkeep status --json`, `tierkeep top --json` and the
 //! status page have the same form.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use serde::Serialize;
 use tierkeep::agent::server::health::Health;
-use tierkeep_proto::control::{
-    ClusterReply, Counters, Holding, Member, Peers, Rank, RunAcross, Share, StatusReply, Without,
-};
-
-use crate::service::{control::path, health::Checked};
+use tierkeep_proto::control::{ClusterReply, Holding, Member, RunAcross, StatusReply, Without};
 
 /// `data` with the members `health` and `health_error`, of which one is null.
-pub(crate) fn with_health(data: impl Serialize, health: &Checked) -> impl Serialize {
+pub(crate) fn with_health(
+    data: impl Serialize,
+    health: &Result<Arc<Health>, String>,
+) -> impl Serialize {
     #[derive(Serialize)]
     struct Both<'a, T> {
         #[serde(flatten)]
@@ -56,34 +55,10 @@ pub(crate) fn add_runs(reply: &mut ClusterReply, health: &Health) {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Data {
+pub(crate) struct Data<'a> {
     agent: AgentData,
-    ram_bytes: u64,
-    ram_limit_bytes: u64,
-    leaving: Option<String>,
-    ranks: Vec<RankData>,
-    peers: Option<PeersData>,
-    shares: Vec<ShareData>,
-}
-
-#[derive(Serialize)]
-struct ShareData {
-    owner: String,
-    tier: &'static str,
-    bytes: u64,
-    limit_bytes: u64,
-}
-
-#[derive(Serialize)]
-struct PeersData {
-    nodes_alive: u64,
-    nodes_lost: u64,
-    held_shards: u64,
-    held_bytes: u64,
-    received_bytes: u64,
-    given_bytes: u64,
-    healed_bytes: u64,
-    offers_refused: u64,
+    #[serde(flatten)]
+    status: &'a StatusReply,
 }
 
 #[derive(Serialize)]
@@ -91,60 +66,6 @@ struct AgentData {
     version: String,
     uptime_s: f64,
     socket: String,
-}
-
-#[derive(Serialize)]
-struct RankData {
-    destination: String,
-    rank: u32,
-    world: u32,
-    uid: u32,
-    pid: Option<u32>,
-    gone_s: Option<f64>,
-    attempt: Option<u32>,
-    ram_step: Option<u64>,
-    disk_step: Option<u64>,
-    peer_step: Option<u64>,
-    copies_wanted: u64,
-    copies_there: u64,
-    carrying: Option<u64>,
-    busy: bool,
-    slot_bytes: u64,
-    trouble: Option<String>,
-    bucket: Option<String>,
-    object_step: Option<u64>,
-    sending: Option<u64>,
-    object_next: Option<u64>,
-    object_trouble: Option<String>,
-    object_trouble_s: Option<f64>,
-    counters: CountersData,
-}
-
-#[derive(Serialize)]
-struct CountersData {
-    saves: u64,
-    saves_failed: u64,
-    saves_skipped: u64,
-    captured_bytes: u64,
-    captured_s: f64,
-    disk_bytes: u64,
-    disk_s: f64,
-    disk_sealed: u64,
-    disk_passed_over: u64,
-    checksum_failures: u64,
-    repairs: u64,
-    peer_bytes: u64,
-    peer_s: f64,
-    peer_whole: u64,
-    peer_failed: u64,
-    peer_refused: u64,
-    peer_fetched_bytes: u64,
-    object_bytes: u64,
-    object_s: f64,
-    object_sealed: u64,
-    object_passed_over: u64,
-    object_failed: u64,
-    object_fetched_bytes: u64,
 }
 
 #[derive(Serialize)]
@@ -185,98 +106,14 @@ struct MemberData<'a> {
 
 /// The state of one agent. The commands give its control socket as `socket`, and the status page the socket
 /// for client processes.
-pub(crate) fn status(socket: &Path, status: &StatusReply) -> Data {
+pub(crate) fn status<'a>(socket: &Path, status: &'a StatusReply) -> Data<'a> {
     Data {
         agent: AgentData {
             version: status.version.clone(),
-            uptime_s: exact(status.uptime_ms),
+            uptime_s: Duration::from_millis(status.uptime_ms).as_secs_f64(),
             socket: socket.display().to_string(),
         },
-        ram_bytes: status.ram_bytes,
-        ram_limit_bytes: status.ram_limit_bytes,
-        leaving: status.leaving.clone(),
-        ranks: status.ranks.iter().map(rank_data).collect(),
-        peers: status.peers.as_ref().map(peers_data),
-        shares: status.shares.iter().map(share_data).collect(),
-    }
-}
-
-fn share_data(share: &Share) -> ShareData {
-    ShareData {
-        owner: share.owner.clone(),
-        tier: tier_name(share.on_disk),
-        bytes: share.bytes,
-        limit_bytes: share.limit_bytes,
-    }
-}
-
-fn peers_data(peers: &Peers) -> PeersData {
-    PeersData {
-        nodes_alive: peers.nodes_alive,
-        nodes_lost: peers.nodes_lost,
-        held_shards: peers.held_shards,
-        held_bytes: peers.held_bytes,
-        received_bytes: peers.received_bytes,
-        given_bytes: peers.given_bytes,
-        healed_bytes: peers.healed_bytes,
-        offers_refused: peers.offers_refused,
-    }
-}
-
-fn exact(ms: u64) -> f64 {
-    Duration::from_millis(ms).as_secs_f64()
-}
-
-fn rank_data(rank: &Rank) -> RankData {
-    let counters: Counters = rank.counters.unwrap_or_default();
-    RankData {
-        destination: path(&rank.destination),
-        rank: rank.rank,
-        world: rank.world,
-        uid: rank.uid,
-        pid: rank.pid,
-        gone_s: rank.gone_ms.map(exact),
-        attempt: rank.attempt,
-        ram_step: rank.ram_step,
-        disk_step: rank.disk_step,
-        peer_step: rank.peer_step,
-        copies_wanted: rank.copies_wanted,
-        copies_there: rank.copies_there,
-        carrying: rank.carrying,
-        busy: rank.busy,
-        slot_bytes: rank.slot_bytes,
-        trouble: rank.trouble.clone(),
-        bucket: rank.bucket.clone(),
-        object_step: rank.object_step,
-        sending: rank.sending,
-        object_next: rank.object_next,
-        object_trouble: rank.object_trouble.clone(),
-        object_trouble_s: rank.object_trouble_ms.map(exact),
-        counters: CountersData {
-            saves: counters.saves,
-            saves_failed: counters.saves_failed,
-            saves_skipped: counters.saves_skipped,
-            captured_bytes: counters.captured_bytes,
-            captured_s: Duration::from_nanos(counters.captured_ns).as_secs_f64(),
-            disk_bytes: counters.disk_bytes,
-            disk_s: Duration::from_nanos(counters.disk_ns).as_secs_f64(),
-            disk_sealed: counters.disk_sealed,
-            disk_passed_over: counters.disk_passed_over,
-            checksum_failures: counters.checksum_failures,
-            repairs: counters.repairs,
-            peer_bytes: counters.peer_bytes,
-            peer_s: Duration::from_nanos(counters.peer_ns).as_secs_f64(),
-            peer_whole: counters.peer_whole,
-            peer_failed: counters.peer_failed,
-            peer_refused: counters.peer_refused,
-            peer_fetched_bytes: counters.peer_fetched_bytes,
-            object_bytes: counters.object_bytes,
-            object_s: Duration::from_nanos(counters.object_ns).as_secs_f64(),
-            object_sealed: counters.object_sealed,
-            object_passed_over: counters.object_passed_over,
-            object_failed: counters.object_failed,
-            object_fetched_bytes: counters.object_fetched_bytes,
-        },
+        status,
     }
 }
 

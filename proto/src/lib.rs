@@ -36,3 +36,6 @@ pub mod deviceplugin {
 pub mod control {
     include!(concat!(env!("OUT_DIR"), "/tierkeep.control.rs"));
 }
+
+#[cfg(feature = "control")]
+mod json;

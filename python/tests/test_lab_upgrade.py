@@ -37,7 +37,7 @@ class Upgrade:
         """The same ranks go on with the next agent."""
         node.kill(signal.SIGTERM)
         node.program = COMMAND
-        node.start_agent()
+        node.start_agent(peer_addresses=node.address)  # Older agents must ignore it.
         self.job.lab.gathered(self.job.lab.nodes, 60)
         self.job.listen(0.5)  # What was said meanwhile is no sign that it goes on.
         self.job.goes_on(6)  # One of them goes to disk.

@@ -1,4 +1,4 @@
-//! Which file of the core imports which.
+//! Which file of the core, and of the agent, imports which.
 //!
 //! A folder imports only folders that stand below it, so that whoever reads one need not know what is above.
 //! `cargo test -p tierkeep-tidy imports -- --nocapture` prints the folders, their sizes and circles.
@@ -69,6 +69,21 @@ fn imports_of_files_have_no_circles() {
         circles.iter().map(|circle| circle.iter().cloned().collect::<Vec<_>>().join(" <-> "));
     let named: Vec<String> = named.collect();
     assert!(named.is_empty(), "files that import each other:\n{}", named.join("\n"));
+}
+
+#[test]
+fn the_agent_crate_has_no_import_cycles() {
+    let files = Graph::of(&root().join("node-agent/src"));
+    let mut folders = Graph { imports: BTreeMap::new() };
+    for (from, to) in &files.imports {
+        folders
+            .imports
+            .entry(from[..1].to_vec())
+            .or_default()
+            .extend(to.iter().map(|to| to[..1].to_vec()));
+    }
+    let cycles = [files.circles(), folders.circles()].concat();
+    assert!(cycles.is_empty(), "modules of node-agent that import each other: {cycles:#?}");
 }
 
 fn floor(folder: &str) -> Option<usize> {

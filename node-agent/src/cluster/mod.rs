@@ -17,7 +17,7 @@ pub(crate) mod swim;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
@@ -57,6 +57,9 @@ const LABEL: &str = "label.";
 
 /// The gossip key that says why an agent's node is leaving the cluster.
 const LEAVING: &str = "leaving";
+
+/// The gossip key for the setting `peer_addresses`.
+const ADDRESSES: &str = "addresses";
 
 /// This agent's settings for gossip.
 #[derive(Clone, Debug)]
@@ -157,6 +160,19 @@ impl Cluster {
     #[must_use]
     pub fn member(&self, name: &str) -> Option<Member> {
         newest(&self.live.borrow(), name).map(member)
+    }
+
+    /// Publishes the addresses at which this agent exchanges chunks.
+    pub(crate) async fn set_peer_addresses(&self, addresses: &[IpAddr]) {
+        let text = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
+        self.running.change(|keys| drop(keys.insert(ADDRESSES.into(), text))).await;
+    }
+
+    /// The addresses that the agent with this name has published.
+    pub(crate) fn peer_addresses(&self, name: &str) -> Vec<IpAddr> {
+        let live = self.live.borrow();
+        let text = newest(&live, name).and_then(|agent| agent.keys.get(ADDRESSES));
+        text.into_iter().flat_map(|text| text.split(',')).map_while(|ip| ip.parse().ok()).collect()
     }
 
     /// Completes when a newer start of the member is known, perhaps at another address.

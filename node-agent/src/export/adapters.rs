@@ -13,7 +13,7 @@ use tierkeep::{
 };
 
 use super::{
-    plan::Output,
+    output::Output,
     record::{at, entries},
 };
 use crate::exit::{Failure, USAGE};

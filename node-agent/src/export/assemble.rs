@@ -6,7 +6,7 @@ use tierkeep::{restore::shard::ShardReader, tier::Payload, util::buffer::Aligned
 use super::{
     Place,
     cast::cast,
-    plan::{Output, Piece},
+    output::{Output, Piece, Sink},
     rearrange,
 };
 use crate::{
@@ -33,11 +33,8 @@ pub(super) fn assemble(
         place.write(bytes, at)
     };
     copy(sources, tensors, &mut write)?;
-    rearrange::write(sources, tensors, &mut write)
+    rearrange::write(|input| read(sources, input), tensors, &mut write)
 }
-
-/// Takes bytes, and their position.
-pub(super) type Sink<'a> = &'a mut dyn FnMut(&[u8], u64) -> Result<(), Failure>;
 
 /// Reads one tensor into memory.
 pub(super) fn read(sources: &[ShardReader], output: &Output) -> Result<Vec<u8>, Failure> {

@@ -5,19 +5,11 @@ use std::collections::{HashMap, HashSet};
 use half::{bf16, f16};
 use tierkeep::{state::dtype::Dtype, util::glob};
 
-use super::{listed, plan::Output, record::Model};
+use super::{listed, output::Output, record::Model};
 use crate::{
-    cli,
+    cli::{self, Float},
     exit::{Failure, NOT_FOUND, print_line},
 };
-
-/// What floats can be written as.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Float {
-    Bf16,
-    F16,
-    F32,
-}
 
 impl Float {
     pub(super) fn dtype(self) -> Dtype {

@@ -12,7 +12,7 @@ use std::{
 use serde::Serialize;
 use tierkeep::{error::Error, restore::shard::ShardReader, util::files::Staged};
 
-use super::{Place, plan::Output, record, weights};
+use super::{Place, output::Output, record, weights};
 use crate::exit::{FAILED, Failure};
 
 #[derive(Serialize)]

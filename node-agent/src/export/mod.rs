@@ -15,10 +15,12 @@ mod adapters;
 mod assemble;
 mod cast;
 mod encoded;
+mod expression;
 mod folder;
 mod model;
 mod model_card;
 mod names;
+mod output;
 mod pickle;
 mod plain;
 mod plan;
@@ -43,15 +45,15 @@ use tierkeep::{
     util::text::shell_word,
 };
 
-pub(crate) use self::{cast::Float, state::StateFormat};
 use self::{
     folder::Folder,
+    output::Output,
     pickle::Pickle,
-    plan::{Output, Plan, Wanted, plan},
+    plan::{Plan, Wanted, plan},
 };
 use crate::{
     cli,
-    commands::{Context, choose},
+    context::{Context, choose},
     exit::{FAILED, Failure, NOT_FOUND, OK, USAGE, print_line},
     text,
 };

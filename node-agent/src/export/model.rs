@@ -8,11 +8,12 @@ use tierkeep::state::dtype::Dtype;
 use super::{
     Export, MODEL,
     adapters::{self, RESTORE},
-    cast::{self, Float},
+    cast,
     folder::{self, Folder},
     listed,
     model_card::{self, CONFIG, Card},
-    plan::{Output, Plan, Wanted},
+    output::Output,
+    plan::{Plan, Wanted},
     rearrange,
     record::{Layout, Model, invalid},
 };
@@ -78,7 +79,8 @@ pub(super) fn write(
         }
     }
     cast::plan(&mut plan.outputs, args, &export.models)?;
-    let dtype = args.dtype.map(Float::dtype).or_else(|| main_dtype(&plan.outputs, layout));
+    let dtype =
+        args.dtype.map(crate::cli::Float::dtype).or_else(|| main_dtype(&plan.outputs, layout));
     plan.outputs = match layout {
         Some(layout) => arrange(layout, &plan.outputs)?,
         None => {

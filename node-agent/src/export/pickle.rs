@@ -12,8 +12,12 @@ use tierkeep::{
     },
 };
 
-use super::plan::Output;
+use super::{output::Output, plan::Plan};
 use crate::exit::{FAILED, Failure};
+
+pub(super) fn tensors(plan: &Plan) -> Tensors<'_> {
+    plan.outputs.iter().map(|output| (output.path.as_str(), output)).collect()
+}
 
 /// How torch names the bytes of a dtype.
 enum Storage {

@@ -20,7 +20,7 @@ use super::{
     conflict,
     encoded::Encoded,
     names::{name_in_file, without_wrappers},
-    rearrange::Rearranged,
+    output::{Output, Piece},
 };
 use crate::exit::{FAILED, Failure, NOT_FOUND};
 
@@ -48,38 +48,6 @@ pub(super) struct Plan {
     pub(super) is_renamed: bool,
     /// Paths of the models that were saved without their frozen parameters.
     pub(super) partial_models: Vec<String>,
-}
-
-/// One tensor of the file.
-#[derive(Clone, Debug)]
-pub(super) struct Output {
-    pub(super) name: String,
-    /// Its path in the state, without what module wrappers have added unless names are kept.
-    pub(super) path: String,
-    pub(super) dtype: Dtype,
-    pub(super) shape: Vec<u64>,
-    pub(super) bytes: u64,
-    pub(super) pieces: Vec<Piece>,
-    /// The stored tensor that the bytes come from; tied tensors have the same one. It is a path and, for a
-    /// tensor that is not in parts, the rank that stores it.
-    pub(super) stored: (Option<Rank>, String),
-    /// Whether this is another name of that tensor.
-    pub(super) is_tied: bool,
-    /// The float type that the tensor was saved as, if the export converts it.
-    pub(super) cast_from: Option<Dtype>,
-    /// In place of `pieces`: how it is made of other tensors.
-    pub(super) rearranged: Option<Rearranged>,
-}
-
-/// Bytes of one rank's payload that belong to a tensor.
-#[derive(Clone, Debug)]
-pub(super) struct Piece {
-    /// Index of the rank's shard in the sources.
-    pub(super) source: usize,
-    /// First byte in the payload and the one after the last.
-    pub(super) at: [u64; 2],
-    /// Where the bytes belong in the tensor.
-    pub(super) runs: Runs,
 }
 
 /// Plans all tensors that `wanted` selects.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     cli,
-    commands::Context,
+    context::Context,
     exit::{Failure, NOT_FOUND, OK, USAGE},
 };
 

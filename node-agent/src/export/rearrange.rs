@@ -3,92 +3,18 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
-use serde::Deserialize;
-use tierkeep::{restore::shard::ShardReader, state::dtype::Dtype};
+use tierkeep::state::dtype::Dtype;
 
 use super::{
-    assemble::{Sink, read},
     cast,
-    plan::Output,
+    expression::{Expression, Run},
+    output::{Output, Rearranged, Sink},
     record::{Entry, invalid},
 };
 use crate::exit::Failure;
 
 /// How many bytes are collected for one write.
 const BLOCK_BYTES: usize = 1 << 20;
-
-/// A sequence of elements.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Expression {
-    /// A tensor of the model, in row-major order.
-    Tensor(String),
-    /// A strided view. Each dimension is a size and a stride.
-    View {
-        of: Box<Self>,
-        offset: u64,
-        dims: Vec<(u64, u64)>,
-    },
-    /// So many elements of each part in turn, again and again.
-    Cat(Vec<(u64, Self)>),
-    Zeros,
-}
-
-/// Consecutive elements of an expression that are evenly spaced in one tensor.
-struct Run<'a> {
-    tensor: Option<&'a str>,
-    start: u64,
-    stride: u64,
-    len: u64,
-}
-
-impl Expression {
-    /// The names of the tensors that it reads.
-    pub(super) fn inputs(&self) -> Vec<&str> {
-        match self {
-            Self::Tensor(name) => vec![name],
-            Self::View { of, .. } => of.inputs(),
-            Self::Cat(parts) => parts.iter().flat_map(|(_, part)| part.inputs()).collect(),
-            Self::Zeros => Vec::new(),
-        }
-    }
-
-    /// Finds the elements `start`, `start + stride` and so on: at least one, and at most `len`.
-    fn run(&self, start: u64, stride: u64, len: u64) -> Option<Run<'_>> {
-        let within = |left: u64| len.min(left.div_ceil(stride.max(1)));
-        match self {
-            Self::Tensor(name) => Some(Run { tensor: Some(name), start, stride, len }),
-            Self::Zeros => Some(Run { tensor: None, start, stride, len }),
-            Self::View { of, offset, dims } => {
-                let (mut rest, mut at) = (start, *offset);
-                for (size, step) in dims.iter().rev() {
-                    at = at.checked_add(rest.checked_rem(*size)?.checked_mul(*step)?)?;
-                    rest /= size;
-                }
-                let (size, step) = dims.last()?;
-                of.run(at, stride.checked_mul(*step)?, within(size - start % size))
-            }
-            Self::Cat(parts) => {
-                let width =
-                    parts.iter().try_fold(0_u64, |sum, (size, _)| sum.checked_add(*size))?;
-                let (row, mut at) = (start.checked_div(width)?, start % width);
-                for (size, part) in parts {
-                    if at < *size {
-                        return part.run(row * size + at, stride, within(size - at));
-                    }
-                    at -= size;
-                }
-                None
-            }
-        }
-    }
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct Rearranged {
-    expression: Expression,
-    inputs: Rc<[Output]>,
-}
 
 /// The tensors of the file that `entry` stands for. `None` if the entry is invalid.
 pub(super) fn outputs(entry: &Entry, mut inputs: Vec<Output>) -> Option<Vec<Output>> {
@@ -125,7 +51,7 @@ pub(super) fn outputs(entry: &Entry, mut inputs: Vec<Output>) -> Option<Vec<Outp
 
 /// Writes the rearranged ones of these tensors into a file of zeros. Reads each input once.
 pub(super) fn write(
-    sources: &[ShardReader],
+    read: impl Fn(&Output) -> Result<Vec<u8>, Failure>,
     tensors: &[(&Output, u64)],
     sink: Sink<'_>,
 ) -> Result<(), Failure> {
@@ -139,7 +65,7 @@ pub(super) fn write(
         }
     }
     for (input, uses) in by_input.into_values() {
-        let bytes = read(sources, input)?;
+        let bytes = read(input)?;
         let size = input.dtype.bits() as usize / 8;
         let outside =
             || invalid(&format!("it refers to elements that {} does not have", input.name));

@@ -8,7 +8,7 @@ use tierkeep::{
     state::value::Value,
 };
 
-use super::rearrange::Expression;
+use super::expression::Expression;
 use crate::exit::{FAILED, Failure};
 
 /// Text files by name.

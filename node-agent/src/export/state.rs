@@ -10,22 +10,17 @@ use tierkeep::{
 use super::{
     Export, Format, Outcome, conflict, listed,
     model_card::Card,
-    pickle::{Pickle, Tensors},
+    pickle::{Pickle, tensors},
     plain::plain,
-    plan::{Plan, Wanted},
+    plan::Wanted,
     python::Task,
     record::at,
     torch, trainer,
 };
-use crate::exit::{Failure, USAGE, print_line};
-
-/// The tools whose checkpoints are folders.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum StateFormat {
-    Dcp,
-    Trainer,
-    Orbax,
-}
+use crate::{
+    cli::StateFormat,
+    exit::{Failure, USAGE, print_line},
+};
 
 pub(super) fn write(
     export: &Export<'_>,
@@ -99,8 +94,4 @@ fn usual_format(tree: &Value) -> StateFormat {
     } else {
         StateFormat::Dcp
     }
-}
-
-pub(super) fn tensors(plan: &Plan) -> Tensors<'_> {
-    plan.outputs.iter().map(|output| (output.path.as_str(), output)).collect()
 }

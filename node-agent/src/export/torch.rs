@@ -6,7 +6,7 @@
 
 use tierkeep::restore::shard::ShardReader;
 
-use super::{Place, assemble::assemble, pickle::Pickle, plan::Output};
+use super::{Place, assemble::assemble, output::Output, pickle::Pickle};
 use crate::exit::Failure;
 
 const ALIGN: u64 = 64;

@@ -13,11 +13,10 @@ use super::{
     folder::Folder,
     model,
     model_card::Card,
-    pickle::{Pickle, Tensors},
+    pickle::{Pickle, Tensors, tensors},
     plain::plain,
     plan::{Plan, Wanted, plan},
     record::{at, entries},
-    state::tensors,
     torch,
 };
 use crate::exit::{Failure, USAGE};

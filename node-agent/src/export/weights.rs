@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tierkeep::{format::layout::Layout, restore::shard::ShardReader, state::TensorSpec};
 
-use super::{Place, assemble::assemble, plan::Output};
+use super::{Place, assemble::assemble, output::Output};
 use crate::exit::{Failure, print_line};
 
 pub(super) fn write(

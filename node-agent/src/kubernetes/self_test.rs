@@ -3,7 +3,7 @@
 //! The pods are the ranks of a small job. They save a step and then restart with their ranks rotated, so each
 //! restores the bytes that another pod has saved through another agent.
 
-use std::{io::Write, path::PathBuf, sync::Arc, time::Duration};
+use std::{io::Write, sync::Arc, time::Duration};
 
 use tierkeep::{
     Checkpointer, Config, Level, SaveRequest, StartOptions, State,
@@ -18,26 +18,14 @@ use tierkeep::{
     util::clock::{Clock, SystemClock},
 };
 
-use crate::exit::{FAILED, Failure, OK};
+use crate::{
+    cli::SelfTest,
+    exit::{FAILED, Failure, OK},
+};
 
 const TENSOR: &str = "pattern";
 const TENSOR_BYTES: usize = 256 << 10;
 const WAIT: Duration = Duration::from_secs(60);
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct SelfTest {
-    /// A run that does not exist yet
-    run: PathBuf,
-    /// The agent's socket
-    #[arg(long, value_name = "PATH")]
-    socket: PathBuf,
-    /// The index of this pod
-    #[arg(long, value_name = "N")]
-    index: u32,
-    /// The number of pods
-    #[arg(long, value_name = "N")]
-    pods: u32,
-}
 
 pub(crate) fn run(args: &SelfTest, out: &mut dyn Write) -> Result<i32, Failure> {
     let saver = open(args, args.index)?;

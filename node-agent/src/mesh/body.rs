@@ -11,7 +11,6 @@
 use std::{
     collections::HashMap,
     io::{self, Write},
-    net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -21,6 +20,7 @@ use tierkeep::{
     Error, Result,
     cluster::{Broken, ChunkSink, Chunks, Ticket},
     tier::Source,
+    util::clock::{Clock, Deadline, SystemClock},
 };
 
 use super::{
@@ -28,19 +28,21 @@ use super::{
     connection::{Line, Socket},
     headers::{Answer, Method, request},
     rate_limit::Pace,
+    routes::{Balancer, Route, Routes},
 };
 
 /// Time limit for one chunk. It stops a transfer to a peer that sends one byte a second.
 const CHUNK_WITHIN: Duration = Duration::from_secs(30);
 
-/// Idle connections that are kept for each agent.
-const IDLE_MAX: usize = 16;
+/// Idle connections that are kept for each route: those of eight ranks.
+const IDLE_MAX: usize = 32;
 
 pub(super) struct Carrier {
     tls: Option<Arc<Tls>>,
     connections: usize,
     pub(super) pace: Pace,
-    idle: Mutex<HashMap<SocketAddr, Vec<Line>>>,
+    balancer: Balancer,
+    idle: Mutex<HashMap<Route, Vec<Line>>>,
 }
 
 impl Carrier {
@@ -49,6 +51,7 @@ impl Carrier {
             tls: settings.tls.clone(),
             connections: settings.connections.max(1),
             pace: Pace::new(settings.rate),
+            balancer: Balancer::default(),
             idle: Mutex::default(),
         }
     }
@@ -56,12 +59,12 @@ impl Carrier {
     pub(super) fn push(
         &self,
         node: &str,
-        address: SocketAddr,
+        routes: &Routes,
         ticket: &Ticket,
         from: &dyn Source,
         chunks: &Chunks<'_>,
     ) -> Result<()> {
-        self.on_lines(node, address, chunks, &|line, chunk| {
+        self.on_lines(node, routes, chunks, &|line, chunk| {
             let at = chunk as u64 * chunks.chunk_bytes();
             let len = from.len().saturating_sub(at).min(chunks.chunk_bytes());
             self.pace.wait(len);
@@ -82,49 +85,80 @@ impl Carrier {
     pub(super) fn pull(
         &self,
         node: &str,
-        address: SocketAddr,
+        routes: &Routes,
         ticket: &Ticket,
         into: &dyn ChunkSink,
         chunks: &Chunks<'_>,
     ) -> Result<()> {
-        self.on_lines(node, address, chunks, &|line, chunk| get(line, ticket, chunk, into, chunks))
+        self.on_lines(node, routes, chunks, &|line, chunk| get(line, ticket, chunk, into, chunks))
     }
 
     /// Calls `carry` for all chunks, over several connections at a time.
     fn on_lines(
         &self,
         node: &str,
-        address: SocketAddr,
+        routes: &Routes,
         chunks: &Chunks<'_>,
         carry: &(dyn Fn(&mut Line, usize) -> std::result::Result<(), Failed> + Sync),
     ) -> Result<()> {
         let trouble: Mutex<Option<Failed>> = Mutex::default();
-        let work = || {
-            let mut line = None;
+        let work = |turn: usize| {
+            let (mut route, mut line) = (self.balancer.choose(routes, turn), None);
             while let Some(chunk) = chunks.next() {
-                if let Err(e) = self.carry_one(address, &mut line, chunk, carry) {
+                let result = match self.carry_one(route, &mut line, chunk, carry) {
+                    Err(e) if route != routes.main && !matches!(e, Failed::Own(_)) => {
+                        // If the main route fails too, the cause is the agent and not the link.
+                        self.fall_back(routes.main, chunk, carry).map(|()| {
+                            self.balancer.avoid(node, route, &e.words());
+                            route = self.balancer.choose(routes, turn);
+                        })
+                    }
+                    other => other,
+                };
+                if let Err(e) = result {
                     chunks.again(chunk);
                     let mut trouble = trouble.lock().unwrap_or_else(PoisonError::into_inner);
                     trouble.get_or_insert(e);
                     return;
                 }
             }
-            line.into_iter().for_each(|line| self.keep(address, line));
+            line.into_iter().for_each(|line| self.keep(route, line));
         };
+        let connections = chunks.remaining().min(self.connections * routes.others.len().max(1));
+        let first = self.balancer.next_turn();
         std::thread::scope(|scope| {
-            for _ in 1..self.connections {
-                scope.spawn(work);
+            for index in 1..connections {
+                scope.spawn(move || work(first + index));
             }
-            work();
+            work(first);
         });
         let trouble = trouble.into_inner().unwrap_or_else(PoisonError::into_inner);
         match trouble {
             None => Ok(()),
             Some(Failed::Own(e)) => Err(e),
             Some(other) => Err(Error::Io {
-                what: format!("transfer chunks to or from {node} at {address}"),
+                what: format!("transfer chunks to or from {node} at {}", routes.main.to),
                 source: io::Error::other(other.words()),
             }),
+        }
+    }
+
+    /// Repeats a chunk on the main route.
+    fn fall_back(
+        &self,
+        main: Route,
+        chunk: usize,
+        carry: &(dyn Fn(&mut Line, usize) -> std::result::Result<(), Failed> + Sync),
+    ) -> std::result::Result<(), Failed> {
+        let deadline = Deadline::after(&SystemClock, CHUNK_WITHIN / 3);
+        loop {
+            match self.carry_one(main, &mut None, chunk, carry) {
+                // The peer refuses the chunk until it has noticed the dead link too.
+                Err(Failed::Answer(409)) if deadline.left(&SystemClock).is_some() => {
+                    SystemClock.pause(Duration::from_millis(500))
+                }
+                other => return other,
+            }
         }
     }
 
@@ -132,42 +166,42 @@ impl Carrier {
     /// tried.
     fn carry_one(
         &self,
-        address: SocketAddr,
+        route: Route,
         line: &mut Option<Line>,
         chunk: usize,
         carry: &(dyn Fn(&mut Line, usize) -> std::result::Result<(), Failed> + Sync),
     ) -> std::result::Result<(), Failed> {
-        let kept = line.take().or_else(|| self.kept(address));
+        let kept = line.take().or_else(|| self.kept(route));
         if let Some(mut old) = kept {
             match carry(&mut old, chunk) {
                 Ok(()) => {
                     *line = Some(old);
                     return Ok(());
                 }
-                Err(Failed::Connection(e)) => tracing::debug!("{address}: {e}; retrying once"),
+                Err(Failed::Connection(e)) => tracing::debug!("{}: {e}; retrying once", route.to),
                 Err(other) => return Err(other),
             }
         }
-        let mut fresh = self.connect(address).map_err(Failed::of)?;
+        let mut fresh = self.connect(route).map_err(Failed::of)?;
         carry(&mut fresh, chunk)?;
         *line = Some(fresh);
         Ok(())
     }
 
-    fn kept(&self, address: SocketAddr) -> Option<Line> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&address)?.pop()
+    fn kept(&self, route: Route) -> Option<Line> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&route)?.pop()
     }
 
-    fn keep(&self, address: SocketAddr, line: Line) {
+    fn keep(&self, route: Route, line: Line) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let lines = idle.entry(address).or_default();
+        let lines = idle.entry(route).or_default();
         if lines.len() < IDLE_MAX {
             lines.push(line);
         }
     }
 
-    fn connect(&self, address: SocketAddr) -> io::Result<Line> {
-        let mut socket = Socket::connect(address)?;
+    fn connect(&self, route: Route) -> io::Result<Line> {
+        let mut socket = Socket::new(route.connect()?, None)?;
         let Some(tls) = &self.tls else { return Ok(Line::Plain(socket)) };
         socket.within(CHUNK_WITHIN);
         let mut config = (*tls.client()).clone();

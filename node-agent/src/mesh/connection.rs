@@ -10,7 +10,7 @@
 use std::{
     fs::File,
     io::{self, BufRead, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::TcpStream,
     os::fd::OwnedFd,
     sync::Arc,
     time::Duration,
@@ -29,9 +29,6 @@ use tierkeep::{
         clock::{Deadline, SystemClock},
     },
 };
-
-/// Time limit for a connection to another host.
-pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(3);
 
 /// Size limit for the headers of a request or an answer.
 const HEAD_BYTES_MAX: usize = 4096;
@@ -55,10 +52,6 @@ impl Socket {
         stream.set_nonblocking(true)?;
         let given = Duration::ZERO;
         Ok(Self { stream, until: Deadline::after(&SystemClock, given), given, over })
-    }
-
-    pub(super) fn connect(address: SocketAddr) -> io::Result<Self> {
-        Self::new(TcpStream::connect_timeout(&address, CONNECT_WITHIN)?, None)
     }
 
     /// All later calls together must end within `time` from now.
@@ -128,6 +121,11 @@ impl Read for Socket {
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.patiently(PollFlags::OUT, || (&self.stream).write(bytes))
+    }
+
+    /// TLS sends several records with one call.
+    fn write_vectored(&mut self, records: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.patiently(PollFlags::OUT, || (&self.stream).write_vectored(records))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -277,19 +275,19 @@ impl Write for Line {
 
 impl Flow for Line {
     fn ready(&mut self) -> io::Result<()> {
-        // TLS may have taken bytes from the socket already, and `poll` does not see those. Reads under TLS
-        // wait by themselves.
-        if let Self::Plain(socket) = self { socket.wait(PollFlags::IN) } else { Ok(()) }
+        self.wait()
     }
 
     fn receive(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => Ok(recv(&socket.stream, into, RecvFlags::empty())?.1),
-            other => other.read(into),
+            // Only the bytes that `ready` has decrypted.
+            Self::Client(stream) => stream.conn.reader().read(into),
+            Self::Server(stream) => stream.conn.reader().read(into),
         }
     }
 
     fn is_direct(&self) -> bool {
-        matches!(self, Self::Plain(_))
+        true
     }
 }

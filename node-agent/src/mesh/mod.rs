@@ -20,13 +20,13 @@ mod control;
 pub(crate) mod headers;
 mod connection;
 mod rate_limit;
+mod routes;
 mod serve;
 mod tls;
 mod expiry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -39,7 +39,8 @@ use tierkeep::{
 };
 use tierkeep_proto::peer as wire;
 
-use self::{body::Carrier, control::Control};
+pub(crate) use self::serve::serve_on_all;
+use self::{body::Carrier, control::Control, routes::Routes};
 pub use self::{
     serve::{CONNECTIONS_MAX, serve, serve_at_most},
     tls::{Files as TlsFiles, Tls},
@@ -104,8 +105,10 @@ impl Mesh {
         })
     }
 
-    fn address(&self, node: &str) -> Result<SocketAddr> {
-        self.member(node).map(|member| member.address)
+    fn routes(&self, node: &str) -> Result<Routes> {
+        let [ours, theirs] =
+            [self.cluster.own(), node].map(|name| self.cluster.peer_addresses(name));
+        Ok(Routes::new(self.member(node)?.address, &ours, &theirs))
     }
 
     fn see(&self, members: &[Member]) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
@@ -172,7 +175,7 @@ impl Network for Mesh {
         from: &dyn Source,
         chunks: &Chunks<'_>,
     ) -> Result<()> {
-        self.carrier.push(node, self.address(node)?, ticket, from, chunks)
+        self.carrier.push(node, &self.routes(node)?, ticket, from, chunks)
     }
 
     fn pull(
@@ -182,7 +185,7 @@ impl Network for Mesh {
         into: &dyn ChunkSink,
         chunks: &Chunks<'_>,
     ) -> Result<()> {
-        self.carrier.pull(node, self.address(node)?, ticket, into, chunks)
+        self.carrier.pull(node, &self.routes(node)?, ticket, into, chunks)
     }
 }
 

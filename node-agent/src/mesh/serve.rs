@@ -10,9 +10,10 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     sync::{Arc, Mutex, PoisonError},
+    task::Poll,
     time::Duration,
 };
 
@@ -35,7 +36,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{Tls, control::MESSAGE_BYTES_MAX, server};
+use super::{Tls, control::MESSAGE_BYTES_MAX, routes::detect_dead_link, server};
 
 /// Default limit of concurrent connections. The leader's agent has at least one of each other node.
 pub const CONNECTIONS_MAX: usize = 16_384;
@@ -74,7 +75,19 @@ pub async fn serve_at_most(
     tls: Option<Arc<Tls>>,
     ending: impl Future<Output = ()>,
 ) {
-    let house = match House::new(host, tls) {
+    serve_on_all(connections, host, vec![listener], Arc::default(), tls, ending).await;
+}
+
+/// Like [`serve_at_most`], for an agent with `peer_addresses`.
+pub(crate) async fn serve_on_all(
+    connections: usize,
+    host: Arc<AgentServer>,
+    mut listeners: Vec<TcpListener>,
+    peer_addresses: Arc<[IpAddr]>,
+    tls: Option<Arc<Tls>>,
+    ending: impl Future<Output = ()>,
+) {
+    let house = match House::new(host, peer_addresses, tls) {
         Ok(house) => house,
         Err(e) => {
             tracing::error!("could not start to serve peers: {e}");
@@ -85,7 +98,12 @@ pub async fn serve_at_most(
     let silent = Silent::default();
     let accepting = async {
         loop {
-            match listener.accept().await {
+            listeners.rotate_left(1); // A busy one must not starve the others.
+            let accept = std::future::poll_fn(|context| {
+                let mut polled = listeners.iter().map(|listener| listener.poll_accept(context));
+                polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
+            match accept.await {
                 Ok((stream, from)) => {
                     if room.available_permits() == 0 || silent.is_full() {
                         silent.end_the_oldest();
@@ -152,6 +170,7 @@ impl Drop for Said {
 struct House {
     host: Arc<AgentServer>,
     tls: Option<Arc<Tls>>,
+    peer_addresses: Arc<[IpAddr]>,
     questions: PeerServer<Answering>,
     /// The read end of a pipe. The write end, `_open`, is closed with the last `House`, and that ends the
     /// threads that serve chunks.
@@ -160,14 +179,18 @@ struct House {
 }
 
 impl House {
-    fn new(host: Arc<AgentServer>, tls: Option<Arc<Tls>>) -> std::io::Result<Self> {
+    fn new(
+        host: Arc<AgentServer>,
+        peer_addresses: Arc<[IpAddr]>,
+        tls: Option<Arc<Tls>>,
+    ) -> std::io::Result<Self> {
         let room = Arc::new(Semaphore::new(QUESTIONS_MAX));
         let questions = PeerServer::new(Answering { host: host.clone(), questions: room })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (over, open) = std::io::pipe()?;
         let (over, open) = (Arc::new(over.into()), Arc::new(open.into()));
-        Ok(Self { host, tls, questions, over, _open: open })
+        Ok(Self { host, tls, peer_addresses, questions, over, _open: open })
     }
 
     async fn let_in(
@@ -247,6 +270,11 @@ impl House {
         from: SocketAddr,
         place: OwnedSemaphorePermit,
     ) {
+        if stream.local_addr().is_ok_and(|at| self.peer_addresses.contains(&at.ip().to_canonical()))
+            && let Err(e) = detect_dead_link(&stream)
+        {
+            tracing::debug!("{from}: {e}");
+        }
         match stream.into_std() {
             Ok(stream) => server::answer_on(self.host, stream, tls, from, self.over, place),
             Err(e) => tracing::debug!("{from}: {e}"),

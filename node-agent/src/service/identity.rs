@@ -9,8 +9,8 @@ use std::{
 use tierkeep::agent::server::{NAMESPACE, Tenancy};
 
 use super::{
+    given::{Given, wrong},
     node,
-    settings::{Given, wrong},
 };
 use crate::{
     exit::{Failure, USAGE},
@@ -129,16 +129,18 @@ fn is_below(url: &str, server: &str) -> bool {
     of(url).is_some_and(|of_url| of(server) == Some(of_url))
 }
 
-/// The values that `--check-config` prints: `identity`, `disk_dir`, `token_keys`, `token_audience`.
-pub(super) fn words(tokens: Option<&Tokens>) -> [String; 4] {
-    let Some(Tokens { disk_dir, keys, audience, .. }) = tokens else {
-        return ["kernel", "none", "none", "none"].map(String::from);
-    };
-    let keys = match keys {
+/// The values that `--check-config` prints, by key.
+pub(super) fn words(tokens: Option<&Tokens>) -> Vec<(&'static str, String)> {
+    let keys = |tokens: &Tokens| match &tokens.keys {
         Source::File(path) => path.display().to_string(),
         Source::Api { url, .. } | Source::Url(url) => url.clone(),
     };
-    ["kubernetes".into(), disk_dir.display().to_string(), keys, audience.clone()]
+    vec![
+        ("identity", tokens.map_or("kernel", |_| "kubernetes").into()),
+        ("disk_dir", tokens.map_or("none".into(), |tokens| tokens.disk_dir.display().to_string())),
+        ("token_keys", tokens.map_or("none".into(), keys)),
+        ("token_audience", tokens.map_or("none", |tokens| &tokens.audience).into()),
+    ]
 }
 
 #[cfg(test)]
@@ -159,7 +161,7 @@ mod tests {
     fn what_is_said_of_tokens_is_checked_before_anybody_is_served() {
         assert!(read(&[], &["s3://models"]).unwrap().is_none());
         let tokens = read(&[("identity", "kubernetes")], &["s3://models/{namespace}/"]).unwrap();
-        assert_eq!(words(tokens.as_ref())[2], "https://kubernetes.default.svc/openid/v1/jwks");
+        assert_eq!(words(tokens.as_ref())[2].1, "https://kubernetes.default.svc/openid/v1/jwks");
         let is_own = |url: &str| is_below(url, "https://kubernetes.default.svc");
         assert!(is_own("https://kubernetes.default.svc:443/openid/v1/jwks"));
         assert!(!is_own("https://kubernetes.default.svc.evil/openid/v1/jwks"));

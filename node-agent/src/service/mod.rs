@@ -6,6 +6,7 @@
 
 mod blocking;
 pub mod control;
+mod given;
 mod node_drain;
 pub(crate) mod health;
 mod history;
@@ -26,9 +27,19 @@ mod selinux;
 pub(crate) mod settings;
 mod transport;
 
-use std::{collections::BTreeMap, io, io::Write, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    io::Write,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
-use tierkeep::{Error, agent::server::AgentServer, util::lock::Ownership};
+use tierkeep::{
+    Error, agent::server::AgentServer, tier::object::limits::Limits, util::lock::Ownership,
+};
 use tokio::{
     net::TcpListener,
     runtime::Runtime,
@@ -87,6 +98,11 @@ fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
         env!("CARGO_PKG_VERSION"),
         settings.socket.display(),
     );
+    let mut limits = Limits::of_agent(limit);
+    limits.buffer_bytes = settings.object_buffer_bytes.unwrap_or(limits.buffer_bytes);
+    limits.threads = settings.object_threads.unwrap_or(limits.threads);
+    let Limits { buffer_bytes, threads, .. } = limits.install();
+    tracing::info!("buckets get {threads} threads and up to {} MiB of buffers", buffer_bytes >> 20);
     let failed = |what: &str| {
         let what = what.to_owned();
         move |source: io::Error| Failure::from(Error::Io { what, source })
@@ -294,7 +310,14 @@ async fn meet(
     // Listen before gossip starts, because a peer may connect as soon as gossip has named this agent.
     let listener = http::listen(cluster.listen).await?;
     let run_list = settings.run_list(&cluster.name);
+    let mut listeners = {
+        let _inside = runtime.enter();
+        listen_at_others(cluster.listen, &settings.peer_addresses)
+    };
     let cluster = join(cluster, places).await?;
+    if !settings.peer_addresses.is_empty() {
+        cluster.set_peer_addresses(&settings.peer_addresses).await;
+    }
     host.meet(Arc::new(Mesh::new(cluster.clone(), mesh, runtime.handle().clone())));
     host.list_runs_in(run_list)?;
     let plain = if mesh.tls.is_none() { ", in plain text (insecure)" } else { "" };
@@ -307,9 +330,32 @@ async fn meet(
     let listener =
         listener.map_err(|source| Error::Io { what: "hand a socket over".into(), source })?;
     let connections = open_files::make_room(settings.connections_max);
-    let serving = mesh::serve_at_most(connections, host, listener, tls, ending);
+    listeners.push(listener);
+    let addresses = settings.peer_addresses.clone().into();
+    let serving = mesh::serve_on_all(connections, host, listeners, addresses, tls, ending);
     let serving = runtime.spawn(serving);
     Ok(Some((cluster, serving)))
+}
+
+/// Listens at those of `addresses` that `main` does not cover. A missing interface does not stop the agent.
+fn listen_at_others(main: SocketAddr, addresses: &[IpAddr]) -> Vec<TcpListener> {
+    let listen = |ip: &IpAddr| {
+        let listener = std::net::TcpListener::bind((*ip, main.port())).and_then(|listener| {
+            listener.set_nonblocking(true)?;
+            TcpListener::from_std(listener)
+        });
+        let may_be_covered = main.ip() == *ip || main.ip().is_unspecified();
+        if let Err(e) = &listener
+            && !(may_be_covered && e.kind() == io::ErrorKind::AddrInUse)
+        {
+            tracing::warn!(
+                "peer_addresses: could not listen at {ip} ({e}): fix the interface or the setting, \
+                 and restart the agent"
+            );
+        }
+        listener.ok()
+    };
+    addresses.iter().filter_map(listen).collect()
 }
 
 fn listener_at(listener: &TcpListener) -> String {

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{
+    given::{Given, wrong},
     peers,
-    settings::{Given, wrong},
 };
 use crate::{
     exit::Failure,
@@ -97,15 +97,20 @@ pub(super) fn settings<'a>(
     }))
 }
 
-/// The values that `--check-config` prints: `node_watch`, `node_labels`, `node_taints`, `node_hold`.
-pub(super) fn words(watching: Option<&Watching>) -> [String; 4] {
+/// The values that `--check-config` prints, by key.
+pub(super) fn words(watching: Option<&Watching>) -> Vec<(&'static str, String)> {
     let Some(Watching { labels, taints, hold, .. }) = watching else {
-        return ["off", "-", "-", "-"].map(String::from);
+        return vec![("node_watch", "off".into())];
     };
     let pairs: Vec<_> = labels.iter().map(|(level, label)| format!("{level}={label}")).collect();
     let list = |list: &[String]| if list.is_empty() { "none".into() } else { list.join(",") };
     let hold = humantime::format_duration(*hold).to_string();
-    ["kubernetes".into(), list(&pairs), list(taints), hold]
+    vec![
+        ("node_watch", "kubernetes".into()),
+        ("node_labels", list(&pairs)),
+        ("node_taints", list(taints)),
+        ("node_hold", hold),
+    ]
 }
 
 #[cfg(test)]
@@ -128,8 +133,8 @@ mod tests {
         let name = ("node", "gpu-1");
         let watching = read(&[on, name]).unwrap();
         let said = ["kubernetes", "zone=topology.kubernetes.io/zone", "none", "15m"];
-        assert_eq!(words(watching.as_ref()), said);
-        assert_eq!(words(None)[0], "off");
+        assert_eq!(Vec::from_iter(words(watching.as_ref()).into_iter().map(|row| row.1)), said);
+        assert_eq!(words(None)[0].1, "off");
         let more = ("node_labels", "rack=example.com/rack, zone=z");
         let watching = read(&[on, name, more, ("node_taints", "a, b,")]).unwrap().unwrap();
         assert_eq!(watching.labels["rack"], "example.com/rack");

@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use super::{
+    given::{Given, wrong},
     leaving::Leaving,
-    settings::{Given, wrong},
 };
 use crate::exit::Failure;
 

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use super::settings::{Given, wrong};
+use super::given::{Given, wrong};
 use crate::{
     cluster::{self, Key},
     exit::{Failure, USAGE},
@@ -39,6 +39,7 @@ pub(super) fn settings<'a>(
             "insecure",
             "peer_rate",
             "peer_connections",
+            "peer_addresses",
             "connections_max",
         ] {
             if let Some(given) = last(key) {
@@ -187,21 +188,24 @@ pub(super) fn pairs(
     Ok(pairs)
 }
 
-/// The values that `--check-config` prints, in the order of `KEYS`.
-pub(super) fn words(settings: Option<&cluster::Settings>, key_file: Option<&Path>) -> [String; 7] {
-    let Some(settings) = settings else {
-        let none = || "-".to_owned();
-        return ["off".into(), none(), none(), none(), none(), none(), none()];
-    };
+/// The values that `--check-config` prints, by key.
+pub(super) fn words(
+    settings: Option<&cluster::Settings>,
+    key_file: Option<&Path>,
+) -> Vec<(&'static str, String)> {
+    let Some(settings) = settings else { return vec![("gossip", "off".into())] };
     let list = |list: Vec<String>| if list.is_empty() { "none".into() } else { list.join(",") };
-    [
-        settings.listen.to_string(),
-        settings.advertise.ip().to_string(),
-        list(settings.seeds.clone()),
-        settings.name.clone(),
-        list(settings.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()),
-        settings.cluster.clone(),
-        key_file.map_or_else(|| "-".into(), |path| path.display().to_string()),
+    vec![
+        ("gossip", settings.listen.to_string()),
+        ("advertise", settings.advertise.ip().to_string()),
+        ("seeds", list(settings.seeds.clone())),
+        ("node", settings.name.clone()),
+        (
+            "labels",
+            list(settings.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()),
+        ),
+        ("cluster", settings.cluster.clone()),
+        ("cluster_key", key_file.map_or_else(|| "-".into(), |path| path.display().to_string())),
     ]
 }
 

@@ -7,9 +7,10 @@
 //! - An unknown key is an error, because a misspelt memory limit would be no limit.
 
 use std::{
+    collections::BTreeMap,
     ffi::OsString,
     io::Write,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -18,18 +19,19 @@ use bytesize::ByteSize;
 use tierkeep::{
     agent::server::{self, Shares, UID},
     config::default_ram_root,
-    tier::object::address::is_url,
+    tier::object::{address::is_url, limits::THREADS_MAX},
 };
 
 use super::{
     control::socket_beside,
+    given::{Given, wrong},
     http::Readers,
     identity::{self, Tokens},
     node::{self, Watching},
     notices, peers, selinux, transport,
 };
 use crate::{
-    cli::AgentArgs,
+    cli::{AgentArgs, KEYS},
     cluster,
     exit::{Failure, USAGE},
     kubernetes::Api,
@@ -38,52 +40,6 @@ use crate::{
 
 /// The file that is read if it exists and no other file is named.
 const FILE: &str = "/etc/tierkeep/agent.toml";
-
-/// All keys, each with its environment variable.
-const KEYS: [(&str, &str); 42] = [
-    ("socket", "TIERKEEP_AGENT"),
-    ("control", "TIERKEEP_CONTROL"),
-    ("state_dir", "TIERKEEP_STATE_DIR"),
-    ("ram_dir", "TIERKEEP_RAM_DIR"),
-    ("ram_bytes_max", "TIERKEEP_RAM_BYTES_MAX"),
-    ("run_bytes_max", "TIERKEEP_RUN_BYTES_MAX"),
-    ("run_disk_bytes_max", "TIERKEEP_RUN_DISK_BYTES_MAX"),
-    ("user_bytes_max", "TIERKEEP_USER_BYTES_MAX"),
-    ("user_disk_bytes_max", "TIERKEEP_USER_DISK_BYTES_MAX"),
-    ("buckets", "TIERKEEP_BUCKETS"),
-    ("identity", "TIERKEEP_IDENTITY"),
-    ("disk_dir", "TIERKEEP_DISK_DIR"),
-    ("token_keys", "TIERKEEP_TOKEN_KEYS"),
-    ("token_audience", "TIERKEEP_TOKEN_AUDIENCE"),
-    ("selinux_type", "TIERKEEP_SELINUX_TYPE"),
-    ("http", "TIERKEEP_AGENT_HTTP"),
-    ("status_page", "TIERKEEP_STATUS_PAGE"),
-    ("trainers_max", "TIERKEEP_AGENT_TRAINERS_MAX"),
-    ("idle", "TIERKEEP_AGENT_IDLE"),
-    ("drain_on_sigterm", "TIERKEEP_AGENT_DRAIN_ON_SIGTERM"),
-    ("gossip", "TIERKEEP_GOSSIP"),
-    ("advertise", "TIERKEEP_ADVERTISE"),
-    ("seeds", "TIERKEEP_SEEDS"),
-    ("node", "TIERKEEP_NODE"),
-    ("labels", "TIERKEEP_LABELS"),
-    ("cluster", "TIERKEEP_CLUSTER"),
-    ("cluster_key", "TIERKEEP_CLUSTER_KEY"),
-    ("tls_cert", "TIERKEEP_TLS_CERT"),
-    ("tls_key", "TIERKEEP_TLS_KEY"),
-    ("tls_ca", "TIERKEEP_TLS_CA"),
-    ("tls_name", "TIERKEEP_TLS_NAME"),
-    ("insecure", "TIERKEEP_INSECURE"),
-    ("peer_rate", "TIERKEEP_PEER_RATE"),
-    ("peer_connections", "TIERKEEP_PEER_CONNECTIONS"),
-    ("connections_max", "TIERKEEP_CONNECTIONS_MAX"),
-    ("node_watch", "TIERKEEP_NODE_WATCH"),
-    ("node_labels", "TIERKEEP_NODE_LABELS"),
-    ("node_taints", "TIERKEEP_NODE_TAINTS"),
-    ("node_hold", "TIERKEEP_NODE_HOLD"),
-    ("node_notices", "TIERKEEP_NODE_NOTICES"),
-    ("kubernetes_api", "TIERKEEP_KUBERNETES_API"),
-    ("kubernetes_dir", "TIERKEEP_KUBERNETES_DIR"),
-];
 
 /// The settings in force.
 #[derive(Clone, Debug)]
@@ -100,6 +56,10 @@ pub(crate) struct Settings {
     pub(super) shares: Shares,
     /// Places in buckets where other users may have their checkpoints.
     pub(crate) buckets: Vec<String>,
+    pub(super) object_buffer_bytes: Option<u64>,
+    pub(super) object_threads: Option<usize>,
+    /// The addresses of the interfaces for chunks.
+    pub(super) peer_addresses: Vec<IpAddr>,
     /// Set if client processes prove who they are with tokens.
     tokens: Option<Tokens>,
     /// The SELinux type of the agent's directories.
@@ -128,24 +88,6 @@ pub(crate) struct Settings {
     from: Vec<(&'static str, String)>,
 }
 
-/// One value, and where it was given.
-pub(crate) struct Given {
-    pub(super) text: String,
-    from: String,
-}
-
-#[cfg(test)]
-impl Given {
-    pub(super) fn of(text: &str) -> Self {
-        Self { text: text.into(), from: "a test".into() }
-    }
-}
-
-pub(super) fn wrong(key: &str, given: &Given, why: &str, hint: &str) -> Failure {
-    let Given { text, from } = given;
-    Failure::own(USAGE, format!("{key} = {text:?} ({from}): {why}"), hint)
-}
-
 impl Settings {
     /// Reads the settings and checks them.
     pub(crate) fn load(args: &AgentArgs, ram_dir: Option<&Path>) -> Result<Self, Failure> {
@@ -158,7 +100,7 @@ impl Settings {
             None if Path::new(FILE).exists() => file(Path::new(FILE), "the default file")?,
             None => Vec::new(),
         };
-        for (key, variable) in KEYS {
+        for &(key, variable) in KEYS {
             if let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) {
                 let text = utf8(key, variable, value)?;
                 all.push((key, Given { text, from: variable.into() }));
@@ -177,8 +119,16 @@ impl Settings {
     /// The settings of a job's own agent. The environment is the trainer's, so only its limits count.
     pub(super) fn of_job(path: &Path) -> Result<Self, Failure> {
         let mut all = file(path, "written by the job")?;
-        for (key, variable) in KEYS {
-            let counts = matches!(key, "idle" | "peer_rate" | "peer_connections");
+        for &(key, variable) in KEYS {
+            let counts = matches!(
+                key,
+                "idle"
+                    | "peer_rate"
+                    | "peer_connections"
+                    | "peer_addresses"
+                    | "object_buffer_bytes"
+                    | "object_threads"
+            );
             if let Some(value) = std::env::var_os(variable).filter(|v| counts && !v.is_empty()) {
                 all.push((key, Given { text: utf8(key, variable, value)?, from: variable.into() }));
             }
@@ -256,13 +206,12 @@ impl Settings {
             }
             given => given.map(|given| given.text.clone()),
         };
-        let trainers_max = match last("trainers_max") {
-            Some(given) => {
-                given.text.parse().ok().filter(|n| (1..=4096).contains(n)).ok_or_else(|| {
-                    wrong("trainers_max", given, "must be a number from 1 to 4096", "as in 64")
-                })?
-            }
-            None => 256,
+        let count = |key: &str, max: usize, hint: &str| {
+            let Some(given) = last(key) else { return Ok(None) };
+            let number = given.text.parse().ok().filter(|n| (1..=max).contains(n));
+            number.map(Some).ok_or_else(|| {
+                wrong(key, given, &format!("must be a number from 1 to {max}"), hint)
+            })
         };
         let from = KEYS.iter().map(|(key, _)| {
             (*key, last(key).map_or_else(|| "default".into(), |given| given.from.clone()))
@@ -292,7 +241,10 @@ impl Settings {
             selinux_type,
             http,
             readers,
-            trainers_max,
+            trainers_max: count("trainers_max", 4096, "as in 64")?.unwrap_or(256),
+            object_buffer_bytes: size("object_buffer_bytes")?,
+            object_threads: count("object_threads", THREADS_MAX, "as in 8")?,
+            peer_addresses: transport::peer_addresses(last("peer_addresses"))?,
             idle: duration("idle", Duration::from_secs(3600))?,
             drain_on_sigterm: duration("drain_on_sigterm", Duration::ZERO)?,
             mesh: cluster.is_some().then(|| transport::settings(&last)).transpose()?,
@@ -340,38 +292,46 @@ impl Settings {
     pub(crate) fn print(&self, json: bool, out: &mut dyn Write) -> Result<(), Failure> {
         let text = |time: Duration| humantime::format_duration(time).to_string();
         let limit = |max: Option<u64>| max.map_or_else(|| "none".into(), |max| max.to_string());
-        let values = [
-            self.socket.display().to_string(),
-            self.control.display().to_string(),
-            self.state_dir.display().to_string(),
-            self.ram_dir.display().to_string(),
-            self.ram_bytes_max.map_or_else(
-                || "80 % of the tmpfs, or of the control group".into(),
-                |n| n.to_string(),
+        let path = |path: &Path| path.display().to_string();
+        let or =
+            |number: Option<u64>, default: &str| number.map_or(default.into(), |n| n.to_string());
+        let list = |all: &[String]| if all.is_empty() { "none".into() } else { all.join(",") };
+        let addresses: Vec<_> = self.peer_addresses.iter().map(IpAddr::to_string).collect();
+        let mut values = BTreeMap::from([
+            ("socket", path(&self.socket)),
+            ("control", path(&self.control)),
+            ("state_dir", path(&self.state_dir)),
+            ("ram_dir", path(&self.ram_dir)),
+            ("ram_bytes_max", or(self.ram_bytes_max, "80 % of the tmpfs, or of the control group")),
+            ("run_bytes_max", limit(self.run_bytes_max)),
+            ("run_disk_bytes_max", limit(self.shares.run_disk_bytes_max)),
+            ("user_bytes_max", limit(self.shares.user_bytes_max)),
+            ("user_disk_bytes_max", limit(self.shares.user_disk_bytes_max)),
+            ("buckets", list(&self.buckets)),
+            (
+                "object_buffer_bytes",
+                or(self.object_buffer_bytes, "416 MiB plus 0.1 % of the RAM budget"),
             ),
-            limit(self.run_bytes_max),
-            limit(self.shares.run_disk_bytes_max),
-            limit(self.shares.user_bytes_max),
-            limit(self.shares.user_disk_bytes_max),
-            if self.buckets.is_empty() { "none".into() } else { self.buckets.join(",") },
-        ];
-        let values = values.into_iter().chain(identity::words(self.tokens.as_ref()));
-        let values = values.chain([
-            self.selinux_type.clone().unwrap_or_else(|| "as it is".into()),
-            self.http.map_or_else(|| "off".into(), |address| address.to_string()),
-            if self.readers == Readers::Local { "local".into() } else { "open".into() },
-            self.trainers_max.to_string(),
-            text(self.idle),
-            text(self.drain_on_sigterm),
+            ("object_threads", or(self.object_threads.map(|n| n as u64), "a quarter of the cores")),
+            ("selinux_type", self.selinux_type.clone().unwrap_or_else(|| "as it is".into())),
+            ("http", self.http.map_or_else(|| "off".into(), |address| address.to_string())),
+            ("status_page", if self.readers == Readers::Local { "local" } else { "open" }.into()),
+            ("trainers_max", self.trainers_max.to_string()),
+            ("idle", text(self.idle)),
+            ("drain_on_sigterm", text(self.drain_on_sigterm)),
+            ("peer_addresses", list(&addresses)),
+            ("node_notices", notices::words(&self.notices)),
+            ("kubernetes_api", self.api.url.clone()),
+            ("kubernetes_dir", path(&self.api.dir)),
         ]);
-        let values = values.chain(peers::words(self.cluster.as_ref(), self.key_file.as_deref()));
-        let values = values.chain(transport::words(self.mesh.as_ref()));
-        let connections = self.mesh.as_ref().map(|_| self.connections_max.to_string());
-        let values = values.chain([connections.unwrap_or_else(|| "-".into())]);
-        let values = values.chain(node::words(self.watching.as_ref()));
-        let values = values.chain([notices::words(&self.notices)]);
-        let values = values.chain([self.api.url.clone(), self.api.dir.display().to_string()]);
-        let rows = self.from.iter().zip(values);
+        values.extend(identity::words(self.tokens.as_ref()));
+        values.extend(peers::words(self.cluster.as_ref(), self.key_file.as_deref()));
+        values
+            .extend(self.mesh.iter().flat_map(|mesh| transport::words(mesh, self.connections_max)));
+        values.extend(node::words(self.watching.as_ref()));
+        // The settings of a feature that is off have no value.
+        let rows =
+            self.from.iter().map(|row| (row, values.remove(row.0).unwrap_or_else(|| "-".into())));
         if json {
             let row = |((key, from), value): (&(&str, String), String)| {
                 ((*key).to_owned(), serde_json::json!({ "value": value, "from": from }))
@@ -504,6 +464,8 @@ mod tests {
         assert!(refused("idle = 1.5").contains("must be text or a whole number"));
         assert!(refused("socket = \"here\"").contains("must be an absolute path"));
         assert!(refused("http = \"9177\"").contains("must be an address and a port"));
+        assert!(refused("object_threads = 0").contains("a number from 1 to 256"));
+        assert!(refused("gossip = 'off'\npeer_addresses = ['eth1']").contains("IP addresses"));
         assert!(refused("x = [").contains("line 1"));
         let gone = Settings::load(&args(&["--config", "/nowhere/agent.toml"]), None).unwrap_err();
         assert!(said(&gone).starts_with("could not read /nowhere/agent.toml (--config)"));

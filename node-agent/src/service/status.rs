@@ -12,7 +12,7 @@ use tierkeep::{
 };
 use tierkeep_proto::control as wire;
 
-use super::{blocking::Asking, control::bytes};
+use super::blocking::Asking;
 use crate::cluster::{Cluster, Member};
 
 /// Time limit for counting files.
@@ -139,7 +139,7 @@ fn rank(view: RankView) -> wire::Rank {
     }
     let counters = each_counter!(counters);
     wire::Rank {
-        destination: bytes(&view.destination),
+        destination: view.destination.as_os_str().as_bytes().to_vec(),
         rank: view.rank,
         world: view.world,
         uid: view.uid,

@@ -1,13 +1,13 @@
 //! The settings for connections between agents: certificates or plain text, the number of connections, and a
 //! rate limit. `settings` owns where a value was given, and which one is in force.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
 
 use bytesize::ByteSize;
 
 use tierkeep::util::clock::{Clock, SystemClock};
 
-use super::settings::{Given, wrong};
+use super::given::{Given, wrong};
 use crate::{
     exit::{Failure, USAGE},
     mesh::{self, Tls, TlsFiles},
@@ -49,6 +49,18 @@ pub(super) fn settings<'a>(
                 })?)
             }
         },
+    })
+}
+
+/// The addresses of the interfaces for chunks. They have to fit into a gossip packet.
+pub(super) fn peer_addresses(given: Option<&Given>) -> Result<Vec<IpAddr>, Failure> {
+    let Some(given) = given else { return Ok(Vec::new()) };
+    let words = given.text.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let all: Option<Vec<_>> =
+        words.map(|word| word.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())).collect();
+    all.filter(|all| all.len() <= 16).ok_or_else(|| {
+        let why = "must be a list of up to 16 IP addresses of this host";
+        wrong("peer_addresses", given, why, "as in 10.1.0.17,10.2.0.17")
     })
 }
 
@@ -121,26 +133,24 @@ fn tls<'a>(last: &impl Fn(&str) -> Option<&'a Given>) -> Result<Option<Tls>, Fai
     Ok(Some(tls))
 }
 
-/// The values that `--check-config` prints, in the order of `KEYS`.
-pub(super) fn words(settings: Option<&mesh::Settings>) -> [String; 7] {
-    let none = || "-".to_owned();
-    let Some(settings) = settings else { return std::array::from_fn(|_| none()) };
+/// The values that `--check-config` prints, by key.
+pub(super) fn words(
+    settings: &mesh::Settings,
+    connections_max: usize,
+) -> Vec<(&'static str, String)> {
     let rate = settings.rate.map_or_else(|| "off".into(), |rate| format!("{rate} bytes a second"));
-    let (connections, insecure) = (settings.connections.to_string(), settings.tls.is_none());
-    let [cert, key, ca, name] = match &settings.tls {
-        None => std::array::from_fn(|_| none()),
-        Some(tls) => {
-            let files = tls.files();
-            [&files.cert, &files.key, &files.ca]
-                .map(|path| path.display().to_string())
-                .into_iter()
-                .chain([files.name.clone()])
-                .collect::<Vec<_>>()
-                .try_into()
-                .unwrap_or_else(|_| std::array::from_fn(|_| none()))
-        }
-    };
-    [cert, key, ca, name, insecure.to_string(), rate, connections]
+    let mut values = vec![
+        ("insecure", settings.tls.is_none().to_string()),
+        ("peer_rate", rate),
+        ("peer_connections", settings.connections.to_string()),
+        ("connections_max", connections_max.to_string()),
+    ];
+    if let Some(files) = settings.tls.as_deref().map(Tls::files) {
+        let paths = [("tls_cert", &files.cert), ("tls_key", &files.key), ("tls_ca", &files.ca)];
+        values.extend(paths.map(|(key, path)| (key, path.display().to_string())));
+        values.push(("tls_name", files.name.clone()));
+    }
+    values
 }
 
 #[cfg(test)]

@@ -1,0 +1,71 @@
+//! Opens the run that a command works on, and selects its checkpoint.
+
+use std::{io::Write, path::Path};
+
+use tierkeep::{
+    agent::client::reader::Access,
+    catalog::{availability::Availability, resume_point::ResumeRequest},
+    format::paths::CheckpointKey,
+    ids::Step,
+    restore::reader::{Overview, Reader, StepInfo},
+    tier::{TierKind, object::address::Options},
+};
+
+use crate::{
+    cli::Which,
+    exit::{Failure, print_line},
+};
+
+/// What every command on a run needs.
+pub(crate) struct Context<'a> {
+    pub(crate) dest: &'a Path,
+    pub(crate) ram_dir: Option<&'a Path>,
+    /// Options for the bucket, if the run is in one.
+    pub(crate) options: &'a Options,
+    pub(crate) json: bool,
+    pub(crate) out: &'a mut dyn Write,
+}
+
+impl Context<'_> {
+    pub(crate) fn access(&self) -> Access {
+        Access::new(None, self.ram_dir)
+    }
+
+    /// The run, as all nodes have it now.
+    pub(crate) fn open(&self) -> Result<Reader, Failure> {
+        Ok(self.access().open(self.dest, self.options)?.refreshed()?)
+    }
+
+    /// For a command that changes the run.
+    pub(crate) fn warn_of_unreached(&self, reader: &Reader) {
+        if let Some(nodes) = reader.unreached().filter(|_| reader.home().kind() == TierKind::Disk) {
+            let run = self.dest.display();
+            print_line(&format!(
+                "warning: could not reach {nodes}, which may also have {run}: repeat this \
+                 when agents run on all nodes"
+            ));
+        }
+    }
+
+    pub(crate) fn overview(&self) -> Result<(Reader, Overview), Failure> {
+        let is_sound = |info: &StepInfo| !matches!(info.reach, Availability::Broken(_));
+        let is_good = |view: &Overview| view.trouble.is_empty() && view.steps.iter().all(is_sound);
+        Ok(self.open()?.settled(Reader::overview, is_good)?)
+    }
+}
+
+/// The checkpoint that `which` selects, and the ranks that saved it. Prints a warning for each checkpoint
+/// that was skipped.
+pub(crate) fn choose(
+    reader: &mut Reader,
+    which: &Which,
+) -> Result<(CheckpointKey, Vec<u32>), Failure> {
+    let wish =
+        ResumeRequest { step: which.step.map(Step), attempt: which.attempt, accept_older: false };
+    let (key, savers, passed_over);
+    (*reader, (key, savers, passed_over)) = reader.choose_now(&wish)?;
+    for why in passed_over {
+        print_line(&format!("warning: skipped {why}"));
+    }
+    Ok((key, savers))
+}
