@@ -233,7 +233,7 @@ impl IncomingShard {
 
     /// Whether the file still has its full length and all pages of its map: nobody has cut it short.
     pub(crate) fn has_its_length(&self) -> bool {
-        self.map.as_ref().is_none_or(|map| map.can_fill())
+        self.map.as_ref().is_none_or(|map| !map.is_detached())
             && self.slot.file_len().is_ok_and(|len| len == self.manifest.payload.length)
     }
 

@@ -100,9 +100,8 @@ mod tests {
             let read = |at: usize, into: &mut [u8]| source.read_at(at as u64, into);
             let (map, buffer) = (Some(bytes.as_ptr()), &mut [0; 4096]);
             // SAFETY: the plan covers `target`, which nothing else uses.
-            assert!(
-                unsafe { restore_mapped(&plan, chunk, crc(chunk), map, buffer, read) }.unwrap()
-            );
+            let is_good = unsafe { restore_mapped(&plan, chunk, crc(chunk), map, buffer, read) };
+            assert!(is_good.unwrap());
         }
         assert!(target == bytes);
 

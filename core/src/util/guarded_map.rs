@@ -39,7 +39,7 @@ impl GuardedMap {
     /// Maps the first `len` bytes. `None` if the system refuses, or another thread has such a map.
     pub(crate) fn new(file: &File, len: u64) -> Option<Self> {
         let (_owner, map) = (OWNER.try_lock().ok()?, AlignedMap::new(file, len)?);
-        // SAFETY: the lock's owner is the only writer of `PREVIOUS`, and writes it before the handler can run.
+        // SAFETY: the lock's owner is the only writer of `PREVIOUS`, and writes it before the handler runs.
         unsafe {
             // Ours is still installed if another library has saved it and put it back later.
             if current().sa_sigaction != handler() {

@@ -184,7 +184,11 @@ impl SlotMap {
 
     /// Whether [`fill`](Self::fill) may be used.
     pub(crate) fn can_fill(&self) -> bool {
-        !self.is_detached.load(Ordering::SeqCst) && sigbus::install()
+        !self.is_detached() && sigbus::install()
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.is_detached.load(Ordering::SeqCst)
     }
 
     /// Lets `access` write and read `len` bytes at `at`. Returns `None` if the file was truncated, or if
