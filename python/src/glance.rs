@@ -94,7 +94,7 @@ impl Glancer {
             strides: ptr::null(),
             byte_offset: 0,
         };
-        // SAFETY: `tensor` is a torch tensor, this thread has the GIL, and the function fills the struct.
+        // SAFETY: `tensor` is a torch tensor, this thread is attached, and the function fills the struct.
         let failed = unsafe { (self.tensor_of)(tensor.as_ptr(), &raw mut now) } != 0;
         if failed {
             // Ignore the error. The slower methods are used instead, and report a problem if there is
@@ -113,8 +113,8 @@ impl DlTensor {
         if count == 0 || self.shape.is_null() || self.strides.is_null() {
             return (&[], &[]);
         }
-        // SAFETY: both have `ndim` numbers until the tensor changes, and this thread has the GIL while it
-        // reads them.
+        // SAFETY: both have `ndim` numbers until the tensor is reshaped in place. PyTorch does not allow
+        // that while another thread reads the tensor, with or without a GIL.
         unsafe {
             (slice::from_raw_parts(self.shape, count), slice::from_raw_parts(self.strides, count))
         }

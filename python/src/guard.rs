@@ -39,8 +39,8 @@ impl Owned {
             for of_param in state.call_method0(intern!(py, "values"))?.try_iter()? {
                 // Look at the first level only. Tensors below it are copied before `save` returns.
                 if let Ok(of_param) = of_param?.cast_into::<PyDict>() {
-                    // No Python code runs during this loop, so the dict does not change.
-                    for (_, value) in of_param {
+                    // A copy, because another thread may change the dict.
+                    for value in of_param.values() {
                         owned.add(&value, torch);
                     }
                 }

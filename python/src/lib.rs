@@ -1,5 +1,12 @@
 //! `tierkeep._tierkeep`: the list of everything that Python can use of the core. People import the
 //! package `tierkeep`, which wraps it.
+//!
+//! # Invariants
+//!
+//! Free-threaded Python runs this module without a GIL, so:
+//!
+//! - Every class is frozen, and keeps its mutable state behind a lock or in atomics.
+//! - A dict of the user is copied, or iterated in a critical section.
 
 mod errors;
 mod wait;
@@ -24,7 +31,7 @@ mod command;
 
 use pyo3::prelude::*;
 
-#[pymodule]
+#[pymodule(gil_used = false)]
 mod _tierkeep {
     #[pymodule_export]
     use super::{

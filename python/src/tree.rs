@@ -14,6 +14,7 @@
 //! - This code never imports torch or numpy.
 
 mod form;
+mod ndarray;
 mod instance;
 mod jax;
 mod leaf;

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use pyo3::{buffer::PyUntypedBuffer, intern, prelude::*, types::PyString};
+use pyo3::{intern, prelude::*, types::PyString};
 use tierkeep::state::{
     Memory, TensorSpec,
     dtype::Dtype,
     strided::{Address, Strided},
 };
 
+use super::ndarray::ArrayLayout;
 use crate::{
     glance::Seen,
     types::{Torch, ml_dtype, numpy_dtype, types},
@@ -272,17 +273,12 @@ fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Looked> {
              `array.astype(array.dtype.newbyteorder(\"=\"))`"
         )));
     }
-    // The array lives longer than this view of it, and nobody resizes tensors of a state during a save.
-    let scalar = array.getattr("ndim")?.extract::<usize>()? == 0;
-    // pyo3 does not accept the missing shape of a view without dimensions. A view with one dimension of 1
-    // is equivalent.
-    let view = if scalar { array.call_method1("reshape", (1,))? } else { array.clone() };
-    let view = PyUntypedBuffer::get(&view)?;
-    let shape = view.shape();
-    let logical = shape.iter().filter(|_| !scalar).map(|d| *d as u64).collect();
-    let place = (view.buf_ptr() as usize, view.item_size());
-    let form = checked_form(dtype, logical, place, (shape, view.strides()), view.is_c_contiguous());
-    Ok(form.map(|form| Form { read_only: view.readonly(), ..form }))
+    // Nobody resizes the tensors of a state during a save.
+    let ArrayLayout { start, item_bytes, shape, strides, contiguous, read_only } =
+        ArrayLayout::of(array)?;
+    let logical = shape.iter().map(|size| *size as u64).collect();
+    let form = checked_form(dtype, logical, (start, item_bytes), (&shape, &strides), contiguous);
+    Ok(form.map(|form| Form { read_only, ..form }))
 }
 
 /// Builds the description. `(start, item)` are the first byte and the bytes of one element. The strides

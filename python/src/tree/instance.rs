@@ -72,7 +72,9 @@ impl<'py> Walk<'_, 'py> {
     fn object(&mut self, object: &Bound<'py, PyAny>) -> PyResult<Value> {
         let (state, of_module) = self.state_dict(object).inspect_err(|error| {
             // The exception comes from the object. Only add the path to it.
-            let _ = error.add_note(self.py, format!("(while saving {})", self.place()));
+            let note = format!("(while saving {})", self.place());
+            let _ = PyModule::import(self.py, "tierkeep._notes")
+                .and_then(|notes| notes.call_method1("add_note", (error.value(self.py), note)));
         })?;
         let outer = std::mem::replace(&mut self.in_module, of_module);
         let in_object = std::mem::replace(&mut self.in_object, true);

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use pyo3::{
     Borrowed, ffi, intern,
     prelude::*,
+    sync::critical_section::with_critical_section,
     types::{PyBytes, PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
 };
 use tierkeep::state::{
@@ -357,13 +358,17 @@ impl<'a, 'py> Encoder<'a, 'py> {
         let len = dict.len().ok()?;
         self.size.values += len;
         let (mut at, mut key, mut value) = (0, std::ptr::null_mut(), std::ptr::null_mut());
-        // SAFETY: the object is a dict, and the call checks `at` against its current size.
-        while unsafe { ffi::PyDict_Next(dict.as_ptr(), &raw mut at, &raw mut key, &raw mut value) }
-            != 0
-        {
-            // SAFETY: the dict still holds both objects, because no Python code has run since the call.
-            let [key, value] =
-                [key, value].map(|x| unsafe { Borrowed::from_ptr(dict.py(), x) }.to_owned());
+        let mut next = || {
+            // SAFETY: the object is a dict, and the call checks `at` against its current size.
+            let found = unsafe {
+                ffi::PyDict_Next(dict.as_ptr(), &raw mut at, &raw mut key, &raw mut value)
+            };
+            // SAFETY: the dict still holds both objects. No Python code has run since the call, and the
+            // critical section keeps other threads out.
+            let own = |x| unsafe { Borrowed::from_ptr(dict.py(), x) }.to_owned();
+            (found != 0).then(|| [key, value].map(own))
+        };
+        while let Some([key, value]) = with_critical_section(dict, &mut next) {
             self.key(&key, depth)?;
             self.value(&value, depth)?;
         }

@@ -5,6 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use pyo3::{
     ffi, intern,
     prelude::*,
+    sync::critical_section::with_critical_section,
     types::{PyBytes, PyDict, PyFrozenSet, PyList, PySet, PyString, PyTuple},
 };
 use tierkeep::state::{
@@ -163,7 +164,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         if let Ok(dict) = object.cast_exact::<PyDict>() {
             return self.container(object, |walk| {
                 // Copy the entries first, because a `state_dict` below may change the dict.
-                let rows: Vec<_> = dict.iter().collect();
+                let rows: Vec<_> = with_critical_section(dict, || dict.iter().collect());
                 walk.entries(rows.into_iter().map(Ok)).map(Value::Dict)
             });
         }
