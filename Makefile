@@ -7,14 +7,18 @@
 ##                 installs packages with apt-get, npm and micromamba or conda (docs/testing.md lists them)
 ##   make test-long
 ##                 optimised builds, fresh seeds, many kills, a gameday, the newest dependencies, the
-##                 trainers' own tests and the released Rust API; needs root and hours
+##                 trainers' own tests, the released Rust API, the packages and arm64; needs root and hours
 ##   make check    only formatting, lints and types
 ##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
 ##   make docs-serve
 ##                 serve it at http://127.0.0.1:8000
 ##   make develop  build without optimisation and install into .venv, to run .venv/bin/pytest after an edit
 ##   make wheel    build the release wheel and install it into .venv
-##   make dist     build the packages for other machines into build/dist, and check them
+##   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
+##   make test-packages
+##                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
+##                 `pip install` of the last commit; needs micromamba or conda
+##   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
 ##   make images   build the images of the agent and of the example's trainers, with podman or docker
 ##   make test-images
 ##                 build both images with buildah, and train in one through the other; twenty minutes, as root
@@ -94,6 +98,7 @@ TOOLS := $(VENV)/.tools-done
 BASE := $(VENV)/.base-done
 SETUP := $(VENV)/.setup-done
 SYSTEM := $(VENV)/.system-done
+DIST := $(VENV)/.dist-done
 ZOO := $(VENV)/.zoo-done
 WHEEL := $(VENV)/.wheel-installed
 SERVERS := $(VENV)/.servers-installed
@@ -162,7 +167,8 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	test test-rust test-python test-system system-tools system-rust system-python \
-	test-long long-rust long-python test-newest semver sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
+	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
+	semver sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
 	lab lab-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
@@ -212,6 +218,10 @@ $(SYSTEM): $(SETUP) python/requirements-system.txt
 	@$(INSTALL) --requirement python/requirements-system.txt
 	@touch $@
 
+$(DIST): $(TOOLS) python/requirements-dist.txt
+	@$(INSTALL) --requirement python/requirements-dist.txt
+	@touch $@
+
 $(ZOO): $(SETUP) python/requirements-zoo.txt
 	@echo "installing python/requirements-zoo.txt into $(VENV)/zoo" >&2
 	@rm -rf $(VENV)/zoo
@@ -220,7 +230,8 @@ $(ZOO): $(SETUP) python/requirements-zoo.txt
 
 constraints: $(TOOLS)
 	@$(UV) pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
-		--custom-compile-command "make constraints" python/requirements-system.txt --output-file $(CONSTRAINTS)
+		--custom-compile-command "make constraints" python/requirements-system.txt \
+		python/requirements-dist.txt --output-file $(CONSTRAINTS)
 	@$(UV) pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command "make constraints" python/requirements-docs.txt \
 		--output-file python/constraints-docs.txt
@@ -259,13 +270,14 @@ develop: $(TOOLS)
 	$(BIN)/python scripts/pack_wheel.py $(TARGET)/debug/lib_tierkeep.so build/test-wheel
 	@$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --reinstall --no-deps build/test-wheel/*.whl
 
-# The wheel's tag says which glibc it needs at least: that of this machine, or an older one.
-dist: $(SYSTEM)
+# Two wheels: one for the stable ABI, and one for free-threaded Python, which need not be installed.
+dist: $(DIST)
 	@rm -rf build/dist
 	@echo "building tierkeep from its source package: some minutes" >&2
-	CARGO_TARGET_DIR=$(CURDIR)/target $(BIN)/maturin build --release --locked $(QUIET) \
-		--manifest-path python/Cargo.toml --interpreter $(BIN)/python --sdist --out build/dist
-	$(BIN)/auditwheel show build/dist/*.whl
+	PATH="$(abspath $(BIN)):$$PATH" CARGO_TARGET_DIR=$(abspath $(TARGET)) maturin build --release --locked $(QUIET) \
+		--manifest-path python/Cargo.toml --interpreter python python3.14t \
+		--zig --compatibility manylinux_2_28 --sdist --out build/dist
+	for wheel in build/dist/*.whl; do $(BIN)/auditwheel show $$wheel || exit 1; done
 	$(BIN)/twine check --strict build/dist/*
 
 images:
@@ -419,7 +431,8 @@ test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
-		system-tools semver long-rust wheel long-python test-upgrade gameday test-newest test-hosts
+		system-tools semver long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
+		test-packages test-arm
 
 semver:
 	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \
@@ -443,6 +456,50 @@ long-python: system-tools $(ZOO) compile wheel
 test-newest:
 	rm -rf build/newest
 	$(MAKE) VENV=build/newest CONSTRAINTS= test-python
+
+PYTHONS := $(addprefix $(VENV)/python-,3.10 3.13 3.14t)
+# The tests that depend most on the version of Python.
+PACKAGE_TESTS := $(patsubst %,python/tests/test_%.py,threads tree)
+
+$(VENV)/python-%/.installed: | $(TOOLS)
+	@$(call conda-create,python-$*,python=$* pip pytorch-cpu numpy)
+	@touch $@
+
+# conda-forge has no PyTorch for free-threaded Python.
+$(VENV)/python-3.14t/.installed: | $(TOOLS)
+	@$(call conda-create,python-3.14t,python-freethreading=3.14 pip)
+	@$(UV) pip install $(QUIET) --python $(@D) --constraint $(CONSTRAINTS) torch numpy
+	@touch $@
+
+test-packages: dist $(addsuffix /.installed,$(PYTHONS))
+	@set -e; for prefix in $(PYTHONS); do \
+		$$prefix/bin/python scripts/check_install.py --no-index --find-links build/dist --only-binary :all: tierkeep; \
+		$(UV) pip install --quiet --python $$prefix pytest pytest-timeout pytest-xdist hypothesis; \
+		$$prefix/bin/pytest --quiet $(PACKAGE_TESTS); \
+	done
+	$(firstword $(PYTHONS))/bin/python scripts/check_install.py 'git+file://$(CURDIR)#subdirectory=python'
+
+ARM_TESTS := --locked --package tierkeep --lib
+ifeq ($(shell uname -m),aarch64)
+test-arm:
+	cargo test $(ARM_TESTS) $(CARGO_TEST_ARGS)
+else
+# The standard library is compiled from source, because its arm64 build may be missing for this version of Rust.
+RUST_VERSION := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
+ARM_RUST := $(VENV)/rust-$(RUST_VERSION)
+
+arm-tools: | $(TOOLS)
+	@scripts/apt-install.sh "emulating arm64" qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+	@[ -x $(ARM_RUST)/bin/cargo ] || { $(call conda-create,$(notdir $(ARM_RUST)),rust=$(RUST_VERSION) rust-src); }
+
+test-arm: arm-tools
+	PATH="$(abspath $(ARM_RUST))/bin:$$PATH" RUSTC_BOOTSTRAP=1 CARGO_INCREMENTAL=0 \
+		CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu" \
+		cargo test -Zbuild-std --target aarch64-unknown-linux-gnu --target-dir $(TARGET)/arm \
+		$(ARM_TESTS) $(CARGO_TEST_ARGS)
+endif
 
 sim:
 	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) $(if $(NODES),TIERKEEP_SIM_NODES=$(NODES)) \

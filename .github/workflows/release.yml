@@ -14,7 +14,6 @@ jobs:
   packages:
     strategy:
       matrix:
-        # Wheels need at least the glibc of the machine that builds them.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
     steps:
