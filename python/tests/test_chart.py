@@ -7,7 +7,6 @@ import re
 import ssl
 import subprocess
 import sys
-import tomllib
 from base64 import b64decode
 from pathlib import Path
 from typing import Any
@@ -238,12 +237,6 @@ def test_the_readme_has_every_value() -> None:
     done = subprocess.run([sys.executable, str(tool)], capture_output=True, text=True, check=True)
     page = (CHART / "README.md").read_text()
     assert done.stdout.strip() in page, "run `python charts/tools/table.py --write`"
-
-
-def test_the_charts_version_is_the_agents() -> None:
-    workspace = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]
-    chart = (CHART / "Chart.yaml").read_text()
-    assert f'appVersion: "{workspace["version"]}"' in chart
 
 
 # -- certificates and the key -------------------------------------------------------------------

@@ -1,10 +1,11 @@
-"""The workflows for GitHub: the release from a tag, and the fuzzers."""
+"""The version numbers of a release, and the workflows for GitHub."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,11 @@ import yaml
 from chart import ROOT
 
 WORKFLOWS = ROOT / ".github" / "workflows"
-TARGETS = {"release.yml": {"dist", "images"}, "fuzz.yml": {"fuzz", "sanitize"}}
+TARGETS = {
+    "release.yml": {"dist", "images"},
+    "fuzz.yml": {"fuzz", "sanitize"},
+    "arm.yml": {"test-arm"},
+}
 
 
 @pytest.mark.system
@@ -31,7 +36,28 @@ def test_the_workflow_is_one_that_github_takes(name: str) -> None:
 def test_the_workflow_calls_make_targets_that_there_are(name: str) -> None:
     jobs = yaml.safe_load((WORKFLOWS / name).read_text())["jobs"]
     steps = [step.get("run", "") for job in jobs.values() for step in job["steps"]]
-    called = set(re.findall(r"^make (\w+)", "\n".join(steps), re.M))
+    called = set(re.findall(r"^make ([\w-]+)", "\n".join(steps), re.M))
     assert called == TARGETS[name]
     makefile = (ROOT / "Makefile").read_text()
     assert all(re.search(rf"^{target}:", makefile, re.M) for target in called)
+
+
+def test_the_version_is_the_same_everywhere() -> None:
+    cargo = tomllib.loads((ROOT / "Cargo.toml").read_text())
+    version = cargo["workspace"]["package"]["version"]  # Also that of the wheel and the command.
+    chart = yaml.safe_load((ROOT / "charts" / "tierkeep" / "Chart.yaml").read_text())
+    assert (chart["version"], chart["appVersion"]) == (version, version)
+    assert re.findall(r"^## ([\d.]+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[0] == version
+    for folder in ("charts", "docs", "examples", "node-agent"):
+        for path in filter(Path.is_file, (ROOT / folder).rglob("*")):
+            tags = re.findall(r"tierkeep-agent:(\d+\.\d+\.\d+)", path.read_text(errors="replace"))
+            assert set(tags) <= {version}, path
+
+
+def test_the_linters_and_the_wheel_target_the_oldest_supported_python() -> None:
+    project = tomllib.loads((ROOT / "python" / "pyproject.toml").read_text())
+    oldest = project["project"]["requires-python"].removeprefix(">=")
+    tag = f"py{oldest.replace('.', '')}"
+    assert project["tool"]["mypy"]["python_version"] == oldest
+    assert project["tool"]["ruff"]["target-version"] == tag
+    assert f'"abi3-{tag}"' in (ROOT / "Cargo.toml").read_text()
