@@ -6,29 +6,34 @@
   changed it since. `Base` has the hash of these tensors.
 - A tensor that was saved or restored once is in every later save, because the next start has only
   the base that its script loads.
-- The hash does not depend on wrappers, devices or sharding.
+- The hash does not depend on wrappers or devices. A sharded model hashes `_shard_sums`, and any
+  other its bytes. To compare with a checkpoint that has the other kind, both can compute both.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import sys
 import zlib
-from collections.abc import Iterable, Sized
+from collections.abc import Callable, Iterable, Sized
 from typing import Any
 
 from tierkeep._state import _encoded, _markers, _tree, _types
-from tierkeep._torch import _modules, _tensors, _wrappers
+from tierkeep._torch import _modules, _shard_sums, _tensors, _wrappers
 from tierkeep.errors import InvalidError
 
 #: A prime, so that rows that change places land in other sums.
 _SUMS = 509
 
+#: Ends a hash that was computed from `_shard_sums`.
+_OF_SUMS = "-sums"
+
 
 class Trained:
     """The parameters of a module that are not frozen, and its buffers.
 
-    If the module is sharded, all ranks must make this together: they gather each frozen tensor.
+    If the module is sharded, all ranks must make this together.
     """
 
     def __init__(self, model: Any) -> None:
@@ -44,7 +49,9 @@ class Trained:
         self._checksums = {name: _checksum(value) for name, value in base.items()}
         #: The `probe` of each frozen tensor, with which an export checks the base model.
         self.probes: dict[str, int] = {}
-        self.base = Base(_sha256(base, self.probes), self.frozen)
+        of_sums = any(map(_shard_sums.is_sharded, base.values()))
+        other = functools.partial(_hash_again, model, set(base), not of_sums)
+        self.base = Base(_sha256(base, self.probes, of_sums), self.frozen, other)
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
@@ -79,9 +86,9 @@ class Trained:
 class Base:
     """The hash of the frozen tensors. A restore onto others is refused."""
 
-    def __init__(self, sha256: str, left_out: Sized = ()) -> None:
+    def __init__(self, sha256: str, left_out: Sized, other_kind: Callable[[], str]) -> None:
         self.sha256 = sha256
-        self._left_out = left_out
+        self._left_out, self._other_kind = left_out, functools.cache(other_kind)
 
     def state_dict(self) -> dict[str, Any]:
         """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
@@ -93,11 +100,13 @@ class Base:
     def differs(self, saved: Any) -> str | None:
         """Why a checkpoint with this saved state needs another base; None if it does not."""
         sha256 = dict(saved.entries).get("sha256") if isinstance(saved, _markers.Mapping) else None
-        if sha256 == self.sha256:
+        is_same_kind = str(sha256).endswith(_OF_SUMS) == self.sha256.endswith(_OF_SUMS)
+        ours = self.sha256 if is_same_kind else self._other_kind()
+        if sha256 == ours:
             return None
         return (
             f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
-            f"{self.sha256[:12]}: load the same base model, in the same dtype, and freeze the same "
+            f"{ours[:12]}: load the same base model, in the same dtype, and freeze the same "
             "parameters"
         )
 
@@ -145,11 +154,23 @@ def _checksum(tensor: Any) -> tuple[Any, Any] | None:
 
 def probe(tensor: Any) -> int:
     """A checksum of some values of a tensor."""
-    some = tensor.detach().reshape(-1)[:: tensor.numel() // 1024 | 1]
+    some = tensor.detach().reshape(-1)[:: _probe_step(tensor)]
     return zlib.crc32(some.cpu().float().numpy().tobytes())
 
 
-def _sha256(tensors: dict[str, Any], probes: dict[str, int] | None = None) -> str:
+def _probe_step(tensor: Any) -> int:
+    return int(tensor.numel()) // 1024 | 1
+
+
+def _hash_again(model: Any, names: set[str], of_sums: bool) -> str:
+    state, wanted = _modules.module_state(model), _wrappers.plain(dict.fromkeys(names))
+    frozen = {
+        name: state[name] for plain, name in _wrappers.plain(state).items() if plain in wanted
+    }
+    return _sha256(frozen, {}, of_sums)
+
+
+def _sha256(tensors: dict[str, Any], probes: dict[str, int], of_sums: bool) -> str:
     digest, torch = hashlib.sha256(), sys.modules["torch"]
     for plain, name in sorted(_wrappers.plain(tensors).items()):
         tensor = tensors[name].detach()
@@ -158,14 +179,20 @@ def _sha256(tensors: dict[str, Any], probes: dict[str, int] | None = None) -> st
                 f"cannot hash the frozen tensor {name}: its storage was freed or is too small. "
                 "Load the tensor back before you create the state"
             )
-        whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
-        parts = _encoded.encode(whole) if _encoded.is_composite(whole) else None
-        if parts is not None:
-            inner = {f"{plain}{keys}": t for keys, t in _tree.leaves(parts) if _is_tensor(t)}
-            digest.update(_sha256(inner).encode())
+        if hasattr(tensor, "full_tensor") and not (of_sums and _shard_sums.is_sharded(tensor)):
+            tensor = tensor.full_tensor()
+        if _encoded.is_composite(tensor):
+            parts = _tree.leaves(_encoded.encode(tensor))
+            inner = {f"{plain}{keys}": t for keys, t in parts if _is_tensor(t)}
+            digest.update(_sha256(inner, {}, of_sums).encode())
             continue
-        if probes is not None and whole.is_floating_point() and whole.element_size() > 1:
-            probes[name] = probe(whole)
-        digest.update(f"{plain} {whole.dtype} {list(whole.shape)}\n".encode())
-        digest.update(whole.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
-    return digest.hexdigest()
+        has_probe = tensor.is_floating_point() and tensor.element_size() > 1
+        digest.update(f"{plain} {tensor.dtype} {list(tensor.shape)}\n".encode())
+        if of_sums:
+            total, some = _shard_sums.summarize(tensor, _probe_step(tensor) if has_probe else None)
+            digest.update(f"{total}\n".encode())
+        else:
+            digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+        if has_probe:
+            probes[name] = zlib.crc32(some.numpy().tobytes()) if of_sums else probe(tensor)
+    return digest.hexdigest() + (_OF_SUMS if of_sums else "")

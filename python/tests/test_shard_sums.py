@@ -1,0 +1,72 @@
+"""`trainable_only` on a sharded model: each rank reads only its own part of the base."""
+
+import sys
+from unittest import mock
+
+import pytest
+import torch
+from hosts.rank_job import job
+from torch import nn
+
+import tierkeep
+from tierkeep._torch import _shard_sums, _trained
+from tierkeep.torch import training_state
+
+
+@pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.float64])
+def test_the_sum_depends_on_values_and_places_but_not_on_parts(monkeypatch, dtype):
+    def total(tensor):
+        return _shard_sums.summarize(tensor, None)[0]
+
+    tensor = (torch.arange(2 * 1100).view(2, 1100) % 97).to(dtype)
+    totals = [total(one) for one in (tensor, -tensor, tensor.flip(0), tensor.roll(1, 1))]
+    assert len(set(totals)) == 4
+    monkeypatch.setattr(_shard_sums, "_BLOCK_ELEMENTS", 300)
+    assert total(tensor.t().contiguous().t()) == totals[0]
+
+
+def test_the_stored_hash_never_changes_and_probes_agree():
+    tensors = {"w": torch.arange(6000.0).view(3, 2000), "s": torch.tensor(2.0), "e": torch.ones(0)}
+    of_sums, of_bytes = {}, {}
+    assert _trained._sha256(tensors, of_sums, True).startswith("1dddaf48680fc215")
+    _trained._sha256(tensors, of_bytes, False)
+    assert of_sums == of_bytes
+
+
+def base(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(70, 51), nn.Linear(51, 1)).requires_grad_(False)
+
+
+@pytest.mark.long
+def test_ranks_hash_a_sharded_base_without_gathering_it(run):
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, training_state(base(), trainable_only=True))
+    job(__file__, run, world=2)
+    with tierkeep.Checkpointer(run) as ckpt:
+        with pytest.raises(tierkeep.MismatchError, match="frozen weights"):
+            ckpt.restore(training_state(base(1), trainable_only=True), read_only=True)
+        assert ckpt.restore(training_state(base(), trainable_only=True)).step == 2
+
+
+def rank_main(run):
+    from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
+
+    torch.distributed.init_process_group("gloo")
+    mesh, model = torch.distributed.init_device_mesh("cpu", (2,)), base()
+    placements = iter([Shard(1), Shard(0), Shard(0), Replicate()])
+    for layer in model:
+        for name, value in list(layer.named_parameters()):
+            sharded = distribute_tensor(value, mesh, [next(placements)])
+            setattr(layer, name, nn.Parameter(sharded, requires_grad=False))
+    with mock.patch.object(DTensor, "full_tensor", None):
+        state = training_state(model, trainable_only=True)
+    assert state["model"].probes == _trained.Trained(base()).probes
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt.restore(state).step == 1
+        ckpt.save(2, state)
+    torch.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    rank_main(*sys.argv[1:])
