@@ -224,7 +224,7 @@ impl Snapshot {
         // SAFETY: the caller's promise; the slot has room for the plan, and the stage has arrived.
         let capture =
             |stage| unsafe { capture_chunks(&self.plan, slot.as_mut_ptr(), stage, threads) };
-        let sums = self.in_stages(flight, capture)?;
+        let sums = self.in_stages(flight, threads, capture)?;
         Ok(self.taken(sums))
     }
 
@@ -232,10 +232,13 @@ impl Snapshot {
     fn in_stages(
         &self,
         flight: &mut Flight,
+        threads: usize,
         capture: impl Fn(Range<usize>) -> Sums,
     ) -> Result<Sums> {
         let chunks = self.plan.chunks();
-        let stage = if self.on_device.is_empty() { chunks } else { CHUNKS_A_STAGE };
+        // More threads take longer to start and finish a stage sooner, so it grows with their square.
+        let stage = CHUNKS_A_STAGE.max(threads.saturating_mul(threads) / 2);
+        let stage = if self.on_device.is_empty() { chunks } else { stage };
         let mut sums = Sums::default();
         for first in (0..chunks).step_by(stage.max(1)) {
             let stage = first..chunks.min(first + stage);
@@ -282,7 +285,7 @@ impl Snapshot {
         // SAFETY: the caller's promise; the slot has room for the plan, and the stage has arrived.
         let capture =
             |stage| unsafe { capture_rest_of(&self.plan, slot.as_mut_ptr(), stage, threads) };
-        let sums = self.in_stages(flight, capture)?;
+        let sums = self.in_stages(flight, threads, capture)?;
         let on_device = self.on_device.iter().find(|place| Some(place.offset) == flight.changed);
         // SAFETY: the caller's promise; the slot is filled.
         let on_host = unsafe { self.samples.changed(slot.as_mut_ptr()) };

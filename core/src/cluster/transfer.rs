@@ -59,6 +59,14 @@ impl<'a> Chunks<'a> {
         }
     }
 
+    /// The number of connections for these chunks, if the state of one device gets `each`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connections(&self, each: usize) -> usize {
+        let bytes = self.chunk_bytes.saturating_mul(locked(&self.todo).len() as u64);
+        crate::util::share::scaled(each, bytes).min(each.max(64))
+    }
+
     /// The next chunk to transfer.
     #[must_use]
     pub fn next(&self) -> Option<usize> {

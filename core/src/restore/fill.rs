@@ -35,7 +35,7 @@ use crate::{
     ids::Rank,
     state::copy::{Memory, Piece, Plan, restore, restore_chunk, threads_for},
     tier::{Source, TierKind, packed::reader},
-    util::{buffer::AlignedBuf, events::add, notify::locked},
+    util::{buffer::AlignedBuf, events::add, notify::locked, share::scaled},
 };
 
 /// Bytes that are read from memory at a time. This many still are in the second-level cache when
@@ -418,7 +418,7 @@ impl ShardRestore {
         // Threads that wait for a disk take no core, so their number is fixed. Threads that copy from memory
         // take one core each, as when reading from a slot.
         let copiers = || threads.unwrap_or_else(|| threads_for(plan.len()));
-        let readers = if cached { copiers() } else { READERS };
+        let readers = if cached { copiers() } else { scaled(READERS, payload.length) };
         run_on(readers.min(chunks.len()), &work);
         let mut bad = std::mem::take(&mut *locked(&bad));
         bad.sort_unstable();

@@ -103,7 +103,7 @@ const FUSED_BYTES_MIN: usize = 32 << 10;
 /// copying 4 MiB five to ten times as long.
 const THREAD_BYTES_MIN: usize = 4 << 20;
 
-/// The maximum number of threads. One thread checksums what a device has written at 7 GB/s (host of an
+/// The usual limit of the threads. One thread checksums what a device has written at 7 GB/s (host of an
 /// H100, 16 cores), and the device's DMA writes 54 GB/s. With eight ranks on a node, this limit takes at
 /// most half of the usual number of cores, and only while all ranks wait.
 const THREADS_MAX: usize = 8;
@@ -269,14 +269,22 @@ unsafe fn capture_all(
 }
 
 /// The number of threads for a copy that the trainer waits for, the calling thread included. One if
-/// another thread costs more time than it saves. At most eight, and at most half of the cores, because
-/// the others load data or serve other ranks.
+/// another thread costs more time than it saves. At most half of the cores, because the others load data
+/// or serve other ranks. More than eight only for gigabytes, if the rank has that many cores to itself.
 #[must_use]
 pub fn threads_for(bytes: usize) -> usize {
     // Reading the number of cores reads control group files, which takes longer than a small copy.
     static CORES: OnceLock<usize> = OnceLock::new();
     let cores = *CORES.get_or_init(|| thread::available_parallelism().map_or(1, usize::from));
-    threads_among(bytes, cores)
+    static RANKS: OnceLock<usize> = OnceLock::new();
+    let ranks =
+        *RANKS.get_or_init(|| crate::util::share::local_ranks(|name| std::env::var(name).ok()));
+    threads_among(bytes, cores).max(threads_of_rank(bytes, cores, ranks))
+}
+
+/// Up to 32 threads, which check about 220 GB/s. They start one after the other, so each needs 128 MiB.
+fn threads_of_rank(bytes: usize, cores: usize, ranks: usize) -> usize {
+    (bytes / (128 << 20)).min(cores / ranks.max(2)).min(32)
 }
 
 fn threads_among(bytes: usize, cores: usize) -> usize {

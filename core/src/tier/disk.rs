@@ -481,7 +481,10 @@ fn buffer_bytes(payloads: usize) -> u64 {
 fn write_blocks(file: &File, staged: &Path, payload: &dyn Payload) -> Result<()> {
     let len = payload.len();
     let most = payload.block_bytes().clamp(4096, CHUNK_BYTES);
-    let buffered = (most < CHUNK_BYTES).then(Buffered::begin);
+    let writers = crate::util::share::scaled(WRITERS, len).min(len.div_ceil(CHUNK_BYTES) as usize);
+    // A payload with more writers counts as several, so that the total size of the buffers stays.
+    let shares = (0..writers.div_ceil(WRITERS)).map(|_| Buffered::begin());
+    let buffered = (most < CHUNK_BYTES).then(|| shares.collect::<Vec<_>>());
     let next = AtomicU64::new(0);
     let failed = AtomicBool::new(false);
     let error = Mutex::new(None);
@@ -511,7 +514,6 @@ fn write_blocks(file: &File, staged: &Path, payload: &dyn Payload) -> Result<()>
             }
         }
     };
-    let writers = usize::try_from(len.div_ceil(CHUNK_BYTES)).unwrap_or(WRITERS).min(WRITERS);
     if writers <= 1 {
         work();
     } else {

@@ -21,6 +21,7 @@ pub mod notify;
 pub(crate) mod parallel;
 pub(crate) mod random;
 pub(crate) mod recent;
+pub(crate) mod share;
 pub(crate) mod sigbus;
 pub(crate) mod size;
 pub(crate) mod sys;

@@ -124,7 +124,8 @@ impl Carrier {
             }
             line.into_iter().for_each(|line| self.keep(route, line));
         };
-        let connections = chunks.remaining().min(self.connections * routes.others.len().max(1));
+        let per_route = chunks.connections(self.connections);
+        let connections = chunks.remaining().min(per_route * routes.others.len().max(1));
         let first = self.balancer.next_turn();
         std::thread::scope(|scope| {
             for index in 1..connections {

@@ -464,3 +464,9 @@ fn few_bytes_take_one_thread_and_many_take_half_of_the_cores() {
     assert_eq!(threads_among(1 << 40, 1), 1);
     assert!(threads_for(1 << 40) >= 1);
 }
+
+#[test]
+fn large_copies_take_the_cores_of_the_rank() {
+    assert_eq!([1, 4, 8].map(|ranks| super::threads_of_rank(1 << 40, 96, ranks)), [32, 24, 12]);
+    assert_eq!(super::threads_of_rank(1 << 30, 96, 1), THREADS_MAX);
+}
