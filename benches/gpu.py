@@ -125,7 +125,8 @@ def now(arguments: dict[str, object], gib: float, rounds: int) -> None:
 
 def saves(arguments: dict[str, object], gib: float, rounds: int) -> None:
     now(arguments, gib, rounds)
-    fresh(arguments, gib)
+    fresh(arguments, gib)  # From disk.
+    fresh(arguments, gib)  # From a slot that is not pinned yet.
 
 
 def fresh(arguments: dict[str, object], gib: float) -> None:
@@ -135,7 +136,7 @@ def fresh(arguments: dict[str, object], gib: float) -> None:
     torch.cuda.synchronize()
     pathlib.Path("/proc/self/clear_refs").write_text("5")  # The peak begins anew.
     before = memory("VmRSS")
-    with tierkeep.Checkpointer(**arguments) as ckpt:  # type: ignore[arg-type]
+    with tierkeep.Checkpointer(**arguments, disk_every=10**9) as ckpt:  # type: ignore[arg-type]
         state = {"model": model, "optim": optimizer}
         begun = time.perf_counter()
         found = ckpt.restore(state)
@@ -143,6 +144,7 @@ def fresh(arguments: dict[str, object], gib: float) -> None:
         took = time.perf_counter() - begun
         assert found is not None
         more = memory("VmHWM") - memory("RssShmem") - before
+        ckpt.step(found.step + 1, state)
     row(
         f"restore from {found.tier}, fresh optimizer",
         f"{took * 1e3:.0f} ms, peak host memory beside slots {more:+.0f} MiB",

@@ -30,10 +30,13 @@ pub(crate) struct Pins {
     pub(crate) stager: Py<PyAny>,
     /// A device of this process by its name in PyTorch, as in `cuda:0`.
     pub(crate) device: String,
+    /// Only announces the slot to the stager. A restore pins each piece when it gets there.
+    pub(crate) is_lazy: bool,
 }
 
 impl Pin for Pins {
     fn pin(&self, start: usize, len: usize) -> bool {
+        let len = if self.is_lazy { 0 } else { len };
         let pinned = Python::try_attach(|py| {
             let stager = self.stager.bind(py);
             let pin = || stager.call_method1("pin", (&self.device, start, len))?.extract();
@@ -95,19 +98,21 @@ pub(crate) struct OnDevice {
     pub(crate) late: bool,
 }
 
+/// A number that changes when one of the tensors is written to or replaced.
+pub(crate) fn version_of(py: Python<'_>, tensors: &[OnDevice]) -> Option<u64> {
+    let mut all = DefaultHasher::new();
+    for tensor in tensors {
+        let tensor = tensor.tensor.bind(py);
+        let version: u64 = tensor.getattr(intern!(py, "_version")).ok()?.extract().ok()?;
+        let start: u64 = tensor.call_method0(intern!(py, "data_ptr")).ok()?.extract().ok()?;
+        (version, start).hash(&mut all);
+    }
+    Some(all.finish())
+}
+
 impl Bring for Bringing {
     fn version(&self) -> Option<u64> {
-        Python::try_attach(|py| {
-            let mut all = DefaultHasher::new();
-            for tensor in &self.tensors {
-                let tensor = tensor.tensor.bind(py);
-                let version: u64 = tensor.getattr(intern!(py, "_version")).ok()?.extract().ok()?;
-                let start: u64 =
-                    tensor.call_method0(intern!(py, "data_ptr")).ok()?.extract().ok()?;
-                (version, start).hash(&mut all);
-            }
-            Some(all.finish())
-        })?
+        Python::try_attach(|py| version_of(py, &self.tensors))?
     }
 
     fn begin(

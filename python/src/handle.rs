@@ -38,12 +38,13 @@ use tierkeep::{
 };
 
 use crate::{
-    device::{Bringing, Heard, Pins},
+    device::{Bringing, Heard, Pins, version_of},
     errors::{Raise, invalid},
     events::Events,
     found::Found,
     guard::Owned,
     reader::Reader,
+    resumed_slot::ResumedSlot,
     save::{Save, check_pid},
     settings::{configured, in_force},
     tree::{Cache, Job, Walked, Wishes, walk},
@@ -67,6 +68,15 @@ pub(crate) struct Handle {
     /// True after a call of `close`, which has its own timeout.
     closing: AtomicBool,
     pid: u32,
+}
+
+/// Why a state is walked.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Measure,
+    Save,
+    /// Brings JAX arrays to the host, where the core compares them with the first save of the step.
+    Compare,
 }
 
 impl Drop for Handle {
@@ -103,7 +113,7 @@ impl Handle {
         &self,
         state: &Bound<'_, PyAny>,
         owned: Option<&Owned>,
-        sizes_only: bool,
+        purpose: Purpose,
     ) -> PyResult<Walked> {
         let py = state.py();
         // Do not wait for this lock: this thread has the GIL, which the other call needs to go on.
@@ -116,7 +126,8 @@ impl Handle {
         };
         let config = self.core.config();
         let job = Some(Job { rank: config.rank, savers: &config.savers });
-        let (allow_pickle, defers_jax) = (Some(&self.allow_pickle), config.replicated.is_empty());
+        let (allow_pickle, sizes_only) = (Some(&self.allow_pickle), purpose == Purpose::Measure);
+        let defers_jax = config.replicated.is_empty() && purpose != Purpose::Compare;
         let wishes = Wishes { allow_pickle, owned, job, sizes_only, defers_jax };
         let walked = walk(state, &mut cache, &wishes)?;
         drop(cache);
@@ -125,7 +136,7 @@ impl Handle {
         {
             let device = first.tensor.bind(py).getattr(intern!(py, "device"))?.str()?.to_string();
             let stager = self.stager.clone_ref(py);
-            self.core.pin_with(Arc::new(Pins { stager, device }));
+            self.core.pin_with(Arc::new(Pins { stager, device, is_lazy: false }));
             let _ = self.pins.set(());
         }
         Ok(walked)
@@ -222,6 +233,22 @@ impl Handle {
         Ok(found.map(Found::new))
     }
 
+    /// The slot of `found`, for `device` to read. `None` unless it is a slot of this rank that can be mapped.
+    fn resumed_slot(
+        &self,
+        py: Python<'_>,
+        found: &Found,
+        device: String,
+    ) -> PyResult<Option<ResumedSlot>> {
+        self.check_pid(py)?;
+        let (core, shard) = (self.core(), found.core.clone());
+        let pins = Arc::new(Pins { stager: self.stager.clone_ref(py), device, is_lazy: true });
+        // If the shard cannot be read at all, the read through buffers reports why.
+        let slot =
+            wait::apart(py, move || Ok(core.resumed_slot(shard, &(pins as _)).ok().flatten()))?;
+        slot.map(|slot| ResumedSlot::new(py, slot, found.core.manifest())).transpose()
+    }
+
     /// Walks a state as a save does, without reading the tensors' bytes. Raises the error that the save
     /// would raise. Returns the number of bytes that this rank has, or 0 if it does not save.
     fn examine(&self, state: &Bound<'_, PyAny>) -> PyResult<u64> {
@@ -230,7 +257,7 @@ impl Handle {
         if !self.core.config().saves() {
             return Ok(0);
         }
-        let tensors = self.walk(state, None, true)?.tensors;
+        let tensors = self.walk(state, None, Purpose::Measure)?.tensors;
         bytes_of(&tensors).raise(py)
     }
 
@@ -243,7 +270,7 @@ impl Handle {
             return Ok(0);
         }
         // The walk does not read the tensors' bytes.
-        let tensors = self.walk(state, None, true)?.tensors;
+        let tensors = self.walk(state, None, Purpose::Measure)?.tensors;
         let core = self.core();
         py.detach(move || core.prepare(&tensors).and_then(|()| bytes_of(&tensors))).raise(py)
     }
@@ -277,11 +304,18 @@ impl Handle {
         let py = state.py();
         self.check_pid(py)?;
         let owned = guarded.map(Owned::of).transpose()?;
-        let walked = if self.core.config().saves() {
-            self.walk(state, owned.as_ref(), false)?
+        let mut walked = if self.core.config().saves() {
+            self.walk(state, owned.as_ref(), Purpose::Save)?
         } else {
-            self.walk(py.None().bind(py), None, false)?
+            self.walk(py.None().bind(py), None, Purpose::Save)?
         };
+        // JAX makes new arrays also for equal values.
+        if !walked.on_device.is_empty()
+            && let Some(saved) = py.detach(|| self.core.saved_version(step))
+            && version_of(py, &walked.on_device) != Some(saved)
+        {
+            walked = self.walk(state, owned.as_ref(), Purpose::Compare)?;
+        }
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         let (metrics, tags) = meta;
         let raised: Arc<Mutex<Option<PyErr>>> = Arc::default();

@@ -23,6 +23,7 @@ mod settings;
 mod handle;
 mod found;
 mod reader;
+mod resumed_slot;
 mod gathered;
 mod compare;
 mod places;
@@ -46,6 +47,7 @@ mod _tierkeep {
         },
         places::{similar_runs, size_in_bytes},
         reader::Reader,
+        resumed_slot::ResumedSlot,
         save::{Progress, Save},
         settings::{reader_for, settings_for},
         tree::{describe, encode_tree, join_path, path_matches, split_path},

@@ -53,7 +53,11 @@ class FakeCuda:
         self._is_free = threading.Event()
         self._is_free.set()
         self.streams: list[Stream] = []
-        self.current = Stream(self)
+        self._default, self.thread = Stream(self), threading.local()
+
+    @property
+    def current(self) -> Stream:
+        return getattr(self.thread, "stream", self._default)
 
     def allocate(self, kind: str, tensor: Any) -> None:
         storage, sizes = _storage(tensor), self._memory[kind]
@@ -131,11 +135,16 @@ class Stream:
         event.record(other)
         self.wait_event(event)
 
-    def __enter__(self) -> None:
-        self._outer, self.cuda.current = self.cuda.current, self
-
-    def __exit__(self, *_: object) -> None:
-        self.cuda.current = self._outer
+    @contextlib.contextmanager
+    def selected(self) -> Iterator[None]:
+        outer, self.cuda.thread.stream = self.cuda.current, self
+        is_main = threading.current_thread() is threading.main_thread()
+        try:
+            # torch's modes apply to one thread each.
+            with contextlib.nullcontext() if is_main else _Operators(self.cuda):
+                yield
+        finally:
+            self.cuda.thread.stream = outer
 
 
 class Event:
@@ -238,7 +247,7 @@ def simulated() -> Iterator[FakeCuda]:
     of_module = {
         "Stream": lambda device=None: Stream(cuda),
         "Event": Event,
-        "stream": lambda stream: stream,
+        "stream": Stream.selected,
         "current_stream": lambda device=None: cuda.current,
         "device": contextlib.nullcontext,
         "cudart": lambda: cuda,

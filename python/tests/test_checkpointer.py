@@ -223,7 +223,9 @@ def test_rollback_goes_back_and_stays_there(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.latest_step() == 1
         assert ckpt.restore(live).step == 1  # type: ignore[union-attr]
-        with pytest.raises(tierkeep.CheckpointNotFoundError, match=r"abandoned.*\(attempt=1 restores"):
+        with pytest.raises(
+            tierkeep.CheckpointNotFoundError, match=r"abandoned.*\(attempt=1 restores"
+        ):
             ckpt.restore(live, step=3, read_only=True)
         assert ckpt.restore(live, step=3, attempt=1, read_only=True).step == 3  # type: ignore[union-attr]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import os
 import threading
 import time
 import types
@@ -21,7 +22,7 @@ import tierkeep
 import tierkeep.torch
 from tierkeep import _cuda
 from tierkeep._device import _pinning
-from tierkeep._restore import _upload
+from tierkeep._restore import _direct, _upload
 from tierkeep._restore._builder import collector_paused
 
 KIB = 1 << 10
@@ -307,3 +308,145 @@ def test_slots_for_the_moments_are_pinned_before_the_first_save(run: Path, cuda:
         optimizer.step()
         while sum(list(cuda.registered.values())) < 2 * 3 * model.weight.nbytes:
             time.sleep(0.01)  # The test's time limit ends this if they never are.
+
+
+# -- restores straight from the slot ---------------------------------------------------------
+
+
+def resume_from_ram(run: Path, state: Any, before: Any = lambda slot: None) -> tuple[bool, Any]:
+    """Whether `state` comes back from a slot that is reused at once, and the restore's result."""
+    live = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state).wait("disk")
+        (slot,) = Path(ckpt._session.settings["ram_dir"]).rglob("*.safetensors")
+        before(slot)
+        found = ckpt.restore(live, step=1, rollback=True)
+        with slot.open("r+b") as file:
+            saved = file.read()
+            os.pwrite(file.fileno(), bytes(len(saved)), 0)
+            is_same = fingerprint(live) == fingerprint(state)
+            os.pwrite(file.fileno(), saved, 0)
+    return is_same, found
+
+
+@owners
+@pytest.mark.parametrize("platform", ["nvidia", "refused", "refused later", "rocm", "xpu"])
+def test_a_restart_reads_the_slot_by_dma_or_falls_back(
+    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, owner: None, platform: str
+) -> None:
+    monkeypatch.setattr(_pinning, "PIECE_BYTES", 128 * KIB)
+    monkeypatch.setattr(_direct, "_STAGE_BYTES", 64 * KIB)
+    state = {"a": torch.randn(9), "b": torch.randn(300, 301), "c": torch.tensor(3).half()}
+    with tierkeep.Checkpointer(run, disk_every=100) as ckpt:
+        ckpt.step(1, state)
+    register, pieces = cuda.cudaHostRegister, {"refused": 0, "refused later": 1}.get(platform, 99)
+    monkeypatch.setattr(
+        cuda, "cudaHostRegister", lambda *args: len(cuda.registered) >= pieces or register(*args)
+    )
+    monkeypatch.setattr(torch.version, "hip", "7.0" if platform == "rocm" else None)
+    cuda.device = torch.device("xpu:0" if platform == "xpu" else "cuda:0")
+    live = {name: torch.zeros_like(tensor).cuda() for name, tensor in state.items()}
+    with tierkeep.Checkpointer(run) as ckpt:
+        found = ckpt.restore(live)
+        assert found is not None
+        assert (found.tier, fingerprint(live)) == ("ram", fingerprint(state))
+        assert (cuda.peak["pinned"] == 0) == (platform in ("nvidia", "xpu"))
+        for step in (2, 3):
+            ckpt.save(step, live).wait("disk")
+        # No piece of the two slots was pinned twice.
+        assert cuda.register_calls == {"nvidia": 6, "refused later": 1}.get(platform, 0)
+
+
+@owners
+def test_a_damaged_chunk_of_the_slot_comes_from_disk(run: Path, owner: None) -> None:
+    def damage(slot: Path) -> None:
+        with slot.open("r+b") as file:
+            os.pwrite(file.fileno(), b"damage", slot.stat().st_size - 8 * KIB)
+
+    state = {"a": ramp(900 * KIB), "b": ramp(200 * KIB), "c": ramp(8 * KIB)}
+    is_same, found = resume_from_ram(run, state, damage)
+    assert (is_same, found.tier) == (True, "ram")
+    assert ["chunk 1 of 2" in message for message in found.damaged] == [True]
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_restore_waits_for_its_dma(
+    run: Path, monkeypatch: pytest.MonkeyPatch, waits: bool
+) -> None:
+    if not waits:
+        monkeypatch.setattr(_direct, "_wait", lambda *_: None)
+    assert resume_from_ram(run, {"x": ramp(KIB)})[0] == waits
+
+
+def test_the_local_part_of_a_sharded_tensor_is_read_by_dma(run: Path, cuda: FakeCuda) -> None:
+    class Halves(torch.Tensor):
+        rows: Any
+
+        def __create_chunk_list__(self) -> list[Any]:
+            return [types.SimpleNamespace(offsets=(row, 0), sizes=(2, 8)) for row in (0, 2)]
+
+        def __get_tensor_shard__(self, index: Any) -> Any:
+            return self.rows.chunk(2)[index.index]
+
+    def sharded(rows: Any) -> Any:
+        tensor = torch.Tensor._make_subclass(Halves, torch.zeros(4, 8))
+        tensor.rows = rows
+        return {"w": tensor}
+
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, sharded(ramp(4, 8))).wait("disk")
+        ckpt.restore(sharded(live := ramp(4, 8) * 0), step=1, rollback=True)
+    assert torch.equal(live, ramp(4, 8))
+    assert cuda.peak["pinned"] == 0
+
+
+def test_a_wrapper_subclass_on_the_device_comes_back(run: Path) -> None:
+    from torch.testing._internal.two_tensor import TwoTensor
+
+    def wrapped(factor: int) -> Any:
+        tensor = TwoTensor(torch.zeros(8), torch.zeros(8))
+        tensor.a, tensor.b = ramp(8) * factor, ramp(8) * -factor
+        return tensor
+
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"w": wrapped(1)}).wait("disk")
+        ckpt.restore(live := {"w": wrapped(0)}, step=1, rollback=True)
+    assert live["w"].b.is_cuda
+    assert fingerprint([live["w"].a, live["w"].b]) == fingerprint([ramp(8), ramp(8) * -1])
+
+
+# -- feeding the copies of an overlapped save ------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["nothing", "step", "new data"])
+def test_an_overlapped_save_queues_few_copies_at_a_time(
+    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    monkeypatch.setattr(_cuda, "_STAGE_BYTES", 8 * KIB)
+    queued, wait = [], _cuda._wait
+    monkeypatch.setattr(
+        _cuda, "_wait", lambda *args: (queued.append(len(args[1].stream.queue)), wait(*args))
+    )
+    with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, optimizer), cuda.busy():
+        ckpt.save(1, {"w": weight})
+        if then == "step":
+            optimizer.step()
+        if then == "new data":
+            weight.data = torch.zeros_like(weight)
+    assert torch.equal(tierkeep.load(run)["w"], ramp(64 * KIB))
+    assert len(queued) == 32
+    assert then == "step" or max(queued) == 1 + 2 * 4  # A wait, and 4 copies with their events.
+
+
+def test_a_storage_that_is_freed_before_its_copy_fails_the_save(
+    run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_cuda, "_STAGE_BYTES", 8 * KIB)
+    with overlapping(run, weight := ramp(64 * KIB)) as (ckpt, _):
+        with cuda.busy():
+            save = ckpt.save(1, {"w": weight})
+            torch.cuda.synchronize()
+            weight.untyped_storage().resize_(0)
+        with pytest.raises(tierkeep.TierkeepError, match="before you free or offload"):
+            save.wait("ram")
+        ckpt.save(2, {"w": ramp(8)})

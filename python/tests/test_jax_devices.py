@@ -121,3 +121,49 @@ def test_an_array_of_several_processes_comes_to_the_host_to_be_compared(monkeypa
     monkeypatch.setattr(_jax, "_layout", lambda *_: (True, (0, 1), {(0,): (0, 1)}))
     [box] = _jax.look(jax.numpy.ones(3), defers=True).boxes
     assert type(box.local) is numpy.ndarray
+
+
+@pytest.mark.parametrize("second", ["same", "equal", "changed"])
+def test_a_second_save_keeps_its_metrics_unless_the_values_differ(run, monkeypatch, second):
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state := arrays(1)).wait("disk")
+        if second == "same":
+            monkeypatch.setattr(_jax, "_host", None)
+        else:
+            state = arrays(1 if second == "equal" else 2)
+        ckpt.save(1, state, metrics={"loss": 0.5})
+    assert ckpt.steps()[0].metrics == ({} if second == "changed" else {"loss": 0.5})
+
+
+def test_a_new_array_is_not_mistaken_for_a_dead_one():
+    values = numpy.ones(3, "f4")
+    assert len({_jax.Shard(jax.device_put(values), "jax").data_ptr() for _ in range(20)}) == 20
+
+
+@pytest.mark.parametrize("kind", ["dict", "tuple", "nnx"])
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_restore_frees_old_arrays_only_if_the_devices_are_full(run, monkeypatch, has_room, kind):
+    def state_of(values):
+        if kind == "nnx":
+            from flax import nnx
+
+            return {"model": nnx.Dict({name: nnx.Param(one) for name, one in values.items()})}
+        return dict(values) if kind == "dict" else tuple(values.values())
+
+    saved, old, alive = state_of(arrays(1)), arrays(50), []
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, saved)
+    join = jax.make_array_from_single_device_arrays
+
+    def counted_join(*args):
+        alive.append(len(alive) + 1 + sum(not one.is_deleted() for one in old.values()))
+        return join(*args)
+
+    monkeypatch.setattr(_jax, "_free_bytes", lambda _: 12 * SHARD_BYTES - (not has_room))
+    with tierkeep.Checkpointer(run) as ckpt:
+        with monkeypatch.context() as patch:
+            patch.setattr(jax, "make_array_from_single_device_arrays", counted_join)
+            found = ckpt.restore(state_of(old))
+        ckpt.save(2, found.state)
+    assert _jax.are_equal(found.state, saved)
+    assert max(alive) == (24 if has_room else 12)

@@ -6,11 +6,15 @@ copy of the tensors that any code may change after `save`. The other tensors are
 belong to guarded optimizers, and only the optimizer's stream waits for them (`Stager.order`). The
 CPU waits for neither, except with `capture="now"`.
 
+Only a few stages of late tensors are queued at a time, and the core's thread adds more as they end.
+The script's own downloads, such as `loss.item()`, would otherwise wait behind the complete state.
+
 On other devices, and if the slot is not pinned, all copies end before `save` returns.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import ctypes
 import logging
@@ -32,6 +36,11 @@ logger = logging.getLogger("tierkeep")
 # A save copies stages of this size, because the core takes the checksums of one stage at a time.
 _STAGE_BYTES = 128 << 20
 
+# The queued stages of one device last about 10 ms, twice as long as a thread waits for the GIL.
+# Together they stay below the 1,000 or so launches after which a stream blocks its caller.
+_QUEUED_STAGES = 4
+_STAGE_COPIES = 200
+
 # How often the main thread looks at an event: often enough that nobody notices the delay.
 _POLL_SECONDS = 0.0002
 
@@ -50,8 +59,8 @@ class Stager:
         self._plans: dict[int, _Plan] = {}
         #: The core appends the address and the new length of each slot that it truncates.
         self.truncations: list[tuple[int, int]] = []
-        #: Maps a device to the event at the end of its last copy of late tensors.
-        self._late: dict[int, Any] = {}
+        #: The devices that may have copies running.
+        self._busy: set[int] = set()
         #: The copies that the caller's stream has not waited for.
         self._unordered: list[Landing] = []
         self._is_paused = self._has_warned = False
@@ -69,6 +78,23 @@ class Stager:
         self._plans.pop(address, None)
         slot = self._slots.pop(address, None)
         return slot is None or slot.release()
+
+    def pinned(self, address: int) -> int:
+        """How many bytes at the start of a slot are pinned."""
+        self._note_truncations()
+        return self._slots[address].pinned if address in self._slots else 0
+
+    def pin_now(self, device: str, address: int, nbytes: int) -> bool:
+        """Pins the first `nbytes` bytes of a slot. Returns False if CUDA refuses."""
+        if address in self._slots:
+            self._extend(self._slots[address], device, nbytes, may_pause=False)
+        return self.pinned(address) >= nbytes
+
+    def _note_truncations(self) -> None:
+        while self.truncations:
+            if (slot := self._slots.get(self.truncations[0][0])) is not None:
+                slot.pinned = min(slot.pinned, self.truncations[0][1])
+            del self.truncations[0]
 
     def pause_pinning(self) -> None:
         """Pins nothing until the next save, because the script may capture a CUDA graph."""
@@ -98,10 +124,10 @@ class Stager:
             _jax.download(shards)
             rows = [row for row in rows if type(row[0]) is not _jax.Shard]
         if not rows:
-            return Landing(rows, None)
+            return Landing(rows, None, self._streams)
         torch = sys.modules["torch"]
         plan = self._plan(address, nbytes, rows)
-        landing = Landing(rows, plan)
+        landing = Landing(rows, plan, self._streams)
         with torch.no_grad():
             for stage in plan.blocking:
                 for view, source in zip(stage.views, stage.sources(rows), strict=True):
@@ -112,13 +138,9 @@ class Stager:
                     samples.take(rows)
                 for device, (early, late) in plan.stages.items():
                     self._start(device, early, late, landing)
+                landing.feed(_QUEUED_STAGES)
             except BaseException as failure:
-                # Copies that have started must not arrive after the slot has another owner, so
-                # `Landing` waits for them even after an error.
-                landing.failure = failure
-                for device, stream in self._streams.items():
-                    with contextlib.suppress(RuntimeError):
-                        landing.add(device, stream, _Stage(0))
+                landing.fail(failure)
         self._unordered = [one for one in (*self._unordered, landing) if one.versions]
         return landing
 
@@ -130,24 +152,18 @@ class Stager:
             self._streams[device] = torch.cuda.Stream(device)
         stream, current = self._streams[device], torch.cuda.current_stream(device)
         stream.wait_stream(current)
-        with torch.cuda.stream(stream):
-            for stage in early + late:
-                tensors = stage.sources(landing.rows)
-                # One call, because a Python loop takes three times as long to start the copies.
-                torch._foreach_copy_(stage.views, tensors, non_blocking=True)
-                for index, _ in stage.parts:
-                    # Keeps torch from reusing the tensor's memory before the copy is done.
-                    landing.rows[index][0].record_stream(stream)
-                # Copies on one stream end in order. So after the last one, all are done.
-                self._late[device] = landing.add(device, stream, stage)
-                if early and stage is early[-1]:
-                    current.wait_event(self._late[device])
+        self._busy.add(device)
+        for stage in early:
+            landing.launch(device, stage)
+        if early:
+            current.wait_event(_event(stream))
+        landing.defer(device, late)
 
     def order(self) -> None:
         """Makes all further work on the current streams wait for the copies of late
         tensors. The CPU does not wait.
         """
-        if not self._late:
+        if not self._busy:
             return
         torch = sys.modules["torch"]
         if torch.cuda.is_current_stream_capturing():
@@ -156,23 +172,22 @@ class Stager:
                 "Checkpointer.fence() before the capture, and before each replay that changes "
                 "tensors of guarded optimizers"
             )
-        for device, event in self._late.items():
-            torch.cuda.current_stream(device).wait_event(event)
+        for landing in self._unordered:
+            landing.feed(sys.maxsize)
+        for device in self._busy:
+            torch.cuda.current_stream(device).wait_event(_event(self._streams[device]))
         while self._unordered:
             self._unordered.pop().compare_versions()
 
     def settled(self) -> None:
         """Called when no copy is running any more."""
-        self._late.clear()
+        self._busy.clear()
         self._unordered.clear()
 
     def _plan(self, address: int, nbytes: int, rows: Sequence[Row]) -> _Plan:
         """Pins what the slot lacks. Reuses its last plan if the state has the same form."""
         self._is_paused = False
-        while self.truncations:
-            if (slot := self._slots.get(self.truncations[0][0])) is not None:
-                slot.pinned = min(slot.pinned, self.truncations[0][1])
-            del self.truncations[0]
+        self._note_truncations()
         if (slot := self._slots.get(address)) is None:
             slot = PinnedSlot(address)
         elif not slot.covers(nbytes):
@@ -193,11 +208,16 @@ class _Stage:
     """Copies to neighbouring places in a slot, from byte `first` on."""
 
     first: int
+    is_late: bool = False
     #: The index of each row, and its range of elements if it takes several copies.
     parts: list[tuple[int, slice | None]] = field(default_factory=list)
     views: list[Any] = field(default_factory=list)
     #: (place in the slot, buffer) for the bytes that go through the buffer for the slot's tail.
     buffered: list[tuple[Any, Any]] = field(default_factory=list)
+
+    def is_full(self, at: int) -> bool:
+        """Whether a copy to byte `at` belongs to the next stage."""
+        return at - self.first >= _STAGE_BYTES or len(self.parts) >= _STAGE_COPIES
 
     def sources(self, rows: Sequence[Row]) -> list[Any]:
         """The tensors to copy to `views`."""
@@ -239,12 +259,12 @@ class _Plan:
         self.late = [index for indices in late.values() for index in indices]
 
     def _add(self, stages: list[_Stage], index: int, row: Row) -> None:
-        tensor, offset, size, _ = row
+        tensor, offset, size, is_late = row
         for start, end in self._ranges(offset, offset + size):
             # Each stage of a strided tensor would make its own contiguous copy on the device.
             may_begin = start == offset or tensor.is_contiguous()
-            if not stages or (start - stages[-1].first >= _STAGE_BYTES and may_begin):
-                stages.append(_Stage(start))
+            if not stages or (may_begin and stages[-1].is_full(start)):
+                stages.append(_Stage(start, is_late))
             stage, view = stages[-1], self.memory[start:end]
             if self._tail is not None and start >= self._pinned:
                 place, view = view, self._tail[start - self._pinned : end - self._pinned]
@@ -256,9 +276,10 @@ class _Plan:
             stage.views.append(view if is_split else view.view(tensor.shape))
 
     def _ranges(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Splits a range of the slot at the ends of the pinned pieces."""
+        """Splits a range of the slot into stages, and at the ends of the pinned pieces."""
         while start < end:
             stop = min(end, start - start % _pinning.PIECE_BYTES + _pinning.PIECE_BYTES)
+            stop = min(stop, start + _STAGE_BYTES)
             if start < self._pinned:
                 stop = min(stop, self._pinned)
             yield start, stop
@@ -268,45 +289,99 @@ class _Plan:
 class Landing:
     """Running copies, in stages. Each stage has an event at its end."""
 
-    def __init__(self, rows: Sequence[Row], plan: _Plan | None) -> None:
+    def __init__(self, rows: Sequence[Row], plan: _Plan | None, streams: dict[int, Any]) -> None:
         self._stages: list[tuple[_Stage, int, Any]] = []
+        #: The stages of each device that are not queued yet.
+        self._deferred: dict[int, collections.deque[_Stage]] = {}
+        #: The address of each of their tensors at the time of the save, by the index of its row.
+        self._addresses: dict[int, int] = {}
         #: An error that came after the first copy had started. `wait` raises it once.
-        self.failure: BaseException | None = None
+        self._failure: BaseException | None = None
         #: Keeps the tensors alive, because memory that torch did not allocate has no other owner.
-        self.rows = rows
-        self._plan = plan
+        self.rows = list(rows)
+        self._plan, self._streams = plan, streams
         #: torch's count of the writes to each late row, for as long as writes are forbidden.
         self.versions = {index: _version(rows[index][0]) for index in plan.late} if plan else {}
         self._changed: int | None = None
         self._lock = threading.RLock()
 
-    def add(self, device: int, stream: Any, stage: _Stage) -> Any:
-        """Ends a stage at the current end of `stream`. Returns its event."""
-        # Threads that wait for this event sleep, because the training needs the cores.
-        event = sys.modules["torch"].cuda.Event(blocking=True)
-        event.record(stream)
-        self._stages.append((stage, device, event))
-        return event
+    def launch(self, device: int, stage: _Stage) -> None:
+        """Queues the copies of a stage."""
+        torch, stream = sys.modules["torch"], self._streams[device]
+        with torch.cuda.device(device), torch.cuda.stream(stream):
+            for index, _ in stage.parts:
+                # Keeps torch from reusing the tensor's memory before the copy is done.
+                self.rows[index][0].record_stream(stream)
+            # One call, because a Python loop takes three times as long to start the copies.
+            torch._foreach_copy_(stage.views, stage.sources(self.rows), non_blocking=True)
+            self._stages.append((stage, device, _event(stream)))
+
+    def defer(self, device: int, stages: list[_Stage]) -> None:
+        """Leaves these stages to `feed`."""
+        for index in {index for stage in stages for index, _ in stage.parts}:
+            row = self.rows[index]
+            # An alias keeps today's memory if the script assigns to `tensor.data`.
+            self.rows[index] = (row[0].detach(), *row[1:])
+            self._addresses[index] = row[0].data_ptr()
+        self._deferred[device] = collections.deque(stages)
+
+    def feed(self, queued_max: int) -> None:
+        """Queues deferred stages, until each device has `queued_max` of them running."""
+        with self._lock:
+            try:
+                for device, stages in self._deferred.items():
+                    queued = sum(s.is_late for s, on, _ in self._stages if on == device)
+                    while stages and queued < queued_max:
+                        self._check_storage(stages[0])
+                        self.launch(device, stages[0])
+                        stages.popleft()
+                        queued += 1
+            except Exception as failure:
+                self.fail(failure)
+
+    def _check_storage(self, stage: _Stage) -> None:
+        if any(self.rows[i][0].data_ptr() != self._addresses[i] for i, _ in stage.parts):
+            raise InvalidError(
+                "the storage of a tensor was resized during its copy: call Checkpointer.fence() "
+                "before you free or offload the state"
+            )
+
+    def fail(self, failure: BaseException) -> None:
+        """Starts no more copies. `wait` still waits for those that have started, because they must
+        not arrive after the slot has another owner.
+        """
+        self._failure, self._deferred = failure, {}
+        for device, stream in list(self._streams.items()):
+            with contextlib.suppress(RuntimeError):
+                self._stages.append((_Stage(0), device, _event(stream)))
 
     def wait(self, upto: int) -> None:
         """Waits for the stages that begin before byte `upto`. After an exception, a second
         call waits for the rest.
         """
-        if self.failure is not None:
-            failure, self.failure = self.failure, None
-            raise failure
-        for entry in [entry for entry in self._stages if entry[0].first < upto]:
+        while entry := self._next(upto):
             stage, device, event = entry
             try:
                 _wait(device, event)
             except RuntimeError:
-                self._stages.clear()  # CUDA has stopped working in this process: no copy arrives.
+                with self._lock:  # CUDA has stopped working in this process: no copy arrives.
+                    self._stages, self._deferred = [], {}
                 raise
             stage.finish()
-            self._stages.remove(entry)
-        if not self._stages:
-            self.compare_versions()
-            self.rows = ()
+            with self._lock:
+                self._stages.remove(entry)
+
+    def _next(self, upto: int) -> tuple[_Stage, int, Any] | None:
+        """The next stage to wait for. Late stages are queued in the order of the slot."""
+        with self._lock:
+            self.feed(_QUEUED_STAGES)
+            if self._failure is not None:
+                failure, self._failure = self._failure, None
+                raise failure
+            if not self._stages:
+                self.compare_versions()
+                self.rows = []
+            return next((entry for entry in self._stages if entry[0].first < upto), None)
 
     def compare_versions(self) -> None:
         """Looks for writes so far. Call it when later writes can no longer reach the copy."""
@@ -323,6 +398,14 @@ class Landing:
             return self._changed
         offsets = (samples.changed(self._plan.memory) for samples in self._plan.samples)
         return next((offset for offset in offsets if offset is not None), None)
+
+
+def _event(stream: Any) -> Any:
+    """An event at the current end of `stream`."""
+    # Threads that wait for this event sleep, because the training needs the cores.
+    event = sys.modules["torch"].cuda.Event(blocking=True)
+    event.record(stream)
+    return event
 
 
 def _version(tensor: Any) -> Any:

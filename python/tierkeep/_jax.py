@@ -14,7 +14,11 @@ from __future__ import annotations
 import collections
 import ctypes
 import functools
+import itertools
+import math
+import os
 import sys
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any
@@ -27,7 +31,13 @@ Offset = tuple[int, ...]
 
 # The shards on their way to a slot take this much host memory, or one shard for each device.
 _WINDOW_BYTES = 1 << 30
-_THREADS = 8
+
+# A restore never deletes smaller arrays. Counters and keys often have other users.
+_FREED_BYTES_MIN = 16 << 10
+
+#: Maps the `id` of each live array that was saved to a number that no other array gets.
+_serials: dict[int, int] = {}
+_next_serial = itertools.count(1)
 
 
 def if_imported() -> Any:
@@ -75,7 +85,12 @@ class Shard:
         """Shows a second save of a step whether the weights were replaced. Counters and keys are
         ignored, because they are often new objects with the same values.
         """
-        return id(self.data) if self.data.ndim and self.data.dtype.kind not in "biu" else 0
+        if not self.data.ndim or self.data.dtype.kind in "biu":
+            return 0
+        if (key := id(self.data)) not in _serials:
+            weakref.finalize(self.data, _serials.pop, key, None).atexit = False
+            _serials[key] = next(_next_serial)
+        return _serials[key]
 
 
 def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
@@ -119,8 +134,8 @@ def download(shards: Sequence[tuple[Shard, int]]) -> None:
     """Copies each shard to its address. All devices send at the same time."""
     devices = if_imported().local_device_count()
     running: collections.deque[tuple[futures.Future[None], int]] = collections.deque()
-    held = 0
-    with futures.ThreadPoolExecutor(_THREADS, "tierkeep-download") as pool:
+    held, threads = 0, max(8, min(4 * devices, len(os.sched_getaffinity(0)) // 2))
+    with futures.ThreadPoolExecutor(threads, "tierkeep-download") as pool:
         for shard, address in shards:
             held += (size := shard.data.nbytes)
             while held > _WINDOW_BYTES and len(running) >= devices:
@@ -213,6 +228,36 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
         return _weak(made) if is_weak else made
 
     return boxes, make
+
+
+def has_room_for(arrays: Sequence[Any]) -> bool:
+    """Whether the devices can also hold new arrays like these. True if they do not report it."""
+    needed: collections.Counter[Any] = collections.Counter()
+    for one in filter(_is_in_device_memory, arrays):
+        size = math.prod(one.sharding.shard_shape(one.shape)) * one.dtype.itemsize
+        needed.update(dict.fromkeys(one.sharding.addressable_devices, size))
+    return all(size <= _free_bytes(device) for device, size in needed.items())
+
+
+def _free_bytes(device: Any) -> float:
+    stats = device.memory_stats() or {}
+    return float(stats.get("bytes_limit") or math.inf) - int(stats.get("bytes_in_use", 0))
+
+
+def _is_in_device_memory(array: Any) -> bool:
+    return isinstance(array, if_imported().Array) and "host" not in str(array.sharding.memory_kind)
+
+
+def is_worth_freeing(array: Any) -> bool:
+    """Whether deleting `array` makes room on its devices."""
+    return (
+        _is_in_device_memory(array) and array.nbytes >= _FREED_BYTES_MIN and not is_deleted(array)
+    )
+
+
+def is_deleted(value: Any) -> bool:
+    """Whether `value` is an array of JAX whose memory was freed."""
+    return is_array(value) and isinstance(value, if_imported().Array) and bool(value.is_deleted())
 
 
 def array(memory: Any, is_weak: bool = False) -> Any:

@@ -17,6 +17,7 @@ __all__ = [
     "Handle",
     "Progress",
     "Reader",
+    "ResumedSlot",
     "Save",
     "agent_peers",
     "are_disjoint",
@@ -146,6 +147,19 @@ class Save:
 
     def progress(self) -> Progress:
         """The progress at this moment. Never waits."""
+
+@final
+class ResumedSlot:
+    """The slot with the shard that this rank resumes from. It stays mapped while this lives."""
+
+    @property
+    def address(self) -> int: ...
+    @property
+    def nbytes(self) -> int: ...
+    @property
+    def ranges(self) -> dict[Key, tuple[int, int]]: ...
+    def damaged(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Checks the chunks that have bytes in this range. Returns the ranges of damaged ones."""
 
 @final
 class Found:
@@ -307,6 +321,7 @@ class Handle:
     ) -> Found | None:
         """Decides where this attempt begins and records it; the shard to restore."""
 
+    def resumed_slot(self, found: Found, device: str) -> ResumedSlot | None: ...
     def examine(self, state: Any) -> int:
         """Walks `state` as a save does: an error where a save would refuse it. How many bytes this
         rank has of it.

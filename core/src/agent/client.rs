@@ -132,6 +132,8 @@ struct Shared {
     slots_changed: Condvar,
     pin: OnceLock<Arc<dyn Pin>>,
     mapping: AtomicBool,
+    /// A slot that a restore has mapped, with its id, until the agent passes it.
+    resumed: Mutex<Option<(u64, Arc<SlotMap>)>>,
 }
 
 /// How many of the newest saves are kept up to date.
@@ -309,6 +311,7 @@ impl AgentSession {
             slots_changed: Condvar::new(),
             pin: OnceLock::new(),
             mapping: AtomicBool::new(false),
+            resumed: Mutex::default(),
         });
         let tier = |kind, address: &str| -> Arc<dyn Tier> {
             Arc::new(AgentTier::new(dial.clone(), kind, address.into()))
@@ -420,6 +423,10 @@ impl Session for AgentSession {
         slots::fetch(&self.shared, &self.dial)
     }
 
+    fn map_resumed(&self, shard: &ShardReader) -> Result<Option<Arc<SlotMap>>> {
+        shard.open_first()?.file().map(|file| self.shared.map_resumed(file)).transpose()
+    }
+
     fn pin_with(&self, pin: Arc<dyn Pin>) {
         let _ = self.shared.pin.set(pin);
     }
@@ -469,7 +476,7 @@ impl Session for AgentSession {
         }
         self.dial.close();
         let mut state = locked(&self.shared.state);
-        let slots = std::mem::take(&mut state.slots);
+        let slots = (std::mem::take(&mut state.slots), self.shared.take_resumed());
         for save in state.saves.values() {
             let why = "the Checkpointer was closed before the save finished".into();
             let step = crate::ids::Step(save.step());

@@ -15,6 +15,8 @@
 
 mod close;
 pub mod device;
+#[doc(hidden)]
+pub mod resumed_slot;
 mod save;
 pub mod snapshot;
 mod stop;

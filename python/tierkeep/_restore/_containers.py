@@ -141,7 +141,7 @@ class Containers:
             if is_changed and (saved.lib != "jax" or len(shape) != live.ndim):
                 return self._builder.make_tensor(saved, keys)
             like = _jax.abstract(live, dtype, shape) if is_changed else live
-            return self._context.copies.into_array(saved, like, keys)
+            return self._context.copies.into_array(saved, like, keys, may_free=True)
         is_item = keys and type(keys[-1]) is int and not getattr(live, "requires_grad", False)
         if is_item and keys in self._context.job.as_created:
             # One placeholder for several items, as in `[zeros] * 4`, which training has replaced.

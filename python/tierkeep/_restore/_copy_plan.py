@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
@@ -86,9 +86,11 @@ class CopyPlan:
         self.from_empty: list[tuple[Any, Make]] = []
         #: Maps a `Key` to the live tensors on devices that get its bytes.
         self.on_device: dict[Key, list[Any]] = {}
-        #: For each JAX array on an accelerator: untouched host memory for its shards, and the
-        #: function that makes the array and frees that memory.
-        self.arrays: list[tuple[dict[Key, Any], Make]] = []
+        #: Fills tensors on devices straight from the RAM tier, and returns those that are left.
+        self.send_directly: Callable[[list[_upload.Row]], list[_upload.Row]] = list
+        self._is_mostly_direct = False
+        #: The JAX arrays on accelerators.
+        self.arrays: list[_upload.Array] = []
         #: Maps a `Key` to (address range, whether contiguous) of the live tensor that its bytes
         #: are read straight into.
         self._spans: dict[Key, tuple[tuple[int, int], bool]] = {}
@@ -171,9 +173,11 @@ class CopyPlan:
         self.grown[place(keys)] = (shape[0], now[0])
         return live.detach()[: shape[0]] if hasattr(live, "detach") else live[: shape[0]]
 
-    def into_array(self, saved: _markers.Tensor, live: Any, keys: Keys) -> Make:
+    def into_array(
+        self, saved: _markers.Tensor, live: Any, keys: Keys, may_free: bool = False
+    ) -> Make:
         """Like `into`, for a JAX array or a `ShapeDtypeStruct`. Returns a function that makes a new
-        array, because JAX arrays are immutable.
+        array, because JAX arrays are immutable. `may_free`: the restore no longer needs `live`.
         """
         if (facts := self.fits(saved, live, keys)) is not None and "cast_from" in facts:
             dtypes = f"saved as {facts['cast_from']}, in the state {facts['dtype']}"
@@ -190,7 +194,7 @@ class CopyPlan:
                     key = Part(saved.name, shape, offset, tuple(memory.shape), saved.rank)
                 shards[key] = memory
             if _jax.has_accelerator() and not self._is_first:
-                self.arrays.append((shards, make))
+                self.arrays.append(_upload.Array(shards, make, live, may_free))
             else:
                 for key, memory in shards.items():
                     self._read_into(key, memory, describe(memory), keys)
@@ -403,7 +407,7 @@ class CopyPlan:
         self._tell_casts()
         if self.first and len(self.first) == len(self.targets) + len(self.on_device):
             tier = first_tier
-        return tier, list(dict.fromkeys([*damaged, *more]))
+        return "ram" if self._is_mostly_direct else tier, list(dict.fromkeys([*damaged, *more]))
 
     def _overwritten(self) -> list[Any]:
         """The live tensors that `fill` writes to."""
@@ -428,8 +432,12 @@ class CopyPlan:
             order = {name: index for index, name in enumerate(self._builder.table)}
             wanted.sort(key=lambda row: order.get(_name(row[0]), 0))
             rows = [(key, lives[0].dtype, lives) for key, lives in wanted]
+            left = self.send_directly(rows)
+            if len(left) < len(rows):
+                on_host = sum(target.nbytes for target in self.targets.values())
+                self._is_mostly_direct |= _bytes(rows) > 2 * _bytes(left) + on_host
             # Other sources may compute the complete tensor for each part of it.
-            yield from _upload.to_torch(rows, may_split=isinstance(self._builder.found, Found))
+            yield from _upload.to_torch(left, may_split=isinstance(self._builder.found, Found))
         if not first:
             yield from _upload.to_jax(self.arrays)
             yield from self._cast_turns()
@@ -470,6 +478,10 @@ class CopyPlan:
                 now,
                 ", ..." if len(self.cast) > 1 else "",
             )
+
+
+def _bytes(rows: list[_upload.Row]) -> int:
+    return sum(lives[0].nbytes for _, _, lives in rows)
 
 
 def _name(key: Key) -> str:

@@ -6,13 +6,16 @@ next one is requested, and is sent to the device while that one is read.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from tierkeep import _jax
 from tierkeep._device import _pinning
 from tierkeep._restore._builder import Key, Make, Part
+
+logger = logging.getLogger("tierkeep")
 
 # The size of each of the two buffers is a power of two, because torch rounds pinned memory up to
 # one. Large states get large buffers, because the core goes through all tensors for each turn.
@@ -69,21 +72,42 @@ def to_torch(rows: Sequence[Row], *, may_split: bool = True) -> Turns:
         _wait(events)
 
 
-def to_jax(arrays: list[tuple[dict[Key, Any], Make]]) -> Turns:
+class Array(NamedTuple):
+    """A JAX array to restore."""
+
+    #: Untouched host memory for its shards.
+    shards: dict[Key, Any]
+    #: Makes the array, and frees that memory.
+    make: Make
+    #: The array that it replaces, which may be abstract.
+    old: Any
+    may_free: bool
+
+
+def to_jax(arrays: list[Array]) -> Turns:
     """Makes arrays of JAX, each from the host memory of its shards. Empties `arrays`."""
+    # The script may have other references to the old arrays, so they stay if there is room.
+    frees = not _jax.has_room_for([array.old for array in arrays])
+    if frees and any(array.may_free and _jax.is_worth_freeing(array.old) for array in arrays):
+        logger.warning(
+            "the devices have no room for a second copy of the state, so restore deletes the "
+            "arrays that it replaces: use only those in its result"
+        )
     arrays.reverse()
     sent: list[Any] = []
     while arrays:
         turn: dict[Key, Any] = {}
-        makes, size = [], 0
-        while arrays and size < _BUFFER_BYTES_MAX and turn.keys().isdisjoint(arrays[-1][0]):
-            shards, make = arrays.pop()
-            turn |= shards
-            makes.append(make)
-            size += sum(shard.nbytes for shard in shards.values())
+        group, size = [], 0
+        while arrays and size < _BUFFER_BYTES_MAX and turn.keys().isdisjoint(arrays[-1].shards):
+            group.append(array := arrays.pop())
+            turn |= array.shards
+            size += sum(shard.nbytes for shard in array.shards.values())
         yield list(turn.items())
         _jax.if_imported().block_until_ready(sent)
-        sent = [make() for make in makes]
+        for array in group:
+            if frees and array.may_free and _jax.is_worth_freeing(array.old):
+                array.old.delete()
+        sent = [array.make() for array in group]
 
 
 def _wait(events: list[Any]) -> None:

@@ -14,6 +14,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
+from tierkeep import _jax
 from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
@@ -43,6 +44,11 @@ def examine(session: Session, state: Any) -> None:
 def is_abstract(state: Any) -> bool:
     """Whether some tensors of `state` have no bytes yet."""
     return any(map(_is_shape_alone, _leaves(state)))
+
+
+def has_deleted_arrays(state: Any) -> bool:
+    """Whether a restore has freed arrays of `state` to make room for the new ones."""
+    return any(map(_jax.is_deleted, _leaves(state)))
 
 
 def prepare(session: Session, state: Any) -> None:

@@ -13,16 +13,20 @@ not own how a state is filled (`_restore`), nor saves (`_saver`).
 
 from __future__ import annotations
 
+import functools
 import logging
 import numbers
 import os
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from tierkeep._facts import Restored
 from tierkeep._notes import add_note
+from tierkeep._restore import _direct
 from tierkeep._restore._plan import Wish, planned
 from tierkeep._restore._request import Request
+from tierkeep._restore._upload import Row
 from tierkeep._run import _early
 from tierkeep._run._beginning import begins_new, warn_of_newer, warn_of_other_tools
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
@@ -47,6 +51,8 @@ class Part(NamedTuple):
     found: Found
     state: Any
     wish: Wish
+    #: See `CopyPlan.send_directly`.
+    send_directly: Callable[[list[Row]], list[Row]] = list
 
 
 def fill(
@@ -56,9 +62,10 @@ def fill(
     parts fit. The result has the state of the last part.
     """
     found = parts[-1].found
-    plans = [planned(*part) for part in parts]
+    plans = [planned(part.found, part.state, part.wish) for part in parts]
     record = plans[-1][0].record
-    for plan, _ in plans:
+    for part, (plan, _) in zip(parts, plans, strict=True):
+        plan.context.copies.send_directly = part.send_directly
         plan.name = f"step {found.step} of {run}"
         plan.loads.group = [other.loads for other, _ in plans]
         if script is not None:
@@ -74,6 +81,10 @@ def fill(
         plan.tell()
     damaged = tuple(message for _, messages in reads for message in messages)
     return Restored(found.step, found.attempt, reads[0][0], state, found.meta, damaged)
+
+
+def _send_directly(session: Session, found: Found, rows: list[Row]) -> list[Row]:
+    return _direct.send(session.handle, session.stager, found, rows)
 
 
 def _no_meta() -> dict[str, Any]:
@@ -170,11 +181,15 @@ class Restorer:
                     )
             # This rank's own part comes last, because it has the random number generators.
             parts = [Part(*shared, wish._replace(strict="state"))] if shared else []
-            parts.append(Part(found, state, wish))
+            # A plan has reference cycles, which must not keep the rank locked.
+            send = functools.partial(_send_directly, weakref.proxy(session), found)
+            parts.append(Part(found, state, wish, list if request.read_only else send))
             restored = fill(parts, session.run, session.settings["threads"], self.script)
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
         if request.is_training_state:
+            if restored and restored.state is not state and _early.has_deleted_arrays(state):
+                state = restored.state
             self.prepare(state, bool(request.strict))
             if restored and restored.state is not state and _early.is_abstract(state):
                 _early.prepare(session, restored.state)

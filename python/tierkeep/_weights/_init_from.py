@@ -244,7 +244,8 @@ class _Filling:
         for keys, name in _matching.for_tensors(paths, lives, search).items():
             self._context.include.covers(keys)  # Marks the pattern as used.
             if _jax.is_array(lives[keys]):
-                makes[keys] = self.copies.into_array(self._marker(name, keys), lives[keys], keys)
+                saved = self._marker(name, keys)
+                makes[keys] = self.copies.into_array(saved, lives[keys], keys, may_free=True)
             else:
                 self.copies.into(self._marker(name, keys), lives[keys], keys)
         return lambda: _live.replaced(self._state, {at: make() for at, make in makes.items()}, {})

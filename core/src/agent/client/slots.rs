@@ -3,7 +3,10 @@
 
 use std::{
     fs::File,
-    os::fd::OwnedFd,
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::MetadataExt,
+    },
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -41,6 +44,7 @@ pub(super) fn fetch(shared: &Arc<Shared>, dial: &Arc<AgentConnection>) -> Result
             let text = format!("could not prepare slots: {}", e.chain());
             theirs.context.observer.warn("prepare_failed", None, text);
         }
+        drop(theirs.take_resumed());
         theirs.mapping.store(false, Ordering::Release);
         theirs.slots_changed.notify_all();
     };
@@ -67,11 +71,39 @@ fn fetch_all(shared: &Shared, dial: &AgentConnection) -> Result<()> {
 }
 
 impl Shared {
+    /// Maps a slot that is open for reading. [`Self::map_slot`] takes the map over, so it is pinned once.
+    pub(super) fn map_resumed(&self, file: &File) -> Result<Arc<SlotMap>> {
+        let meta = file.metadata().doing(|| "stat a slot".into())?;
+        if let Some(map) = locked(&self.state).slots.get(&meta.ino()) {
+            return Ok(map.clone());
+        }
+        drop(self.take_resumed());
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let file =
+            File::options().read(true).write(true).open(path).doing(|| "open a slot".into())?;
+        let map = Arc::new(SlotMap::new(Arc::new(file), meta.len())?);
+        *locked(&self.resumed) = Some((meta.ino(), map.clone()));
+        Ok(map)
+    }
+
+    pub(super) fn take_resumed(&self) -> Option<(u64, Arc<SlotMap>)> {
+        locked(&self.resumed).take()
+    }
+
     /// Maps a slot that the agent has passed, and keeps the map.
     pub(super) fn map_slot(&self, slot: u64, fd: OwnedFd) -> Result<Arc<SlotMap>> {
         let file = Arc::new(File::from(fd));
         let len = file.metadata().doing(|| "stat a slot".into())?.len();
-        let map = Arc::new(SlotMap::new(file, len)?);
+        // Without the mapping thread, the agent may never pass the resumed slot, nor report its removal.
+        let is_last = !self.mapping.load(Ordering::Acquire);
+        let resumed = locked(&self.resumed).take_if(|(id, _)| *id == slot || is_last);
+        let map = match resumed {
+            Some((id, map)) if id == slot && map.resize(len)? => map,
+            other => {
+                drop(other);
+                Arc::new(SlotMap::new(file, len)?)
+            }
+        };
         map.populate(&|| !self.context.closed.load(Ordering::Acquire))?;
         if let Some(pin) = self.pin.get() {
             map.pin(pin)?;

@@ -43,6 +43,16 @@ const UNCHANGED_TOLD: u32 = 3;
 const NAMED_MAX: usize = 16;
 
 impl Checkpointer {
+    /// The [`Bring::version`](crate::checkpointer::device::Bring::version) of the save of `step`, if a second
+    /// save would be compared with it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn saved_version(&self, step: u64) -> Option<u64> {
+        let newest = locked(&self.inner.saves).last_key_value()?.1.clone();
+        let version = newest.remembered().version;
+        version.filter(|_| newest.step() == step && !newest.is_void())
+    }
+
     /// Handles a second save of a step: keeps what is new, or reports that it is not kept.
     ///
     /// # Errors
