@@ -9,7 +9,7 @@
 //!
 //! - Only a system call decides that a chunk is damaged or unreadable.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use crate::{
     error::Result,
@@ -17,7 +17,8 @@ use crate::{
     tier::Source,
     util::{
         clock::{Clock, SystemClock},
-        guarded_map::GuardedMap,
+        huge_pages::AlignedMap,
+        sigbus,
     },
 };
 
@@ -28,7 +29,9 @@ const TRIALS: usize = 12;
 pub(super) struct CachedFile<'a> {
     source: &'a dyn Source,
     plan: &'a Plan,
-    map: Option<GuardedMap>,
+    map: Option<AlignedMap>,
+    /// The file was truncated under the map.
+    is_detached: AtomicBool,
     begun: AtomicUsize,
     /// The shortest time of a chunk that was read, and of one that was mapped.
     best_ns: [AtomicU64; 2],
@@ -37,9 +40,16 @@ pub(super) struct CachedFile<'a> {
 impl<'a> CachedFile<'a> {
     /// `chunks` is how many chunks are expected to come from memory.
     pub(super) fn new(source: &'a dyn Source, plan: &'a Plan, chunks: usize) -> Self {
-        let file = source.file().filter(|_| chunks > TRIALS);
-        let map = file.and_then(|file| GuardedMap::new(file, plan.len() as u64));
-        Self { source, plan, map, begun: 0.into(), best_ns: [u64::MAX.into(), u64::MAX.into()] }
+        let file = source.file().filter(|_| chunks > TRIALS && sigbus::install());
+        let map = file.and_then(|file| AlignedMap::new(file, plan.len() as u64));
+        Self {
+            source,
+            plan,
+            map,
+            is_detached: false.into(),
+            begun: 0.into(),
+            best_ns: [u64::MAX.into(), u64::MAX.into()],
+        }
     }
 
     /// As [`restore_passing`].
@@ -52,11 +62,14 @@ impl<'a> CachedFile<'a> {
         let maps = if number < TRIALS { number % 2 == 1 } else { mapped_ns < read_ns };
         let read = |at: usize, into: &mut [u8]| self.source.read_at(at as u64, into);
         let mut is_good = false;
-        if let Some(map) = self.map.as_ref().filter(|_| maps) {
+        if let Some(map) = self.map.as_ref().filter(|_| maps && !self.is_detached.load(Relaxed)) {
+            let start = Some(map.addresses.start as *const u8);
             // SAFETY: the map is as long as the payload, and the caller vouches for the targets.
-            is_good =
-                unsafe { restore_mapped(self.plan, chunk, crc, Some(map.as_ptr()), buffer, read) }?;
-            map.release(self.plan.chunk(chunk));
+            let copy = || unsafe { restore_mapped(self.plan, chunk, crc, start, buffer, read) };
+            is_good = sigbus::guarded_range(map.addresses.clone(), &self.is_detached, copy)
+                .unwrap_or(Ok(false))?;
+            // Mapped pages would count as this process's memory.
+            map.advise(self.plan.chunk(chunk), libc::MADV_DONTNEED);
         }
         // SAFETY: the caller vouches for the targets.
         let is_good = is_good || unsafe { restore_passing(self.plan, chunk, crc, buffer, read) }?;
@@ -105,8 +118,7 @@ mod tests {
         }
         assert!(target == bytes);
 
-        let mut tries = std::iter::repeat_with(|| CachedFile::new(&*source, &plan, plan.chunks()));
-        let cached = tries.find(|cached| cached.map.is_some()).unwrap();
+        let cached = CachedFile::new(&*source, &plan, plan.chunks());
         // SAFETY: as above.
         let both_ways =
             || [(); 2].map(|()| unsafe { cached.restore(5, crc(5), &mut [0; 4096]) }.ok());
@@ -115,5 +127,6 @@ mod tests {
         assert_eq!(both_ways(), [Some(false); 2]);
         file.set_len(CHUNK as u64).unwrap();
         assert_eq!(both_ways(), [None; 2]);
+        assert!(cached.is_detached.load(Relaxed));
     }
 }

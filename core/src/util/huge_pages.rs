@@ -20,14 +20,14 @@ const FILE_BYTES_MIN: u64 = 32 << 20;
 
 /// A read-only map of a file, at an address where the kernel can map huge pages with one entry each.
 #[derive(Debug)]
-pub(super) struct AlignedMap {
+pub(crate) struct AlignedMap {
     reserved: Range<usize>,
-    pub(super) addresses: Range<usize>,
+    pub(crate) addresses: Range<usize>,
 }
 
 impl AlignedMap {
     /// Maps the first `len` bytes. `None` if the system refuses.
-    pub(super) fn new(file: &File, len: u64) -> Option<Self> {
+    pub(crate) fn new(file: &File, len: u64) -> Option<Self> {
         let len = usize::try_from(len).ok()?;
         let (room, anonymous) =
             (len.checked_add(HUGE_PAGE)?, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
@@ -44,7 +44,7 @@ impl AlignedMap {
     }
 
     /// Returns false if the kernel refuses the advice.
-    pub(super) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> bool {
+    pub(crate) fn advise(&self, range: Range<usize>, advice: libc::c_int) -> bool {
         assert!(range.end <= self.addresses.len());
         // SAFETY: the range is inside this map, and no advice that is used here changes the file's bytes.
         unsafe {

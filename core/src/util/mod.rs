@@ -12,7 +12,6 @@ pub mod fds;
 pub mod files;
 pub(crate) mod free_name;
 pub mod glob;
-pub(crate) mod guarded_map;
 pub(crate) mod huge_pages;
 pub mod lock;
 #[doc(hidden)]

@@ -10,6 +10,7 @@
 
 use std::{
     cell::Cell,
+    ops::Range,
     ptr,
     sync::{
         OnceLock,
@@ -50,17 +51,27 @@ pub(crate) fn guarded<T>(
     is_detached: &AtomicBool,
     access: impl FnOnce(&mut [u8]) -> T,
 ) -> Option<T> {
+    let start = bytes.as_mut_ptr() as usize;
+    guarded_range(start..start + bytes.len(), is_detached, || access(std::hint::black_box(bytes)))
+}
+
+/// As [`guarded`], for any access to these addresses of a mapped file.
+pub(crate) fn guarded_range<T>(
+    addresses: Range<usize>,
+    is_detached: &AtomicBool,
+    access: impl FnOnce() -> T,
+) -> Option<T> {
     struct Reset;
     impl Drop for Reset {
         fn drop(&mut self) {
             GUARDED.set(None);
         }
     }
-    let (start, _reset) = (bytes.as_mut_ptr() as usize, Reset);
-    GUARDED.set(Some((start, start + bytes.len(), is_detached)));
+    let _reset = Reset;
+    GUARDED.set(Some((addresses.start, addresses.end, is_detached)));
     fence(Ordering::SeqCst);
     // The compiler must not move the access out from between the fences.
-    let result = std::hint::black_box(access(std::hint::black_box(bytes)));
+    let result = std::hint::black_box(std::hint::black_box(access)());
     fence(Ordering::SeqCst);
     (!is_detached.load(Ordering::SeqCst)).then_some(result)
 }
@@ -110,5 +121,24 @@ mod tests {
                 assert!(guarded(&mut map, &is_detached, access).is_none());
             }
         }
+    }
+
+    #[test]
+    fn sigbus_in_another_map_still_ends_the_process() {
+        assert!(install());
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(1).unwrap();
+        let (other, mut status) = (memmap2::MmapRaw::map_raw(&file).unwrap(), 0);
+        file.set_len(0).unwrap();
+        // SAFETY: the child makes only system calls and one load.
+        unsafe {
+            let child = libc::fork();
+            if child == 0 {
+                libc::prctl(libc::PR_SET_DUMPABLE, 0);
+                libc::_exit(other.as_ptr().read_volatile().into());
+            }
+            libc::waitpid(child, &raw mut status, 0);
+        }
+        assert_eq!(libc::WTERMSIG(status), SIGBUS);
     }
 }
