@@ -149,6 +149,17 @@ def test_gc_needs_force_without_half_of_the_nodes() -> None:
         assert not first.exists()
 
 
+def test_gc_does_not_leave_only_a_damaged_step(lab: Lab) -> None:
+    run, owner, node = f"{lab.here}/disk/last", User(lab, OWNER), lab.nodes[3]
+    stop(owner.train(lab.nodes[:2], run, [1, 2], keep_last=9))
+    for copy in files(lab, "last*/0*2/*/rank-000000*.safetensors"):
+        with copy.open("r+b") as file:
+            file.write(b"rot")
+    until(lambda: not owner.json(node, "gc", run, "--dry-run")["live"])
+    assert "is damaged" in owner.tierkeep(node, "gc", run, "--keep-last", "1", code=4)
+    assert owner.python(node, f"print(tierkeep.load({run!r}, step=1)['small0'][0])") == "10"
+
+
 def test_any_good_copy_serves_a_reader_and_verify_names_the_others(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/rot", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1]))
@@ -224,6 +235,12 @@ print(found.step, tierkeep.load({run!r})["small1"][0])
         operator = User(lab, 0, ["TIERKEEP_AGENT=", f"TIERKEEP_CONTROL={control}"])
         operator.tierkeep(node, "restore", run, "--to", f"{lab.root}/copy")
         check_copy(lab.root / "copy", 1, 2)
+        resume = f"tierkeep.Checkpointer('{lab.root}/volume').restore({{}})"
+        teams[0].tierkeep(node, "restore", run, "--to", f"{lab.root}/volume")
+        assert "has step 1 in this container" in teams[0].python(node, resume, code=1)
+        assert "into this pod" in teams[0].tierkeep(node, "restore", run, "--to", run, code=1)
+        operator.tierkeep(node, "restore", run, "--to", f"{real}-copy")
+        until(lambda: "gpt-copy" in operator.tierkeep(node, "status", "--cluster"))
         assert "team-a/trainer" in operator.tierkeep(node, "ls", "--cluster")
         assert "good" in operator.tierkeep(node, "verify", run)
         stop(teams[1].train([node], run, [7], replicas=0))

@@ -14,7 +14,7 @@ use crate::{
             self, Collected, Grace, Known, Policy, Victim,
             merit::{Metas, Values, learn_values, stays},
         },
-        survey::{CheckpointListing, look_for_seals, survey},
+        survey::{CheckpointListing, bad_marks, look_for_seals, survey},
     },
     config::best::KeepBest,
     error::{Error, Result},
@@ -135,8 +135,8 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     };
     let mut pins = retention::pins(disk)?;
     pins.extend(stays(best, &found, &lineage, &values));
-    if spread.is_some() {
-        // Newer steps may be sealed, and lack the shards of a lost node.
+    if spread.is_some() || !bad_marks(disk)?.is_empty() {
+        // Newer steps may be sealed, but damaged or without the shards of a lost node.
         for tiers in [vec![disk], reader.tiers()] {
             pins.extend(
                 decide(&tiers, disk, &attempts, &ResumeRequest::default())?

@@ -35,7 +35,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
 const START_OR_NAME: &str = "start one with `tierkeep agent`; if one runs, give its socket with \
                              --agent (or TIERKEEP_AGENT), and its control socket with \
-                             TIERKEEP_CONTROL if that is elsewhere";
+                             TIERKEEP_CONTROL if that is elsewhere. On Kubernetes, run this in an \
+                             agent's pod";
 
 /// A connection to an agent.
 pub(super) struct Reached {

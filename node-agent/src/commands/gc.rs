@@ -3,14 +3,19 @@
 use serde::Serialize;
 use tierkeep::{
     catalog::retention::{Collected, Policy},
+    catalog::survey::survey,
     config::{best::KeepBest, bucket::grace},
     restore::gc::{Plan, collect, may_miss_pins, plan_beside},
+    restore::{
+        reader::Reader,
+        verify::{Depth, Gravity, verify},
+    },
 };
 
 use super::Context;
 use crate::{
     cli::Gc,
-    exit::{FENCED, Failure, OK, print_line},
+    exit::{DAMAGE, FENCED, Failure, OK, print_line},
     text,
 };
 
@@ -51,6 +56,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
             format!("nothing was deleted: steps may be pinned on {nodes}, which did not answer"),
             "wait for these nodes, or check the steps with --dry-run and then pass --force",
         ));
+    }
+    if !(args.force || args.dry_run || plan.victims.is_empty() || plan.live)
+        && policy.keep_last == 1
+    {
+        check_last(&reader)?;
     }
     let (collected, uploads) = if args.dry_run {
         (Collected::All, 0)
@@ -96,6 +106,22 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
         print_line("note: there is nothing to delete");
     }
     Ok(OK)
+}
+
+/// Refuses to leave only a checkpoint whose bytes are damaged.
+fn check_last(reader: &Reader) -> Result<(), Failure> {
+    let (newest, reader) = (reader.overview()?.resume, reader.node_by_node()?);
+    for found in survey(&reader.tiers())?.iter().filter(|it| Some(&it.key) == newest.as_ref()) {
+        let verdict = verify(&reader, found, None, Depth::Told, &|_| {});
+        if !verdict.restorable && verdict.findings.iter().any(|it| it.gravity == Gravity::Damage) {
+            return Err(Failure::own(
+                DAMAGE,
+                format!("nothing was deleted: the newest checkpoint, {}, is damaged", found.key),
+                "find a good step with `tierkeep verify`, pin it, and then pass --force",
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn data(plan: &Plan, dry_run: bool, superseded: bool) -> Data {

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use tierkeep::{
+    agent::client::reader::Access,
     error::Result as CoreResult,
     format::paths::CheckpointKey,
     ids::Rank,
@@ -11,7 +12,7 @@ use tierkeep::{
 use super::{Context, choose};
 use crate::{
     cli::Restore,
-    exit::{Failure, OK, print_line},
+    exit::{FAILED, Failure, OK, print_line},
     progress::Bar,
     text,
 };
@@ -33,6 +34,17 @@ const TRIES: usize = 20;
 
 pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Failure> {
     let (ram_dir, options) = (context.ram_dir, context.options);
+    if Access::new(None, ram_dir).is_name_of_run(&args.to) {
+        return Err(Failure::own(
+            FAILED,
+            format!(
+                "{} names a run that the agents store, but --to would write into this pod",
+                args.to.display()
+            ),
+            "copy to a bucket or to another path on a volume; to write the steps in RAM to the nodes' \
+             disks, run `tierkeep agent drain` in the agents' pods",
+        ));
+    }
     let mut reader = if args.others.is_empty() {
         context.open()?
     } else {

@@ -130,8 +130,8 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
             "hint: {}",
             if lost {
                 format!(
-                    "the next resume skips a step that is not restorable; `tierkeep ls {}` shows \
-                     the resume point",
+                    "a resume from such a step fails once, and later ones skip it. Until then the status \
+                     and `tierkeep ls {}` still count it, so pin an older step that is good",
                     shell_word(context.dest)
                 )
             } else {

@@ -284,6 +284,8 @@ class Restorer:
                 )
             how = "fresh"
         found = self._session.begin(how, step, attempt)
+        if found is None and how == "newest" and self._session.rank == 0:
+            self._session.check_own_folder()
         if found is None and by_variable and (tier := self._session.handle.skipped_tier()):
             raise UnavailableError(
                 f"no checkpoint was found, but the restore skipped {tier}. TIERKEEP_ACCEPT_OLDER "

@@ -25,6 +25,7 @@ import socket
 import threading
 import time
 import uuid
+from pathlib import Path
 from typing import Any
 
 from tierkeep._cuda import Stager
@@ -245,6 +246,20 @@ class Session:
             if reader is not None:
                 return reader
         return self.handle.reader()
+
+    def check_own_folder(self) -> None:
+        """Called if the agent has no checkpoint. Refuses to ignore one on a volume of this pod."""
+        seals = Path(self.run).glob("0*/*/CHECKPOINT.json")
+        if self.settings["agent"] is None or not os.path.isdir(self.run) or not any(seals):
+            return
+        reader = reader_for(self._path, {**self._given, "agent": "off"})
+        if reader is not None and (step := reader.latest_step()) is not None:
+            raise InvalidError(
+                f"{self.run} has step {step} in this container, but the node's agent stores runs "
+                "in its own directory and has no checkpoint of this one. Pass agent=False to "
+                "resume in this folder, or copy the run to a bucket with `tierkeep restore --to` "
+                "and resume from there"
+            )
 
     def steps(self) -> list[StepInfo]:
         """The checkpoints in all tiers, oldest first."""

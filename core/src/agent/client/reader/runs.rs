@@ -77,6 +77,18 @@ impl Access {
         list(&self.agent(None)?, None)
     }
 
+    /// Whether `path` is a tenant's name for a run on the nodes, and so not a folder of this process.
+    #[must_use]
+    pub fn is_name_of_run(&self, path: &Path) -> bool {
+        let Some(path) = config::absolute(path).ok().filter(|path| path.is_absolute()) else {
+            return false;
+        };
+        let tunnel = self.connect(None).ok().flatten().filter(|it| it.members.has_tenants);
+        let (runs, _) =
+            tunnel.and_then(|tunnel| list(&tunnel, Some(&path)).ok()).unwrap_or_default();
+        runs.iter().any(|run| run.run == path && run.destination != path)
+    }
+
     /// Removes a run from the RAM and the disks of all nodes.
     pub fn remove(&self, destination: &Path, dry_run: bool) -> Result<Removed> {
         let destination = &config::absolute(destination)?;

@@ -132,8 +132,13 @@ impl PeerService {
 
     /// The runs that this node has or had a part of.
     pub(in crate::agent::server) fn known_sites(&self) -> Vec<RunLocation> {
-        let mut sites =
-            [self.sites(), self.health.known.sites(), self.disk_replicas.locations()].concat();
+        let mut sites = [
+            self.sites(),
+            self.health.known.sites(),
+            self.disk_replicas.locations(),
+            self.runs_of_tenants(),
+        ]
+        .concat();
         sites.sort_by_key(run_id);
         sites.dedup_by_key(|site| run_id(site));
         sites

@@ -168,19 +168,29 @@ impl PeerService {
         }
     }
 
-    fn runs_in(&self, scope: &Scope, named: Option<&Path>) -> Vec<RunOnNode> {
-        let mut folders = Vec::from_iter(named.map(PathBuf::from));
+    /// The runs in the tenants' directory, also those that no job has started on this node.
+    pub(in crate::agent::server) fn runs_of_tenants(&self) -> Vec<RunLocation> {
+        let mut folders = Vec::new();
         if let Some(tenancy) = &self.settings.tenancy {
-            folders.clear();
             find_runs(&tenancy.disk_dir, DEPTH_MAX, &mut folders);
         }
-        let on_disk = folders.into_iter().filter_map(|folder| {
-            let meta = fs::symlink_metadata(folder.join(ATTEMPTS)).ok()?;
-            let uid = if self.users.are_many() { meta.uid() } else { Who::own().uid };
-            RunLocation::new(folder, uid, meta.gid(), Vec::new()).ok()
+        folders.retain(|folder| {
+            self.tenant_of(folder).is_some_and(|(name, _)| !name.starts_with('.'))
         });
+        folders.iter().filter_map(|folder| self.run_in(folder)).collect()
+    }
+
+    fn run_in(&self, folder: &Path) -> Option<RunLocation> {
+        let meta = fs::symlink_metadata(folder.join(ATTEMPTS)).ok()?;
+        let uid = if self.users.are_many() { meta.uid() } else { Who::own().uid };
+        RunLocation::new(folder.into(), uid, meta.gid(), Vec::new()).ok()
+    }
+
+    fn runs_in(&self, scope: &Scope, named: Option<&Path>) -> Vec<RunOnNode> {
+        let on_disk =
+            named.filter(|_| self.settings.tenancy.is_none()).and_then(|it| self.run_in(it));
         // The later ones know the user's groups, and replace the earlier ones.
-        let all = on_disk.chain(self.ram.locations()).chain(self.known_sites());
+        let all = on_disk.into_iter().chain(self.ram.locations()).chain(self.known_sites());
         let all: BTreeMap<_, _> =
             all.map(|site| ((site.destination.clone(), site.uid), site)).collect();
         let describe = |site: RunLocation| {
