@@ -345,7 +345,9 @@ pub fn ram_bytes_max() -> Result<Option<u64>> {
 /// The path is empty, or there is no home directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if path.as_os_str().is_empty() {
-        return Err(Error::invalid("the destination is empty: give <root>/<run>"));
+        return Err(Error::invalid(
+            "the destination is empty: give the run's folder, such as ckpt/gpt",
+        ));
     }
     if path.as_os_str().as_encoded_bytes().contains(&0) {
         return Err(Error::invalid(format!("the destination {path:?} contains a NUL character")));

@@ -394,7 +394,8 @@ fn a_wished_step_that_is_broken_names_its_checkpoint_and_rank() {
     assert_eq!(
         choose(None, Some(1)).to_string(),
         format!(
-            "what attempt 1 saved cannot be restored: step 2 of attempt 1: {gone}; step 1 of attempt \
+            "the checkpoints of attempt 1 cannot be restored: \
+             step 2 of attempt 1: {gone}; step 1 of attempt \
              1: {gone}"
         )
     );

@@ -123,7 +123,10 @@ fn a_wait_for_ranks_that_have_not_saved_names_them() {
     let newer = save_all(&ranks, 2);
     newer.iter().for_each(|save| wait(save, Level::Disk));
     let why = failure(&save, Level::Ram);
-    assert!(why.contains("step 1 was not saved: rank 1 has no shard of the step left"), "{why}");
+    assert!(
+        why.contains("step 1 was not saved: rank 1 no longer has its part of this step"),
+        "{why}"
+    );
     assert!(why.contains("step 2 is complete"), "{why}");
     drop(newer);
     ranks.iter().for_each(close);

@@ -162,7 +162,7 @@ async fn until_forgotten(
             match listener.accept().await {
                 Ok((stream, _)) => drop(sender.send(Ok::<_, io::Error>(stream)).await),
                 Err(e) => {
-                    tracing::error!("could not accept a connection of the kubelet: {e}");
+                    tracing::error!("could not accept a connection from the kubelet: {e}");
                     sleep(LOOK).await;
                 }
             }

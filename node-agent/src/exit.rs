@@ -100,9 +100,7 @@ fn in_flags(hint: Hint) -> Option<String> {
              the run's directory in the ram tier"
                 .into(),
         ),
-        Hint::NameAttempt(number) => {
-            Some(format!("add `--attempt {number}` to take it all the same"))
-        }
+        Hint::NameAttempt(number) => Some(format!("add `--attempt {number}` to use it anyway")),
         Hint::RestoreFirst | Hint::Rollback => None,
     }
 }
@@ -133,8 +131,8 @@ pub(crate) fn hint_for(error: &Error, dest: &Path, ram_dir: Option<&Path>) -> Op
             ErrorKind::NotFound => {
                 let root = ram_dir.map_or_else(config::default_ram_root, Into::into);
                 Some(format!(
-                    "give <root>/<run>, the job's destination; tierkeep looked for its ram tier in \
-                     {} (--ram-dir, TIERKEEP_RAM_DIR)",
+                    "give the path that the job passes to Checkpointer; tierkeep looked for its \
+                     ram tier in {} (--ram-dir, TIERKEEP_RAM_DIR)",
                     root.display()
                 ))
             }

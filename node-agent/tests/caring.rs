@@ -105,8 +105,8 @@ fn verify_names_what_is_gone_and_what_does_not_belong() {
     std::fs::remove_file(place.file(&["00020/", "rank-000000-", ".safetensors"])).unwrap();
     let ran = place.on("verify", &[]);
     assert_eq!(ran.code, 4, "{ran:?}");
-    ran.says("rank-000001.json: it is missing, and the seal names it")
-        .says("no good manifest names it")
+    ran.says("rank-000001.json: it is missing, although CHECKPOINT.json lists it")
+        .says("no valid manifest refers to this file")
         .says(".safetensors: it is missing")
         .says("step 30 of attempt 1: damaged, not restorable")
         .says("step 10 of attempt 1: good");
@@ -114,9 +114,11 @@ fn verify_names_what_is_gone_and_what_does_not_belong() {
     std::fs::copy(place.file(&["00010/", "rank-000001.json"]), &manifest).unwrap();
     place.on("verify", &["--step", "30"]).says("changed since the checkpoint was committed");
     std::fs::remove_file(place.file(&["attempts", ".json"])).unwrap();
-    place.on("verify", &["--step", "10"]).says("00000001.json: it is missing, its copy is there");
+    place
+        .on("verify", &["--step", "10"])
+        .says("00000001.json: it is missing, but its backup copy exists");
     std::fs::remove_file(place.file(&["attempts", ".copy"])).unwrap();
-    place.on("verify", &["--step", "10"]).says("00000001.json: it is missing, and step 10");
+    place.on("verify", &["--step", "10"]).says("00000001.json: it is missing, although step 10");
 }
 
 #[test]
@@ -152,7 +154,7 @@ fn a_copy_that_a_live_job_retired_while_it_was_read_is_not_damage() {
         },
     );
     assert!(verdict.is_good(), "{verdict:#?}");
-    assert!(verdict.findings[0].why.contains("retired"), "{verdict:#?}");
+    assert!(verdict.findings[0].why.contains("deleted while"), "{verdict:#?}");
 }
 
 #[test]

@@ -65,7 +65,8 @@ fn an_upgrade_carries_nothing_and_a_host_that_goes_away_everything() {
     saves(&trainer, 8);
     let said = ends(second);
     assert!(said.contains("writing steps that are only in RAM to disk, for at most 20s"), "{said}");
-    let line = format!("rank 0 of {}: nothing is in RAM only", place.run().display());
+    let line =
+        format!("rank 0 of {}: no checkpoint is left to write to disk", place.run().display());
     assert!(said.contains(&line), "{said}");
     assert_eq!(seal(8), 1);
 

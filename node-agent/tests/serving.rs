@@ -483,7 +483,7 @@ fn a_drain_says_what_made_it() {
     let mut client = serving.runtime.block_on(control::connect(&serving.socket)).unwrap();
     let long = DrainRequest { deadline_ms: u64::MAX };
     let refused = serving.runtime.block_on(client.drain(long)).unwrap_err();
-    assert_eq!(refused.message(), "the deadline of a drain is 24 hours at most");
+    assert_eq!(refused.message(), "the deadline of a drain must be 24 hours at most");
     drop(trainer);
 }
 

@@ -127,7 +127,7 @@ impl Bring for Bringing {
             for place in places {
                 let found = tensors.binary_search_by_key(&place.tensor, |t| t.index);
                 let row = found.map(|at| &tensors[at]).map_err(|_| {
-                    crate::errors::invalid(py, "a tensor that changed its device during the save")
+                    crate::errors::invalid(py, "a tensor moved to another device during the save")
                 })?;
                 rows.push((row.tensor.bind(py), place.offset, place.len, row.late));
             }
@@ -179,6 +179,6 @@ impl Heard {
                 Error::Skipped { step: Step(self.step), why: "the save was interrupted".into() }
             })
         });
-        done.unwrap_or_else(|| Err(failed("the interpreter is at its end".into())))
+        done.unwrap_or_else(|| Err(failed("the Python interpreter is shutting down".into())))
     }
 }

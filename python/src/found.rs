@@ -214,7 +214,11 @@ impl Found {
                     Key::Part(name, shape, offset, size, rank) => {
                         let form = place_in(py, &name, &target)?;
                         if form.shape != size {
-                            let why = format!("{name}: a box of {size:?} into {:?}", form.shape);
+                            let why = format!(
+                                "{name}: cannot read a slice of shape {size:?} into a tensor of \
+                                 shape {:?}",
+                                form.shape
+                            );
                             return Err(invalid(py, why));
                         }
                         parts.push(wanted(form, (name, shape), offset, rank));
@@ -256,14 +260,14 @@ impl Found {
         let form = place_in(py, name, target)?;
         if form.dtype.name() != entry.dtype || form.shape != entry.shape {
             return Err(refuse(format!(
-                "saved as {} {:?}, to be read into {} {:?}",
+                "saved as {} {:?}, but the target tensor is {} {:?}",
                 entry.dtype, entry.shape, form.dtype, form.shape
             )));
         }
         match form.memory {
             Memory::Contiguous(address) => Ok(CopyMemory::Bytes(address)),
             Memory::Strided(strided) => Ok(CopyMemory::Strided(strided)),
-            Memory::InSlot => Err(refuse("a tensor without memory".into())),
+            Memory::InSlot => Err(refuse("the target tensor has no host memory".into())),
         }
     }
 }

@@ -47,7 +47,7 @@ def test_without_an_agent_there_is_one_line_of_notice(
         ckpt.restore(state())
         assert "embedded" in repr(ckpt)
         assert ckpt.settings["agent"] is None
-    told = [r.getMessage() for r in caplog.records if "this process keeps its RAM" in r.message]
+    told = [r.getMessage() for r in caplog.records if "continues without an agent" in r.message]
     assert len(told) == 1
     assert "no agent listens at /run/tierkeep/agent.sock or" in told[0]
 

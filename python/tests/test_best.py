@@ -66,7 +66,7 @@ def test_how_the_best_are_found_is_said_whole_or_refused(run: Path) -> None:
         ({"keep_best": 2}, "without metric"),
         ({"metric": "loss", "mode": "min"}, "without keep_best"),
         ({"keep_best": 2, "metric": "loss"}, "without mode"),
-        ({"keep_best": 2, "metric": "loss", "mode": "low"}, '"min" where small'),
+        ({"keep_best": 2, "metric": "loss", "mode": "low"}, '"min" if small'),
         ({"keep_best": 0, "metric": "loss", "mode": "min"}, "keep_best = 0"),
     ):
         with pytest.raises(tierkeep.InvalidError, match=word):

@@ -203,7 +203,7 @@ def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
     agent.stop(signal.SIGTERM)
     agent.start()
     assert member()["labels"]["zone"] == "b"
-    assert "as the last agent recorded them" in agent.log.read_text()
+    assert "before the agent restarted" in agent.log.read_text()
 
 
 def test_a_node_is_held_while_it_has_what_no_bucket_has(node: Node) -> None:

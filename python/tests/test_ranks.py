@@ -99,7 +99,7 @@ def test_trainings_that_srun_numbers_as_one_say_what_makes_each_its_own(
         training.kill()
         _, _, errors = ended(training)
         assert f"waits for {other}, not started yet in {run}" in told, (told, errors)
-        assert "if this process trains alone, give it rank=0, world_size=1" in told
+        assert "if this process is the job's only one, give it rank=0, world_size=1" in told
 
 
 STOPPED = """

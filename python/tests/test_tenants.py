@@ -193,10 +193,10 @@ def test_without_a_good_token_nobody_is_served(node: Node) -> None:
     signed = cluster.token("team-b", "trainer").split(".")[2]
     for token, said in [
         ("", "neither root nor this user"),
-        ("nonsense", "no token of a service account"),
+        ("nonsense", "valid service account token"),
         (past, "the token has expired"),
         (vault, 'audience is "tierkeep"'),
-        (f"{head}.{body}.{signed}", "not signed with the cluster's key"),
+        (f"{head}.{body}.{signed}", "signature does not match"),
     ]:
         refused = node.train(token, 2001)
         assert refused.returncode != 0 and said in refused.stderr, refused.stderr

@@ -457,5 +457,5 @@ def test_a_value_of_a_wrong_type_is_told_by_its_name(
 
 
 def test_a_bucket_with_one_slash_is_no_folder() -> None:
-    with pytest.raises(tierkeep.errors.InvalidError, match=r"has two slashes: s3://"):
+    with pytest.raises(tierkeep.errors.InvalidError, match=r"needs two slashes: s3://"):
         tierkeep.Checkpointer("s3:/bucket/gpt")

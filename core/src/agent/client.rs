@@ -357,7 +357,10 @@ impl AgentSession {
         let dial = self.dial.clone();
         RestoreEnd::new(move || {
             if let Err(e) = dial.ask_now(Call::Restored(wire::Restored {}), SHORT) {
-                tracing::debug!("could not tell the agent that a restore has ended: {}", e.chain());
+                tracing::debug!(
+                    "could not notify the agent that a restore has ended: {}",
+                    e.chain()
+                );
             }
         })
     }
@@ -470,7 +473,7 @@ impl Session for AgentSession {
             let close = Call::Close(wire::Close { clean: how == CloseMode::Done });
             if let Err(e) = self.dial.ask_now(close, SHORT) {
                 let text =
-                    format!("could not tell the agent that this rank is done: {}", e.chain());
+                    format!("could not notify the agent that this rank is done: {}", e.chain());
                 self.shared.context.observer.warn("stop_failed", None, text);
             }
         }
@@ -538,7 +541,7 @@ impl RepairService for AgentRepair {
     fn lost(&self, rank: Rank) {
         let mend = wire::Mend { rank: rank.0, lost: true, ..Default::default() };
         if let Err(e) = self.dial.ask(Call::Mend(mend), SHORT) {
-            tracing::warn!("could not tell the agent that {rank}'s shard is lost: {}", e.chain());
+            tracing::warn!("could not notify the agent that {rank}'s shard is lost: {}", e.chain());
         }
     }
 }

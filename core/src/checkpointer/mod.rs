@@ -379,7 +379,9 @@ impl Checkpointer {
         }
         // The first save came without `restore`. That is right for a new run, and an error for any other.
         self.begin(&StartOptions { only_new: true, ..StartOptions::default() })?;
-        self.inner.owner.going().ok_or_else(|| Error::Bug("an attempt that did not begin".into()))
+        self.inner.owner.going().ok_or_else(|| {
+            Error::Bug("the run is not open although it has just been started".into())
+        })
     }
 
     fn check_open(&self) -> Result<()> {
@@ -427,9 +429,9 @@ impl Checkpointer {
         if pinned && save.is_some_and(|save| save.stays_in_memory()) {
             let run = crate::util::text::shell_word(&self.config().destination);
             let text = format!(
-                "step {step} is only in memory, where newer steps replace it although it is pinned: copy \
-                 it, as in `tierkeep restore {run} --step {step} --to kept/gpt`. The disk has left it out \
-                 (disk_every), or was too slow, or has failed"
+                "step {step} is only in memory, where newer steps replace it although it is \
+                 pinned: copy it, as in `tierkeep restore {run} --step {step} --to kept/gpt`. It \
+                 is not on disk because of disk_every, or because the disk was too slow or failed"
             );
             self.inner.context().observer.warn("pin_in_memory", Some(step), text);
         }

@@ -58,7 +58,7 @@ impl Checkpointer {
         let request = SaveRequest { skip_if_busy, ..request };
         if record.parent.is_some_and(|p| request.step <= p.step) {
             return Err(Error::invalid(format!(
-                "step {} is not newer than step {}, which this start resumed from: begin the loop \
+                "step {} is not newer than step {}, which this job resumed from: begin the loop \
                  after that step, and count steps over all epochs",
                 request.step,
                 record.parent.map_or(0, |p| p.step)
@@ -111,7 +111,7 @@ impl Checkpointer {
         }
         if let Some((newest, _)) = saves.last_key_value().filter(|(s, _)| **s > step) {
             return Err(Error::invalid(format!(
-                "step {step} is older than step {newest}, which this start has saved: steps must \
+                "step {step} is older than step {newest}, which this job has saved: steps must \
                  increase, so count them over all epochs"
             ))
             .with_hint(Hint::Rollback));
@@ -145,9 +145,7 @@ impl Checkpointer {
         let layout = self.layout(state.tensors.iter().map(|t| &t.spec))?;
         if !layout.unused.is_empty() && !inner.told_unused.swap(true, Ordering::Relaxed) {
             let patterns = layout.unused.join(", ");
-            let text = format!(
-                "replicated: no tensor matches {patterns}, so tierkeep compares nothing there"
-            );
+            let text = format!("replicated: no tensor matches {patterns}, so tierkeep ignores it");
             context.observer.warn("replicated_unused", Some(step), text);
         }
         let snapshot = Snapshot::new(state, layout, context.config.threads)?;
@@ -165,7 +163,9 @@ impl Checkpointer {
         };
         meta.saved_unix_ms = context.clock.unix_ms();
         if bring.is_none() && !snapshot.on_device().is_empty() {
-            return Err(Error::Bug("a tensor of a device, and nobody who brings it".into()));
+            return Err(Error::Bug(
+                "the state has a tensor on a device, but no function to copy it".into(),
+            ));
         }
         save.remembered().version = bring.as_ref().and_then(|bring| bring.version());
         let begun = context.clock.monotonic();

@@ -82,7 +82,11 @@ impl Snapshot {
     /// The tree cannot be stored, or the state's memory does not fit its shapes.
     pub fn new(state: State, layout: Arc<Layout>, threads: Option<usize>) -> Result<Self> {
         layout.check_memory(&state.tensors)?;
-        let size = |n: u64| usize::try_from(n).map_err(|_| Error::Bug("a 32-bit machine".into()));
+        let size = |n: u64| {
+            usize::try_from(n).map_err(|_| {
+                Error::Bug("the checkpoint is too large for this machine's address space".into())
+            })
+        };
         let mut pieces = Vec::with_capacity(layout.order.len() + 1);
         let mut on_device = Vec::new();
         let mut late_bytes = 0;
@@ -291,9 +295,9 @@ impl Snapshot {
         let on_host = unsafe { self.samples.changed(slot.as_mut_ptr()) };
         if let Some(tensor) = on_host.or(on_device.map(|place| place.tensor)) {
             return Err(Error::invalid(format!(
-                "{} changed while a thread copied it. With capture=\"overlap\", call `fence()` of the \
-                 Checkpointer before anything but a guarded optimizer writes to the state, or leave \
-                 capture=\"overlap\" out",
+                "{} changed while a thread copied it. With capture=\"overlap\", call `fence()` of \
+                 the Checkpointer before you modify the state (only optimizers given to `guard()` \
+                 wait automatically), or leave capture=\"overlap\" out",
                 self.layout.name_of(tensor)
             )));
         }
@@ -370,7 +374,11 @@ fn packed_pieces(parts: &[Tensor], mut offset: usize, end: usize, now: bool) -> 
             Some(Tensor { spec, memory: Memory::Contiguous(start), .. }) => {
                 (*start, spec.bytes()? as usize)
             }
-            Some(_) => return Err(Error::Bug("packed values are not contiguous".into())),
+            Some(_) => {
+                return Err(Error::Bug(
+                    "the buffer of serialized Python values is not contiguous".into(),
+                ));
+            }
             None => (Address::read_only(ZEROS.as_ptr()), ZEROS.len().min(end - offset)),
         };
         let memory = crate::state::copy::Memory::Bytes(start);

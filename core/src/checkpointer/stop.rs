@@ -155,13 +155,15 @@ impl Stopping {
         let why = error.chain();
         if asked {
             let text = format!(
-                "this process was asked to stop, but cannot tell the other ranks: {why}; training \
-                 continues, and tierkeep tells them once the directory answers"
+                "this process was asked to stop, but cannot notify the other ranks: {why}; \
+                 training continues, and tierkeep notifies them once the run's directory is \
+                 accessible"
             );
             observer.error("stop_unknown", Some(step), text);
         } else {
-            let text =
-                format!("could not find out whether the job is to stop: {why}; training continues");
+            let text = format!(
+                "could not find out whether the job was asked to stop: {why}; training continues"
+            );
             observer.warn("stop_unknown", Some(step), text);
         }
     }
@@ -312,7 +314,7 @@ mod tests {
         (6..=9).for_each(|step| assert!(!rank.ask(step, 1, true)));
         let told = rank.told();
         assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].contains("cannot tell the other ranks: could not record"), "{told:?}");
+        assert!(told[0].contains("cannot notify the other ranks: could not record"), "{told:?}");
         std::fs::remove_file(&shared).unwrap();
         assert!(!rank.ask(10, 1, true) && !rank.ask(11, 1, true) && rank.ask(12, 1, true));
         assert_eq!(rank.told(), ["stopping: the job was asked to stop: it ends after step 12"]);

@@ -92,7 +92,7 @@ impl Batcher {
             *locked(&answer) = Some(said);
         }
         drop(sending);
-        let lost = || Err(Error::Bug("a request of a batch has no answer".into()));
+        let lost = || Err(Error::Bug("a batch of requests returned too few replies".into()));
         locked(&answer).take().unwrap_or_else(lost)
     }
 }

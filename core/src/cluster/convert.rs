@@ -85,7 +85,9 @@ pub(crate) fn error(said: wire::Failure) -> Error {
 
 pub(crate) fn id(bytes: &[u8]) -> Result<Id> {
     let bytes = bytes.try_into();
-    bytes.map(Id).map_err(|_| Error::invalid("an id that has not 16 bytes"))
+    bytes.map(Id).map_err(|_| {
+        Error::invalid("a message from another agent has an invalid ID: expected 16 bytes")
+    })
 }
 
 /// An attempt record as it is stored.
@@ -101,14 +103,18 @@ pub(crate) fn record_of(bytes: &[u8]) -> Result<AttemptRecord> {
 /// The nodes of a roster, as they travel.
 pub(crate) fn nodes_bytes(nodes: Vec<NodeRanks>) -> Result<Vec<u8>> {
     zstd::bulk::compress(&NodeList { nodes }.encode_to_vec(), 1)
-        .doing(|| "compress the roster".into())
+        .doing(|| "compress the list of the job's nodes".into())
 }
 
 pub(crate) fn nodes_of(bytes: &[u8]) -> Result<Vec<NodeRanks>> {
     let list = zstd::bulk::decompress(bytes, FRAME_BYTES_MAX)
         .ok()
         .and_then(|plain| NodeList::decode(&*plain).ok());
-    Ok(list.ok_or_else(|| Error::invalid("a roster that cannot be read"))?.nodes)
+    Ok(list
+        .ok_or_else(|| {
+            Error::invalid("could not decode the list of the job's nodes that another agent sent")
+        })?
+        .nodes)
 }
 
 pub(crate) fn tier(kind: TierKind) -> wire::Tier {
@@ -126,7 +132,10 @@ pub(crate) fn tier_kind(said: i32) -> Result<TierKind> {
         Ok(wire::Tier::Disk) => Ok(TierKind::Disk),
         Ok(wire::Tier::Peer) => Ok(TierKind::Peer),
         Ok(wire::Tier::Object) => Ok(TierKind::Object),
-        _ => Err(Error::invalid(format!("there is no tier {said} here"))),
+        _ => Err(Error::invalid(format!(
+            "another agent named the unknown storage tier {said}: run the same version of \
+             tierkeep on all nodes"
+        ))),
     }
 }
 

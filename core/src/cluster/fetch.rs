@@ -151,7 +151,10 @@ fn pull(
     let one = |holder: &Holder<'_>, chunks: &Chunks<'_>| {
         let (ticket, length) = holder.remote.ticket(name, payload.chunk_bytes)?;
         if length != payload.length {
-            return Err(Error::damaged(name, format!("it has {length} bytes")));
+            return Err(Error::damaged(
+                name,
+                format!("it has an unexpected size of {length} bytes"),
+            ));
         }
         let landing = Watching { inner: into, bad: &holder.bad, arrived };
         peers.network.pull(&holder.remote.node, &ticket, &landing, chunks)
@@ -164,7 +167,11 @@ fn pull(
             .map(|(holder, chunks)| scope.spawn(move || one(holder, chunks)))
             .collect();
         let ended = pulling.into_iter().map(|pulling| {
-            pulling.join().unwrap_or_else(|_| Err(Error::Bug("a fetch panicked".into())))
+            pulling.join().unwrap_or_else(|_| {
+                Err(Error::Bug(
+                    "a thread that fetches a checkpoint from other nodes panicked".into(),
+                ))
+            })
         });
         ended.collect()
     })

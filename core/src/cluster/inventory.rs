@@ -101,7 +101,12 @@ impl TierReport {
         let is_ram = match convert::tier_kind(said.tier)? {
             TierKind::Ram => true,
             TierKind::Disk => false,
-            other => return Err(Error::invalid(format!("a report of the {other} tier"))),
+            other => {
+                return Err(Error::invalid(format!(
+                    "another agent listed checkpoints in the {other} tier, but only RAM and disk \
+                     are expected"
+                )));
+            }
         };
         let checkpoint = |said: wire::CheckpointInventory| {
             Ok((key_of(said.key.as_ref())?, numbers(&said.ranks)?, said))

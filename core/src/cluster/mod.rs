@@ -167,12 +167,19 @@ impl RunLocation {
         if !(destination.is_absolute() || destination.to_str().is_some_and(is_url))
             || destination.components().any(climbs)
         {
-            return Err(Error::invalid(format!("{} is no destination", destination.display())));
+            return Err(Error::invalid(format!(
+                "{} is not a valid path for a run: it must be a URL or an absolute path without \
+                 `..`",
+                destination.display()
+            )));
         }
         let run = destination.file_name().and_then(|name| name.to_str()).unwrap_or("");
         crate::format::paths::check_run_name(run)?;
         if groups.len() > GROUPS_MAX {
-            return Err(Error::invalid(format!("a user of {} groups", groups.len())));
+            return Err(Error::invalid(format!(
+                "the user belongs to {} groups, which is more than the agent supports",
+                groups.len()
+            )));
         }
         let destination = crate::config::absolute(&destination)?;
         Ok(Self { destination, uid, gid, groups })
@@ -259,7 +266,9 @@ pub(crate) fn key_of(said: Option<&wire::Key>) -> Result<CheckpointKey> {
         let attempt = AttemptDir::parse(&said.attempt)?;
         Some(CheckpointKey { step: Step(said.step), attempt })
     });
-    key.ok_or_else(|| Error::invalid("a step without the name of an attempt"))
+    key.ok_or_else(|| {
+        Error::invalid("another agent sent a step, but not the launch of the job that saved it")
+    })
 }
 
 pub(crate) fn wire_key(key: &CheckpointKey) -> wire::Key {

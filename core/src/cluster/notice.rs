@@ -73,7 +73,7 @@ impl Notice {
     /// Sends the notice to `nodes`, and waits for their answers. Failures are only logged.
     pub(crate) fn send(self, peers: &Peers, nodes: &[String]) {
         for failure in self.failures_at(peers, nodes) {
-            tracing::debug!("a notice was not accepted by {failure}");
+            tracing::debug!("could not send a notification to {failure}");
         }
     }
 
@@ -117,8 +117,11 @@ impl Notice {
                 StartNews::Fetching { until: now.saturating_add(left), fetch: fetch.into() }
             }
             Self::Failed { start, failure } => {
-                let failure = Failure::decode(&failure[..])
-                    .map_err(|e| Error::invalid(format!("cannot read the leader's error: {e}")))?;
+                let failure = Failure::decode(&failure[..]).map_err(|e| {
+                    Error::invalid(format!(
+                        "cannot decode the error that the job's lead rank reported: {e}"
+                    ))
+                })?;
                 let (failure, raised_by) = (failure.into(), BTreeSet::new());
                 StartNews::Failed { start, failure, received: now, raised_by }
             }
@@ -144,6 +147,6 @@ pub(crate) fn delete_pointers(peers: &Peers, inventory: &Arc<Inventory>, disk: &
         Pointer::delete(disk, &names)
     };
     if let Err(e) = delete() {
-        tracing::debug!("could not delete the pointers of a deleted run: {}", e.chain());
+        tracing::debug!("could not delete other nodes' references to a deleted run: {}", e.chain());
     }
 }

@@ -154,7 +154,10 @@ impl PeerTier {
     }
 
     fn refused<T>(&self) -> Result<T> {
-        Err(Error::Bug(format!("{} is written to by its agent alone", self.address)))
+        Err(Error::Bug(format!(
+            "tried to write to {}, which only its agent may write to",
+            self.address
+        )))
     }
 }
 
@@ -193,7 +196,8 @@ impl Tier for PeerTier {
         }
         if parse_payload_name(last).is_none() && file.length > FRAME_BYTES_MAX as u64 {
             // The reader of a record allocates memory for all of it, so refuse a large one.
-            let why = format!("{} bytes are too many for a record", file.length);
+            let why =
+                format!("it has {} bytes, which is too large for a metadata file", file.length);
             return Err(Error::damaged(format!("{}/{name}", self.address), why));
         }
         let (peers, node) = (self.peers.clone(), self.node.clone());

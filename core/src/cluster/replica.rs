@@ -102,7 +102,12 @@ impl ReplicaStore {
     fn changing(&self) -> Result<MutexGuard<'_, bool>> {
         let over = locked(&self.over);
         if *over {
-            return Err(Error::Fenced { why: format!("{} runs on this node now", self.rank) });
+            return Err(Error::Fenced {
+                why: format!(
+                    "this node refuses the replica, because {} runs on this node now",
+                    self.rank
+                ),
+            });
         }
         Ok(over)
     }
@@ -188,7 +193,8 @@ impl ReplicaStore {
                 *known = owner;
             }
         }
-        let described = decode(&manifest, "a manifest that was offered", key, self.rank)?;
+        let described =
+            decode(&manifest, "the manifest of a replica from another node", key, self.rank)?;
         if self.holds(key) {
             let (_, there) = read_manifest(&*self.ram, key, self.rank, None)?;
             if there == manifest {
@@ -206,7 +212,7 @@ impl ReplicaStore {
         };
         let filling = self.pool.acquire(described.payload.length, Memory::AsWritten, &may_go)?;
         let Some(filling) = filling else {
-            let why = format!("both slots for {} are in use", self.rank);
+            let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);
             return Err(Error::unavailable(why));
         };
         let incoming = Arc::new(IncomingShard::new(filling, described, manifest, true));
@@ -252,7 +258,8 @@ impl ReplicaStore {
     pub(crate) fn release(&self, keep: &[CheckpointKey], attempt: u32) -> Result<bool> {
         let _changing = self.changing()?;
         if attempt != 0 && self.has_ended(attempt) {
-            let why = format!("a later attempt has sent the replicas of {}", self.rank);
+            let why =
+                format!("a newer launch of the job has already sent the replicas of {}", self.rank);
             return Err(Error::Fenced { why });
         }
         if self.pool.holds().iter().all(|key| !keep.contains(key)) {
@@ -301,7 +308,9 @@ pub(crate) fn store(ram: &dyn Tier) -> Result<Id> {
     let read = |bytes: Vec<u8>| {
         let text = String::from_utf8(bytes).ok();
         let id = text.and_then(|text| Id::parse(text.trim()));
-        id.ok_or_else(|| Error::damaged(format!("{}/{STORE}", ram.address()), "it is no id"))
+        id.ok_or_else(|| {
+            Error::damaged(format!("{}/{STORE}", ram.address()), "it does not contain a valid ID")
+        })
     };
     if let Some(bytes) = find_record(ram, STORE)? {
         return read(bytes);

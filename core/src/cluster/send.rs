@@ -120,7 +120,8 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
         }
     }
     Err(trouble.unwrap_or_else(|| {
-        let why = format!("{node} refuses {} of its {count} chunks", missing.len());
+        let why =
+            format!("{node} did not accept {} of the replica's {count} chunks", missing.len());
         Error::unavailable(why)
     }))
 }

@@ -256,7 +256,7 @@ impl IncomingShard {
     fn writing<T>(&self, deed: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         if *ended {
-            let why = "this transfer has ended".into();
+            let why = "the transfer of this replica has already ended".into();
             return Err(Broken::Place(Error::Fenced { why }));
         }
         deed()
@@ -266,10 +266,11 @@ impl IncomingShard {
 impl ChunkSink for IncomingShard {
     fn chunk(&self, index: usize) -> Result<Box<dyn Arriving + '_>> {
         let count = self.chunks.len();
-        let state = self
-            .chunks
-            .get(index)
-            .ok_or_else(|| Error::invalid(format!("chunk {index} of a shard of {count}")))?;
+        let state = self.chunks.get(index).ok_or_else(|| {
+            Error::invalid(format!(
+                "received chunk {index} of a replica that has only {count} chunks"
+            ))
+        })?;
         let crc = self.manifest.payload.chunks[index];
         let len = self.manifest.payload.chunk_len(index);
         let at = index as u64 * self.manifest.payload.chunk_bytes;
@@ -277,7 +278,11 @@ impl ChunkSink for IncomingShard {
         let known = match begun {
             Ok(_) => false,
             Err(THERE) => true, // The new bytes are checked, but not stored.
-            Err(_) => return Err(Error::invalid(format!("chunk {index} is arriving already"))),
+            Err(_) => {
+                return Err(Error::invalid(format!(
+                    "chunk {index} of the replica is already being received"
+                )));
+            }
         };
         Ok(Box::new(Chunk { incoming: self, index, known, at, len, crc, done: false }))
     }

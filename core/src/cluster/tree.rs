@@ -105,7 +105,10 @@ impl Peers {
             Ok(_) => unexpected_answer(relay),
             Err(e) => e,
         };
-        tracing::debug!("asking {leader} without the relay {relay}: {}", trouble.chain());
+        tracing::debug!(
+            "contacting {leader} directly, because forwarding through {relay} failed: {}",
+            trouble.chain()
+        );
         *locked(&tree.avoids_relay_until) = SystemClock.monotonic() + AVOIDED;
         None
     }
@@ -187,7 +190,9 @@ fn company(ask: &Ask, reporters: usize, joins_wait: Duration) -> Company {
 }
 
 fn not_for_a_leader() -> Error {
-    Error::invalid("a request that is not passed on to a leader")
+    Error::invalid(
+        "another agent sent a type of request that cannot be forwarded to the job's lead rank",
+    )
 }
 
 fn attempt_of(ask: &Ask) -> Result<&str> {
@@ -225,7 +230,10 @@ fn merge(asks: &[Ask]) -> Result<Ask> {
             let ranks = numbers(&entry.ranks)?;
             count += ranks.len();
             if count > RANKS_MAX {
-                return Err(Error::invalid(format!("a report for more than {RANKS_MAX} ranks")));
+                return Err(Error::invalid(format!(
+                    "a progress report from another agent covers more than the limit of \
+                     {RANKS_MAX} ranks"
+                )));
             }
             alike.entry((entry.topic, entry.text)).or_default().extend(ranks);
         }

@@ -35,8 +35,8 @@ impl FromStr for Mode {
             "min" => Ok(Self::Min),
             "max" => Ok(Self::Max),
             _ => Err(Error::invalid(format!(
-                "mode = {text:?}: must be \"min\" where small values are good (a loss), or \"max\" \
-                 where large ones are (an accuracy)"
+                "mode = {text:?}: must be \"min\" if small values are good (a loss), or \"max\" \
+                 if large ones are (an accuracy)"
             ))),
         }
     }
@@ -83,11 +83,11 @@ impl KeepBest {
             ),
             (Some(count), None, _) => format!(
                 "keep_best = {count} without metric: set metric to the name in `save(metrics=)` \
-                 that decides"
+                 by which to rank checkpoints"
             ),
             (Some(_), Some(metric), None) => format!(
-                "keep_best without mode: set mode to \"min\" where small values of {metric} are \
-                 good (a loss), or to \"max\" where large ones are (an accuracy)"
+                "keep_best without mode: set mode to \"min\" if small values of {metric} are good \
+                 (a loss), or to \"max\" if large ones are (an accuracy)"
             ),
         };
         Err(Error::invalid(wrong))

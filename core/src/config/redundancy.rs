@@ -26,7 +26,11 @@ impl Redundancy {
         let wrong = match (self, replicas.unwrap_or(1)) {
             (Self::Copies, _) => return Ok(()),
             (Self::Xor { nodes }, _) if !GROUP_SIZES.contains(&nodes) => {
-                format!("a group must have {} to {} nodes", GROUP_SIZES.start(), GROUP_SIZES.end())
+                format!(
+                    "a parity group must have {} to {} nodes",
+                    GROUP_SIZES.start(),
+                    GROUP_SIZES.end()
+                )
             }
             (_, 1) => return Ok(()),
             (_, replicas) => {
@@ -45,7 +49,8 @@ impl FromStr for Redundancy {
             None if text == "copies" => Ok(Self::Copies),
             Some(Ok(nodes)) => Ok(Self::Xor { nodes }),
             _ => Err(Error::invalid(format!(
-                "redundancy = {text:?}: it must be \"copies\", or name the nodes of a group, as in \"xor:8\""
+                "redundancy = {text:?}: it must be \"copies\", or give the number of nodes in a \
+                 parity group, as in \"xor:8\""
             ))),
         }
     }

@@ -326,7 +326,7 @@ impl BucketLane {
             }
             let has_shard = self.context.is_earlier(step) || self.shards.get(step).is_some();
             if self.context.is_bucket_only() && config.saves() && !has_shard {
-                let why = "a newer step took its slot".into();
+                let why = "a newer step replaced it in RAM".into();
                 decisions.in_bucket(step, StepOutcome::GivenUp(why))?;
                 locked(&self.state).chosen = Some(step);
                 self.warn_too_slow(step);
@@ -444,7 +444,7 @@ impl BucketLane {
                 Err(e)
             }
             Err(e) => {
-                let why = format!("tierkeep could not seal the checkpoint: {}", e.chain());
+                let why = format!("tierkeep could not commit the checkpoint: {}", e.chain());
                 Ok(Some(StepOutcome::GivenUp(why)))
             }
         }
@@ -470,7 +470,7 @@ impl BucketLane {
             StepOutcome::Whole => {
                 add(&counters.object_sealed, 1);
                 self.failures.end(&self.context.observer, step, "in the bucket");
-                tracing::info!("{} is sealed in the bucket", self.context.key_of(step));
+                tracing::info!("{} is committed in the bucket", self.context.key_of(step));
                 if let Some(save) = save {
                     save.reach(Level::Object, false);
                 }
@@ -497,7 +497,10 @@ impl BucketLane {
                 if self.context.is_bucket_only() { decisions.forget_before(step) } else { Ok(()) }
             });
         if let Err(e) = forgotten {
-            tracing::warn!("could not delete the decisions before step {step}: {}", e.chain());
+            tracing::warn!(
+                "could not delete the coordination records before step {step}: {}",
+                e.chain()
+            );
         }
     }
 }

@@ -176,7 +176,7 @@ impl Lifecycle {
     pub(super) fn check(&self) -> Result<()> {
         if self.is_stopped() {
             return Err(Error::Fenced {
-                why: "this start of the job has ended in this process".into(),
+                why: "this process has already closed or restarted the run".into(),
             });
         }
         Ok(())

@@ -247,7 +247,7 @@ impl DiskLane {
             && has_refused_records(&self.context.ram_dir)
             && let Err(e) = self.context.disk.confirm(ATTEMPTS)
         {
-            tracing::debug!("the disk still refuses the attempt records: {}", e.chain());
+            tracing::debug!("still cannot record this launch of the job on disk: {}", e.chain());
         }
     }
 
@@ -358,7 +358,7 @@ impl DiskLane {
                     let trouble = locked(&self.state).last_trouble.clone();
                     let why = match trouble.filter(|_| self.failures.is_failing()) {
                         Some(why) => {
-                            format!("its slot was reused while the disk was failing: {why}")
+                            format!("it was evicted from RAM while the disk was failing: {why}")
                         }
                         None => "this rank has no shard of the step".into(),
                     };
@@ -571,7 +571,7 @@ impl DiskLane {
         };
         removed.values().for_each(|shard| self.shards.report_removed(shard, newest));
         add(&self.context.observer.counters.disk_sealed, 1);
-        tracing::info!("{key} is sealed on disk");
+        tracing::info!("{key} is committed on disk");
         self.failures.end(&self.context.observer, step, "on disk");
         self.context.signal.notify();
         // Other ranks' memory may have the only copy of the checkpoint that this start resumed from.

@@ -120,9 +120,9 @@ impl DiskReplicas {
         run.is_removed.store(true, Ordering::Release);
         let deadline = Deadline::after(&SystemClock, 3 * ANSWER_WITHIN);
         while Arc::strong_count(&run) > 1 {
-            deadline
-                .left(&SystemClock)
-                .ok_or_else(|| deadline.passed("the end of its copies", "this node's disk"))?;
+            deadline.left(&SystemClock).ok_or_else(|| {
+                deadline.passed("the run's disk replicas to finish copying", "this node's disk")
+            })?;
             SystemClock.pause(Duration::from_millis(10));
         }
         self.list.set(run.location(), false);

@@ -90,7 +90,7 @@ impl Persister {
         }
         let (step, decisions) = (save.step(), &self.context.decisions);
         if decisions.was_saving(step)? == Some(Saving::Skip) {
-            save.skip("every slot was in use on a rank that saves");
+            save.skip("a saving rank had no free RAM buffer (every slot was in use)");
             return Ok(true);
         }
         // Read this before the decision: a rank that completes a newer step has decided
@@ -112,7 +112,7 @@ impl Persister {
             (Some(StepOutcome::GivenUp(why)), _) => why,
             (None, Some(newer)) => {
                 format!(
-                    "{} has no shard of the step left, and {} is complete",
+                    "{} no longer has its part of this step, and {} is complete",
                     ranks(&missing),
                     newer.step
                 )

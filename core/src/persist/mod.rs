@@ -133,7 +133,10 @@ impl Persister {
             return; // This start continues under a new owner, and has saved since.
         }
         if let Err(e) = self.disk.choose_parent(parent.step).and(peers.choose_parent()) {
-            tracing::debug!("could not choose the resumed step for its copies: {}", e.chain());
+            tracing::debug!(
+                "could not schedule copies of the step that the job resumed from: {}",
+                e.chain()
+            );
         }
     }
 

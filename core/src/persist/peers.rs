@@ -286,7 +286,7 @@ impl PeerLane {
             (old, older.collect::<Vec<Save>>())
         };
         if let Some(old) = old {
-            self.fail(old.step, "the leader went on to a newer step");
+            self.fail(old.step, "the job moved on to a newer step");
         }
         // Older steps cannot be chosen any more.
         older.iter().for_each(|save| self.context.skip_peers(save, step));
@@ -358,7 +358,7 @@ impl PeerLane {
                     Err(e @ Error::Damaged { .. }) => return Err(e),
                     Err(e) => {
                         tracing::debug!(
-                            "{node} accepted no replica of {key}, {rank}: {}",
+                            "{node} did not accept the replica of {key}, {rank}: {}",
                             e.chain()
                         );
                         add(&self.context.observer.counters.peer_refused, 1);
@@ -490,8 +490,8 @@ impl PeerLane {
                 return decisions.on_peers(step, StepOutcome::GivenUp(why)).map(Some);
             }
             let digests = decisions.parity_digests(step)?;
-            let why =
-                "the nodes disagree about their parity groups: give all ranks one `redundancy`";
+            let why = "the nodes disagree about their parity groups: give all ranks the same \
+                       `redundancy`";
             let outcome = match say_the_same(digests.iter().map(String::as_str)) {
                 true => StepOutcome::Whole,
                 false => StepOutcome::GivenUp(why.into()),
@@ -561,7 +561,7 @@ impl PeerLane {
         if self.context.config.leads()
             && let Err(e) = self.context.decisions.forget_copies_before(step)
         {
-            tracing::warn!("could not delete older decisions: {}", e.chain());
+            tracing::warn!("could not delete older coordination records: {}", e.chain());
         }
     }
 

@@ -101,6 +101,6 @@ impl Persister {
 }
 
 fn its_slot_is_gone(step: u64) -> Error {
-    let why = "the agent went away, and a newer step took the slot".into();
+    let why = "the agent went away, and a newer step replaced this one in RAM".into();
     Error::Skipped { step: Step(step), why }
 }

@@ -206,7 +206,10 @@ pub(crate) fn forget_decided(saves: &mut BTreeMap<u64, Save>, most: usize) -> Ve
     let still = saves.len() - gone.len();
     let open = saves.iter().filter(|(_, save)| save.is_open());
     for (step, save) in open.take(still.saturating_sub(16 * most)) {
-        let why = format!("{} newer steps wait too", 16 * most);
+        let why = format!(
+            "tierkeep stopped waiting for it, because {} newer saves are also pending",
+            16 * most
+        );
         save.fail(Level::Ram, &Error::Skipped { step: crate::ids::Step(*step), why });
         gone.push(*step);
     }

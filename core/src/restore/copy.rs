@@ -50,7 +50,7 @@ pub(crate) fn spill_shard(
 ) -> Result<()> {
     let listing = TierListing::of(disk, key)?;
     if listing.deleted {
-        return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+        return Err(Error::Fenced { why: format!("{key} is being deleted at the destination") });
     }
     if !listing.has(rank) {
         let shard = Reader::of(vec![ram]).shard(key, rank)?;
@@ -121,7 +121,8 @@ pub fn copy_out(
     };
     if !create_same(&*place, &name, &record_bytes)? && !is_there() {
         return Err(Error::invalid(format!(
-            "{} is another attempt {}: copy to a new directory",
+            "{} already records a different launch of the job as attempt {}: copy to a new \
+             directory",
             label(&*place, &name),
             key.attempt.number
         )));
@@ -148,7 +149,8 @@ pub fn copy_out(
 /// The record of the attempt that saved `key`, and its bytes.
 fn record_of(from: &Reader, key: &CheckpointKey) -> Result<(attempt::AttemptRecord, Vec<u8>)> {
     let tiers: Vec<&dyn Tier> = from.tiers().into_iter().rev().collect();
-    let missing = || Error::NotFound { what: format!("the record of the attempt of {key}") };
+    let missing =
+        || Error::NotFound { what: format!("the record of the job launch that saved {key}") };
     match attempt::read(&tiers, key.attempt.number) {
         Ok((record, _)) if !key.attempt.is(&record.attempt) => Err(missing()),
         Err(e) if e.is_not_found() => {
@@ -266,7 +268,7 @@ fn is_there(shard: &ShardReader, place: &Arc<dyn Tier>) -> Result<()> {
     let there = Reader::of(vec![place.clone()]).shard(&shard.key, shard.rank)?;
     if there.manifest_bytes() != shard.manifest_bytes() {
         return Err(Error::invalid(format!(
-            "{} is another shard than the one to copy: copy to a new directory",
+            "{} already exists with different content: copy to a new directory",
             label(&**place, &shard.key.manifest(shard.rank))
         )));
     }

@@ -175,7 +175,9 @@ impl ShardRestore {
             return Ok(self);
         }
         let known = self.others.iter_mut().find(|other| other.from.rank == rank);
-        known.ok_or_else(|| Error::Bug(format!("{rank}'s shard is not known")))
+        known.ok_or_else(|| {
+            Error::Bug(format!("the restore needs {rank}'s shard, which was not opened"))
+        })
     }
 
     /// # Safety
@@ -202,7 +204,7 @@ impl ShardRestore {
             return Ok(());
         }
         if left.retired {
-            let what = format!("{}, which its job retired while it was read,", self.from.key);
+            let what = format!("{}, which its job deleted while it was being read,", self.from.key);
             return Err(Error::NotFound { what });
         }
         if let Some(e) = left.unanswered {
@@ -326,7 +328,11 @@ impl ShardRestore {
 
     fn plan(&self, targets: &HashMap<String, Memory>) -> Result<Plan> {
         let manifest = self.from.manifest();
-        let size = |n: u64| usize::try_from(n).map_err(|_| Error::Bug("a 32-bit machine".into()));
+        let size = |n: u64| {
+            usize::try_from(n).map_err(|_| {
+                Error::Bug("the checkpoint is too large for this machine's address space".into())
+            })
+        };
         let mut pieces = Vec::with_capacity(manifest.tensors.len() + 2);
         let mut at = 0;
         let skip_to = |pieces: &mut Vec<Piece>, at: &mut usize, to: usize| {

@@ -71,7 +71,7 @@ impl Gathered {
                 None => gathered = Some(Self::first(rank, &stored, tree)),
             }
         }
-        gathered.ok_or_else(|| Error::Bug("a checkpoint without ranks".into()))
+        gathered.ok_or_else(|| Error::Bug("the checkpoint to read has no ranks".into()))
     }
 
     /// Starts with the tree of the lowest rank. `stored` has the tensors of `rank` that other ranks store.

@@ -39,11 +39,19 @@ impl Wanted {
     /// The memory for `part`, which is within this region.
     fn memory_of(&self, part: &Region) -> Result<Strided> {
         let within = part.from(&self.region);
-        let size = |n: &u64| usize::try_from(*n).map_err(|_| Error::Bug("a 32-bit machine".into()));
+        let size = |n: &u64| {
+            usize::try_from(*n).map_err(|_| {
+                Error::Bug("the tensor is too large for this machine's address space".into())
+            })
+        };
         let mut start = self.start;
         for (steps, stride) in within.offset.iter().zip(&self.strides) {
             let distance = isize::try_from(*steps).ok().and_then(|n| n.checked_mul(*stride));
-            let distance = distance.ok_or_else(|| Error::invalid("strides that overflow"))?;
+            let distance = distance.ok_or_else(|| {
+                Error::invalid(
+                    "cannot restore into a tensor whose strides overflow the address space",
+                )
+            })?;
             start = Address::new(start.get().wrapping_offset(distance));
         }
         let shape: Vec<usize> = within.shape.iter().map(size).collect::<Result<_>>()?;
@@ -112,7 +120,8 @@ impl ShardRestore {
                 found => Ok(found),
             };
         }
-        let found = known?.ok_or_else(|| Error::Bug(format!("{path}: ranks that stay unknown")))?;
+        let found = known?
+            .ok_or_else(|| Error::Bug(format!("could not determine which ranks saved {path}")))?;
         if let Some((_, entry, _)) = found.first()
             && (entry.dtype != part.dtype.name() || entry.global() != part.shape)
         {

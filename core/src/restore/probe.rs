@@ -241,7 +241,11 @@ fn refuses_to_replace(dir: &Path) -> Result<()> {
     match move_file(&one, &other, false) {
         Err(_) if one.exists() => {}
         Err(e) => return Err(e),
-        Ok(()) => return Err(Error::invalid("a rename replaced a file that it must not")),
+        Ok(()) => {
+            return Err(Error::invalid(
+                "the file system overwrote an existing file in a rename that forbids overwriting",
+            ));
+        }
     }
     move_file(&one, &dir.join("free"), false)
 }
@@ -251,9 +255,9 @@ fn locks(dir: &Path) -> Result<()> {
     let file: File = create_staged(&path)?;
     match sys::lock(&file).at("lock", &path)? {
         sys::Lock::Taken => Ok(()),
-        sys::Lock::HeldBy(pid) => {
-            Err(Error::invalid(format!("a new file is said to be locked by process {pid}")))
-        }
+        sys::Lock::HeldBy(pid) => Err(Error::invalid(format!(
+            "the file system wrongly reports that a new file is locked by process {pid}"
+        ))),
     }
 }
 

@@ -133,7 +133,7 @@ impl Reader {
             let bucket = object::open(url, options)?;
             if bucket.list("")?.is_empty() && tiers.is_empty() {
                 let what =
-                    format!("run {url} (no object lies there, nor a run in {})", root.display());
+                    format!("run {url} (it is neither in the bucket nor in {})", root.display());
                 return Err(Error::NotFound { what });
             }
             tiers.push(bucket);
@@ -141,7 +141,7 @@ impl Reader {
         }
         if destination.is_file() {
             return Err(Error::invalid(format!(
-                "{} is a file: a run is a directory, <root>/<run>",
+                "{} is a file: a run is a directory, such as ckpt/gpt",
                 destination.display()
             )));
         }
@@ -374,7 +374,7 @@ impl Reader {
     /// No tier has a good copy of its manifest.
     pub fn shard(&self, key: &CheckpointKey, rank: Rank) -> Result<ShardReader> {
         let found = self.shards(key, &[rank])?.pop();
-        found.ok_or_else(|| Error::Bug("no shard of one rank".into()))
+        found.ok_or_else(|| Error::Bug("opening a rank's shard returned no result".into()))
     }
 
     /// Same as [`shard`](Self::shard), for several ranks. The result has the order of `ranks`.

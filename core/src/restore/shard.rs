@@ -148,7 +148,10 @@ impl ShardReader {
     pub fn find_rest(&self, ranks: &[Rank]) -> Result<Vec<Self>> {
         match &self.other_shards {
             Some(rest) => rest.find(ranks),
-            None => Err(Error::Bug(format!("{}: nobody knows other ranks' shards", self.key))),
+            None => Err(Error::Bug(format!(
+                "{}: this reader cannot open the shards of other ranks",
+                self.key
+            ))),
         }
     }
 

@@ -114,7 +114,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
             let name = format!("{lone}.json");
             if !entries.iter().any(|e| e.name == name) {
                 let (name, why) =
-                    (format!("{ATTEMPTS}/{name}"), "it is missing, its copy is there");
+                    (format!("{ATTEMPTS}/{name}"), "it is missing, but its backup copy exists");
                 records.findings.push(damage(*tier, &name, why));
             }
         }
@@ -138,7 +138,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
         for (index, record, bytes) in &copies {
             let name = attempt_file(record.attempt.number);
             let why = if Some(record.run_id) != run_id {
-                "it is of another run than the oldest record"
+                "it belongs to a different run than the oldest record in this folder"
             } else if bytes != first_bytes {
                 "it differs from the copy in the other tier"
             } else {
@@ -157,7 +157,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
         let name = attempt_file(f.key.attempt.number);
         let bad = records.findings.iter().any(|x| x.file.ends_with(&name));
         if !known && !bad && told.insert(name.clone()) {
-            let why = format!("it is missing, and {} is there", f.key);
+            let why = format!("it is missing, although {} needs it", f.key);
             records.findings.push(damage(reader.home(), &name, &why));
         }
     }
@@ -238,7 +238,11 @@ impl Work<'_> {
             self.shard(tier, *rank, seal.as_ref(), &mut named);
             if self.verdict.findings.len() > before && self.was_retired(tier, *rank) {
                 self.verdict.findings.truncate(before);
-                self.note(tier, &self.key.manifest(*rank), "it was retired while it was read");
+                self.note(
+                    tier,
+                    &self.key.manifest(*rank),
+                    "it was deleted while it was being read",
+                );
             }
         }
         // A node's own disk has a mark in place of the seal, and only some of the shards.
@@ -252,7 +256,7 @@ impl Work<'_> {
             }
         }
         for file in listing.payloads.values().flatten().filter(|f| !named.contains(*f)) {
-            self.note(tier, &self.key.file(file), "no good manifest names it");
+            self.note(tier, &self.key.file(file), "no valid manifest refers to this file");
         }
     }
 
@@ -266,11 +270,11 @@ impl Work<'_> {
             }
         };
         if self.run_id.is_some_and(|id| *id != seal.run_id) {
-            let why = format!("it is of run {}", seal.run_id);
+            let why = format!("it belongs to another run, {}", seal.run_id);
             self.verdict.findings.push(damage(tier, &name, &why));
         }
         for rank in seal.ranks().filter(|r| !listing.manifests.contains(r)) {
-            let why = "it is missing, and the seal names it";
+            let why = "it is missing, although CHECKPOINT.json lists it";
             self.verdict.findings.push(damage(tier, &self.key.manifest(rank), why));
         }
         Some(seal)
@@ -317,7 +321,7 @@ impl Work<'_> {
     fn misfit(&self, manifest: &ShardManifest, rank: Rank, bytes: &[u8]) -> Option<String> {
         let identity = &manifest.identity;
         if self.run_id.is_some_and(|id| *id != identity.run_id) {
-            return Some(format!("it is of run {}", identity.run_id));
+            return Some(format!("it belongs to another run, {}", identity.run_id));
         }
         if self.manifests.get(&rank).is_some_and(|nearer| nearer != bytes) {
             return Some("it differs from the copy in the other tier".into());
@@ -334,7 +338,8 @@ impl Work<'_> {
         info: &PayloadInfo,
     ) -> BTreeSet<usize> {
         if source.len() != info.length {
-            let why = format!("it has {} bytes, its manifest says {}", source.len(), info.length);
+            let why =
+                format!("it has {} bytes, but its manifest says {}", source.len(), info.length);
             self.verdict.findings.push(damage(tier, name, &why));
         }
         if self.depth == Depth::Told
@@ -345,8 +350,10 @@ impl Work<'_> {
                 self.verdict.told_bytes = self.verdict.told_bytes.saturating_add(info.length);
                 return BTreeSet::new();
             }
-            let why =
-                format!("the store has it with CRC-32 {told:08x}, not {:08x}", info.stored_crc());
+            let why = format!(
+                "the bucket reports its CRC-32 as {told:08x}, but it should be {:08x}",
+                info.stored_crc()
+            );
             self.verdict.findings.push(damage(tier, name, &why));
             return (0..info.chunks.len()).collect();
         }
@@ -429,7 +436,7 @@ impl Work<'_> {
         let differences = self.differences();
         if let (true, false) = (missing.is_empty(), differences.is_empty()) {
             let why = differences_in_words(&differences);
-            self.note(reader.home(), &self.key.dir(), &format!("it never was a checkpoint: {why}"));
+            self.note(reader.home(), &self.key.dir(), &format!("its save never completed: {why}"));
             return self.verdict;
         }
         self.verdict.restorable = missing.is_empty() && self.lost.values().all(BTreeSet::is_empty);

@@ -350,7 +350,7 @@ impl LocalSession {
         let waiting = self.prepares.clone();
         if waiting.fetch_add(1, Ordering::AcqRel) >= PREPARES_MAX {
             waiting.fetch_sub(1, Ordering::AcqRel);
-            return Err(Error::invalid("too many requests to prepare slots at once"));
+            return Err(Error::invalid("too many requests to reserve shared memory at once"));
         }
         let before = preparing.take();
         let work = move || {
@@ -359,7 +359,11 @@ impl LocalSession {
             if let Some(before) = before
                 && before.join().is_err()
             {
-                observer.error("prepare_failed", None, "the thread that prepares slots panicked");
+                observer.error(
+                    "prepare_failed",
+                    None,
+                    "the thread that reserves shared memory panicked",
+                );
             }
             if let Err(e) = pool.prepare(len)
                 && !matches!(e, Error::Fenced { .. })
@@ -367,7 +371,7 @@ impl LocalSession {
                 observer.warn(
                     "prepare_failed",
                     None,
-                    format!("could not prepare slots: {}", e.chain()),
+                    format!("could not reserve shared memory for saves: {}", e.chain()),
                 );
             }
             waiting.fetch_sub(1, Ordering::AcqRel);

@@ -287,11 +287,8 @@ fn lead(
                     && record.rollback
                     && let Err(e) = withdraw(storage, &how.wish, &record)
                 {
-                    let text = format!(
-                        "could not withdraw the rollback of {}: {}",
-                        record.attempt,
-                        e.chain()
-                    );
+                    let text =
+                        format!("could not undo the rollback of {}: {}", record.attempt, e.chain());
                     storage.observer.error("not_withdrawn", None, text);
                 }
                 if !e.is_not_found() || deadline.left(&*storage.clock).is_none() {
@@ -358,7 +355,7 @@ fn no_record(storage: &RankStorage, deadline: &Deadline) -> Error {
                      cannot reach each other",
                 false =>
                     "its node does not share this directory (several nodes need a shared \
-                     directory, agents that gossip, or a process group before the Checkpointer)",
+                     directory, connected agents, or a process group before the Checkpointer)",
             }
         ) + if_alone(config),
     )

@@ -53,7 +53,7 @@ impl TensorSpec {
     pub fn bytes(&self) -> Result<u64> {
         self.dtype.bytes_of(&self.shape).ok_or_else(|| {
             Error::invalid(format!(
-                "{}: {} {:?} is not a whole number of bytes below 2^64",
+                "tensor {}: the size of {} {:?} is too large, or is not a whole number of bytes",
                 self.name, self.dtype, self.shape
             ))
         })

@@ -174,7 +174,7 @@ impl<'a> Decoder<'a> {
                 tag::STR | tag::BYTES | tag::PICKLE => build.text(tag, self.length()?, self),
                 tag::OTHER_LEAF => match self.json()? {
                     number @ (Value::BigInt(_) | Value::Complex(..)) => build.leaf(number),
-                    _ => Err(damaged("it has a leaf of an unknown type")),
+                    _ => Err(damaged("it has a value of an unknown type")),
                 },
                 _ => self.container(tag, build, depth),
             }?;
@@ -188,7 +188,12 @@ impl<'a> Decoder<'a> {
             tag::TUPLE => Value::Tuple(Vec::new()),
             tag::DICT => Value::Dict(Vec::new()),
             tag::OTHER_CONTAINER => self.json()?,
-            _ => return Err(damaged(format!("unknown tag {tag}: a newer tierkeep may know it"))),
+            _ => {
+                return Err(damaged(format!(
+                    "it has a value with the unknown tag {tag}: upgrade tierkeep if a newer \
+                     version saved it"
+                )));
+            }
         };
         let items = self.items(build, depth + 1)?;
         let is_mapping = empty.entries_mut().is_some() && items.len().is_multiple_of(2);

@@ -97,11 +97,13 @@ impl Strided {
         strides: &[isize],
     ) -> Result<Self> {
         let overflow = || {
-            Error::invalid(format!("a tensor of shape {shape:?} and strides {strides:?} overflows"))
+            Error::invalid(format!(
+                "a tensor of shape {shape:?} and strides {strides:?} overflows the address space"
+            ))
         };
         if shape.len() != strides.len() || itemsize == 0 {
             return Err(Error::invalid(format!(
-                "a tensor of {} dimensions has {} strides and {itemsize} bytes an element",
+                "invalid tensor layout: {} dimensions, {} strides and {itemsize} bytes per element",
                 shape.len(),
                 strides.len()
             )));

@@ -40,7 +40,7 @@ impl PosixDir {
         if name.split('/').all(good) {
             Ok(self.root.join(name))
         } else {
-            Err(Error::invalid(format!("{name:?} is not a name in a tier")))
+            Err(Error::invalid(format!("{name:?} is not a valid file name inside a run's folder")))
         }
     }
 
@@ -246,9 +246,10 @@ impl Source for PosixSource {
             }
         }
         match self.file.read_exact_at(&mut into[..want], offset) {
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(Error::damaged(self.path.display().to_string(), "it is shorter than it was"))
-            }
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => Err(Error::damaged(
+                self.path.display().to_string(),
+                "it was truncated after it was opened",
+            )),
             other => other.map_err(|e| mount::if_deleted(e, &self.path)).at("read", &self.path),
         }
     }

@@ -81,7 +81,10 @@ impl MemoryTier {
     /// Writes a payload that is not in a slot to a new file, within the budget.
     fn put_copy(&self, dest: &Path, payload: &dyn Payload) -> Result<Created> {
         let Some(budget) = &self.budget else {
-            return Err(Error::invalid(format!("{} is open for reading", self.address())));
+            return Err(Error::invalid(format!(
+                "cannot write to {}: it was opened read-only",
+                self.address()
+            )));
         };
         let staged = staging_path(&self.dir.root, "copy");
         let file = create_staged(&staged)?;

@@ -132,7 +132,7 @@ fn of_two_starts_that_took_one_attempt_the_one_whose_record_went_seals_nothing()
     let late = save(&ckpt, &SMALL, 2);
     let e = late.poll(Level::Object, false, std::time::Duration::from_secs(300));
     let e = e.map(drop).expect_err("its number is another's");
-    assert!(e.chain().contains("another start of this run"), "{}", e.chain());
+    assert!(e.chain().contains("another launch of this run"), "{}", e.chain());
     assert!(!steps(&place).contains(&2));
     close(&ckpt);
 }

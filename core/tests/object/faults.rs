@@ -161,7 +161,7 @@ fn a_bucket_that_takes_nothing_any_more_holds_nothing_up_is_told_once_and_catche
     reaches(&newest.expect("a save"));
     told.extend(events(&ckpt));
     assert_eq!(told.iter().filter(|text| waits(text)).count(), 1, "{told:?}");
-    assert!(told.iter().any(|text| text.contains("have no right to do that")), "{told:?}");
+    assert!(told.iter().any(|text| text.contains("have no permission to do that")), "{told:?}");
     assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
     close(&ckpt);
     assert_eq!(steps(&Place { url: place.url, ..servers::s3() }).last(), Some(&12));

@@ -122,7 +122,11 @@ fn a_copy_for_a_lost_node_takes_no_place_of_what_is_held() {
         std::thread::spawn(move || host.answer(request)).join().unwrap().answer.unwrap()
     };
     let Answer::Failure(refused) = offer("c", "a") else { panic!("it takes a place") };
-    assert!(refused.message.contains("both slots for rank 0 are in use"), "{}", refused.message);
+    assert!(
+        refused.message.contains("both RAM buffers for the replicas of rank 0 are in use"),
+        "{}",
+        refused.message
+    );
     assert_eq!((world.holders(1), world.holders(2)), (vec!["b".into()], vec!["b".into()]));
     // By the word of the rank itself the older one may go.
     assert!(matches!(offer("a", ""), Answer::Taken(_)));

@@ -283,7 +283,7 @@ fn what_a_liar_offers_is_refused() {
     refused(site(), offer(2, &attempt, 0, manifest.clone()), "it belongs to step 1");
     refused(site(), offer(1, "00000002-aaaaaaaa", 0, manifest.clone()), "it belongs to attempt");
     refused(site(), offer(1, &attempt, 1, manifest.clone()), "it belongs to rank 0");
-    refused(site(), offer(1, "../../etc", 0, manifest.clone()), "without the name of an attempt");
+    refused(site(), offer(1, "../../etc", 0, manifest.clone()), "but not the launch of the job");
     assert_eq!(b.host.peers().unwrap().offers_refused, 5);
     for path in ["/tmp/../etc/run", "relative/run", "/tmp/x/..", "/tmp/_run"] {
         let site = wire::Site { destination: path.into(), ..site() };
@@ -293,7 +293,7 @@ fn what_a_liar_offers_is_refused() {
     let open = |name: &str, chunk_bytes: u64| {
         wire::request::Ask::Open(wire::Open { tier: 1, name: name.into(), chunk_bytes })
     };
-    refused(site(), open("../../../etc/passwd", 4096), "is not a name in a tier");
+    refused(site(), open("../../../etc/passwd", 4096), "is not a valid file name");
     refused(site(), open("attempts/00000001.json", 1), "chunk size of 1 bytes");
     // Chunks that nobody offered, and those past the end.
     assert!(b.host.incoming(&[7; 16]).is_err());

@@ -108,7 +108,7 @@ fn a_removal_spares_the_users_files_and_another_run_under_the_same_path() {
     alone.begin(&Default::default()).unwrap();
     drop(alone);
     let error = remove(&world).unwrap_err().chain();
-    assert!(error.contains("on e is another run"), "{error}");
+    assert!(error.contains("on e is a different run"), "{error}");
     std::fs::remove_dir_all(&other).unwrap();
 
     let own = world.machine("a").destination();

@@ -18,10 +18,10 @@ macro_rules! settings {
         pub(crate) struct AgentArgs {
             #[command(subcommand)]
             pub(crate) command: Option<AgentCommand>,
-            /// The settings' file, TOML [default: TIERKEEP_AGENT_CONFIG, else /etc/tierkeep/agent.toml]
+            /// The TOML configuration file [default: TIERKEEP_AGENT_CONFIG, else /etc/tierkeep/agent.toml]
             #[arg(long, value_name = "FILE")]
             pub(crate) config: Option<PathBuf>,
-            /// Check the settings, print each value with its source, and end
+            /// Check the settings, print each value with its source, and exit
             #[arg(long)]
             pub(crate) check_config: bool,
             $(
@@ -41,11 +41,11 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The socket that client processes (trainings) connect to
+    /// The socket that training processes connect to
     /// [default: /run/tierkeep/agent.sock for root, else agent.sock in the ram tier's directory]
     socket: "TIERKEEP_AGENT", "PATH";
     /// The socket where this command reaches a running agent, for the agent's user and root only
-    /// [default: control.sock beside the other]
+    /// [default: control.sock beside --socket]
     control: "TIERKEEP_CONTROL", "PATH";
     /// Where the agent lists the runs with disk replicas, to repair them after a reboot [default:
     /// /var/lib/tierkeep for root, else ~/.local/state/tierkeep; with --disk-dir, .agent in there]
@@ -53,17 +53,17 @@ settings! {
     /// Limit of the ram tier, as in 160GiB [default: 80 % of its tmpfs, or of what the memory control
     /// group allows]
     ram_bytes_max: "TIERKEEP_RAM_BYTES_MAX", "SIZE";
-    /// Limit of one run's slots on this node [default: none but the ram tier's]
+    /// RAM quota of one run on this node [default: none]
     run_bytes_max: "TIERKEEP_RUN_BYTES_MAX", "SIZE";
-    /// Limit of what one run has on this node's disk [default: none]
+    /// Disk quota of one run on this node [default: none]
     run_disk_bytes_max: "TIERKEEP_RUN_DISK_BYTES_MAX", "SIZE";
-    /// Limit of the slots of all runs of one user on this node; with --identity kubernetes, of one namespace
-    /// [default: none but the ram tier's]
+    /// RAM quota of one user on this node; with --identity kubernetes, of one namespace
+    /// [default: none]
     user_bytes_max: "TIERKEEP_USER_BYTES_MAX", "SIZE";
-    /// With --identity kubernetes: limit of what one namespace has on this node's disk [default: none]
+    /// With --identity kubernetes: disk quota of one namespace on this node [default: none]
     user_disk_bytes_max: "TIERKEEP_USER_DISK_BYTES_MAX", "SIZE";
-    /// Places in buckets, as in s3://bucket/team, where checkpoints of users other than the agent's own may
-    /// go, with the agent's credentials; several with commas [default: none]
+    /// Comma-separated bucket prefixes, as in s3://bucket/team, that other users may save to with the agent's
+    /// credentials [default: none]
     buckets: "TIERKEEP_BUCKETS", "URLS";
     /// Memory for uploads to buckets and downloads from them; more allows more parallel requests
     /// [default: 416MiB plus 0.1 % of --ram-bytes-max]
@@ -73,7 +73,7 @@ settings! {
     /// How the agent identifies client processes: by their user (kernel), or by the token of their Kubernetes
     /// service account [default: kernel]
     identity: "TIERKEEP_IDENTITY", "kernel|kubernetes";
-    /// With --identity kubernetes: where all destinations lie, each tenant's below NAMESPACE/ACCOUNT
+    /// With --identity kubernetes: the root directory of all runs, with each tenant's under NAMESPACE/ACCOUNT
     /// [default: /var/lib/tierkeep]
     disk_dir: "TIERKEEP_DISK_DIR", "PATH";
     /// The public keys that verify tokens, as an https:// address or a file [default: the API server's]
@@ -99,13 +99,13 @@ settings! {
     drain_on_sigterm: "TIERKEEP_AGENT_DRAIN_ON_SIGTERM", "TIME";
     /// Find the agents of other nodes (peers) by gossip, with UDP at this address [default: off]
     gossip: "TIERKEEP_GOSSIP", "ADDRESS:PORT";
-    /// The address at which peers reach this host [default: the address of --gossip, where that is one]
+    /// The address at which peers reach this host [default: the address of --gossip, unless it is a wildcard]
     advertise: "TIERKEEP_ADVERTISE", "ADDRESS";
     /// Peers to contact first, as in gpu-1:9178,gpu-2:9178; a name with many addresses stands for all of them
     seeds: "TIERKEEP_SEEDS", "HOST:PORT,...";
     /// This agent's name among its peers [default: the host's]
     node: "TIERKEEP_NODE", "NAME";
-    /// Labels that peers see: where this host is, and others, as in zone=a,rack=r7
+    /// Topology labels, across which replicas are spread, as in zone=a,rack=r7
     labels: "TIERKEEP_LABELS", "KEY=VALUE,...";
     /// The cluster's name: the agent ignores agents of other clusters [default: tierkeep]
     cluster: "TIERKEEP_CLUSTER", "NAME";
@@ -115,24 +115,24 @@ settings! {
     tls_cert: "TIERKEEP_TLS_CERT", "FILE";
     /// The certificate's key
     tls_key: "TIERKEEP_TLS_KEY", "FILE";
-    /// The authority that signs the certificates of all agents
+    /// The CA that signs the certificates of all agents
     tls_ca: "TIERKEEP_TLS_CA", "FILE";
     /// The name that all certificates are for [default: tierkeep]
     tls_name: "TIERKEEP_TLS_NAME", "NAME";
     /// Talk to peers in plain text: anybody who reaches the port can then read and write
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     insecure: "TIERKEEP_INSECURE", "true|false";
-    /// Limit of what this node sends to peers, in bytes a second, as in 1GiB
+    /// Limit of the traffic to peers, in bytes per second, as in 1GiB
     peer_rate: "TIERKEEP_PEER_RATE", "SIZE";
     /// This host's addresses on the network interfaces that carry shards, in the same order on all nodes
     /// [default: only --advertise]
     peer_addresses: "TIERKEEP_PEER_ADDRESSES", "ADDRESS,...";
     /// Connections that one transfer uses on each interface [default: 4]
     peer_connections: "TIERKEEP_PEER_CONNECTIONS", "N";
-    /// Limit of connections from peers at once: more than the cluster has nodes [default: 16384]
+    /// Limit of connections from peers at once; must exceed the number of nodes [default: 16384]
     connections_max: "TIERKEEP_CONNECTIONS_MAX", "N";
-    /// Watch this node's Node, and copy the newest steps to disk, bucket and other nodes when the node is
-    /// leaving the cluster [default: off]
+    /// Watch this node in Kubernetes, and copy the newest steps to disk, bucket and other nodes when the node
+    /// is leaving the cluster [default: off]
     node_watch: "TIERKEEP_NODE_WATCH", "off|kubernetes";
     /// With --node-watch: add labels to --labels, each with the value of a label of the Node
     /// [default: zone=topology.kubernetes.io/zone]
@@ -143,7 +143,7 @@ settings! {
     /// With --node-watch: ask autoscalers to keep the node while it has state that no bucket has; stop asking
     /// after this time without progress; 0s never asks [default: 15m]
     node_hold: "TIERKEEP_NODE_HOLD", "TIME";
-    /// Where the end of this machine is announced: the metadata service of aws, gcp or azure, or a file that
+    /// Sources of termination notices: the metadata service of aws, gcp or azure, or a file that
     /// appears. The agent then copies the newest steps to other nodes and the bucket [default: none]
     node_notices: "TIERKEEP_NODE_NOTICES", "CLOUD|FILE,...";
     /// The API server of this node's cluster [default: https://kubernetes.default.svc]

@@ -360,7 +360,7 @@ mod tests {
         let all = [&a, &b, &c];
         let gossips = |on: bool| move |cluster: &&Cluster| cluster.running.gossips() == on;
         until("they meet", || all.iter().all(|of| names(of) == ["a", "b", "c"])).await;
-        until("gossip stops", || all.iter().all(gossips(false))).await;
+        until("switching from gossip", || all.iter().all(gossips(false))).await;
         let before: Vec<_> = a.members().iter().map(|member| member.life).collect();
 
         let older = older(&settings("older", &[&first])).await;

@@ -140,7 +140,7 @@ impl<From: PartialEq> Unpacking<From> {
         let (signed, tag) = datagram.split_at(body.ok_or("it is too short")?);
         // This comparison takes constant time.
         if self.key.tag(signed).verify_truncated_left(tag).is_err() {
-            return Err("it was not made with this cluster's key");
+            return Err("it was not signed with this cluster's key");
         }
         let (head, piece) = signed.split_at(HEAD_BYTES);
         let (&[protocol, ref message @ .., part, parts], true) = (head, piece.len() <= PART_BYTES)
@@ -150,11 +150,11 @@ impl<From: PartialEq> Unpacking<From> {
         let protocol = match protocol {
             1 => Protocol::Gossip,
             2 => Protocol::Swim,
-            _ => return Err("it is of a newer protocol"),
+            _ => return Err("it uses a newer protocol"),
         };
         let message = u64::from_le_bytes(message.try_into().unwrap_or_default());
         if part >= parts {
-            return Err("its part is none of the message's");
+            return Err("its fragment number is out of range");
         }
         let known = self
             .unfinished
@@ -170,7 +170,7 @@ impl<From: PartialEq> Unpacking<From> {
         });
         let all = &mut self.unfinished[at].parts;
         if all.len() != usize::from(parts) {
-            return Err("it counts other parts than those before it");
+            return Err("its fragment count differs from that of the message's earlier packets");
         }
         all[usize::from(part)] = Some(piece.to_vec());
         if all.iter().any(Option::is_none) {
@@ -179,7 +179,7 @@ impl<From: PartialEq> Unpacking<From> {
         let whole = self.unfinished.remove(at).map(|u| u.parts).unwrap_or_default();
         let packed: Vec<u8> = whole.into_iter().flatten().flatten().collect();
         let message = zstd::bulk::decompress(&packed, MESSAGE_BYTES_MAX);
-        message.map(|message| Some((protocol, message))).map_err(|_| "it cannot be unpacked")
+        message.map(|message| Some((protocol, message))).map_err(|_| "it cannot be decompressed")
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
         }
         for datagram in pack(&other, GOSSIP, 1, &noise(3000, 1)).unwrap() {
             let refused = unpacking.take(1, &datagram);
-            assert_eq!(refused, Err("it was not made with this cluster's key"));
+            assert_eq!(refused, Err("it was not signed with this cluster's key"));
         }
         let good = pack(&key, GOSSIP, 1, b"a short message").unwrap().remove(0);
         for bit in 0..good.len() * 8 {
@@ -281,6 +281,6 @@ mod tests {
         for (part, piece) in (0..).zip(bomb.chunks(PART_BYTES)) {
             last = unpacking.take(1, &sealed(3, part, parts, piece));
         }
-        assert_eq!(last, Err("it cannot be unpacked"));
+        assert_eq!(last, Err("it cannot be decompressed"));
     }
 }

@@ -335,7 +335,7 @@ impl Running {
         if is_refused && !std::mem::replace(&mut now.is_refusal_logged, true) {
             tracing::warn!(
                 "an agent of an earlier release is in this cluster of {count} agents, but such \
-                 agents can take part only among up to {OLDER_MAX}: upgrade it"
+                 agents support clusters of at most {OLDER_MAX}: upgrade it"
             );
         }
         is_needed && !is_refused
@@ -382,7 +382,8 @@ impl Running {
                 }
                 _ = look.tick() => {
                     if !self.needs_gossip() {
-                        tracing::info!("the cluster is large: gossip stops, and SWIM goes on");
+                        tracing::info!("the cluster is large: switching from gossip to SWIM \
+                                        probes to detect failed nodes");
                         let _ = handle.initiate_shutdown(); // As above.
                         return Ok(());
                     }

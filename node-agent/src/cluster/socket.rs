@@ -80,7 +80,7 @@ impl Endpoint {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let Some(datagrams) = pack(&self.key, protocol, number, message) else {
             tracing::error!(
-                "{} bytes of gossip are too many: did not send them to {to}",
+                "a cluster membership message of {} bytes is too large, and was not sent to {to}",
                 message.len()
             );
             return;
@@ -88,7 +88,7 @@ impl Endpoint {
         for datagram in datagrams {
             // If one peer cannot be reached, the socket still works for the others.
             if let Err(e) = self.socket.send_to(&datagram, to).await {
-                tracing::debug!("gossip to {to}: {e}");
+                tracing::debug!("could not send gossip to {to}: {e}");
                 break;
             }
         }
@@ -109,7 +109,7 @@ impl Endpoint {
                 // The error is about a packet that was sent earlier and reached nobody.
                 Err(e) if may_pass(&e) => continue,
                 Err(e) => {
-                    tracing::error!("could not receive gossip: {e}");
+                    tracing::error!("could not receive cluster membership messages (gossip): {e}");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
@@ -137,7 +137,7 @@ impl Endpoint {
 
     fn take_gossip(&self, from: SocketAddr, message: &[u8]) -> Result<(), &'static str> {
         let message = ChitchatMessage::deserialize(&mut &*message);
-        let message = message.map_err(|_| "it is not a message of chitchat's")?;
+        let message = message.map_err(|_| "it is not a valid gossip message")?;
         let gossip = locked(&self.gossip).clone().filter(|gossip| !gossip.is_closed());
         if let Some(gossip) = gossip {
             let _ = gossip.try_send((from, message)); // As above.
@@ -188,7 +188,7 @@ impl Socket for GossipSocket {
 
     /// Cancel safe: if this future is dropped while it waits, no message is lost.
     async fn recv(&mut self) -> anyhow::Result<Gossip> {
-        self.receiver.recv().await.context("gossip was started again")
+        self.receiver.recv().await.context("the discovery of other agents (gossip) was restarted")
     }
 }
 

@@ -279,7 +279,7 @@ impl Swim {
             Message::Probe(packet) => {
                 // Many errors mean only that the sender has old news.
                 if let Err(e) = self.foca.handle_data(&packet, &mut self.todo) {
-                    tracing::debug!("a probe from {from}: {e}");
+                    tracing::debug!("could not handle a liveness probe from {from}: {e}");
                 }
             }
             Message::Compare { sender, parts } => {
@@ -396,7 +396,7 @@ impl Swim {
         self.todo.now = now;
         while let Some(timer) = self.due(now) {
             if let Err(e) = self.foca.handle_timer(timer, &mut self.todo) {
-                tracing::debug!("a timer of the probes: {e}");
+                tracing::debug!("could not run a scheduled liveness probe: {e}");
             }
         }
         if now >= self.next_compare {
@@ -410,7 +410,7 @@ impl Swim {
         if size > self.size || size < self.size / 4 {
             self.size = size.next_power_of_two();
             if let Err(e) = self.foca.set_config(config(self.size)) {
-                tracing::error!("could not set the probes for {size} agents: {e}");
+                tracing::error!("could not configure liveness probes for {size} agents: {e}");
             }
         }
     }
@@ -469,7 +469,7 @@ impl Swim {
         }
         let new = Start { id: own.id, revision: own.revision + 1, agent: Arc::new(agent) };
         if let Err(e) = self.foca.change_identity(new, &mut self.todo) {
-            tracing::debug!("could not tell the others: {e}");
+            tracing::debug!("could not send this agent's status to the other agents: {e}");
         }
     }
 
@@ -487,7 +487,7 @@ impl Swim {
     /// Tells the others that this agent is going.
     pub(super) fn leave(&mut self) {
         if let Err(e) = self.foca.leave_cluster(&mut self.todo) {
-            tracing::debug!("could not say goodbye: {e}");
+            tracing::debug!("could not notify the other agents that this one is stopping: {e}");
         }
     }
 }

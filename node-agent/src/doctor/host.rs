@@ -147,7 +147,8 @@ impl Host {
             return None;
         }
         let text = format!(
-            "systemd removes what user {} has in /dev/shm when its last session ends (RemoveIPC)",
+            "systemd removes the files of user {} in /dev/shm when its last session ends \
+             (RemoveIPC)",
             self.uid
         );
         Some(
@@ -203,8 +204,8 @@ impl Host {
             return None;
         }
         let text = format!(
-            "{} of swap: under memory pressure the kernel moves slots there, which slows saves and \
-             restores",
+            "{} of swap: under memory pressure the kernel moves checkpoints there, which slows \
+             saves and restores",
             bytes(total)
         );
         let fix = "`swapoff -a`, or memory.swap.max = 0 for the job";
@@ -223,7 +224,7 @@ impl Host {
         if let Some(limit) = getrlimit(Resource::Memlock).current {
             let text = format!(
                 "this process may lock {}: if a GPU's driver counts against that limit, tierkeep \
-                 does not pin slots, and copies from the device are slower",
+                 does not pin its RAM buffers, and copies from the device are slower",
                 bytes(limit)
             );
             let fix = "`ulimit -l unlimited`, or LimitMEMLOCK=infinity of the unit";
@@ -238,7 +239,7 @@ impl Host {
         let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
         let version = (numbers.next()?, numbers.next()?);
         let text = if version < (5, 14) {
-            "no MADV_POPULATE_WRITE, so tierkeep allocates slots page by page"
+            "no MADV_POPULATE_WRITE, so tierkeep allocates shared memory page by page"
         } else if version < (6, 5) {
             "cannot report which pages of a file are in memory, so tierkeep reads cached files \
              from disk"

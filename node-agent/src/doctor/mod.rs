@@ -93,8 +93,8 @@ pub(crate) fn run(
             None => findings.extend(tiers::disk(&dest, args.for_agent)),
         },
         None => {
-            let found = "not checked: give the run's directory or its place in a bucket, as in \
-                         `tierkeep doctor /ckpt/run`";
+            let found = "not checked: give the run's directory or its bucket URL, as in `tierkeep \
+                         doctor /ckpt/run`";
             findings.push(Finding::new(Level::Note, "disk", found));
         }
     }

@@ -46,7 +46,8 @@ pub(super) fn memory(root: &Path, bytes_max: Option<u64>, need: Option<u64>) -> 
     );
     let mut all = Vec::new();
     if !found.filesystem.is_memory {
-        let text = format!("{place} is {kind}, not memory: saves are only as fast as that");
+        let text =
+            format!("{place} is {kind}, not memory: saves are only as fast as that file system");
         let fix = "set TIERKEEP_RAM_DIR to a directory on tmpfs";
         all.push(Finding::new(Level::Warning, topic, text).fix(fix));
     }
@@ -109,7 +110,7 @@ pub(super) fn disk(dest: &Path, for_agent: bool) -> Vec<Finding> {
              it is nearly full",
             bytes(found.leaves)
         );
-        let fix = "give a directory on a local NVMe drive that is mounted for itself (in the chart: \
+        let fix = "give a directory on a local NVMe drive with its own mount (in the chart: \
                    disk.hostPath)";
         all.push(Finding::new(Level::Warning, topic, text).fix(fix));
     }
@@ -149,11 +150,11 @@ pub(super) fn bucket(url: &str, options: &Options, for_agent: bool) -> Vec<Findi
         Ok(Some(found)) => found,
         Ok(None) => {
             let text = format!(
-                "{url}: these credentials may list the run's place; doctor did not test writes, \
+                "{url}: these credentials may list the run's prefix; doctor did not test writes, \
                  because the credentials may not write beside it"
             );
-            let fix = "allow the credentials to write, list and delete there; if they may write to \
-                       the run's own place only, the run may work as it is";
+            let fix = "allow the credentials to write, list and delete there; if they may write \
+                       to the run's own prefix only, the run may work as it is";
             return vec![Finding::new(Level::Warning, topic, text).fix(fix)];
         }
         // The error itself says what to do.
@@ -212,7 +213,8 @@ pub(super) fn descriptors() -> Finding {
 }
 
 fn pass() -> Result<(), Error> {
-    let io = |source| Error::Io { what: "pass a descriptor".into(), source };
+    let io =
+        |source| Error::Io { what: "pass a file descriptor over a unix socket".into(), source };
     let (ours, theirs) = UnixStream::pair().map_err(io)?;
     let name = "tierkeep-doctor";
     let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).map_err(|e| io(e.into()))?);
@@ -224,7 +226,13 @@ fn pass() -> Result<(), Error> {
     let mut back = String::new();
     file.seek(SeekFrom::Start(0)).map_err(io)?;
     file.read_to_string(&mut back).map_err(io)?;
-    if back == "slot" { Ok(()) } else { Err(Error::Bug(format!("{back:?} came back"))) }
+    if back == "slot" {
+        Ok(())
+    } else {
+        Err(Error::Bug(format!(
+            "a test file passed over a unix socket had the unexpected content {back:?}"
+        )))
+    }
 }
 
 #[cfg(test)]

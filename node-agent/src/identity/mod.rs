@@ -71,10 +71,15 @@ impl Identity {
     fn key(&self, token: &str) -> Result<(Algorithm, DecodingKey)> {
         let header = decode_header(token).map_err(|e| no_token(&e))?;
         if !ALGORITHMS.contains(&header.alg) {
-            let why = format!("a token is signed with {:?}, which no cluster does", header.alg);
+            let why = format!(
+                "the service account token is signed with the unsupported algorithm {:?}",
+                header.alg
+            );
             return Err(invalid(why));
         }
-        let id = header.kid.ok_or_else(|| invalid("a token does not name its key"))?;
+        let id = header
+            .kid
+            .ok_or_else(|| invalid("the service account token does not name its signing key"))?;
         let key = self.keys.find(&id, SystemClock.monotonic())?;
         DecodingKey::from_jwk(&key).map(|key| (header.alg, key)).map_err(|e| no_token(&e))
     }
@@ -102,7 +107,7 @@ impl Identify for Identity {
                 invalid(format!("the token has no {claim:?}: use the token of a projected volume"))
             }
             ErrorKind::InvalidSignature => {
-                invalid("the token is not signed with the cluster's key of that name")
+                invalid("the token's signature does not match the cluster's signing key")
             }
             _ => no_token(&e),
         })?;
@@ -110,7 +115,7 @@ impl Identify for Identity {
         let tenant = Tenant::new(&namespace, &serviceaccount.name)?;
         match (node, &self.node) {
             (Some(theirs), Some(ours)) if theirs.name != *ours => Err(invalid(format!(
-                "the token of {tenant} is for a pod of node {:?}, and this is {ours:?}",
+                "the token of {tenant} is for a pod of node {:?}, but this node is {ours:?}",
                 theirs.name
             ))),
             _ => Ok(tenant),
@@ -123,7 +128,7 @@ fn invalid(why: impl Into<String>) -> Error {
 }
 
 fn no_token(e: &jsonwebtoken::errors::Error) -> Error {
-    invalid(format!("that is no token of a service account: {e}"))
+    invalid(format!("the client did not send a valid service account token: {e}"))
 }
 
 #[cfg(test)]

@@ -102,13 +102,13 @@ fn a_token_says_whose_a_trainer_is_and_nothing_else_does() {
     };
     for (token, said) in [
         (with("exp", json!(now() - 120)), "has expired"),
-        (with("nbf", json!(now() + 120)), "no token of a service account"),
+        (with("nbf", json!(now() + 120)), "valid service account token"),
         (with("aud", json!(["vault"])), "audience is \"tierkeep\""),
         (without("exp"), "has no \"exp\""),
         (without("aud"), "has no \"aud\""),
-        (without("kubernetes.io"), "no token of a service account"),
-        ("a.b.c".into(), "no token of a service account"),
-        ("team-a/trainer".into(), "no token of a service account"),
+        (without("kubernetes.io"), "valid service account token"),
+        ("a.b.c".into(), "valid service account token"),
+        ("team-a/trainer".into(), "valid service account token"),
     ] {
         let why = why(&identity, &token);
         assert!(why.contains(said), "{said}: {why}");
@@ -116,7 +116,7 @@ fn a_token_says_whose_a_trainer_is_and_nothing_else_does() {
     let mut elsewhere = claims();
     elsewhere["kubernetes.io"]["node"]["name"] = json!("gpu-2");
     let refused = why(&identity, &signer.sign(&elsewhere));
-    assert!(refused.contains("node \"gpu-2\", and this is \"gpu-1\""), "{refused}");
+    assert!(refused.contains("node \"gpu-2\", but this node is \"gpu-1\""), "{refused}");
     let mut climbing = claims();
     climbing["kubernetes.io"]["namespace"] = json!("../team-b");
     assert!(why(&identity, &signer.sign(&climbing)).contains("not a valid name of a namespace"));
@@ -127,7 +127,7 @@ fn what_the_cluster_has_not_signed_is_nobodys() {
     let (signer, other) = (Signer::new("k1"), Signer::new("k1"));
     let cluster = Cluster::new(&[&signer]);
     let identity = cluster.identity();
-    assert!(why(&identity, &other.sign(&claims())).contains("not signed with the cluster's key"));
+    assert!(why(&identity, &other.sign(&claims())).contains("signature does not match"));
     assert!(why(&identity, &Signer::new("k2").sign(&claims())).contains("does not publish"));
     // The claims of a valid token are changed.
     let good = signer.sign(&claims());
@@ -138,17 +138,17 @@ fn what_the_cluster_has_not_signed_is_nobodys() {
     let forged = signer.sign(&sly);
     let claims_of = forged.split('.').nth(1).unwrap();
     let mixed = format!("{head}.{claims_of}.{signature}");
-    assert!(why(&identity, &mixed).contains("not signed with the cluster's key"));
+    assert!(why(&identity, &mixed).contains("signature does not match"));
     // The token is signed with the published key, as if that were a secret.
     let public = EncodingKey::from_secret(signer.key.der_bytes()).unwrap();
     let header = Header { kid: Some("k1".into()), ..Header::new(Algorithm::HS256) };
     let shared = encode(&header, &claims(), &public).unwrap();
-    assert!(why(&identity, &shared).contains("HS256, which no cluster does"));
+    assert!(why(&identity, &shared).contains("unsupported algorithm HS256"));
     // The token is not signed at all.
     use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as url};
     let none = url.encode(json!({ "alg": "none", "kid": "k1" }).to_string());
     let bare = format!("{none}.{claims_of}.");
-    assert!(why(&identity, &bare).contains("no token of a service account"));
+    assert!(why(&identity, &bare).contains("valid service account token"));
 }
 
 #[test]

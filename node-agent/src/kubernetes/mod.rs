@@ -189,7 +189,7 @@ async fn body<T: serde::de::DeserializeOwned>(answer: Response) -> anyhow::Resul
 
 fn bounded(bytes: &[u8]) -> anyhow::Result<()> {
     if bytes.len() > NODE_BYTES_MAX {
-        bail!("a Node of more than {NODE_BYTES_MAX} bytes");
+        bail!("the Kubernetes Node object exceeds the limit of {NODE_BYTES_MAX} bytes");
     }
     Ok(())
 }

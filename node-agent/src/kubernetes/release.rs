@@ -39,7 +39,11 @@ pub(crate) fn run(out: &mut dyn Write) -> Result<i32, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let released = runtime.block_on(release_all(&api)).map_err(|e| {
         let hint = "see \"Leftovers after an uninstall\" in the chart's README";
-        Failure::own(FAILED, format!("could not release the Nodes: {e:#}"), hint)
+        Failure::own(
+            FAILED,
+            format!("could not remove the agents' annotations from the Kubernetes Nodes: {e:#}"),
+            hint,
+        )
     })?;
     writeln!(out, "released {}", text::count(released, "Node"))?;
     Ok(OK)

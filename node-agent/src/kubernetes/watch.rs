@@ -75,7 +75,9 @@ async fn follow_once(api: &Api, name: &str, told: &watch::Sender<Heard>) -> anyh
     let Some(node) = api.node(name).await? else {
         // If the Node has never been seen, its name is wrong, or it will be created later.
         if matches!(*told.borrow(), Heard::Nothing | Heard::Away) {
-            anyhow::bail!("there is no Node {name:?}: set `node` to the name of this node's Node");
+            anyhow::bail!(
+                "there is no Node {name:?}: set `node` to the name of this node in Kubernetes"
+            );
         }
         told.send_replace(Heard::Deleted);
         sleep(AGAIN_MAX / 4).await; // The Node may be created again, or the machine goes away.

@@ -261,7 +261,10 @@ fn get(
     let arriving = into.chunk(chunk).map_err(Failed::Own)?;
     if answer.length != arriving.len() {
         chunks.refuse(chunk);
-        let why = format!("chunk {chunk} has {} bytes there", answer.length);
+        let why = format!(
+            "chunk {chunk} has an unexpected size of {} bytes on the other node",
+            answer.length
+        );
         return Err(Failed::Connection(io::Error::other(why)));
     }
     match arriving.take(line) {

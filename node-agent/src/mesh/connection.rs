@@ -104,7 +104,7 @@ impl Socket {
                 Ok(sendfile(&self.stream, file, Some(&mut from), left)?)
             })?;
             if sent == 0 {
-                let why = "the file was cut short by whoever fills it";
+                let why = "the file was truncated by the process that writes it";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
             }
         }

@@ -43,7 +43,9 @@ impl Request {
         let method = match parsed.method {
             Some("GET") => Method::Get,
             Some("PUT") => Method::Put,
-            other => return Err(format!("{:?} is not done here", other.unwrap_or(""))),
+            other => {
+                return Err(format!("the HTTP method {:?} is not supported", other.unwrap_or("")));
+            }
         };
         let length = length(parsed.headers)?;
         let last = parsed.version == Some(0)
@@ -86,10 +88,12 @@ impl Answer {
         let length = match length(parsed.headers)? {
             Some(length) => length,
             None if status == 204 => 0,
-            None => return Err("its answer has no end".into()),
+            None => return Err("the HTTP response has no Content-Length".into()),
         };
         if status != 200 && length > WORDS_BYTES_MAX {
-            return Err(format!("it answers {status} with {length} bytes"));
+            return Err(format!(
+                "the HTTP response with status {status} has an oversized body of {length} bytes"
+            ));
         }
         Ok(Self { status, length })
     }
@@ -112,8 +116,8 @@ pub(super) fn answer(status: u16, length: u64) -> String {
 fn whole(parsed: httparse::Result<usize>) -> Result<(), String> {
     match parsed {
         Ok(httparse::Status::Complete(_)) => Ok(()),
-        Ok(httparse::Status::Partial) => Err("its head was cut off".into()),
-        Err(e) => Err(format!("it speaks no HTTP: {e}")),
+        Ok(httparse::Status::Partial) => Err("the HTTP header is truncated".into()),
+        Err(e) => Err(format!("the message is not valid HTTP: {e}")),
     }
 }
 
@@ -123,7 +127,7 @@ fn named(header: &httparse::Header<'_>, name: &str) -> bool {
 
 fn length(headers: &[httparse::Header<'_>]) -> Result<Option<u64>, String> {
     if headers.iter().any(|h| named(h, "transfer-encoding")) {
-        return Err("chunks come whole, not in an encoding".into());
+        return Err("Transfer-Encoding is not supported: send a Content-Length".into());
     }
     let mut all = headers.iter().filter(|h| named(h, "content-length"));
     let Some(one) = all.next() else { return Ok(None) };
@@ -131,7 +135,7 @@ fn length(headers: &[httparse::Header<'_>]) -> Result<Option<u64>, String> {
     let text = std::str::from_utf8(one.value).ok().filter(|_| digits(one.value));
     match text.and_then(|text| text.parse().ok()) {
         Some(length) if all.next().is_none() => Ok(Some(length)),
-        _ => Err("its length is none".into()),
+        _ => Err("the Content-Length header is invalid".into()),
     }
 }
 

@@ -100,7 +100,7 @@ impl Mesh {
             what: format!("reach {node}"),
             source: std::io::Error::new(
                 std::io::ErrorKind::HostUnreachable,
-                "gossip does not see its agent",
+                "the node's agent is not a live member of the cluster",
             ),
         })
     }

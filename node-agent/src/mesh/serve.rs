@@ -323,7 +323,7 @@ impl Peer for Answering {
         spawned.map_err(|e| tonic::Status::resource_exhausted(e.to_string()))?;
         let answered = answered.await;
         let (reply, listener) =
-            answered.map_err(|_| tonic::Status::internal("the answer panicked"))?;
+            answered.map_err(|_| tonic::Status::internal("the handler of the request panicked"))?;
         // The agents of all nodes listen to the leader's most of the time.
         let news = match listener {
             Some(listener) => timeout(listener.within, listener.next()).await.ok().flatten(),

@@ -94,7 +94,7 @@ impl Answering {
                 }
             };
             if request.length > CHUNK_BYTES_MAX {
-                self.refuse(413, "no chunk has so many bytes")?;
+                self.refuse(413, "the request body exceeds the maximum chunk size")?;
                 return Ok(());
             }
             self.line.within(CHUNK_WITHIN);
@@ -108,7 +108,7 @@ impl Answering {
                 }
                 (_, None) => {
                     self.line.drain(request.length)?;
-                    self.refuse(404, "nothing is here")?;
+                    self.refuse(404, "unknown URL path")?;
                 }
             }
             if request.last {

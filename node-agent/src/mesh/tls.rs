@@ -112,7 +112,7 @@ impl Tls {
                 now.stamp = stamp;
                 match self.files.read() {
                     Ok(loaded) => {
-                        tracing::info!("read {} again", self.files.cert.display());
+                        tracing::info!("reloaded {}", self.files.cert.display());
                         now.loaded = loaded;
                     }
                     Err(why) => tracing::error!("keeping the old certificate: {why}"),

@@ -38,7 +38,9 @@ impl Asking {
                 drop(place); // Only now, because a call goes on after its caller's time limit.
                 answer
             });
-            asked.await.map_err(|e| Error::Bug(format!("a question to the host: {e}")))
+            asked
+                .await
+                .map_err(|e| Error::Bug(format!("a background task of the agent failed: {e}")))
         };
         timeout(within, answered).await.unwrap_or_else(|_| {
             Err(Error::Deadline {

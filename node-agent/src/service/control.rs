@@ -153,12 +153,12 @@ async fn listen(socket: &Path) -> Result<UnixListener> {
         }
         Ok(_) => fs::remove_file(socket).map_err(|e| failed("remove", socket, e))?,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(failed("look at", socket, e)),
+        Err(e) => return Err(failed("inspect", socket, e)),
     }
     let listener = UnixListener::bind(socket).map_err(|e| failed("listen at", socket, e))?;
     // Another user may have connected before this call; `accept` closes such a connection.
     let mode = fs::Permissions::from_mode(0o600);
-    fs::set_permissions(socket, mode).map_err(|e| failed("set the mode of", socket, e))?;
+    fs::set_permissions(socket, mode).map_err(|e| failed("set the permissions of", socket, e))?;
     Ok(listener)
 }
 
@@ -206,7 +206,7 @@ impl Agent for Service {
         let within = Duration::from_millis(request.into_inner().deadline_ms);
         if within > DRAIN_MAX {
             let most = DRAIN_MAX.as_secs() / 3600;
-            let why = format!("the deadline of a drain is {most} hours at most");
+            let why = format!("the deadline of a drain must be {most} hours at most");
             return Err(Status::invalid_argument(why));
         }
         tracing::info!("writing all steps that are only in RAM to disk, within {within:?}");

@@ -80,10 +80,7 @@ pub(super) fn settings<'a>(
             format!(
                 "buckets: all namespaces would share {place} and read each other's checkpoints"
             ),
-            format!(
-                "put {NAMESPACE} where the place of a namespace begins, as in \
-                 s3://models/{NAMESPACE}/"
-            ),
+            format!("put {NAMESPACE} into the URL, as in s3://models/{NAMESPACE}/"),
         ));
     }
     let disk_dir = match last("disk_dir") {

@@ -179,7 +179,9 @@ impl Job {
         match &cleared {
             Ok(true) => {}
             Ok(false) => {
-                tracing::warn!("steps that no other tier has stay in RAM for the next start")
+                tracing::warn!(
+                    "steps that are not stored anywhere else stay in RAM until the job restarts"
+                )
             }
             Err(e) => tracing::warn!("could not clean up after the job: {}", e.chain()),
         }

@@ -33,7 +33,7 @@ pub(super) fn page(
     registry.register_collector(Box::new(Seen { memory, ranks, peers, leaving, shares, health }));
     let mut page = String::new();
     let written = text::encode(&mut page, &registry);
-    written.map(|()| page).map_err(|e| Error::Bug(format!("the page of metrics: {e}")))
+    written.map(|()| page).map_err(|e| Error::Bug(format!("could not encode the metrics: {e}")))
 }
 
 #[derive(Debug)]
@@ -50,21 +50,22 @@ struct Seen {
 type Number<T> = (&'static str, &'static str, Option<Unit>, fn(&T) -> u64);
 
 const GAUGES: [Number<RankView>; 9] = [
-    ("trainer_up", "Whether the rank's client process lives", None, |r| r.pid.is_some().into()),
-    ("attempt", "The rank's attempt, 0 before its start", None, |r| r.attempt.unwrap_or(0).into()),
-    ("disk_busy", "Whether something is on its way to disk, or about to be", None, |r| {
-        r.busy.into()
-    }),
-    ("disk_trouble", "Whether something keeps steps from the disk", None, |r| {
-        r.trouble.is_some().into()
-    }),
-    ("object_busy", "Whether something is on its way to the bucket, or about to be", None, |r| {
+    ("trainer_up", "Whether the rank's client process is alive", None, |r| r.pid.is_some().into()),
+    (
+        "attempt",
+        "The number of the job's current launch, or 0 before the rank has started",
+        None,
+        |r| r.attempt.unwrap_or(0).into(),
+    ),
+    ("disk_busy", "Whether a write to disk is running or queued", None, |r| r.busy.into()),
+    ("disk_trouble", "Whether writes to disk are failing", None, |r| r.trouble.is_some().into()),
+    ("object_busy", "Whether an upload to the bucket is running or queued", None, |r| {
         (r.to_bucket.sending.is_some() || r.to_bucket.next.is_some()).into()
     }),
-    ("object_trouble", "Whether the bucket does not take what is sent", None, |r| {
+    ("object_trouble", "Whether uploads to the bucket are failing", None, |r| {
         r.to_bucket.trouble.is_some().into()
     }),
-    ("copies_wanted", "Replicas of the rank's shard that other nodes are to hold", None, |r| {
+    ("copies_wanted", "Replicas of the rank's shard that other nodes should hold", None, |r| {
         r.copies_wanted
     }),
     ("copies_there", "Live nodes that hold the shard that was sent last", None, |r| r.copies_there),
@@ -137,12 +138,12 @@ const PEER_COUNTERS: [Number<PeersView>; 4] = [
 
 impl Collector for Seen {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let build = to.encode_descriptor("build", "The agent", None, MetricType::Info);
+        let build = to.encode_descriptor("build", "The agent's version", None, MetricType::Info);
         build?.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])?;
         if let Some((used, limit)) = self.memory {
             let bytes = Some(Unit::Bytes);
-            number(&mut to, "ram", "All files of the ram tier", bytes.as_ref(), used)?;
-            number(&mut to, "ram_limit", "Limit of these files", bytes.as_ref(), limit)?;
+            number(&mut to, "ram", "Size of all files in the RAM tier", bytes.as_ref(), used)?;
+            number(&mut to, "ram_limit", "Size limit of the RAM tier", bytes.as_ref(), limit)?;
         }
         let ranks = u64::try_from(self.ranks.len()).unwrap_or(u64::MAX);
         number(&mut to, "ranks", "Ranks that the agent owns", None, ranks)?;
@@ -150,8 +151,10 @@ impl Collector for Seen {
         number(&mut to, "node_leaving", leaving, None, self.leaving.into())?;
         health::encode(&mut to, self.health.as_deref())?;
         self.steps(&mut to)?;
-        self.shares(&mut to, "share", "What a run or user has of the node", |s| s.bytes)?;
-        self.shares(&mut to, "share_limit", "Limit of that", |s| s.bytes_max)?;
+        self.shares(&mut to, "share", "Space that a run or user takes on this node", |s| s.bytes)?;
+        self.shares(&mut to, "share_limit", "Quota of a run or user on this node", |s| {
+            s.bytes_max
+        })?;
         for (name, help, unit, of) in &GAUGES {
             let head = to.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
             self.each(head, |to, rank| to.encode_gauge(&of(rank)))?;

@@ -149,8 +149,9 @@ fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
     if let Some((job, lease)) = job.zip(ended?) {
         job.clear(&host, &lease);
     }
-    served
-        .unwrap_or_else(|_| Err(Error::Bug("the thread that lets trainers in panicked".into())))?;
+    served.unwrap_or_else(|_| {
+        Err(Error::Bug("the thread that accepts training processes panicked".into()))
+    })?;
     tracing::info!("stopped; checkpoints in RAM stay for the next agent");
     Ok(OK)
 }
@@ -176,7 +177,8 @@ struct Ends {
 impl Ends {
     fn install() -> Result<Self, Failure> {
         let hear = |kind| -> Result<Signal, Failure> {
-            Ok(signal(kind).map_err(|source| Error::Io { what: "hear signals".into(), source })?)
+            Ok(signal(kind)
+                .map_err(|source| Error::Io { what: "install signal handlers".into(), source })?)
         };
         let (terminated, interrupted) =
             (hear(SignalKind::terminate())?, hear(SignalKind::interrupt())?);
@@ -231,7 +233,7 @@ async fn attend(
     let cluster = met.as_ref().map(|(cluster, _)| cluster.clone());
     let leaving = Arc::new(Leaving::new(host.clone(), cluster.clone()));
     let mut notices = Notices::new(&settings.notices).map_err(|e| Error::Io {
-        what: "make a client for node_notices".into(),
+        what: "create an HTTP client for node_notices".into(),
         source: io::Error::other(e),
     })?;
     if let Some(departure) = departure {
@@ -268,7 +270,7 @@ async fn attend(
         () = stop => {}
         () = notices.watch(&leaving) => {}
         served = servers.join_next() => {
-            let ended = || Error::Bug("a server of the agent ended by itself".into());
+            let ended = || Error::Bug("a server of the agent stopped unexpectedly".into());
             served.and_then(Result::ok).unwrap_or_else(|| Err(ended()))?;
             return Err(ended().into());
         }
@@ -327,8 +329,10 @@ async fn meet(
         let _inside = runtime.enter();
         TcpListener::from_std(listener)
     });
-    let listener =
-        listener.map_err(|source| Error::Io { what: "hand a socket over".into(), source })?;
+    let listener = listener.map_err(|source| Error::Io {
+        what: "register a socket with the async runtime".into(),
+        source,
+    })?;
     let connections = open_files::make_room(settings.connections_max);
     listeners.push(listener);
     let addresses = settings.peer_addresses.clone().into();
@@ -371,7 +375,7 @@ async fn join(
         what: format!("find other agents by gossip at {listen}/udp"),
         source: io::Error::other(format!("{e:#}")),
     })?;
-    tracing::info!("joined as {name} the agents of {}, by gossip at {listen}", settings.cluster);
+    tracing::info!("joined the cluster {} as {name}, with gossip at {listen}", settings.cluster);
     Ok(Arc::new(joined))
 }
 
@@ -392,9 +396,11 @@ async fn drain(host: &Arc<AgentServer>, within: Duration) {
     for rank in drained.unwrap_or_default() {
         let name = format!("rank {} of {}", rank.rank, rank.destination.display());
         match (rank.durable, rank.in_ram) {
-            (true, _) => tracing::info!("{name}: nothing is in RAM only"),
+            (true, _) => tracing::info!("{name}: no checkpoint is left to write to disk"),
             (false, Some(step)) => tracing::error!("{name}: step {step} is in RAM only"),
-            (false, None) => tracing::error!("{name}: what is in RAM is not on disk"),
+            (false, None) => {
+                tracing::error!("{name}: the checkpoints in RAM were not written to disk")
+            }
         }
     }
 }

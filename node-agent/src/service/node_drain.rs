@@ -99,7 +99,9 @@ impl Departure {
         let places = places.or_else(|| {
             let kept = serde_json::from_slice(&std::fs::read(&copy).ok()?).ok();
             if kept.is_some() {
-                tracing::warn!("using this node's labels as the last agent recorded them");
+                tracing::warn!(
+                    "using this node's labels as they were recorded before the agent restarted"
+                );
             }
             kept
         });
@@ -136,7 +138,7 @@ impl Departure {
                     )
                 }
                 Err(_) => tracing::warn!(
-                    "could not withdraw the request that autoscalers keep this node in time"
+                    "timed out withdrawing the request that autoscalers keep this node"
                 ),
             }
         }
@@ -172,7 +174,10 @@ impl Departure {
             } else {
                 match asking.ask(ANSWER_WITHIN, AgentServer::ranks).await {
                     Ok(ranks) => hold.update(&ranks, SystemClock.monotonic()),
-                    Err(e) => tracing::debug!("could not check what the node has: {}", e.chain()),
+                    Err(e) => tracing::debug!(
+                        "could not check which checkpoints this node holds: {}",
+                        e.chain()
+                    ),
                 }
             }
             self.ask_autoscalers(hold, why).await;

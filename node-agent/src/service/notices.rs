@@ -149,8 +149,8 @@ impl Notices {
                     *why = said;
                 }
                 Err(e) if !std::mem::replace(fails, true) => tracing::warn!(
-                    "could not read notices from {source} ({e:#}), so the agent may miss the end of \
-                     this node: check node_notices"
+                    "could not read notices from {source} ({e:#}), so the agent may miss a \
+                     warning that this node will shut down: check node_notices"
                 ),
                 Err(_) => {}
             }

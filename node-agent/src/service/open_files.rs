@@ -23,9 +23,9 @@ pub(super) fn make_room(connections: usize) -> usize {
         return connections;
     }
     tracing::warn!(
-        "only {room} connections of peers fit, but connections_max is {connections}: this process \
-         may open {open} files; raise its hard limit (LimitNOFILE= of its unit, or `ulimit -Hn`) \
-         to {}",
+        "only {room} connections from other agents are possible, but connections_max is \
+         {connections}: this process may open {open} files; raise its hard limit (LimitNOFILE= of \
+         its unit, or `ulimit -Hn`) to {}",
         wanted + OTHERS
     );
     usize::try_from(room).unwrap_or(connections)

@@ -52,7 +52,9 @@ impl Page {
                     let mut history = self.history.lock().unwrap_or_else(|e| e.into_inner());
                     history.add(SystemClock.unix_ms(), &status);
                 }
-                Err(e) => tracing::debug!("a look for the status page: {}", e.chain()),
+                Err(e) => {
+                    tracing::debug!("could not collect data for the status page: {}", e.chain())
+                }
             }
             sleep(EVERY).await;
         }

@@ -89,7 +89,7 @@ fn host() -> Result<String, Failure> {
     match name.as_str() {
         "" | "localhost" | "(none)" => Err(Failure::own(
             USAGE,
-            "node: this host has no name of its own",
+            "node: this host has no unique host name",
             "give the agent one, as in --node gpu-17",
         )),
         _ => Ok(name),

@@ -24,8 +24,8 @@ pub(super) fn relabel(dir: &Path, wanted: &str) {
         Ok(0) => {}
         Ok(count) => tracing::info!("{}: SELinux type {wanted} for {count} files", dir.display()),
         Err(e) => tracing::warn!(
-            "could not give {} the SELinux type {wanted} ({e}), so trainers in containers may get no \
-             slots: run `chcon -R -t {wanted} {}` on this node",
+            "could not give {} the SELinux type {wanted} ({e}), so trainers in containers may be \
+             unable to save: run `chcon -R -t {wanted} {}` on this node",
             dir.display(),
             dir.display()
         ),

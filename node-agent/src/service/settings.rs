@@ -192,7 +192,7 @@ impl Settings {
             Some(given) => {
                 let places: Vec<String> = given.text.split(',').map(String::from).collect();
                 if !places.iter().all(|place| is_url(place.trim_end_matches('/'))) {
-                    let why = "must be a list of places in buckets";
+                    let why = "must be a list of bucket URLs";
                     return Err(wrong("buckets", given, why, "as in s3://bucket/team,gs://other"));
                 }
                 places
@@ -218,7 +218,8 @@ impl Settings {
         });
         let tokens = identity::settings(&last, &buckets)?;
         if let Some(given) = last("user_disk_bytes_max").filter(|_| tokens.is_none()) {
-            let why = "the agent knows no directory of a user's own";
+            let why =
+                "the agent cannot enforce this limit, because users have no separate directories";
             let hint = "set quotas of the file system: the agent writes as the run's user. For namespaces of \
                         Kubernetes: identity = \"kubernetes\"";
             return Err(wrong("user_disk_bytes_max", given, why, hint));
@@ -313,7 +314,7 @@ impl Settings {
                 or(self.object_buffer_bytes, "416 MiB plus 0.1 % of the RAM budget"),
             ),
             ("object_threads", or(self.object_threads.map(|n| n as u64), "a quarter of the cores")),
-            ("selinux_type", self.selinux_type.clone().unwrap_or_else(|| "as it is".into())),
+            ("selinux_type", self.selinux_type.clone().unwrap_or_else(|| "unchanged".into())),
             ("http", self.http.map_or_else(|| "off".into(), |address| address.to_string())),
             ("status_page", if self.readers == Readers::Local { "local" } else { "open" }.into()),
             ("trainers_max", self.trainers_max.to_string()),
@@ -395,7 +396,7 @@ pub(crate) fn parse(
         };
         let Some(text) = words(&value) else {
             let given = Given { text: format!("{value:?}"), from: name };
-            return Err(wrong(known, &given, "must be text or a whole number", ""));
+            return Err(wrong(known, &given, "must be a string or a whole number", ""));
         };
         all.push((*known, Given { text, from: path.into() }));
     }
@@ -461,7 +462,7 @@ mod tests {
         );
         assert!(refused("ram_byte_max = 1").ends_with("(--config): unknown key ram_byte_max"));
         assert!(refused("idle = \"soon\"").starts_with("idle = \"soon\""));
-        assert!(refused("idle = 1.5").contains("must be text or a whole number"));
+        assert!(refused("idle = 1.5").contains("must be a string or a whole number"));
         assert!(refused("socket = \"here\"").contains("must be an absolute path"));
         assert!(refused("http = \"9177\"").contains("must be an address and a port"));
         assert!(refused("object_threads = 0").contains("a number from 1 to 256"));

@@ -44,7 +44,7 @@ pub(super) fn settings<'a>(
             Some(given) => {
                 let size = given.text.parse::<ByteSize>().ok().map(|size| size.as_u64());
                 Some(size.filter(|size| *size > 0).ok_or_else(|| {
-                    let why = "must be a number of bytes a second";
+                    let why = "must be a number of bytes per second";
                     wrong("peer_rate", given, why, "as in 1GiB, or off")
                 })?)
             }
@@ -111,7 +111,7 @@ fn tls<'a>(last: &impl Fn(&str) -> Option<&'a Given>) -> Result<Option<Tls>, Fai
         let given = last(key).map(|given| given.text.clone().into());
         given.ok_or_else(|| {
             let why = format!("{key}: TLS needs three files");
-            Failure::own(USAGE, why, "set tls_cert, its key tls_key, and the authority's tls_ca")
+            Failure::own(USAGE, why, "set tls_cert, its key tls_key, and the CA certificate tls_ca")
         })
     };
     let files = TlsFiles {
@@ -191,7 +191,7 @@ mod tests {
         assert!(refused(&[("tls_cert", "/x")]).contains("tls_key: TLS needs three files"));
         let all = [("tls_cert", "/x.pem"), ("tls_key", "/y.pem"), ("tls_ca", "/z.pem")];
         assert!(refused(&all).contains("/x.pem"), "{}", refused(&all));
-        assert!(refused(&[("insecure", "true"), ("peer_rate", "0")]).contains("bytes a second"));
+        assert!(refused(&[("insecure", "true"), ("peer_rate", "0")]).contains("bytes per second"));
         assert!(refused(&[("insecure", "true"), ("peer_connections", "0")]).contains("1 to 64"));
     }
 }

@@ -20,7 +20,7 @@ def _check_slashes(path: str) -> None:
     """Refuses `s3:/bucket/run`, which would be a folder with the name `s3:`."""
     found = re.match(r"(s3|gs|gcs|az|azure|file):/(?=[^/])", path)
     if found and not os.path.exists(found[1] + ":"):
-        raise InvalidError(f"{path}: a place in a bucket has two slashes: {found[1]}://...")
+        raise InvalidError(f"{path}: a bucket URL needs two slashes: {found[1]}://...")
 
 
 def expanded(path: str) -> str:

@@ -123,8 +123,8 @@ def _of_pods(env: Mapping[str, str]) -> Found | None:
     if rank or world not in ("", "1"):
         there, lacking = ("RANK", "WORLD_SIZE") if rank else ("WORLD_SIZE", "RANK")
         raise InvalidError(
-            f"{there} = {rank or world!r}, but {lacking} is not set. Set both where several ranks "
-            f'train together; for one process alone, set WORLD_SIZE = "1"; {_OTHERWISE}'
+            f"{there} = {rank or world!r}, but {lacking} is not set. Set both if several ranks "
+            f'train together; for a single process, set WORLD_SIZE = "1"; {_OTHERWISE}'
         )
     return None
 

@@ -28,7 +28,7 @@ def place(checkpoint_id: str | os.PathLike[str]) -> Place:
     """
     path = os.fsdecode(checkpoint_id).removeprefix("tierkeep://").rstrip("/")
     if not path:
-        raise InvalidError(f"{checkpoint_id!r} is no path of a checkpoint: use <run>/step-<number>")
+        raise InvalidError(f"{checkpoint_id!r} is not a checkpoint path: use <run>/step-<number>")
     run, _, last = path.rpartition("/")
     numbered = _STEP.fullmatch(last)
     if numbered is None or not run:

@@ -66,7 +66,7 @@ impl AgentAttempt {
 
     /// Skips the step, because there is no agent and the caller does not want to wait.
     fn skip(&self, save: &Save) {
-        let why = "the agent is away";
+        let why = "the connection to this node's agent is down";
         let observer = &self.shared.context.observer;
         add(&observer.counters.saves_skipped, 1);
         observer.warn("skipped", Some(save.step()), format!("step {}: {why}", save.step()));
@@ -147,7 +147,10 @@ impl RunningAttempt for AgentAttempt {
         };
         let map = self.shared.resized(slot, map, len)?;
         if (map.capacity() as u64) < len {
-            return Err(Error::Bug(format!("a slot of {} bytes for {len}", map.capacity())));
+            return Err(Error::Bug(format!(
+                "the agent returned a RAM buffer of {} bytes, but {len} were requested",
+                map.capacity()
+            )));
         }
         Ok(Some(Box::new(AgentLease { lease, map })))
     }
@@ -184,7 +187,7 @@ impl RunningAttempt for AgentAttempt {
         let stop = Call::StopAfter(wire::StopAfter { step });
         match self.dial.ask_until(&stop, SHORT, None) {
             Ok(answer) => answer.into_iter().for_each(|(answer, _)| self.shared.learn_from(answer)),
-            Err(e) => tracing::warn!("could not tell the agent the last step: {}", e.chain()),
+            Err(e) => tracing::warn!("could not report the last step to the agent: {}", e.chain()),
         }
     }
 
@@ -202,7 +205,7 @@ impl RunningAttempt for AgentAttempt {
             Ok(Some(_)) => self.shared.set_reported(failed),
             Ok(None) => {} // The next agent gets this request.
             Err(e) => {
-                tracing::warn!("could not tell the agent which steps failed: {}", e.chain());
+                tracing::warn!("could not report the failed steps to the agent: {}", e.chain());
                 self.shared.set_reported(failed); // The agent has received it, and failed.
             }
         }
@@ -257,8 +260,9 @@ impl SlotLease for AgentLease {
         let asked = dial.ask_until(&Call::Publish(publish), PUBLISH, None);
         if let Ok(None) = asked {
             // The next agent gets this request. Until then the save is open.
-            let text =
-                format!("step {step} is copied, and tierkeep publishes it when the agent is back");
+            let text = format!(
+                "step {step} is copied to RAM, but becomes a checkpoint only when the agent is back"
+            );
             shared.context.observer.warn("agent_away", Some(step), text);
             return Ok(());
         }

@@ -95,7 +95,7 @@ impl std::fmt::Debug for AgentConnection {
 
 /// The error for an answer that does not fit its request.
 pub(super) fn unexpected_answer(question: &str) -> Error {
-    Error::Bug(format!("the agent's answer to {question} is of another kind"))
+    Error::Bug(format!("the agent's reply to {question} has an unexpected type"))
 }
 
 impl AgentConnection {
@@ -134,8 +134,8 @@ impl AgentConnection {
                 Err(Error::Io { source, .. }) if is_timeout(&source) => {
                     let agent = format!("the agent at {}", self.path.display());
                     return Err(deadline.passed(
-                        format!("{agent} to hand over rank {}", self.open.rank),
-                        "it may be busy with an older start of the job: see its log",
+                        format!("{agent} to give this process rank {}", self.open.rank),
+                        "it may be busy with an earlier launch of the job: see its log",
                     ));
                 }
                 Err(Error::Io { what, source }) if is_away(&source) => {
@@ -472,7 +472,7 @@ impl AgentConnection {
             what: format!("reach the agent at {}", self.path.display()),
             source: io::Error::new(
                 io::ErrorKind::NotConnected,
-                "the agent went away and has not come back",
+                "the agent went away and has not come back: check that it is running",
             ),
         }
     }

@@ -69,8 +69,8 @@ impl Agent {
         match self {
             Self::None { gone: Some(socket), .. } => {
                 let text = format!(
-                    "the agent at {} does not answer: this process keeps its RAM tier itself, and \
-                     if the process dies, its steps in RAM do not reach the disk",
+                    "the agent at {} does not answer: this process continues without an agent, \
+                     and if the process dies, its steps in RAM do not reach the disk",
                     socket.display()
                 );
                 observer.warn("embedded", None, text);
@@ -78,7 +78,7 @@ impl Agent {
             Self::None { looked, .. } => {
                 let looked: Vec<_> = looked.iter().map(|s| s.display().to_string()).collect();
                 let text = format!(
-                    "no agent listens at {}: this process keeps its RAM tier itself",
+                    "no agent listens at {}: this process continues without an agent",
                     looked.join(" or ")
                 );
                 observer.info("embedded", None, text);
@@ -224,7 +224,7 @@ fn is_trusted(socket: &Path) -> bool {
 /// process with a token runs in a pod, whose author has mounted the agent's directory. Then another
 /// user may run the agent, if nobody but that user could have put the socket there.
 pub(super) fn check_host_of(socket: &UnixStream, path: &Path, has_token: bool) -> Result<()> {
-    let uid = sys::peer_creds(socket).at("check who listens at", path)?.uid;
+    let uid = sys::peer_creds(socket).at("identify the process that listens at", path)?.uid;
     if uid == 0 || uid == rustix::process::geteuid().as_raw() {
         return Ok(());
     }

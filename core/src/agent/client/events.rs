@@ -53,7 +53,7 @@ fn run(shared: &Arc<Shared>, dial: &Arc<AgentConnection>, mut stream: Arc<UnixSt
         }
         let why = ended.err().map_or_else(String::new, |e| format!(": {e}"));
         let text = format!(
-            "the agent went away{why}; training continues, and tierkeep looks for the agent"
+            "the agent went away{why}; training continues, and tierkeep keeps trying to reconnect"
         );
         shared.context.observer.warn("agent_away", None, text);
         match find_next(shared, dial) {
@@ -137,7 +137,7 @@ fn reconnect(
     state.busy = opened.busy;
     for slot in &opened.lost {
         if let Some(lost) = state.unpublished.remove(slot) {
-            let why = "the agent came back without the slot of the step".into();
+            let why = "the agent restarted, and the copy of this step in RAM was lost".into();
             let step = crate::ids::Step(lost.save.step());
             lost.save.fail(Level::Ram, &Error::Skipped { step, why });
         }
@@ -172,7 +172,7 @@ fn reconnect(
         }
     };
     if let Err(e) = std::thread::Builder::new().name("tierkeep-publish".into()).spawn(work) {
-        tracing::error!("could not start a thread to publish copied steps: {e}");
+        tracing::error!("could not start a thread to register saved steps with the agent: {e}");
     }
 }
 

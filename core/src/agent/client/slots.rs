@@ -41,7 +41,7 @@ pub(super) fn fetch(shared: &Arc<Shared>, dial: &Arc<AgentConnection>) -> Result
         if let Err(e) = fetch_all(&theirs, &dial)
             && !theirs.context.closed.load(Ordering::Acquire)
         {
-            let text = format!("could not prepare slots: {}", e.chain());
+            let text = format!("could not reserve shared memory for saves: {}", e.chain());
             theirs.context.observer.warn("prepare_failed", None, text);
         }
         drop(theirs.take_resumed());
@@ -73,7 +73,8 @@ fn fetch_all(shared: &Shared, dial: &AgentConnection) -> Result<()> {
 impl Shared {
     /// Maps a slot that is open for reading. [`Self::map_slot`] takes the map over, so it is pinned once.
     pub(super) fn map_resumed(&self, file: &File) -> Result<Arc<SlotMap>> {
-        let meta = file.metadata().doing(|| "stat a slot".into())?;
+        let meta =
+            file.metadata().doing(|| "get the size of a checkpoint's shared memory file".into())?;
         if let Some(map) = locked(&self.state).slots.get(&meta.ino()) {
             return Ok(map.clone());
         }
@@ -93,7 +94,10 @@ impl Shared {
     /// Maps a slot that the agent has passed, and keeps the map.
     pub(super) fn map_slot(&self, slot: u64, fd: OwnedFd) -> Result<Arc<SlotMap>> {
         let file = Arc::new(File::from(fd));
-        let len = file.metadata().doing(|| "stat a slot".into())?.len();
+        let len = file
+            .metadata()
+            .doing(|| "get the size of a checkpoint's shared memory file".into())?
+            .len();
         // Without the mapping thread, the agent may never pass the resumed slot, nor report its removal.
         let is_last = !self.mapping.load(Ordering::Acquire);
         let resumed = locked(&self.resumed).take_if(|(id, _)| *id == slot || is_last);
@@ -118,7 +122,8 @@ impl Shared {
         if map.resize(len)? {
             return Ok(map);
         }
-        let file = map.file().try_clone().doing(|| "map a slot".into())?;
+        let file =
+            map.file().try_clone().doing(|| "map a checkpoint's shared memory file".into())?;
         locked(&self.state).slots.remove(&slot);
         drop(map); // Unpins the pages before they are pinned again.
         self.map_slot(slot, file.into())
@@ -144,7 +149,7 @@ impl Shared {
                 // right list.
                 dial.reset();
                 return Err(Error::Io {
-                    what: "find the slot that the agent named".into(),
+                    what: "find the shared memory file that the agent assigned to this save".into(),
                     source: std::io::ErrorKind::NotFound.into(),
                 });
             };

@@ -35,7 +35,10 @@ impl AgentTier {
     }
 
     fn refused<T>(&self) -> Result<T> {
-        Err(Error::Bug(format!("{} is written to by its agent alone", self.address)))
+        Err(Error::Bug(format!(
+            "tried to write to {}, which only its agent may write to",
+            self.address
+        )))
     }
 }
 

@@ -147,8 +147,10 @@ impl Checkpointer {
     /// No thread can be started.
     pub(super) fn save_resumed(&self, key: &CheckpointKey, meta: &Meta) -> Result<Save> {
         let save = Save::new(key.step.0);
-        let why =
-            || Error::Skipped { step: key.step, why: "an earlier start saved the step".into() };
+        let why = || Error::Skipped {
+            step: key.step,
+            why: "the step was saved before the job restarted".into(),
+        };
         save.reach(Level::Staged, false);
         save.reach(Level::Ram, false);
         save.fail(Level::Peer, &why());
@@ -171,7 +173,7 @@ impl Checkpointer {
         }
         save.fail(Level::Object, &why());
         let text = format!(
-            "{} is saved already: this start resumed from it, so tierkeep saves nothing in its \
+            "{} is saved already: this job resumed from it, so tierkeep saves nothing in its \
              place. Save a state that has changed since as a later step",
             key.step
         );
@@ -284,8 +286,8 @@ impl Inner {
                  restore(state, step={good}, rollback=True)"
             ),
             None => {
-                "no step of this start is free of them; `tierkeep ls` marks the older steps that \
-                 have them"
+                "every step since the job started has them; `tierkeep ls` marks the older steps \
+                 that have them"
                     .into()
             }
         };

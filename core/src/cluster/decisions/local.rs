@@ -149,7 +149,13 @@ impl LocalDecisions {
     }
 
     fn reports(&self) -> Result<&(Reports, usize)> {
-        self.reports.as_ref().ok_or_else(|| Error::Bug("reports in a shared directory".into()))
+        self.reports.as_ref().ok_or_else(|| {
+            Error::Bug(
+                "per-rank progress reports were requested, but this job coordinates through a \
+                 shared directory"
+                    .into(),
+            )
+        })
     }
 
     /// Lets `work` read or change the reports of a topic.
@@ -386,7 +392,10 @@ fn link(dir: &Path, name: &str, text: &str) -> Result<Option<String>> {
             Err(e) => return Err(e).at("record", &path),
         }
     }
-    Err(Error::Bug(format!("{} comes and goes", path.display())))
+    Err(Error::Bug(format!(
+        "could not create or read {}: it keeps appearing and disappearing",
+        path.display()
+    )))
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

@@ -190,7 +190,7 @@ impl DecisionFeed {
 
     fn try_begin(line: &Arc<Self>, is_awaited: &AtomicBool) -> Result<()> {
         let Some(mut begun) = line.lock_begun(is_awaited) else {
-            let what = format!("an answer of {} with the decisions so far", line.node);
+            let what = format!("{} to send the status of the job's checkpoints", line.node);
             return Err(Error::NotFound { what });
         };
         if *begun {
@@ -206,7 +206,7 @@ impl DecisionFeed {
                 let heard = line.listen(&mut known, NEWS_WAIT);
                 if let Err(e) = &heard {
                     tracing::debug!(
-                        "could not receive decisions from {}: {}",
+                        "could not receive checkpoint status updates from {}: {}",
                         line.node,
                         e.chain()
                     );

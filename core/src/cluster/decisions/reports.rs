@@ -105,7 +105,11 @@ impl Reports {
             match self.append(name, &topic.unwritten) {
                 Ok(()) => topic.unwritten = String::new(),
                 Err(e) => {
-                    tracing::debug!("the reports of {name} are in memory only: {}", e.chain())
+                    tracing::debug!(
+                        "could not store the ranks' progress reports for {name}, so they are in \
+                         memory only: {}",
+                        e.chain()
+                    )
                 }
             }
         }

@@ -159,7 +159,10 @@ impl PeersTier {
     }
 
     fn refused<T>(&self) -> Result<T> {
-        Err(Error::Bug(format!("{} is written to by the other agents alone", self.address())))
+        Err(Error::Bug(format!(
+            "tried to write to {}, which only the agents of those nodes may write to",
+            self.address()
+        )))
     }
 }
 

@@ -30,8 +30,11 @@ pub(crate) fn numbers_text(numbers: impl IntoIterator<Item = u32>) -> String {
 pub(crate) fn numbers(text: &str) -> Result<Vec<u32>> {
     match text {
         "" => Ok(Vec::new()),
-        text => ranks::parse(text)
-            .ok_or_else(|| Error::invalid(format!("{text:.60?} is not a set of numbers"))),
+        text => ranks::parse(text).ok_or_else(|| {
+            Error::invalid(format!(
+                "another agent sent {text:.60?}, which is not a valid set of numbers"
+            ))
+        }),
     }
 }
 

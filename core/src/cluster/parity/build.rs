@@ -49,7 +49,11 @@ pub(crate) fn build(
 ) -> Result<String> {
     let me = peers.network.me();
     let holder = group.iter().position(|(node, _)| *node == me);
-    let holder = holder.ok_or_else(|| Error::Bug("a parity group without this node".into()))?;
+    let holder = holder.ok_or_else(|| {
+        Error::Bug(
+            "this node was asked to compute parity for a group of nodes that it is not in".into(),
+        )
+    })?;
     let manifests = try_parallel_map(group.len(), group, |(node, ranks)| {
         let names: Vec<String> = ranks.iter().map(|rank| key.manifest(Rank(*rank))).collect();
         read_manifests(peers, node, &names)
@@ -63,14 +67,18 @@ pub(crate) fn build(
             let file = known_file(peers, (node, *kind), key.file(&payload.file), payload.length);
             shards.insert(rank, (file, payload.chunks));
             if payload.chunk_bytes != CHUNK_BYTES {
-                return Err(Error::invalid(format!("{node} has chunks of another size")));
+                return Err(Error::invalid(format!(
+                    "cannot compute parity data, because {node} uses a different chunk size: run \
+                     the same version of tierkeep on all nodes"
+                )));
             }
             members.push(Member { rank, file: payload.file, length: payload.length });
         }
         layout.nodes.push(members);
     }
-    let body =
-        serde_json::to_vec(&layout).map_err(|e| Error::Bug(format!("parity layout: {e}")))?;
+    let body = serde_json::to_vec(&layout).map_err(|e| {
+        Error::Bug(format!("could not encode the description of the parity data: {e}"))
+    })?;
     let hash = &sha256(&body)[..16];
     let stem = Stem::new(key, hash);
     ram.create(&stem.layout(), &record::seal(&body))?;
@@ -150,7 +158,7 @@ impl Payload for Rows<'_> {
             }
         }
         let members: Vec<u32> = row.iter().map(|(shard, _)| shard.rank).collect();
-        let why = format!("a chunk of {} does not match its manifest", ranks(&members));
+        let why = format!("a chunk of {} does not match its checksum", ranks(&members));
         Err(Error::damaged(format!("{} in RAM", self.key), why))
     }
 }

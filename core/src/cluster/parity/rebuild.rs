@@ -31,7 +31,10 @@ impl Layout {
         let layout: Self = record::open(bytes, file)?;
         let is_too_long = layout.nodes.iter().flatten().any(|shard| shard.length > LENGTH_MAX);
         match layout.nodes.len() < NODES_MIN || is_too_long {
-            true => Err(Error::damaged(file, "no group of nodes has these shards")),
+            true => Err(Error::damaged(
+                file,
+                "it describes parity data with too few nodes, or with a shard that is too large",
+            )),
             false => Ok(layout),
         }
     }

@@ -185,8 +185,15 @@ fn a_frame_that_claims_much_takes_no_memory() {
 #[test]
 fn damage_says_what_is_wrong() {
     let why = |stored: &[u8], len| unpacked(stored, len).unwrap_err().to_string();
-    assert_eq!(why(&[2], 1), "a compressed chunk is damaged: version 2, where 1 is known");
-    assert_eq!(why(&[], 1), "a compressed chunk is damaged: 0 bytes instead of 1");
+    assert_eq!(
+        why(&[2], 1),
+        "a compressed chunk is damaged: it has compression format 2, \
+         but this tierkeep reads format 1"
+    );
+    assert_eq!(
+        why(&[], 1),
+        "a compressed chunk is damaged: it is truncated: 0 bytes are left, but 1 are needed"
+    );
 }
 
 fn tensor(dtype: &str, at: [u64; 2]) -> TensorEntry {

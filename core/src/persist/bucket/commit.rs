@@ -78,7 +78,10 @@ impl BucketLane {
         // the same number. So these two records are read by name.
         match attempt::read_file(tier, &attempt_file(own.number), own.number) {
             Ok((record, _)) if record.attempt.id != own.id => {
-                let why = format!("another start of this run has taken attempt {}", own.number);
+                let why = format!(
+                    "another launch of this run has already registered as attempt {}",
+                    own.number
+                );
                 return Err(Error::Fenced { why: format!("{why}: {own} stops writing") });
             }
             Ok(_) | Err(Error::Damaged { .. }) => {}

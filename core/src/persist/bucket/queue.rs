@@ -68,8 +68,10 @@ impl BucketLane {
             return Some(kept.next().map_or(*newest, |(step, _)| step));
         }
         for (step, reason) in kept {
-            let what =
-                format!("the bucket skips it, because time is short and step {newest} goes first");
+            let what = format!(
+                "the bucket skips it, because the job or node is stopping and step {newest} is \
+                 uploaded first"
+            );
             self.context.warn_not_kept(step, reason, &what);
         }
         Some(*newest)

@@ -40,8 +40,8 @@ impl BucketLane {
     pub(super) fn why_overtaken(&self, step: u64) -> Option<String> {
         (self.is_not_on_disk(step) && self.shards.get(step).is_none()).then(|| {
             format!(
-                "it is not on disk, and a newer step took its slot (with slots={SLOTS_TO_BUCKET} an \
-                 upload keeps its slot)"
+                "it is not on disk, and a newer step replaced it in RAM (with \
+                 slots={SLOTS_TO_BUCKET} a step stays in RAM until it is uploaded)"
             )
         })
     }

@@ -36,7 +36,11 @@ impl<'a> ChunkCheck<'a> {
             // The chunk may begin a second time, because a write that failed is tried again.
             _ if offset.is_multiple_of(CHUNK_BYTES) => crc32fast::Hasher::new(),
             Some(hasher) => hasher,
-            None => return Err(Error::Bug(format!("block {offset} of a chunk comes first"))),
+            None => {
+                return Err(Error::Bug(format!(
+                    "the block at offset {offset} was checksummed before the start of its chunk"
+                )));
+            }
         };
         hasher.update(bytes);
         if offset + (bytes.len() as u64) < end {

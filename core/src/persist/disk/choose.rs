@@ -90,7 +90,7 @@ impl DiskLane {
             // The slot was reused at this very moment, because a newer step is complete. The other ranks
             // have not read the choice yet, or fail the step too.
             drop(shards);
-            decisions.give_up(step, "a newer step took its slot")?;
+            decisions.give_up(step, "a newer step replaced it in RAM")?;
             return Ok(true);
         }
         // The leader chooses only complete steps, but this rank may not have seen yet that the step is
@@ -111,7 +111,7 @@ impl DiskLane {
             if self.is_sealed(&key)? {
                 self.was_sealed(old, &key)?;
             } else {
-                self.fail_save(old, "the leader went on to a newer step");
+                self.fail_save(old, "the job moved on to a newer step");
             }
         }
         skipped.iter().for_each(|save| self.context.skip_disk(save, step));

@@ -35,7 +35,7 @@ impl DiskLane {
             && self.context.decisions.is_spread()
             && let Err(e) = self.context.decisions.forget_saves_before(old)
         {
-            tracing::debug!("could not delete older decisions: {}", e.chain());
+            tracing::debug!("could not delete older coordination records: {}", e.chain());
         }
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
         if collects && let Err(e) = self.retain() {

@@ -57,7 +57,7 @@ impl DiskLane {
     pub(in crate::persist) fn why_protected_stays(&self) -> Option<String> {
         let step = self.protected_in_slot()?.step;
         let why = match &locked(&self.state).protected.failure {
-            Some((why, _)) => format!("the disk does not take it: {why}"),
+            Some((why, _)) => format!("it cannot be written to disk: {why}"),
             None if self.context.is_bucket_only() => "the bucket has no newer step yet".into(),
             None => return None,
         };
@@ -122,7 +122,7 @@ impl DiskLane {
         };
         let is_news = !had_failed && !self.context.lifecycle.is_stopped();
         if let Some(why) = self.why_protected_stays().filter(|_| is_news) {
-            let text = format!("saves may have to wait for a slot, because {why}");
+            let text = format!("saves may have to wait for a free RAM buffer, because {why}");
             self.context.observer.error("disk_failed", Some(key.step.0), text);
         }
         self.context.signal.notify();
@@ -135,7 +135,7 @@ impl DiskLane {
             return Ok(()); // No slot has it.
         }
         if TierListing::of(&*self.context.disk, key)?.deleted {
-            return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+            return Err(Error::Fenced { why: format!("{key} is being deleted from the disk") });
         }
         self.context.copy_to_disk(key, rank)
     }

@@ -110,8 +110,9 @@ impl DiskReplica {
 
     fn log_off(&self, why: &str) {
         if self.context.config.leads() {
-            let text =
-                format!("no other node keeps the checkpoints of this node's disk, because {why}");
+            let text = format!(
+                "no other node keeps a copy of the checkpoints on this node's disk, because {why}"
+            );
             self.context.observer.info("no_disk_replicas", None, text);
         }
     }

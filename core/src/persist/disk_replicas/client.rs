@@ -145,7 +145,7 @@ pub(super) fn store_at(
             Reply::Summary(_, Progress::Writing(bytes)) => bytes,
             Reply::SharedFolder => return Ok((Outcome::SharedFolder, Summary::default())),
             Reply::Deleted { .. } => {
-                return Err(Error::invalid("the run's folder was deleted there"));
+                return Err(Error::invalid("the run's folder was deleted on that node"));
             }
         };
         let now = SystemClock.monotonic();

@@ -154,7 +154,9 @@ impl Folder {
         // Otherwise a node that lacks the disk for this path would fill its root file system.
         if self.root.ancestors().find(|dir| dir.exists()).is_none_or(|dir| dir == Path::new("/")) {
             let path = self.root.display();
-            return Err(Error::invalid(format!("it has no directory above {path}: create one")));
+            return Err(Error::invalid(format!(
+                "the node lacks the parent directory of {path}: create it"
+            )));
         }
         DiskTier::open(&self.root)?;
         ReplicaRecord::default().write(&self.root)?;
@@ -243,7 +245,7 @@ impl Folder {
         let attempts = Attempts::load(&[&self.disk])?;
         if attempts.newest().zip(theirs.run_id).is_some_and(|(own, id)| own.run_id != id) {
             let why = format!(
-                "{} is another run on {node} than on {}",
+                "{} holds different runs on {node} and on {}",
                 self.root.display(),
                 peers.network.me()
             );
@@ -257,7 +259,10 @@ impl Folder {
             for missed in attempts.newest_first().filter(|attempt| info.has_missed(attempt)) {
                 if survey(&[&self.disk])?.iter().any(|found| found.key.attempt.is(&missed)) {
                     let path = self.root.display();
-                    let why = format!("{path} has another history on {node}, without {missed}");
+                    let why = format!(
+                        "the run {path} has diverged on {node}: the copy there does not include \
+                         {missed}"
+                    );
                     return Err(Error::Fenced { why });
                 }
             }
@@ -333,9 +338,9 @@ impl Folder {
             Policy { keep_last: 1, every: 1, keep_every: None, keep_hours: None, abandoned: true };
         let (mut victims, collected) = (plan(&least, &pins), disk_replicas::collected(&self.disk)?);
         victims.retain(|victim| collected.contains(&victim.key));
-        victims
-            .iter_mut()
-            .for_each(|victim| victim.why = "gc has deleted it on another node".into());
+        victims.iter_mut().for_each(|victim| {
+            victim.why = "`tierkeep gc` has deleted the checkpoint on another node".into()
+        });
 
         pins.extend(merit::stays(None, &found, &lineage, &merit::Values::new()));
         pins.extend(rules.best.iter().flat_map(|best| best.keys.iter().cloned()));

@@ -156,7 +156,9 @@ fn write_all(
     let (disk, key) = (&run.folder.disk, &store.key);
     let listing = TierListing::of(disk, key)?;
     if listing.deleted {
-        return Err(Error::Fenced { why: format!("{key} is being deleted there") });
+        return Err(Error::Fenced {
+            why: format!("{key} is being deleted on the node that holds its replica"),
+        });
     }
     let missing: Vec<u32> = store.ranks.difference(&ranks_in(&listing)).copied().collect();
     if !missing.is_empty() && store.purpose != Purpose::Rescue {

@@ -39,7 +39,7 @@ impl PersistContext {
             None => {
                 let record =
                     Attempts::load(&[&*self.disk, &*self.ram])?.find_or_rebuild(&key.attempt);
-                let what = format!("the record of the start that saved {key}");
+                let what = format!("the record of the job launch that saved {key}");
                 let savers: Arc<[u32]> = record.ok_or(Error::NotFound { what })?.savers.into();
                 locked(&self.earlier.savers).insert(key.attempt, savers.clone());
                 savers

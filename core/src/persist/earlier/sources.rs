@@ -100,7 +100,7 @@ impl PersistContext {
             &|| self.shard_in(self.sources.bucket.clone(), key, rank),
             &|| self.shard_on_any_node(key, rank),
         ];
-        let why = "no tier and no node that answers has the shard".into();
+        let why = "no reachable disk, bucket or node has this rank's part of the checkpoint".into();
         let mut error = Error::Lost { step: key.step, rank, why };
         for search in searches {
             match search() {

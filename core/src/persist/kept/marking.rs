@@ -85,8 +85,8 @@ impl Persister {
             if misses_disk || self.bucket.as_ref().is_some_and(|bucket| !bucket.is_due(step)) {
                 let setting = if misses_disk { "disk_every" } else { "object_every" };
                 let what = format!(
-                    "{setting} leaves it out: with several ranks, evaluate first and pass the \
-                     metrics to the step's first save"
+                    "{setting} skips it: with several ranks, evaluate first and pass the metrics \
+                     to the step's first save"
                 );
                 context.warn_not_kept(step, Reason::LateBest, &what);
             }

@@ -34,7 +34,7 @@ impl PeerLane {
     ) -> Result<(Option<String>, Vec<PeerReceipt>)> {
         let mut shards = Vec::new();
         for rank in self.context.own_shards(step)? {
-            let gone = || Error::unavailable("a newer step took its slot");
+            let gone = || Error::unavailable("a newer step replaced it in RAM");
             shards.push(self.own_shard(step, rank)?.ok_or_else(gone)?);
         }
         match self.make_parity(&self.context.key_of(step), deadline)? {

@@ -60,7 +60,7 @@ impl PeerLane {
     /// Stores the roster on this node, unless it is there. After a failure the next call tries again.
     pub(in crate::persist) fn keep_roster(&self) {
         if let Err(e) = self.protection() {
-            tracing::debug!("could not get the nodes of this start: {}", e.chain());
+            tracing::debug!("could not get the list of the job's nodes: {}", e.chain());
         }
     }
 
@@ -81,7 +81,11 @@ impl PeerLane {
         let (me, nodes) = (self.peers.network.me(), convert::nodes_of(&said.nodes)?);
         let protection = match nodes.iter().find(|at| at.node == me) {
             _ if !said.has_parity => Protection::Copies,
-            None => return Err(Error::NotFound { what: "the node of every rank".into() }),
+            None => {
+                return Err(Error::NotFound {
+                    what: "the list of which node each rank runs on".into(),
+                });
+            }
             Some(own) => {
                 let group = nodes.iter().filter(|at| at.group == own.group);
                 Protection::Parity(

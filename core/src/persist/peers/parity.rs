@@ -108,7 +108,9 @@ impl PeerLane {
             add(&counters.peer_bytes, bytes);
             self.peers.network.pace(bytes);
             if self.has_failed(key.step.0)? {
-                return Err(Error::unavailable("it has failed on another node"));
+                return Err(Error::unavailable(
+                    "the parity of this step could not be computed on another node",
+                ));
             }
             self.context.lifecycle.check()
         };

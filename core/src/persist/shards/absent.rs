@@ -111,7 +111,7 @@ impl RamShards {
 /// start, because then there are others for certain.
 pub(crate) fn if_alone(config: &Config) -> &'static str {
     match config.attempt_id {
-        None => "; if this process trains alone, give it rank=0, world_size=1",
+        None => "; if this process is the job's only one, give it rank=0, world_size=1",
         Some(_) => "",
     }
 }

@@ -91,7 +91,7 @@ pub fn stored_tree(shard: &ShardReader) -> Result<Value> {
 pub(super) fn decode(manifest: &ShardManifest) -> Result<Value> {
     Value::decode(&manifest.tree).map_err(|e| {
         let (key, rank) = (manifest.identity.key(), manifest.identity.rank);
-        Error::damaged(format!("the tree of {key}, rank {rank}"), e.to_string())
+        Error::damaged(format!("the saved state of {key}, rank {rank}"), e.to_string())
     })
 }
 

@@ -118,7 +118,10 @@ fn comes_back(tier: &dyn Tier, name: &str, payload: &Bytes) -> Result<()> {
         source.read_at(offset, &mut there[..padded(len)])?;
         match payload.block(offset, len, &mut scratch)? == &there[..len] {
             true => Ok(()),
-            false => Err(Error::damaged(name, format!("other bytes came back at {offset}"))),
+            false => Err(Error::damaged(
+                name,
+                format!("the data read back at offset {offset} differs from the data written"),
+            )),
         }
     };
     run_on(READERS, &|| {

@@ -112,7 +112,9 @@ impl RunningAttempt for LocalAttempt {
         let filling = self.session.lease(save, len, skip_if_busy, interrupted, &self.persister)?;
         let Some(filling) = filling else { return Ok(None) };
         let map = filling.slot().map().cloned();
-        let map = map.ok_or_else(|| Error::Bug("a slot of this process is not mapped".into()))?;
+        let map = map.ok_or_else(|| {
+            Error::Bug("a checkpoint's shared memory file is not mapped into this process".into())
+        })?;
         let (session, persister) = (self.session.clone(), self.persister.clone());
         Ok(Some(Box::new(LocalLease { session, persister, filling, map })))
     }

@@ -63,7 +63,9 @@ impl Running {
         }
         for behind in self.threads {
             if behind.thread.join().is_err() {
-                return Err(Error::Bug("a thread that carries shards panicked".into()));
+                return Err(Error::Bug(
+                    "a thread that copies checkpoints in the background panicked".into(),
+                ));
             }
         }
         Ok(())
@@ -112,7 +114,7 @@ impl LocalSession {
             self.storage.observer.error(
                 "stop_failed",
                 None,
-                "the thread that prepares slots panicked",
+                "the thread that reserves shared memory panicked",
             );
         }
         let running = locked(&self.running).take();

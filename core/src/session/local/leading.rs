@@ -175,7 +175,7 @@ impl LocalSession {
                 false => format!("parity needs ranks on {} nodes or more", parity::NODES_MIN),
             };
             let text = format!(
-                "other nodes hold whole copies in place of {}, because {why}",
+                "other nodes hold full copies in place of {}, because {why}",
                 config.redundancy
             );
             self.storage.observer.warn("no_parity", None, text);

@@ -33,7 +33,10 @@ impl LocalSession {
         let (record, _) = attempt::read(&tiers, attempt.attempt.number)?;
         if record.attempt != attempt.attempt {
             return Err(Error::Fenced {
-                why: format!("{} was replaced by {}", attempt.attempt, record.attempt),
+                why: format!(
+                    "the job was restarted: {} was replaced by {}",
+                    attempt.attempt, record.attempt
+                ),
             });
         }
         let rank = Rank(storage.config.rank);

@@ -74,7 +74,7 @@ impl LocalSession {
         };
         let go_on = || match interrupted.is_some_and(|interrupted| interrupted()) {
             true => {
-                let why = "the wait for a free slot was interrupted".into();
+                let why = "the wait for a free RAM buffer was interrupted".into();
                 Err(Error::Skipped { step: Step(save.step()), why })
             }
             false => Ok(()),
@@ -87,7 +87,8 @@ impl LocalSession {
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         let wish = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), wish)? == Saving::Skip {
-            let why = "every slot is in use: the disk is slower than the saves";
+            let why =
+                "every slot is in use (no RAM buffer is free): the disk is slower than the saves";
             add(&storage.observer.counters.saves_skipped, 1);
             storage.observer.warn(
                 "skipped",
@@ -119,7 +120,7 @@ impl LocalSession {
             }
             if is_over {
                 return Err(deadline.passed(
-                    format!("a free slot for step {}", save.step()),
+                    format!("a free slot (RAM buffer) for step {}", save.step()),
                     persister.why_no_slot(),
                 ));
             }

@@ -79,7 +79,7 @@ impl Attendance {
             parts.push(format!("{}: {why}", names(self.silent.iter().map(|(node, _)| node))));
         }
         if self.is_unsettled {
-            parts.push("agents that gossip has not found yet".into());
+            parts.push("agents that have not been discovered yet".into());
         }
         parts.join("; ")
     }

@@ -81,8 +81,8 @@ pub(crate) fn find(
     tiers.extend(remotes.iter().flatten().map(|tier| tier as &dyn Tier));
     Search { storage, record, tiers, is_bucket_away: false.into() }.run().unwrap_or_else(|e| {
         let text = format!(
-            "could not check whether steps that should stay still have to go to disk or to the \
-             bucket: {}",
+            "could not check whether pinned, best or keep_every steps still have to be copied to \
+             disk or to the bucket: {}",
             e.chain()
         );
         storage.observer.warn("not_kept", None, text);
@@ -203,7 +203,7 @@ impl Search<'_> {
             let (number, why) = (step.key.step.0, step.reason.in_words());
             let tier = if step.for_disk { "disk" } else { "bucket" };
             let text = format!(
-                "step {number} {why}, but it cannot go to the {tier}: some shards are lost"
+                "step {number} {why}, but it cannot be copied to the {tier}: some shards are lost"
             );
             self.storage.observer.warn("not_kept", Some(number), text);
         }

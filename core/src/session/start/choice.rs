@@ -188,8 +188,8 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         && had_checkpoint()
     {
         let message = format!(
-            "this run had checkpoints, and they can only be in {bucket}. accept_older=True does not \
-             start a run over: that takes fresh=True"
+            "this run had checkpoints, and they can only be in {bucket}. accept_older=True does \
+             not start a run over: that needs fresh=True"
         );
         return Err(Error::Shared { kind: ErrorKind::Unavailable, message });
     }
@@ -257,7 +257,7 @@ fn check_newest(
     let newest = decide(tiers, &*storage.disk, attempts, &ResumeRequest::default())?.parent;
     match (newest, decided.parent) {
         (Some(newest), Some(chosen)) if newest != chosen => Err(Error::invalid(format!(
-            "{} is not the resume point of this run: that is {}",
+            "{} is not the resume point of this run: the run resumes from {}",
             chosen.key(),
             newest.key()
         ))

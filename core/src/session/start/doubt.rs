@@ -324,7 +324,7 @@ impl Situation<'_> {
 
 fn not_asked(who: &str) -> String {
     format!(
-        "{who} cannot be asked, because this job has no agent that gossips: start the agents before \
-         the job"
+        "{who} cannot be asked, because this job has no agent that is connected to other nodes: \
+         start the agents before the job"
     )
 }

@@ -364,21 +364,21 @@ fn acquire(
     }
     let rank = Rank(storage.config.rank);
     let spill = |old| match storage.config.is_bucket_only() {
-        true => Err(Error::invalid("the run has no directory there")),
+        true => Err(Error::invalid("the run has no directory on this node's disk")),
         false => spill_shard(storage.ram.clone(), &*storage.disk, old, rank),
     };
     // The resume decision is recorded, so all other checkpoints are older or outside of the lineage.
     let held = BTreeSet::from_iter(storage.pool.holds());
-    let mut error = Error::Bug("no slot is free before a restore".into());
+    let mut error = Error::Bug("no RAM buffer is free before a restore".into());
     for old in held.iter().filter(|old| *old != key) {
         if old.step < key.step
             && seen.may_be_kept(storage, record, old)
             && let Err(e) = spill(old)
         {
             error = Error::invalid(format!(
-                "{rank} has no slot for {key}, because its slots may have the last copies of kept \
-                 steps, and {} cannot go to this node's disk ({}): repair the run's disk or bucket, \
-                 or raise `slots`",
+                "{rank} has no free RAM buffer for {key}, because its buffers may hold the last \
+                 copies of kept steps, and {} cannot be written to this node's disk ({}): repair \
+                 the run's disk or bucket, or raise `slots`",
                 old.step,
                 e.chain()
             ));
@@ -480,7 +480,9 @@ fn fetch_now(
     for why in &told.trouble {
         storage.observer.warn("damaged_copy", Some(key.step.0), format!("{key}: {why}"));
     }
-    let filling = incoming.take().ok_or_else(|| Error::Bug("a fetch that ended twice".into()))?;
+    let filling = incoming
+        .take()
+        .ok_or_else(|| Error::Bug("the fetch of a checkpoint was completed twice".into()))?;
     keep(storage, &manifest, &first.bytes, key, filling)?;
     add(&storage.observer.counters.peer_fetched_bytes, length);
     let took = storage.clock.monotonic().saturating_sub(begun);

@@ -190,8 +190,9 @@ fn check_history(
     let found = survey(&[&*storage.disk])?.into_iter().filter(|f| f.sealed() && !f.deleted());
     let Some(newest) = found.map(|found| found.key).filter(is_other).max() else { return Ok(()) };
     Err(Error::invalid(format!(
-        "this node has {newest} in {}, but the leader on {} started another history of this run \
-         while it could not reach this node: start the job again, now that it can",
+        "this node has {newest} in {}, but the lead rank on {} started another history of this \
+         run (a separate series of checkpoints) while it could not reach this node: start the job \
+         again, now that it can",
         storage.config.home().display(),
         led.node,
     )))

@@ -205,7 +205,7 @@ impl Conflict {
         wish: &ResumeRequest,
     ) -> Result<Around<'a>> {
         for other in &self.given_up {
-            let text = format!("the start abandons another history of this run: {other}");
+            let text = format!("this job abandons another history of this run: {other}");
             around.storage.observer.warn("other_history", None, text);
         }
         for _ in 0..SET_ASIDE_MAX {
@@ -231,8 +231,9 @@ impl Conflict {
     /// The error if the conflict is still there after [`resolve`](Self::resolve).
     pub(super) fn unresolved(&self, around: &Sight<'_>) -> Error {
         Error::invalid(format!(
-            "{path} still has attempts of another history than run {}, in the bucket or on a node \
-             whose agent is too old or cannot write: upgrade the agents, or move {path} aside there",
+            "{path} still has records of a job that diverged from run {}, in the bucket or on a \
+             node whose agent is too old or cannot write: upgrade the agents, or move {path} \
+             aside there",
             self.chosen.run_id.short(),
             path = around.destination.display(),
         ))
@@ -338,10 +339,11 @@ fn choose(branches: &[Branch], how: &StartOptions, me: &str) -> Option<usize> {
 fn refusal(around: &Sight<'_>, branches: &[Branch]) -> Error {
     let all: Vec<String> = branches.iter().map(Branch::describe).collect();
     Error::invalid(format!(
-        "{} has {} histories, because a job started while the nodes of another were away: {}. To go \
-         on with one and abandon the rest, call restore(state, step=N, rollback=True) once with its \
-         step, while all its nodes answer. If several have that step, run rank 0 on a node of the \
-         one that you want. To abandon all, use fresh=True",
+        "{} has {} histories (diverged series of checkpoints), because a job started while the \
+         nodes of an earlier job were unreachable: {}. To resume from one and abandon the rest, \
+         call restore(state, step=N, rollback=True) once with its step, while all its nodes \
+         answer. If several have that step, run rank 0 on a node of the one that you want. To \
+         abandon all, use fresh=True",
         around.destination.display(),
         all.len(),
         all.join("; ")

@@ -103,9 +103,9 @@ pub(super) fn check(
     let is_renamed = is_other && !own.is_empty() && around.inventory.is_some();
     let warning = stored.filter(|_| (!is_here && !is_certain) || is_renamed).map(|stored| {
         format!(
-            "{path} resumes from {stored}, which {} saved{}. This is {}. If that was another job with \
-             the same path, these are its weights: stop this job and give it a path of its own. \
-             job= or TIERKEEP_JOB names a job, so that tierkeep can tell",
+            "{path} resumes from {stored}, which {} saved{}. This is {}. If that was another job \
+             with the same path, these are its weights: stop this job and give it a path of its \
+             own. job= or TIERKEEP_JOB names a job, so that tierkeep can distinguish them",
             describe(&theirs),
             if is_here { "" } else { " on other nodes" },
             describe(own),

@@ -230,8 +230,8 @@ fn create_on_disk(
             return e;
         }
         let message = format!(
-            "this start would abandon steps of {}, but the disk of {} cannot record that, so they would \
-             return after a power cut. Repair that disk, or run rank {} on another node: {}",
+            "this job would abandon steps of {}, but the disk of {} cannot record that, so they \
+             would return after a power cut. Repair that disk, or run rank {} on another node: {}",
             config.destination.display(),
             storage.peers.as_ref().map_or_else(host, |peers| peers.network.me()),
             config.leader(),
@@ -388,7 +388,7 @@ fn report_parent(
         let is_whole = found.sealed() && !found.deleted() && !found.non_finite();
         found.key < key && is_whole && lineage.contains(&found.key)
     });
-    let way_out = good.map_or("no older step is free of them".into(), |good| {
+    let way_out = good.map_or("all older steps have them too".into(), |good| {
         let step = good.key.step.0;
         format!(
             "to go back to the newest step without them, call restore(state, step={step}, \

@@ -90,7 +90,10 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
     pub(super) fn finish(&mut self, record: &AttemptRecord) -> Result<()> {
         let Some((attempt, thread)) = self.running.take() else { return Ok(()) };
         self.is_cancelled.store(attempt != record.attempt, Ordering::Relaxed);
-        match thread.join().map_err(|_| Error::Bug("a fetch panicked".into()))? {
+        match thread
+            .join()
+            .map_err(|_| Error::Bug("a thread that fetches the checkpoint panicked".into()))?
+        {
             Ok(Some((slot, there, took))) if attempt == record.attempt => {
                 let (storage, bytes) = (self.storage, there.manifest().payload.length);
                 fetch::keep(storage, there.manifest(), there.manifest_bytes(), &there.key, slot)?;
@@ -150,7 +153,9 @@ fn fetch_early(
     let on_block = |_, bytes: &[u8]| {
         moved(bytes.len() as u64);
         match is_cancelled.load(Ordering::Relaxed) {
-            true => Err(Error::unavailable("the start has ended")),
+            true => Err(Error::unavailable(
+                "the restore has ended, so the fetch of its checkpoint was cancelled",
+            )),
             false => storage.check_closed(),
         }
     };

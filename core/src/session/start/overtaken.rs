@@ -38,7 +38,8 @@ pub(super) fn refusal(
         )
     };
     Some(Error::invalid(format!(
-        "{} has 2 histories, because attempt {} has saved steps that {head} could not reach. {}. {}",
+        "{} has 2 histories (diverged series of checkpoints), because attempt {} has saved steps \
+         that {head} could not reach. {}. {}",
         around.destination.display(),
         unseen.attempt.number,
         keep(unseen),

@@ -93,7 +93,7 @@ impl<'a> Waiting<'a> {
 
     /// The error after the deadline.
     pub(super) fn timed_out(&self, who: String) -> Error {
-        self.deadline.passed("an answer of every node that may hold a newer checkpoint", who)
+        self.deadline.passed("an answer from every node that may hold a newer checkpoint", who)
     }
 }
 

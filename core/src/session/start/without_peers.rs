@@ -37,8 +37,8 @@ pub(super) fn doubt(storage: &RankStorage, chosen: Option<CheckpointKey>) -> Opt
             "the nodes with the replicas of the last start".into()
         }
         LastStart::Here { .. } => {
-            let why = "the other nodes, which may have a newer step: the run's last start had agents \
-                       that gossip, and this one has none";
+            let why = "the other nodes, which may have a newer step: the job last ran with \
+                       connected agents, and now has none";
             return Some(Doubt::Minor { why: why.into(), waits: false });
         }
     };

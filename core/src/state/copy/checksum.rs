@@ -44,14 +44,17 @@ impl Witness {
             if let Memory::Strided(strided) = &tensor.memory {
                 if strided.len() != tensor.len {
                     let (is, has) = (tensor.len, strided.len());
-                    return Err(Error::Bug(format!("{has} bytes by strides, {is} by shape")));
+                    return Err(Error::Bug(format!(
+                        "a tensor has {has} bytes according to its strides, but {is} according to \
+                         its shape"
+                    )));
                 }
                 if let Some(start) = strided.contiguous() {
                     tensor.memory = Memory::Bytes(start);
                 }
             }
             if !matches!(tensor.memory, Memory::Bytes(_) | Memory::Strided(_)) {
-                return Err(Error::Bug("a tensor without memory is looked at".into()));
+                return Err(Error::Bug("tried to read a tensor that has no host memory".into()));
             }
         }
         Ok(Self { seen })

@@ -28,10 +28,17 @@ impl Excerpt {
     /// `to`.
     pub fn new(dtype: Dtype, shape: &[u64], region: &Region, to: Strided) -> Result<Self> {
         let runs = Runs::new(dtype.bits(), shape, region).ok_or_else(|| {
-            Error::invalid(format!("a part {region} of {dtype} {shape:?} is no run of bytes"))
+            Error::invalid(format!(
+                "cannot read the slice {region} of a {dtype} tensor of shape {shape:?}: it is out \
+                 of bounds or not aligned to bytes"
+            ))
         })?;
         if runs.len() != to.len() as u64 {
-            return Err(Error::Bug(format!("{} bytes go to {}", runs.len(), to.len())));
+            return Err(Error::Bug(format!(
+                "tried to copy {} bytes into a tensor of {} bytes",
+                runs.len(),
+                to.len()
+            )));
         }
         Ok(Self { runs, to })
     }

@@ -83,12 +83,13 @@ impl Plan {
     ///
     /// If the pieces leave a gap, overlap or end elsewhere, or if a tensor is not as long as its piece.
     pub fn new(pieces: Vec<Piece>, len: usize, chunk_bytes: usize) -> Result<Self> {
-        let bug = |why: String| Err(Error::Bug(format!("copy plan: {why}")));
+        let bug =
+            |why: String| Err(Error::Bug(format!("invalid plan for copying the state: {why}")));
         if chunk_bytes == 0 || isize::try_from(len).is_err() {
-            return bug(format!("{len} bytes in chunks of {chunk_bytes}"));
+            return bug(format!("cannot split {len} bytes into chunks of {chunk_bytes} bytes"));
         }
         if u32::try_from(len.div_ceil(chunk_bytes)).is_err() {
-            return bug(format!("{len} bytes are too many chunks of {chunk_bytes}"));
+            return bug(format!("{len} bytes need too many chunks of {chunk_bytes} bytes"));
         }
         let mut plan = Self {
             pieces: Vec::new(),
@@ -106,12 +107,20 @@ impl Plan {
             }
             match at.checked_add(piece.len) {
                 Some(end) if end <= len => at = end,
-                _ => return bug(format!("{} bytes at {at} end behind byte {len}", piece.len)),
+                _ => {
+                    return bug(format!(
+                        "{} bytes at offset {at} exceed the total size of {len} bytes",
+                        piece.len
+                    ));
+                }
             }
             if let Memory::Strided(tensor) = &piece.memory {
                 if tensor.len() != piece.len {
                     let (is, has) = (piece.len, tensor.len());
-                    return bug(format!("{has} bytes of tensor at {} for {is}", piece.offset));
+                    return bug(format!(
+                        "a tensor of {has} bytes at offset {} was given {is} bytes of space",
+                        piece.offset
+                    ));
                 }
                 plan.overlaps |= tensor.overlaps();
                 if let Some(start) = tensor.contiguous() {

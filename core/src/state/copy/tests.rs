@@ -437,7 +437,11 @@ fn a_plan_with_a_hole_is_refused() {
     let short =
         Piece { offset: 0, len: 11, memory: Memory::Strided(tensor), now: false, tag: None };
     let error = Plan::new(vec![short], 11, 4).unwrap_err().to_string();
-    assert_eq!(error, "this is a bug in tierkeep: copy plan: 12 bytes of tensor at 0 for 11");
+    assert_eq!(
+        error,
+        "this is a bug in tierkeep: invalid plan for copying the state: \
+         a tensor of 12 bytes at offset 0 was given 11 bytes of space"
+    );
 }
 
 #[test]

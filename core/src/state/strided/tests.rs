@@ -156,7 +156,10 @@ fn a_geometry_that_overflows_or_whose_elements_share_memory_is_found_when_it_is_
     let error = new(4, &[usize::MAX, 2], &[8, 4]).unwrap_err().to_string();
     assert_eq!(
         error,
-        format!("a tensor of shape [{}, 2] and strides [8, 4] overflows", usize::MAX)
+        format!(
+            "a tensor of shape [{}, 2] and strides [8, 4] overflows the address space",
+            usize::MAX
+        )
     );
 
     assert!(new(4, &[3, 5], &[0, 4]).unwrap().overlaps());

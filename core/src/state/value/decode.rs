@@ -219,7 +219,7 @@ impl Level {
 
 fn tensor(json: &Json) -> Result<TensorRef> {
     let shape =
-        || not("a tensor: lib, name, param where it is true, dtype and shape where it is cut");
+        || not("a tensor: lib, name, param if it is true, dtype and shape if it is sharded");
     let object = json.as_object().ok_or_else(shape)?;
     let (Some(lib), Some(name)) = (object.get("lib"), object.get("name")) else {
         return Err(shape());

@@ -31,7 +31,10 @@ pub enum EncodeProblem {
     #[error("a tensor cannot be stored in a key of a dict or in a set")]
     TensorInKey,
     /// The leaf takes this many bytes of JSON, and the second number is the maximum.
-    #[error("it takes {0} bytes of the manifest, which has at most {1}: put it into an array")]
+    #[error(
+        "it takes {0} bytes of the checkpoint's metadata file, whose limit is {1} bytes: put it \
+         into an array"
+    )]
     TooLong(u64, u64),
     /// The writer failed. A `Vec` never does.
     #[error("could not write JSON: {0}")]

@@ -451,8 +451,8 @@ fn errors_say_where_and_what() {
         (
             json!({"tensor": {"lib": "torch", "name": "a", "x": 1}}),
             concat!(
-                r#"at .["tensor"]: not a tensor: lib, name, param where it is true, "#,
-                "dtype and shape where it is cut"
+                r#"at .["tensor"]: not a tensor: lib, name, param if it is true, "#,
+                "dtype and shape if it is sharded"
             ),
         ),
         (
@@ -521,7 +521,8 @@ fn what_is_too_long_for_a_manifest_is_refused_by_name() {
     let error = state(Value::Bytes(vec![0; size])).write_json(&mut Vec::new()).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "a/1: it takes 1073741826 bytes of the manifest, which has at most 1073741824: put it into \
+        "a/1: it takes 1073741826 bytes of the checkpoint's metadata file, \
+         whose limit is 1073741824 bytes: put it into \
          an array"
     );
 

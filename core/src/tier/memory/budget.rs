@@ -192,7 +192,7 @@ impl Budget {
             && used.saturating_add(headroom) < limit
         {
             limit = used.saturating_add(headroom);
-            from = format!("{SHARE_PERCENT} % of what the memory control group leaves");
+            from = format!("{SHARE_PERCENT} % of the free memory of the control group");
         }
         let share = limit / 100 * SHARE_PERCENT;
         // On a small tmpfs this share would leave too little for data loaders, which
@@ -479,7 +479,11 @@ pub(crate) fn fill(
     let len = at.end;
     allocate(file, at.start, len, go_on).map_err(|errno| match errno {
         Some(rustix::io::Errno::NOSPC) => Error::Budget {
-            sum: format!("{} for {}, and the file system is full", human(len), path.display()),
+            sum: format!(
+                "no room for {} in {}: the file system is full",
+                human(len),
+                path.display()
+            ),
         },
         Some(other) => Error::Io {
             what: format!("allocate {}", path.display()),

@@ -58,7 +58,9 @@ impl Drop for SlotMap {
         if let Known::Pinned(pin) = std::mem::take(&mut *locked(&self.known))
             && !pin.unpin(self.map.as_mut_ptr() as usize)
         {
-            tracing::warn!("a slot stays mapped because a device may still use it");
+            tracing::warn!(
+                "a checkpoint's RAM buffer stays mapped because a device may still use it"
+            );
             return;
         }
         // SAFETY: `drop` runs once, and nothing uses the map after it.
@@ -75,10 +77,11 @@ impl SlotMap {
         let capacity = padded(usize::try_from(len.max(1)).unwrap_or(usize::MAX));
         let reserved = capacity.saturating_add(padded(capacity / 8) + SPARE_BYTES);
         let map = MmapOptions::new().len(reserved).map_raw(&*file);
-        let map = map.doing(|| "map a slot".into())?;
+        let map = map.doing(|| "map a checkpoint's shared memory file".into())?;
         // A forked child, such as a data loader, must not inherit the map, or it would
         // keep the slot's memory.
-        map.advise(Advice::DontFork).doing(|| "advise a slot".into())?;
+        map.advise(Advice::DontFork)
+            .doing(|| "call madvise on a checkpoint's shared memory".into())?;
         // Ask for huge pages. Most kernels do not grant them for tmpfs, which does no harm.
         let _ = map.advise(Advice::HugePage);
         let (len, capacity) = (capacity.into(), capacity.into());
@@ -112,7 +115,8 @@ impl SlotMap {
             if !self.can_grow_to(len) {
                 return Ok(false);
             }
-            sys::populate(&self.map, before, after - before).doing(|| "populate a slot".into())?;
+            sys::populate(&self.map, before, after - before)
+                .doing(|| "allocate the pages of a checkpoint's shared memory".into())?;
             self.capacity.fetch_max(after, Ordering::AcqRel);
         } else if after < before
             && let Known::Pinned(pin) = &*locked(&self.known)
@@ -143,7 +147,11 @@ impl SlotMap {
                 match sys::populate(&self.map, offset, len) {
                     // The file was shortened meanwhile, for the next payload.
                     Err(e) if e.raw_os_error() == Some(libc::EFAULT) && self.mapped()? < here => {}
-                    other => break other.doing(|| "populate a slot".into())?,
+                    other => {
+                        break other.doing(|| {
+                            "allocate the pages of a checkpoint's shared memory".into()
+                        })?;
+                    }
                 }
             }
         }
@@ -152,7 +160,11 @@ impl SlotMap {
 
     /// Bytes of the map that are inside the file now. A file that was shortened has no pages behind its end.
     fn mapped(&self) -> Result<usize> {
-        let len = self.file.metadata().doing(|| "stat a slot".into())?.len();
+        let len = self
+            .file
+            .metadata()
+            .doing(|| "get the size of a checkpoint's shared memory file".into())?
+            .len();
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         Ok(padded(len.max(1)).min(self.capacity()))
     }

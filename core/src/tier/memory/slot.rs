@@ -220,7 +220,10 @@ impl Slot {
     /// Renames the slot to its payload name. The file must have exactly `len` bytes.
     pub(crate) fn publish(&self, dest: &Path, len: u64) -> Result<Created> {
         if self.file_len()? != len {
-            return Err(Error::Bug(format!("{} has not {len} bytes", self.path().display())));
+            return Err(Error::Bug(format!(
+                "{} does not have the expected size of {len} bytes",
+                self.path().display()
+            )));
         }
         let mut path = locked(&self.path);
         let created = match crate::util::files::move_file(&path, dest, false) {
@@ -269,7 +272,7 @@ impl SlotPayload {
         match self.slot.file.read_exact_at(into, offset) {
             Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => {
                 let file = self.slot.path().display().to_string();
-                Err(Error::damaged(file, "it was cut short by whoever fills it"))
+                Err(Error::damaged(file, "it was truncated by the process that writes it"))
             }
             other => other.at("read", &self.slot.path()),
         }
@@ -290,8 +293,12 @@ impl Payload for SlotPayload {
         let Some(map) = self.slot.map() else { return self.read(offset, len, scratch) };
         let begin = usize::try_from(offset).unwrap_or(usize::MAX);
         let all = map.bytes(usize::try_from(self.len).unwrap_or(usize::MAX));
-        all.get(begin..begin.saturating_add(len))
-            .ok_or_else(|| Error::Bug(format!("block {offset}+{len} of {} bytes", self.len)))
+        all.get(begin..begin.saturating_add(len)).ok_or_else(|| {
+            Error::Bug(format!(
+                "tried to read {len} bytes at offset {offset} of a file of {} bytes",
+                self.len
+            ))
+        })
     }
 
     /// Without a memory map, blocks go through buffers. These are small because an agent serves many ranks,

@@ -166,7 +166,9 @@ fn create_or_find(store: &Store, path: &Path, bytes: &[u8]) -> Result<Created, E
             },
         }
     }
-    Err(generic("the store answers that it exists, and that it does not".into()))
+    Err(generic(
+        "the store refuses to create the object because it exists, but then cannot find it".into(),
+    ))
 }
 
 fn check_and_create(store: &Store, path: &Path, bytes: &[u8]) -> Result<Created, Error> {

@@ -255,7 +255,8 @@ fn with_profile(
     if has_keys && !matches!(keys, Keys::Static { .. } | Keys::Process(_)) {
         let name = profile.name();
         return Err(Error::invalid(format!(
-            "profile {name:?} has no keys of its own, and those of AWS_ACCESS_KEY_ID are not the profile's"
+            "profile {name:?} has no keys of its own, and AWS_ACCESS_KEY_ID is not used for a \
+             named profile: add keys to the profile, or do not name it"
         )));
     }
     match keys {

@@ -196,11 +196,11 @@ impl Said {
     fn good_until(&self) -> Result<Option<Duration>, String> {
         let Some(text) = &self.expiration else { return Ok(None) };
         let end = chrono::DateTime::parse_from_rfc3339(text)
-            .map_err(|e| format!("returned an Expiration that is no date: {e}"))?;
+            .map_err(|e| format!("returned an Expiration that is not a valid date: {e}"))?;
         let end = u64::try_from(end.timestamp_millis()).unwrap_or(0);
         let left = Duration::from_millis(end.saturating_sub(SystemClock.unix_ms()));
         if left.is_zero() {
-            return Err(format!("returned credentials that ended at {text}"));
+            return Err(format!("returned credentials that expired at {text}"));
         }
         Ok(Some(SystemClock.monotonic() + left - BEFORE_THE_END.min(left / 2)))
     }
@@ -242,7 +242,10 @@ async fn run(command: &str) -> Result<Said, String> {
         format!("did not return credentials, at line {} column {}", e.line(), e.column())
     })?;
     if said.version != 1 {
-        return Err(format!("returned version {}, tierkeep knows version 1", said.version));
+        return Err(format!(
+            "returned version {}, but tierkeep supports only version 1",
+            said.version
+        ));
     }
     Ok(said)
 }
@@ -264,8 +267,8 @@ mod tests {
         let far = until("2999-01-01T00:00:00+00:00").expect("a date").expect("an end");
         assert!(far > now + Duration::from_secs(1 << 30));
         let past = until("2001-01-01T00:00:00Z").expect_err("it ended");
-        assert!(past.contains("ended at 2001"), "{past}");
-        assert!(until("tomorrow").expect_err("no date").contains("no date"));
+        assert!(past.contains("expired at 2001"), "{past}");
+        assert!(until("tomorrow").expect_err("no date").contains("not a valid date"));
     }
 
     #[derive(Debug)]

@@ -15,7 +15,7 @@ pub(super) struct Refusal {
     pub(super) message: String,
 }
 
-const DENIED: &str = "these credentials have no right to do that";
+const DENIED: &str = "these credentials have no permission to do that";
 
 const READ: [&str; 3] = ["s3:GetObject", "storage.objects.get", "Storage Blob Data Reader"];
 
@@ -47,7 +47,7 @@ fn missing_right(address: &Address, doing: &str) -> String {
                 Scheme::Azure => rights[2],
             }
         });
-    format!("{DENIED}: allow {right} there (docs/buckets.md has a whole policy)")
+    format!("{DENIED}: allow {right} there (docs/buckets.md has a complete policy)")
 }
 
 /// A problem that no retry fixes: texts by which it is recognized, our explanation, and whether the user
@@ -144,7 +144,7 @@ pub(super) fn explain(address: &Address, doing: String, e: object_store::Error) 
             NO_RIGHT.error(address, doing)
         }
         Theirs::UnknownConfigurationKey { key, .. } => {
-            Error::invalid(format!("{key:?} is no option of {}", address.scheme()))
+            Error::invalid(format!("{key:?} is not a known option for {}", address.scheme()))
         }
         other => no_answer(doing, plainly(chain(&other))),
     }
@@ -203,8 +203,10 @@ impl std::error::Error for Answer {}
 
 /// Shortens the message if no server answers at the address. Other errors keep the library's words.
 fn plainly(text: String) -> String {
-    let nobody =
-        [("Connection refused", "nothing listens there"), ("dns error", "it has no address")];
+    let nobody = [
+        ("Connection refused", "nothing listens there"),
+        ("dns error", "its host name cannot be resolved"),
+    ];
     let known = nobody.iter().find(|(words, _)| text.contains(words));
     let Some((_, why)) = known else { return text };
     let url = text

@@ -141,8 +141,8 @@ impl Account {
                 .into());
         }
         if self.client_id.is_some() || self.workforce_pool_user_project.is_some() {
-            return Err("these credentials are a person's (a workforce pool): use those of a workload, or the \
-                        key of a service account"
+            return Err("these credentials belong to a person (a workforce pool): use those of a \
+                        workload, or the key of a service account"
                 .into());
         }
         let urls = [Some(&self.token_url), self.service_account_impersonation_url.as_ref()];

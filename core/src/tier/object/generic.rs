@@ -43,7 +43,7 @@ async fn collected(mut body: Body) -> Result<PutPayload, Failure> {
     }
     let payload = PutPayload::from_iter(blocks);
     if payload.content_length() as u64 != body.len {
-        return Err(Failure::NoAnswer("the payload ended early".into()));
+        return Err(Failure::NoAnswer("the data to upload ended before its expected size".into()));
     }
     Ok(payload)
 }

@@ -130,7 +130,7 @@ fn completes_upload(request: &HttpRequest) -> bool {
 }
 
 fn has_stalled(limit: Duration) -> HttpError {
-    let why = format!("the store accepted and sent no bytes for {limit:?}");
+    let why = format!("no data was transferred to or from the store for {limit:?}");
     HttpError::new(HttpErrorKind::Timeout, io::Error::new(io::ErrorKind::TimedOut, why))
 }
 
@@ -145,7 +145,9 @@ fn failed(e: reqwest::Error) -> HttpError {
 
 /// Creates the HTTP client for streamed bodies, which the library's interface cannot send.
 pub(super) fn client(told: Told<'_>, authorities: Option<&[u8]>) -> OurResult<reqwest::Client> {
-    let wrong = |e: reqwest::Error| Ours::invalid(format!("the client's options: {e}"));
+    let wrong = |e: reqwest::Error| {
+        Ours::invalid(format!("invalid options for the bucket's HTTP client: {e}"))
+    };
     let mut builder = reqwest::Client::builder()
         .http1_only() // Streams that share one HTTP/2 connection also share its bandwidth.
         .connect_timeout(Duration::from_secs(5))

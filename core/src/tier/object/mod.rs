@@ -97,7 +97,9 @@ pub fn open(url: &str, options: &Options) -> Result<Arc<dyn Tier>> {
             )));
         }
         if let Some(name) = options.keys().next() {
-            return Err(Error::invalid(format!("{name:?}: a directory has no options")));
+            return Err(Error::invalid(format!(
+                "{name:?}: storage options apply only to buckets, not to a directory"
+            )));
         }
         return Ok(Arc::new(DiskTier::shared(std::path::Path::new(path))));
     }
@@ -151,7 +153,7 @@ impl ObjectTier {
         let address = self.address.to_string();
         let way = self.creates.way(&self.store, (self.address.prefix(), &address));
         way.map(|way| way == Way::Conditional)
-            .map_err(|e| explain(&self.address, format!("create something in {address}"), e))
+            .map_err(|e| explain(&self.address, format!("create a test object in {address}"), e))
     }
 
     /// What the store compares an upload with. `None`: no upload has found that out yet.
@@ -207,7 +209,7 @@ impl ObjectTier {
     fn path(&self, name: &str) -> Result<Path> {
         let good =
             |part: &str| !part.is_empty() && part != "." && part != ".." && !part.contains('\0');
-        let wrong = || Error::invalid(format!("{name:?} is not a name in a tier"));
+        let wrong = || Error::invalid(format!("{name:?} is not a valid object name inside a run"));
         if !name.split('/').all(good) {
             return Err(wrong());
         }

@@ -200,18 +200,18 @@ impl Profile {
             return Ok(Keys::Process(command));
         }
         if get("login_session").is_some() {
-            return wrong(self.by_their_tools("signs on (aws login)"));
+            return wrong(self.by_their_tools("uses `aws login`"));
         }
         if get("sso_session").is_some() || get("sso_start_url").is_some() {
-            return wrong(self.by_their_tools("signs on (sso)"));
+            return wrong(self.by_their_tools("uses SSO"));
         }
         Ok(Keys::Elsewhere)
     }
 
     fn by_their_tools(&self, does: &str) -> String {
         format!(
-            "{does}, which tierkeep leaves to the AWS command line: name a profile with the line \
-             `credential_process = aws configure export-credentials --profile {}`",
+            "{does}, which tierkeep supports only through the AWS command line: name a profile \
+             with the line `credential_process = aws configure export-credentials --profile {}`",
             self.name
         )
     }
@@ -234,7 +234,7 @@ fn sections((path, is_named): &(PathBuf, bool)) -> Result<BTreeMap<String, Setti
     };
     parse(&text).map_err(|line| {
         Error::invalid(format!(
-            "{}, line {line}: neither [profile] nor name = value",
+            "{}, line {line}: expected [profile] or name = value",
             path.display()
         ))
     })
@@ -389,7 +389,7 @@ aws_access_key_id = K
         for (name, words) in [
             ("nobody", ["no profile \"nobody\"", "AWS_PROFILE"]),
             ("role", ["assumes a role", "export-credentials --profile role"]),
-            ("person", ["signs on (sso)", "export-credentials --profile person"]),
+            ("person", ["uses SSO", "export-credentials --profile person"]),
             ("half", ["\"half\"", "no aws_secret_access_key"]),
         ] {
             let e = profile(Some(name)).and_then(|profile| profile.keys()).expect_err(name);

@@ -91,7 +91,7 @@ impl Object {
             at += count;
         }
         if at < into.len() {
-            let source = format!("{at} of {} bytes came", into.len()).into();
+            let source = format!("the download ended after {at} of {} bytes", into.len()).into();
             return Err(object_store::Error::Generic { store: "object", source });
         }
         Ok(())

@@ -254,7 +254,8 @@ mod tests {
             Failure::from(object_store::Error::Generic { store: "GCS", source })
         };
         assert!(
-            failure("HTTP error: the store accepted and sent no bytes for 30s").needs_body_again()
+            failure("HTTP error: no data was transferred to or from the store for 30s")
+                .needs_body_again()
         );
         assert!(failure("Server returned non-2xx status code: 503 Slow Down: ").needs_body_again());
         let refused = "Server returned non-2xx status code: 400 Bad Request: HTTP error";

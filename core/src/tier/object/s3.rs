@@ -459,7 +459,9 @@ impl Wire for S3 {
             other => other?,
         };
         let len = header(&answer, &CONTENT_LENGTH).and_then(|text| text.parse().ok());
-        let len = len.ok_or_else(|| Failure::NoAnswer("the store returned no length".into()))?;
+        let len = len.ok_or_else(|| {
+            Failure::NoAnswer("the store did not return the object's size".into())
+        })?;
         // A composite checksum is a checksum of the parts' checksums, which cannot be compared with ours.
         let composite = header(&answer, &CHECKSUM_TYPE).is_some_and(|kind| kind == "COMPOSITE");
         let crc32 = header(&answer, &CRC32).filter(|_| !composite).as_deref().and_then(crc_of);

@@ -238,8 +238,10 @@ impl Upload<'_> {
             }
         }
         // It was not about checksums. The first answer is about the request as it should be.
-        Err(refused
-            .map_or_else(|| Trouble::Ours(Error::Bug("no checksums".into())), Trouble::Theirs))
+        Err(refused.map_or_else(
+            || Trouble::Ours(Error::Bug("the data to upload has no checksums".into())),
+            Trouble::Theirs,
+        ))
     }
 
     fn in_parts(&self, part: u64, crcs: &[u32], crc: u32) -> Result<(), Trouble> {
@@ -277,7 +279,7 @@ impl Upload<'_> {
                 Outcome::Ended => {} // By another program, or a lifecycle rule of the bucket.
             }
         }
-        Err(self.damaged("somebody aborts each upload"))
+        Err(self.damaged("every upload was aborted by another program or a lifecycle rule"))
     }
 
     fn damaged(&self, why: &str) -> Trouble {
@@ -307,7 +309,7 @@ impl Upload<'_> {
         let is_unchecked = matches!(done, Err(Trouble::Theirs(Failure::Unchecked)));
         if (done.is_err() && !is_listed) || is_unchecked {
             let aborted = wait_within(self.stalled, self.wire.abort(self.to, &id));
-            tracing::debug!("{}: ended the upload {id}: {aborted:?}", self.deed("write"));
+            tracing::debug!("{}: aborted the upload {id}: {aborted:?}", self.deed("write"));
         }
         done
     }
@@ -490,7 +492,7 @@ impl Upload<'_> {
         match stat {
             Some(Stat { crc32: Some(other), .. }) if other != crc => Err(Error::damaged(
                 self.deed("the upload of"),
-                format!("its CRC-32 is {other:08x}, {crc:08x} was sent"),
+                format!("its CRC-32 is {other:08x}, but {crc:08x} was sent"),
             )),
             Some(stat) if stat.len == len => Ok(()),
             _ => Err(Error::damaged(

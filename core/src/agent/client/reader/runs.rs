@@ -108,8 +108,9 @@ impl Access {
         let others = names(others.map(|(name, _)| name));
         if !others.is_empty() {
             return Err(Error::invalid(format!(
-                "nothing was removed, because {path} on {others} is another run than on the other nodes: \
-                 rename the folder of the run that is to stay, or delete one of them by hand"
+                "nothing was removed, because {path} on {others} is a different run from the one \
+                 on the other nodes: rename the folder of the run that you want to keep, or \
+                 delete one of them by hand"
             )));
         }
         let holders = &inventory.nodes_with(TierKind::Ram) | &inventory.nodes_with(TierKind::Disk);
@@ -168,8 +169,11 @@ pub(super) fn locate(tunnel: &Arc<Tunnel>, name: &Path) -> Result<Peers> {
         let all = Vec::from_iter(
             runs.iter().map(|it| format!("{} of {}", it.destination.display(), it.owner)),
         );
-        let advice =
-            if tunnel.members.has_tenants { "give the full path" } else { "run this as its user" };
+        let advice = if tunnel.members.has_tenants {
+            "give the full path"
+        } else {
+            "run this as the user who owns the run"
+        };
         return Err(Error::invalid(format!(
             "several runs are named {} ({}): {advice}",
             name.display(),
@@ -187,8 +191,9 @@ fn list(tunnel: &Arc<Tunnel>, named: Option<&Path>) -> Result<(Vec<ClusterRun>, 
         (tunnel.names(), Query::Runs { scope: Scope::All, named: named.map(Into::into) });
     // Each request names a run, even this one.
     let answers = query.ask::<Vec<RunOnNode>>(&own(tunnel, Path::new("/all")), &nodes)?;
-    let mut silent =
-        Vec::from_iter(tunnel.members.lost.iter().map(|node| format!("{node}: it is lost")));
+    let mut silent = Vec::from_iter(
+        tunnel.members.lost.iter().map(|node| format!("{node}: the node is unreachable")),
+    );
     let (mut runs, mut folders) = (BTreeMap::new(), BTreeSet::new());
     for (node, answer) in nodes.iter().zip(answers) {
         for part in answer

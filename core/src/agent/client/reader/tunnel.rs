@@ -167,7 +167,7 @@ impl Network for Tunnel {
     }
 
     fn push(&self, _: &str, _: &Ticket, _: &dyn Source, _: &Chunks<'_>) -> Result<()> {
-        Err(Error::Bug("a reader sends no chunks".into()))
+        Err(Error::Bug("tried to send checkpoint data over a read-only connection".into()))
     }
 
     fn pull(

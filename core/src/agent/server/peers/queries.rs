@@ -68,8 +68,10 @@ impl PeerService {
         Origin::check(&self.ram_dir(site), &site.destination)?;
         // Under this name, nobody would notice that a job uses the run.
         if Origin::read(&home).is_some() || home.join(SLOTS).exists() {
-            let message =
-                format!("{} is in the RAM tier: name the run as its job does", home.display());
+            let message = format!(
+                "{} is in the RAM tier: give the path that the job passes to Checkpointer",
+                home.display()
+            );
             return Err(Error::Shared { kind: ErrorKind::Fenced, message });
         }
         let meta =

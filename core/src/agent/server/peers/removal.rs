@@ -196,7 +196,11 @@ impl PeerService {
             self.delete_run(site, removal)
         });
         if let Err(e) = self.removals.store() {
-            tracing::warn!("the next agent will not know which runs were removed: {}", e.chain());
+            tracing::warn!(
+                "could not record which runs were removed, so the agent will forget them when it \
+                 restarts: {}",
+                e.chain()
+            );
         }
         removed
     }
@@ -223,7 +227,8 @@ impl PeerService {
         let is_unchanged = changed.max() <= Some(removal.unix_ms);
         if !is_unchanged {
             tracing::info!(
-                "{} was removed, but has changed here since, so it stays",
+                "{} was removed on other nodes, but has changed on this node since then, so this \
+                 node keeps it",
                 home.display()
             );
         }

@@ -358,9 +358,9 @@ impl RunMemory {
                 Err(e) if reason == Reason::Fallback => tracing::debug!("{self}: {}", e.chain()),
                 Err(e) => {
                     return Ok(Eviction::Refused(format!(
-                        "the agent keeps {holding} of {self}, because {}, and it cannot go to this \
-                         node's disk ({}): repair the run's disk or bucket, restart the job on its \
-                         former nodes, or raise ram_bytes_max",
+                        "the agent keeps {holding} of {self}, because {}, and it cannot be \
+                         written to this node's disk ({}): repair the run's disk or bucket, \
+                         restart the job on its former nodes, or raise ram_bytes_max",
                         reason.text(),
                         e.chain()
                     )));
@@ -392,12 +392,14 @@ impl RunMemory {
     /// Copies a shard to this node's disk, where the rank in charge and the next start find it.
     fn write_to_disk(&self, holding: &Holding) -> Result<()> {
         let (Holder::Store(rank, ..), Some(key)) = (&holding.holder, &holding.key) else {
-            return Err(Error::invalid("parity is stored in RAM only"));
+            return Err(Error::invalid(
+                "parity data is stored in RAM only, and cannot be written to disk",
+            ));
         };
         let (home, rank) = (self.service.home(&self.site), Rank(*rank));
         // A write would create the directory of a deleted run again.
         if self.site.destination.to_str().is_some_and(is_url) || !home.exists() {
-            return Err(Error::invalid("the run has no directory there"));
+            return Err(Error::invalid("the run has no directory on this node's disk"));
         }
         let quotas = self.service.disk_quotas(&self.site);
         let disk = DiskTier::reader(&home).leaving(bytes_to_leave(&home)?).within(quotas);

@@ -119,7 +119,10 @@ impl Upload<'_> {
                 }
                 Err(e) => {
                     // Make the request fail, so that the store does not accept an incomplete body.
-                    let _ = wait_within(self.stalled, feed.send(Err(io::Error::other("given up"))));
+                    let _ = wait_within(
+                        self.stalled,
+                        feed.send(Err(io::Error::other("the upload was cancelled"))),
+                    );
                     Err(Trouble::Ours(e))
                 }
             }
@@ -168,7 +171,9 @@ impl<T> Abort<Result<T, Failure>> {
         };
         match answer {
             Some(Ok(answer)) => answer.map_err(Trouble::Theirs),
-            Some(Err(e)) => Err(Trouble::Ours(Error::Bug(format!("a request ended badly: {e}")))),
+            Some(Err(e)) => {
+                Err(Trouble::Ours(Error::Bug(format!("the task of an upload request failed: {e}"))))
+            }
             None => {
                 let seconds = within.unwrap_or_default().as_secs();
                 let why = format!("no answer within {seconds} s after all bytes were sent");
