@@ -1,19 +1,18 @@
-# What each value means: README.md, or values.schema.json, which also refuses wrong ones at install.
+# README.md describes each value. Helm validates them against values.schema.json.
 
 nameOverride: ""
 fullnameOverride: ""
 
 image:
-  # Nobody publishes an image yet: build it from node-agent/Containerfile and push it where nodes can pull.
+  # There is no published image yet: build it from node-agent/Containerfile and push it where nodes can pull.
   repository: tierkeep-agent
   tag: ""
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The one number that decides what a node gives to checkpoints: the limit of the RAM tier, and, with 640Mi
-# and 0.5 % more, the pod's memory request and limit. Twice the state of a node's ranks, and once more for what it
-# holds for other nodes, is a good start.
+# The RAM budget for checkpoints on each node. The pod's memory request and limit are 640Mi and 0.5 % higher.
+# With one replica, allow four times the state of a node's ranks: see docs/sizing.md.
 ram:
   bytes: 4Gi
   hostPath: /dev/shm/tierkeep
@@ -68,7 +67,7 @@ tls:
     renewBefore: 720h
 
 prepare:
-  # With its registry: CRI-O refuses short names.
+  # Include the registry, because CRI-O refuses short names.
   image: docker.io/library/busybox:1.37
   takeOver: false
 
@@ -111,7 +110,7 @@ tolerations:
   - {key: aws.amazon.com/neuron, operator: Exists, effect: NoSchedule}
   - {key: habana.ai/gaudi, operator: Exists, effect: NoSchedule}
   - {key: gpu.intel.com/i915, operator: Exists, effect: NoSchedule}
-  # GPU nodes as the guides for AKS make them, and spot nodes.
+  # The GPU taint from the AKS guides, and the taints of spot nodes.
   - {key: sku, operator: Equal, value: gpu, effect: NoSchedule}
   - {key: kubernetes.azure.com/scalesetpriority, operator: Exists, effect: NoSchedule}
   - {key: cloud.google.com/gke-spot, operator: Exists, effect: NoSchedule}
@@ -121,7 +120,7 @@ extraTolerations: []
 
 updateStrategy:
   maxUnavailable: 10%
-# Only on a node that goes away does an agent use it, until the last steps are elsewhere.
+# An agent uses this time only if its node is being removed, to copy the last steps elsewhere.
 terminationGracePeriodSeconds: 300
 priorityClass:
   create: false
