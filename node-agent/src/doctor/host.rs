@@ -40,7 +40,12 @@ impl Host {
 
     /// What may happen to checkpoints in memory.
     pub(super) fn memory(&self, ram_root: &Path) -> Vec<Finding> {
-        let all = [self.container(ram_root), self.logout(ram_root), self.swap()];
+        let all = [
+            self.container(ram_root),
+            self.logout(ram_root),
+            self.swap(),
+            self.huge_pages(ram_root),
+        ];
         all.into_iter().flatten().collect()
     }
 
@@ -194,6 +199,20 @@ impl Host {
         !matches!(said.next_back().as_deref(), Some("no" | "false" | "0" | "off" | "n" | "f"))
     }
 
+    /// An agent allocates slots before anybody maps them, so only the mount can give them huge pages.
+    fn huge_pages(&self, ram_root: &Path) -> Option<Finding> {
+        let mounts = self.read("/proc/self/mounts")?;
+        let fields = mounts.lines().map(|line| Vec::from_iter(line.split(' ')));
+        let above = fields.filter(|it| it.len() > 3 && ram_root.starts_with(it[1]));
+        let mount = above.max_by_key(|it| it[1].len()).filter(|it| it[2] == "tmpfs")?;
+        let has_them =
+            mount[3].split(',').any(|it| ["huge=within_size", "huge=always"].contains(&it));
+        let text =
+            format!("{} has no huge pages: large slots take longer to map and to pin", mount[1]);
+        let fix = format!("`mount -o remount,huge=within_size {}`", mount[1]);
+        (!has_them).then(|| Finding::new(Level::Note, "huge pages", text).fix(fix))
+    }
+
     /// The kernel can move pages of tmpfs to swap, like any other.
     fn swap(&self) -> Option<Finding> {
         let table = self.read("/proc/swaps")?;
@@ -313,6 +332,15 @@ mod tests {
         assert!(told(&[systemd, passwd], 0, shm).is_none(), "a system user");
         assert!(told(&[passwd], 1000, shm).is_none(), "no systemd");
         assert!(told(&[systemd, passwd], 1000, Path::new("/mnt/ram")).is_none(), "elsewhere");
+    }
+
+    #[test]
+    fn a_tmpfs_without_huge_pages_gets_a_note() {
+        let mounts = "a / ext4 rw 0 0\nb /dev/shm tmpfs rw 0 0\nc /dev/shm/h tmpfs rw,huge=within_size 0 0\n";
+        let (_root, host) = host(&[("/proc/self/mounts", mounts)], 0);
+        let notes =
+            ["/dev/shm/x", "/dev/shm/h/x", "/x"].map(|at| host.huge_pages(at.as_ref()).is_some());
+        assert_eq!(notes, [true, false, false]);
     }
 
     #[test]
