@@ -6,7 +6,10 @@
 
 use std::{os::unix::fs::MetadataExt, path::Path};
 
-use crate::error::Result;
+use crate::{
+    error::{Error, Result},
+    tier::disk::DiskTier,
+};
 
 /// A file that the kubelet keeps on its file system, and mounts into each container.
 const KUBELETS_FILE: &str = "/etc/hosts";
@@ -22,6 +25,25 @@ pub(crate) fn bytes_to_leave(root: &Path) -> Result<u64> {
     }
     let is_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
     Ok(if is_pod && shares_disk(root, Path::new(KUBELETS_FILE)) { share(root) } else { 0 })
+}
+
+/// The disk tier for writing payloads to `root`: with [`bytes_to_leave`] and `TIERKEEP_EXTRA_DISKS`.
+///
+/// # Errors
+/// A variable is invalid.
+pub(crate) fn writer(root: &Path) -> Result<DiskTier> {
+    let (list, mut extra) =
+        (std::env::var_os("TIERKEEP_EXTRA_DISKS").unwrap_or_default(), Vec::new());
+    for disk in std::env::split_paths(&list).filter(|disk| !disk.as_os_str().is_empty()) {
+        if !disk.is_absolute() {
+            return Err(Error::invalid(format!(
+                "TIERKEEP_EXTRA_DISKS = {list:?}: it must be absolute paths, as in /mnt/nvme1:/mnt/nvme2"
+            )));
+        }
+        let leaves = bytes_to_leave(&disk)?;
+        extra.push((disk, leaves));
+    }
+    Ok(DiskTier::reader(root).leaving(bytes_to_leave(root)?).spread_over(extra))
 }
 
 fn shares_disk(root: &Path, file: &Path) -> bool {

@@ -12,6 +12,8 @@
 //!   hard-linked backup shares it. A lease says nothing about other hosts, so the disk must be local.
 //! - A payload that is visible has its exact length, because the padding of its last block is cut off first.
 
+pub(crate) mod extra;
+
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write as _},
@@ -75,6 +77,7 @@ pub struct DiskTier {
     /// Bytes that must stay free on the file system.
     leaves: u64,
     quotas: Arc<[Quota]>,
+    extra: Vec<extra::ExtraDisk>,
     /// Other hosts are known to use the directory.
     has_other_hosts: AtomicBool,
     is_local: OnceLock<bool>,
@@ -96,8 +99,9 @@ impl DiskTier {
     #[must_use]
     pub fn reader(root: &Path) -> Self {
         let dir = PosixDir { root: root.into(), durable: true };
-        let (quotas, has_other_hosts, is_local, open_dir) = Default::default();
-        Self { dir, kind: TierKind::Disk, leaves: 0, quotas, has_other_hosts, is_local, open_dir }
+        let (kind, leaves) = (TierKind::Disk, 0);
+        let (quotas, extra, has_other_hosts, is_local, open_dir) = Default::default();
+        Self { dir, kind, leaves, quotas, extra, has_other_hosts, is_local, open_dir }
     }
 
     /// Opens a directory on a file system that all nodes share, to be used in place of a bucket. The first
@@ -283,6 +287,9 @@ impl Tier for DiskTier {
     }
 
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
+        if let Some(receipt) = self.put_extra(name, payload)? {
+            return Ok(receipt);
+        }
         let dest = self.dir.path(name)?;
         let receipt = Receipt { tier: self.kind, name: name.into(), length: payload.len() };
         // The rename finds a taken name too. That is rare, so spare the file server the question.
@@ -347,10 +354,12 @@ impl Tier for DiskTier {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
+        self.delete_extra(name)?;
         self.dir.delete(name)
     }
 
     fn delete_all(&self, names: &[String]) -> Result<()> {
+        names.iter().try_for_each(|name| self.delete_extra(name).map(drop))?;
         self.dir.delete_all(names)
     }
 
@@ -368,6 +377,9 @@ impl Tier for DiskTier {
     }
 
     fn retire(&self, name: &str) -> Result<()> {
+        if self.delete_extra(name)? {
+            return self.dir.delete(name);
+        }
         let path = self.dir.path(name)?;
         let file_name = name.rsplit('/').next().unwrap_or(name);
         if let Some(rank) = parse_payload_name(file_name).filter(|_| !self.is_shared()) {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::TierKind;
-use crate::util::size::human;
+use crate::{format::paths::parse_payload_name, util::size::human};
 
 /// Finds the directories that a quota counts. Runs come and go, so it is called for each count.
 pub(crate) type Dirs = Arc<dyn Fn() -> Vec<PathBuf> + Send + Sync>;
@@ -103,7 +103,14 @@ pub(crate) fn usage_below(
     };
     for entry in entries {
         let part = entry.and_then(|entry| {
-            let meta = entry.metadata()?;
+            let mut meta = entry.metadata()?;
+            if meta.is_symlink()
+                && entry.file_name().to_str().and_then(parse_payload_name).is_some()
+            {
+                // The payload is on another disk.
+                meta =
+                    fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file).unwrap_or(meta);
+            }
             if meta.is_dir() {
                 return usage_below(&entry.path(), levels, skip);
             }

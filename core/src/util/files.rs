@@ -222,7 +222,7 @@ pub(crate) fn move_file(from: &Path, to: &Path, durable: bool) -> Result<()> {
 /// as `can_help` returns true.
 ///
 /// Any process removes empty directories of steps that it finds, so the new directory may be gone again.
-fn in_its_directory<T>(
+pub(crate) fn in_its_directory<T>(
     path: &Path,
     durable: bool,
     can_help: impl Fn() -> bool,

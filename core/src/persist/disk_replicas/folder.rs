@@ -30,7 +30,10 @@ use crate::{
         survey::{CheckpointListing, survey},
     },
     cluster::{Peers, RunLocation, convert, remote_tier::read_files},
-    config::{node_disk::bytes_to_leave, ram_dir},
+    config::{
+        node_disk::{self, bytes_to_leave},
+        ram_dir,
+    },
     error::{Context, Error, Result},
     format::paths::{ATTEMPTS, CheckpointKey, attempt_file, step_dir},
     ids::AttemptRef,
@@ -94,14 +97,14 @@ impl Folder {
 
     /// The disk tier with this node's limits, for payloads.
     pub(super) fn writer(&self) -> Result<DiskTier> {
-        let disk = DiskTier::reader(&self.root).leaving(bytes_to_leave(&self.root)?);
-        Ok(disk.within(self.quotas.clone()))
+        Ok(node_disk::writer(&self.root)?.within(self.quotas.clone()))
     }
 
     /// Fails unless `bytes` more fit. Retired files count as room, because payloads overwrite them.
     pub(super) fn check_room(&self, bytes: u64) -> Result<()> {
         let retired = bytes_below(&self.root.join(STAGING)).at("count the files in", &self.root)?;
         let free = free_bytes(&self.root).at("stat the disk of", &self.root)?;
+        let free = free.saturating_add(self.writer()?.extra_free_bytes());
         let (free, more) =
             (free.saturating_sub(bytes_to_leave(&self.root)?), bytes.saturating_sub(retired));
         let mut why = (more > free).then(|| {
@@ -381,6 +384,7 @@ impl Folder {
     /// Deletes all files of the run, and the folder unless it has other files.
     pub(super) fn delete_run(&self) -> Result<()> {
         let _changing = locked(&self.changing);
+        self.disk.delete_all_extra()?;
         let steps = survey(&[&self.disk])?.into_iter().map(|found| step_dir(found.key.step));
         let others = [ATTEMPTS, notes::NOTES, retention::PINS, ROSTER, STAGING, DISK_REPLICAS];
         for dir in steps.chain(others.map(String::from)).map(|name| self.root.join(name)) {

@@ -10,7 +10,7 @@
 use std::{fs, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use crate::{
-    config::{Config, job::agent_lock, node_disk::bytes_to_leave},
+    config::{Config, job::agent_lock, node_disk},
     error::{Context, Error, Result},
     ids::Rank,
     tier::{
@@ -57,7 +57,7 @@ impl Home {
         if !config.is_lone() {
             check_links(&root)?;
         }
-        Ok(Self { disk: home.disk.leaving(bytes_to_leave(&root)?).within(quotas), ..home })
+        Ok(Self { disk: node_disk::writer(&root)?.within(quotas), ..home })
     }
 
     /// `None` in place of an error that the job can live with. The first step that fails on disk logs it.

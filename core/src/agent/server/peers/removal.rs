@@ -276,6 +276,7 @@ impl PeerService {
         };
         if ours.iter().any(|(name, _)| is_proof(name)) {
             tracing::info!("removing {}", site.destination.display());
+            crate::tier::disk::DiskTier::reader(&home).delete_all_extra()?;
             ours.iter().try_for_each(|(_, path)| delete(path))?;
             shared.iter().for_each(|dir| _ = fs::remove_dir(dir));
             let _ = fs::remove_dir(&home); // It may have other files, or be a mount point.

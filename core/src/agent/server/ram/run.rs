@@ -18,12 +18,12 @@ use crate::{
     agent::server::rank::HostedRank,
     catalog::attempt::Attempts,
     cluster::{parity, replica::ReplicaStore, replica_owner::ReplicaOwner},
-    config::node_disk::bytes_to_leave,
+    config::node_disk,
     error::{Context, Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
     restore::{copy::spill_shard, origin::Origin},
-    tier::{disk::DiskTier, memory::MemoryTier, object::address::is_url, quota::bytes_below},
+    tier::{memory::MemoryTier, object::address::is_url, quota::bytes_below},
     util::lock::LIVE,
 };
 
@@ -402,7 +402,7 @@ impl RunMemory {
             return Err(Error::invalid("the run has no directory on this node's disk"));
         }
         let quotas = self.service.disk_quotas(&self.site);
-        let disk = DiskTier::reader(&home).leaving(bytes_to_leave(&home)?).within(quotas);
+        let disk = node_disk::writer(&home)?.within(quotas);
         spill_shard(Arc::new(self.ram()), &disk, key, rank)
     }
 
