@@ -80,6 +80,7 @@ nav:
           - Helm chart: charts/tierkeep/README.md
           - Kubernetes examples: examples/kubernetes/README.md
           - Sizing: docs/sizing.md
+          - Large nodes: docs/large-nodes.md
           - Disk replicas: docs/disk-replicas.md
           - Reading the status: docs/status.md
           - Operations and alerts: docs/operate.md

@@ -12,7 +12,8 @@ image:
 imagePullSecrets: []
 
 # The RAM budget for checkpoints on each node. The pod's memory request and limit are 640Mi and 0.5 % higher.
-# With one replica, allow four times the state of a node's ranks: see docs/sizing.md.
+# A node with R ranks of S bytes each needs
+# R x S x (slots + min(slots, 2) x replicas): 4 times its state by default, or twice with slots=1 (docs/sizing.md).
 ram:
   bytes: 4Gi
   hostPath: /dev/shm/tierkeep

@@ -38,6 +38,9 @@ const HOME: &str = "_home";
 /// The minimum number of slots for a rank that has no disk.
 pub(crate) const SLOTS_TO_BUCKET: usize = 3;
 
+/// The default of [`Config::slot_wait`].
+pub(crate) const SLOT_WAIT: Duration = Duration::from_secs(600);
+
 /// The settings of one rank's handle on a run.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -72,7 +75,7 @@ pub struct Config {
     /// other rank has the same one.
     pub start: Option<Id>,
     /// Slots for this rank: one more than the checkpoints that are copied to other tiers at the
-    /// same time. `TIERKEEP_SLOTS`.
+    /// same time. With 1, a save waits until the last step is on disk. `TIERKEEP_SLOTS`.
     pub slots: usize,
     /// Steps divisible by this number go to disk. `TIERKEEP_DISK_EVERY`.
     pub disk_every: u64,
@@ -93,7 +96,8 @@ pub struct Config {
     pub lock_wait: Duration,
     /// How long ranks wait for rank 0's attempt record.
     pub attempt_wait: Duration,
-    /// How long a save waits for a slot.
+    /// How long a save waits for a slot. The default counts from the last progress of a copy, and any other
+    /// value from the start of the save.
     pub slot_wait: Duration,
     /// How long a step may take to be sealed on disk before it counts as failed.
     pub disk_wait: Duration,
@@ -157,7 +161,7 @@ impl Config {
             threads: number("TIERKEEP_THREADS")?,
             lock_wait: seconds(10),
             attempt_wait: seconds(120),
-            slot_wait: seconds(600),
+            slot_wait: SLOT_WAIT,
             disk_wait: seconds(1800),
             replicas: number("TIERKEEP_REPLICAS")?,
             redundancy: word("TIERKEEP_REDUNDANCY")
@@ -186,10 +190,13 @@ impl Config {
             format!("savers = {savers:?}: there is no rank {far}, the job has {} ranks", self.world)
         } else if self.rank >= self.world {
             format!("rank = {}: the job has {} ranks, counted from 0", self.rank, self.world)
-        } else if self.slots < 2 {
+        } else if self.slots == 0 {
+            "slots = 0: must be at least 1".into()
+        } else if self.slots == 1 && self.disk_every > 1 {
             format!(
-                "slots = {}: must be at least 2, or a save would overwrite the newest checkpoint",
-                self.slots
+                "slots = 1: every saved step must go to disk before the next one overwrites it, but \
+                 disk_every = {}: remove disk_every, or use 2 slots",
+                self.disk_every
             )
         } else if self.is_bucket_only() && self.slots < SLOTS_TO_BUCKET {
             format!(
@@ -229,6 +236,22 @@ impl Config {
     /// [`Error::Invalid`], which names the setting that is missing or wrong.
     pub fn best(&self) -> Result<Option<KeepBest>> {
         KeepBest::of(self.keep_best, self.metric.as_deref(), self.mode)
+    }
+
+    /// The slots that each holder of replicas needs for this rank.
+    pub(crate) fn replica_slots(&self) -> usize {
+        self.slots.min(2)
+    }
+
+    /// Whether progress extends [`slot_wait`](Self::slot_wait).
+    pub(crate) fn extends_slot_wait(&self) -> bool {
+        self.slot_wait == SLOT_WAIT
+    }
+
+    /// Sets a `slot_wait` that progress does not extend, even if `limit` equals the default.
+    #[doc(hidden)]
+    pub fn limit_slot_wait(&mut self, limit: Duration) {
+        self.slot_wait = limit + Duration::from_millis((limit == SLOT_WAIT).into());
     }
 
     fn is_in_its_bucket(&self) -> bool {

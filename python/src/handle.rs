@@ -411,6 +411,11 @@ impl Handle {
         })
     }
 
+    /// Seconds since a copy to another tier last made progress.
+    fn idle_s(&self) -> f64 {
+        self.core.observer().idle_for(&tierkeep::util::clock::SystemClock).as_secs_f64()
+    }
+
     /// Pins a step, or removes its pin.
     fn pin(&self, py: Python<'_>, step: u64, pinned: bool) -> PyResult<()> {
         self.check_pid(py)?;

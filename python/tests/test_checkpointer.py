@@ -31,7 +31,8 @@ def state() -> dict[str, Any]:
     ("options", "message"),
     [
         ({"every": 0}, "every = 0: must be at least 1"),
-        ({"slots": 1}, "slots = 1: must be at least 2"),
+        ({"slots": 0}, "slots = 0: must be at least 1"),
+        ({"slots": 1, "disk_every": 2}, "slots = 1: every saved step must go to disk"),
         ({"disk_every": 0}, "disk_every"),
         ({"keep_last": 0}, "keep_last = 0"),
         ({"threads": 0}, "threads = 0"),

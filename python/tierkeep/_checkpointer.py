@@ -120,7 +120,7 @@ class Checkpointer:
             nodes can be lost at once; at most 16. Default: 1 with connected agents, else none.
         redundancy: `"copies"` (default), or `"xor:8"`: groups of 8 nodes hold parity in place of
             copies. That takes 2.3 times the state in RAM, not 4; each group can lose one node.
-        slots: how many snapshots RAM holds for this rank: at least 2, or 3 without a disk.
+        slots: how many snapshots RAM holds for this rank. With 1, saves wait for the disk.
         disk_every: steps divisible by this number go to disk.
         disk_replicas: also write those steps to another node's disk. Default: on, if the run has
             replicas and no bucket or shared folder.
@@ -463,6 +463,7 @@ class Checkpointer:
         Raises:
             InvalidError: the memory budget is too small, or a value in the state cannot be stored.
         """
+        self._session.place_near(state)
         self._session.handle.prepare(state)
 
     def guard(self, *optimizers: Any) -> None:
@@ -551,17 +552,18 @@ class Checkpointer:
 
     # -- closing -----------------------------------------------------------------------------
 
-    def close(self, timeout_s: float = _CLOSE_SECONDS) -> None:
+    def close(self, timeout_s: float | None = None) -> None:
         """Waits until the newest checkpoint is on disk and in the bucket, if it goes there. Then
         releases the rank. `disk_every` and `object_every` do not apply to the last step of a job
         with its own agents, nor to a single process's `save` after a loop of `step`. Logs a
         warning if the last steps were trained but not saved.
 
         Raises:
-            DeadlineError: `timeout_s` has passed. The checkpoint stays in the tiers it has reached.
+            DeadlineError: `timeout_s` has passed, or by default 30 minutes without progress. The
+                checkpoint stays in the tiers it has reached.
             TierkeepError: the newest save failed.
         """
-        self._saver.close(seconds("timeout_s", timeout_s))
+        self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
 
     def __enter__(self) -> Self:
         return self

@@ -264,7 +264,7 @@ impl AgentSession {
         let open = convert::with_extra(convert::open(&config, start, nonce), &extra);
         let dial = AgentConnection::new(
             socket.clone(),
-            (open, extra.job.clone()),
+            (open, extra.job.clone(), extra.numa_node),
             config.token_file.clone(),
             clock.clone(),
         );

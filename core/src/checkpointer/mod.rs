@@ -38,7 +38,7 @@ use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::AttemptRecord,
     checkpointer::device::Bring,
-    config::{Config, extra::ExtraConfig, job::JobNames},
+    config::{Config, extra::ExtraConfig},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
     ids::Id,
@@ -178,7 +178,7 @@ impl Checkpointer {
     pub fn open_with(config: Config, extra: ExtraConfig) -> Result<Self> {
         extra.job.check()?;
         let Some(socket) = config.agent.clone() else {
-            return Self::open_local(config, extra.job, &|tier| tier);
+            return Self::open_local(config, extra, &|tier| tier);
         };
         let run = crate::config::real(&config.destination);
         let hosted = HandleKey::Agent(socket.clone(), run, config.rank);
@@ -240,17 +240,18 @@ impl Checkpointer {
         config: Config,
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
     ) -> Result<Self> {
-        Self::open_local(config, JobNames::default(), wrap)
+        Self::open_local(config, ExtraConfig::default(), wrap)
     }
 
     fn open_local(
         config: Config,
-        job: JobNames,
+        extra: ExtraConfig,
         wrap: &dyn Fn(Arc<dyn Tier>) -> Arc<dyn Tier>,
     ) -> Result<Self> {
         let by_lock = |lock| HandleKey::Lock(lock).take_over();
         let mut session = LocalSession::open(config, SessionMode::Trainer, wrap, &by_lock)?;
-        session.storage.job = job;
+        session.storage.job = extra.job;
+        session.storage.pool.place_on(extra.numa_node);
         let hosted = HandleKey::Lock(session.id());
         Ok(Self::of(Arc::new(Arc::new(session)), hosted))
     }

@@ -1,5 +1,5 @@
 //! The replicas that this node holds for ranks of other nodes. Each such rank has two slots here: one with
-//! the replica that was acknowledged last, and one for the next.
+//! the replica that was acknowledged last, and one for the next. A rank with `slots = 1` has one.
 //!
 //! They lie in the run's ram tier like the slots of any rank. If the rank itself moves to this node, it
 //! finds its shard there. A note beside the slots names their owner (`cluster::replica_owner`).
@@ -24,7 +24,7 @@ use crate::{
     catalog::commit::publish_shard,
     error::{Error, Result},
     format::{manifest::decode, paths::CheckpointKey},
-    ids::{Id, Rank},
+    ids::{Id, Rank, Step},
     tier::{
         Created, Tier, find_record,
         memory::{
@@ -43,6 +43,12 @@ const SLOTS: usize = 2;
 
 /// The file with the random id of this memory. It is lost together with the memory.
 const STORE: &str = "_store";
+
+/// In the `keep` list of an offer of `key`, this asks the holder to use as few slots as the list allows.
+/// The released message cannot get new fields, and older agents ignore a step that they do not hold.
+pub(crate) fn one_slot_mark(key: &CheckpointKey) -> CheckpointKey {
+    CheckpointKey { step: Step(u64::MAX), ..key.clone() }
+}
 
 /// The replicas that this node holds for one rank of another node.
 #[derive(Debug)]
@@ -210,6 +216,9 @@ impl ReplicaStore {
             let over = old.attempt.number < attempt || old.step < key.step;
             over && keep.is_some_and(|keep| !keep.contains(old))
         };
+        if keep.is_some_and(|keep| keep.contains(&one_slot_mark(key))) {
+            self.pool.keep_one_free(&may_go)?;
+        }
         let filling = self.pool.acquire(described.payload.length, Memory::AsWritten, &may_go)?;
         let Some(filling) = filling else {
             let why = format!("both RAM buffers for the replicas of {} are in use", self.rank);

@@ -79,8 +79,19 @@ pub(crate) struct LocalSavers {
     pub(crate) parity: Mutex<Option<(CheckpointKey, String)>>,
     /// The bytes of RAM that other nodes have for the run, as far as they were asked.
     pub(crate) rooms: Mutex<HashMap<String, u64>>,
+    /// The sizes of their shards.
+    pub(crate) sizes: Mutex<ShardSizes>,
     /// It was logged that the replicas go to nearer nodes for lack of room.
     pub(crate) has_near_holders: std::sync::atomic::AtomicBool,
+}
+
+/// What the ranks of a node have announced before their first save.
+#[derive(Debug, Default)]
+pub(crate) struct ShardSizes {
+    pub(crate) by_rank: BTreeMap<u32, u64>,
+    /// They have changed since they were compared with the budgets of other nodes.
+    pub(crate) is_unchecked: bool,
+    pub(crate) has_warned: bool,
 }
 
 /// A node with ranks that save.

@@ -3,7 +3,7 @@
 use crate::{
     config::job::JobNames,
     error::{Error, Result},
-    util::env::word,
+    util::env::{number, word},
 };
 
 /// Further settings of one rank's handle on a run.
@@ -16,6 +16,8 @@ pub struct ExtraConfig {
     pub disk_replicas: Option<bool>,
     /// The names of the job. Only those of the leader count.
     pub job: JobNames,
+    /// The NUMA node for the rank's slots. `TIERKEEP_NUMA_NODE`.
+    pub numa_node: Option<u32>,
 }
 
 impl ExtraConfig {
@@ -36,6 +38,6 @@ impl ExtraConfig {
             }
         };
         let job = JobNames { given: word("TIERKEEP_JOB"), derived: None };
-        Ok(Self { disk_replicas, job })
+        Ok(Self { disk_replicas, job, numa_node: number("TIERKEEP_NUMA_NODE")? })
     }
 }

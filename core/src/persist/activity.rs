@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A transfer that is shorter than a quarter of its deadline sends no message.
+//! - A transfer that is shorter than a quarter of its deadline and of `SLOT_WAIT` sends no message.
 //! - A heartbeat extends only the wait for other ranks. It does not extend a rank's own retries, so a
 //!   transfer that fails again and again cannot keep a step open.
 //! - A step without progress fails after one to two times its deadline.
@@ -15,6 +15,7 @@ use std::{
 use super::context::{Extension, PersistContext};
 use crate::{
     cluster::decisions::RankProgress,
+    config::SLOT_WAIT,
     util::{clock::Deadline, meter::Meter, notify::locked},
 };
 
@@ -35,6 +36,7 @@ pub(super) fn meter(
     total: u64,
 ) -> impl Fn(u64) + Sync {
     let (wait, what) = lane(context, towards);
+    let wait = wait.min(SLOT_WAIT); // Saves and `close` wait for heartbeats too.
     let meter = Meter::new((&*context.clock, &context.observer), (step, what), total, wait);
     let seen = AtomicUsize::new(0);
     move |bytes| {

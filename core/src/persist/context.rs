@@ -304,7 +304,15 @@ impl PersistContext {
 
     /// Called when a save asks for the slot of a kept step; true while the save has to wait.
     pub(super) fn holds_slot(&self, step: u64) -> bool {
-        self.kept.asked_for(step, self.clock.monotonic()) < self.config.slot_wait / 2
+        self.counted(self.kept.asked_for(step, self.clock.monotonic())) < self.config.slot_wait / 2
+    }
+
+    /// The part of `waited` that counts against `slot_wait`.
+    pub(super) fn counted(&self, waited: Duration) -> Duration {
+        match self.config.extends_slot_wait() {
+            true => waited.min(self.observer.idle_for(&*self.clock)),
+            false => waited,
+        }
     }
 
     /// Warns that a kept step does not reach a tier. `what` goes on after "but".

@@ -231,7 +231,7 @@ impl DiskLane {
         let has_sealed = self.sealed().is_some_and(|step| !self.context.is_earlier(step));
         let is_due = (has_sealed || !self.context.record.replaces) && {
             let shards = self.shards.lock();
-            shards.shards.values().any(|s| s.complete && self.context.is_own(&s.key))
+            shards.newest.as_ref().is_some_and(|newest| self.context.is_own(newest))
         };
         if is_due {
             attempt::join(&*self.context.disk, &self.context.record.attempt)?;

@@ -35,11 +35,13 @@ mod drain;
 pub(crate) mod earlier;
 mod follower;
 pub(crate) mod kept;
+mod only_slot;
 pub(crate) mod peers;
 mod resume;
 pub mod save;
 pub(crate) mod shards;
 mod slot_reuse;
+pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
 mod status;
 
@@ -87,6 +89,8 @@ pub(crate) struct Persister {
     bucket: Option<Arc<BucketLane>>,
     /// How often steps go ahead of the schedule. No other lock is taken while this one is held.
     pace: Mutex<drain::Pace>,
+    own_write: Mutex<only_slot::OwnWrite>,
+    heard: Mutex<slot_wait::Heard>,
 }
 
 impl std::fmt::Debug for Persister {
@@ -110,7 +114,8 @@ impl Persister {
         let lanes = (peers.clone(), bucket.clone());
         let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
         let disk = disk.with_replicas(start.disk_replicas);
-        let persister = Self { context, shards, disk, peers, bucket, pace: Mutex::default() };
+        let (pace, own_write, heard) = Default::default();
+        let persister = Self { context, shards, disk, peers, bucket, pace, own_write, heard };
         if persister.context.config.saves() {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save
             // copies nothing, and closing would wait for a copy that never ends.
@@ -268,6 +273,7 @@ impl Persister {
         let report = |text| self.disk.report_failure(None, text);
         self.context.run(report, || {
             self.shards.record_failed();
+            self.watch_heartbeats();
             Ok(match self.turn()? {
                 true => Turn::Moved,
                 false if self.is_busy() && !self.context.config.is_lone() => Turn::Waits,
@@ -308,6 +314,7 @@ impl Persister {
         let stages = [
             judged,
             Ok(self.disk.keep_protected()),
+            Ok(self.write_only_slot()),
             self.disk.retry(),
             self.disk.join(),
             self.disk.watch(),

@@ -22,6 +22,7 @@ mod adopted;
 mod for_disk;
 mod holders;
 mod last_copy;
+mod older_replica;
 mod parity;
 mod pointers;
 mod repair;
@@ -40,6 +41,7 @@ use super::{
     activity,
     bucket::BucketLane,
     context::{PersistContext, Turn},
+    disk_replicas::DiskReplicaTarget,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -103,6 +105,8 @@ struct ReplicaProgress {
     refusal: Option<last_copy::Refusal>,
     /// Since when a holder of `whole` is known to be lost.
     below: Option<Duration>,
+    /// A save waits for the only slot, which holds this step.
+    wanted: Option<u64>,
 }
 
 /// The other nodes of a run, and what they hold already.
@@ -116,6 +120,7 @@ pub(crate) struct PeerTarget {
     pub(crate) fallback: Option<CheckpointKey>,
     /// Nodes that hold replicas of this rank's shards.
     pub(crate) holders: Vec<String>,
+    pub(crate) disks: Option<DiskReplicaTarget>,
 }
 
 /// Sends shards to other nodes. See the module's documentation.
@@ -127,6 +132,7 @@ pub(super) struct PeerLane {
     replicas: usize,
     node: Arc<LocalSavers>,
     fallback: Option<CheckpointKey>,
+    disks: Option<DiskReplicaTarget>,
     state: Mutex<ReplicaProgress>,
     failures: Failures,
     pointers: Arc<Mutex<pointers::Outbox>>,
@@ -139,7 +145,7 @@ impl PeerLane {
         bucket: Option<Arc<BucketLane>>,
         target: PeerTarget,
     ) -> Self {
-        let PeerTarget { peers, node, replicas, fallback, holders } = target;
+        let PeerTarget { peers, node, replicas, fallback, holders, disks } = target;
         let holders = holders.into_iter().collect();
         // An earlier agent of this node may have been in this start. A single rank records no decisions.
         let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
@@ -155,6 +161,7 @@ impl PeerLane {
             replicas,
             node,
             fallback,
+            disks,
             state,
             failures: Failures::default(),
             pointers: Arc::default(),
@@ -177,6 +184,7 @@ impl PeerLane {
         if self.context.lifecycle.is_fenced() || !self.context.config.saves() {
             return Ok(false);
         }
+        self.check_room();
         let chosen = self.choose()?;
         if self.chosen().is_none() && Roster::is_due_at_once(&self.context.record) {
             self.keep_roster();
@@ -405,12 +413,6 @@ impl PeerLane {
             || decisions.copied()? > Some(step))
     }
 
-    /// True if this rank has saved a newer step while there are too few nodes for its replicas. That step
-    /// need not be complete: ranks that have their replicas may wait for the slot of this one.
-    fn is_superseded(&self, key: &CheckpointKey) -> bool {
-        self.has_trouble() && self.shards.lock().shards.keys().any(|step| *step > key.step.0)
-    }
-
     fn send_to(
         &self,
         nodes: &[String],
@@ -426,7 +428,7 @@ impl PeerLane {
         };
         parallel_map(nodes.len(), nodes, |node| {
             self.inform(node)?;
-            let keep = self.needed_by(node);
+            let keep = self.needed_in_ram_of(node, shard, &|| moved(0))?;
             let outbound = Outbound {
                 key: &shard.key,
                 rank: shard.rank,

@@ -9,6 +9,7 @@
 //!   reason is that each lost node takes a replica with it. While replicas fail, this node's disk takes the
 //!   place of that slot (`persist::disk::protected`), unless a node of the job is gone or has lost its RAM.
 //! - A kept step (`persist::kept`) holds its slot while it waits for its lane, but not for ever.
+//! - With one slot, the newest complete checkpoint has rules of its own (`persist::only_slot`).
 //! - No directory is read while the list of shards is locked.
 
 use super::{
@@ -22,6 +23,9 @@ impl Persister {
     /// Frees the slot that holds `key` for the next save, if that is allowed. The shard is then removed
     /// here, so nobody can choose it for another tier.
     pub(crate) fn release(&self, key: &CheckpointKey) -> bool {
+        if self.context.config.slots == 1 && self.newest().as_ref() == Some(key) {
+            return self.release_newest(key);
+        }
         let step = key.step.0;
         let (shard, newest) = {
             let shards = self.shards.lock();

@@ -30,6 +30,11 @@ impl Persister {
             || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
     }
 
+    /// This rank's shards will have `bytes`. A warning follows if their replicas do not fit.
+    pub(crate) fn expect_shards_of(&self, bytes: u64) {
+        self.peers.iter().for_each(|peers| peers.expect_shards_of(bytes));
+    }
+
     /// True until the trainer has read the checkpoint that it resumes from.
     pub(crate) fn is_restoring(&self) -> bool {
         self.context.resuming.is_reading()

@@ -345,6 +345,7 @@ impl LocalSession {
             Err(e) if is_temporary(&e) => return Ok(()), // The save that needs the slot waits for it.
             checked => checked?,
         }
+        self.running().iter().for_each(|(_, persister)| persister.expect_shards_of(len));
         let mut preparing = locked(&self.preparing);
         self.storage.check_closed()?;
         let waiting = self.prepares.clone();

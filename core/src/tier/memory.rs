@@ -5,6 +5,7 @@
 
 pub mod budget;
 pub mod map;
+mod numa;
 pub mod slot;
 pub mod slots;
 
@@ -89,6 +90,7 @@ impl MemoryTier {
         let staged = staging_path(&self.dir.root, "copy");
         let file = create_staged(&staged)?;
         let fill = || {
+            numa::Placement::on(None).apply(&file, payload.len());
             budget.grow(&file, &staged, payload.len(), &|| true)?;
             write_payload(&file, payload, COPY_THREADS)
         };

@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use crate::{util::failed_saves::FailureLog, util::notify::Notifier, util::notify::locked};
+use crate::{
+    util::clock::Clock, util::failed_saves::FailureLog, util::notify::Notifier,
+    util::notify::locked,
+};
 
 /// How important an event is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,12 +130,29 @@ pub struct EventLog {
     /// The counters.
     pub counters: Arc<Counters>,
     pub(crate) failures: Arc<Mutex<FailureLog>>,
+    /// When a copy to another tier last made progress, on any rank.
+    progress_at: Arc<Mutex<Option<Duration>>>,
 }
 
 impl EventLog {
     /// An event log that notifies `signal` of each event.
     pub(crate) fn notifying(signal: Arc<Notifier>) -> Self {
         Self { signal: Some(signal), ..Self::default() }
+    }
+
+    pub(crate) fn note_progress(&self, clock: &dyn Clock) {
+        *locked(&self.progress_at) = Some(clock.monotonic());
+    }
+
+    pub(crate) fn progress_at(&self) -> Option<Duration> {
+        *locked(&self.progress_at)
+    }
+
+    /// The time since a copy to another tier last made progress. `Duration::MAX` if none has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn idle_for(&self, clock: &dyn Clock) -> Duration {
+        self.progress_at().map_or(Duration::MAX, |at| clock.monotonic().saturating_sub(at))
     }
 
     /// Reports `event`: writes it to the log at once, and puts it into the queue for the host program.

@@ -67,6 +67,7 @@ impl<'a> Meter<'a> {
         let (mut state, elapsed) =
             (locked(&self.state), self.clock.monotonic().saturating_sub(self.begun));
         state.bytes += bytes;
+        self.log.note_progress(self.clock);
         if elapsed >= state.next_log && state.bytes > 0 {
             state.next_log = elapsed + LOG_EVERY;
             self.log.info(PROGRESS_EVENT, Some(self.what.0), self.sentence(state.bytes, elapsed));

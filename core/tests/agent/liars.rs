@@ -181,7 +181,7 @@ fn settings_that_cannot_be_are_refused_by_name() {
     let good = || open(&destination);
     let relative = b"here/run".to_vec();
     for (wrong, word) in [
-        (Open { slots: 1, ..good() }, "slots = 1"),
+        (Open { slots: 0, ..good() }, "slots = 0"),
         (Open { slots: 100_000, ..good() }, "slots = 100000"),
         (Open { rank: 9, ..good() }, "rank = 9"),
         (Open { savers: vec![3, 1], ..good() }, "savers"),
@@ -205,7 +205,10 @@ fn slots_lengths_and_names_that_lie_are_refused() {
     let mut client = Client::new(places.ram());
     client.greet();
     assert!(matches!(client.open(&places.destination()), Some(Answer::Opened(_))));
-    assert_eq!(client.refused(lease(1)).message, "must start or resume the run");
+    assert_eq!(
+        client.refused(lease(1)).message,
+        "the client must start or resume the run before this request"
+    );
     assert!(matches!(client.ask(Call::Begin(Begin::default())), Some((Answer::Begun(_), _))));
     let Some((Answer::Leased(leased), fds)) = client.ask(lease(1)) else { panic!("no slot") };
     assert_eq!(fds.len(), 1);

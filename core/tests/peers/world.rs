@@ -79,6 +79,8 @@ pub(crate) struct World {
     pub(crate) only_names: Mutex<BTreeSet<String>>,
     /// The transfers that these nodes begin take a second a chunk. The value is when their link is free.
     pub(crate) slow_links: Mutex<BTreeMap<String, std::time::Instant>>,
+    /// Added to that second.
+    pub(crate) slower_by: Mutex<Duration>,
     /// Other nodes need 12 s to open a payload of this step.
     pub(crate) slow_step: Mutex<Option<u64>>,
     /// Agents of the last release: they do not know the requests that came after it.
@@ -479,7 +481,7 @@ impl World {
     fn on_its_way(&self, node: &str, bytes: &mut [u8]) {
         let now = std::time::Instant::now();
         let arrives = self.slow_links.lock().unwrap().get_mut(node).map(|free| {
-            *free = now.max(*free) + Duration::from_secs(1);
+            *free = now.max(*free) + Duration::from_secs(1) + *self.slower_by.lock().unwrap();
             *free
         });
         arrives.into_iter().for_each(|at| std::thread::sleep(at - now));

@@ -39,6 +39,7 @@ pub struct Setup {
     pub racks: usize,
     pub fan_out: usize,
     pub ranks_a_node: usize,
+    pub slots: usize,
     pub replicas: usize,
     pub redundancy: Redundancy,
     pub disk_every: u64,
@@ -76,6 +77,7 @@ impl Setup {
             racks: if is_ram_tight && !dice.once_in(4) { 1 } else { 1 + dice.below(4) },
             fan_out: *dice.pick(&[1, 64, 64]),
             ranks_a_node: if (has_parity && is_ram_tight) || dice.once_in(6) { 2 } else { 1 },
+            slots: 2,
             replicas,
             redundancy: match has_parity {
                 true => Redundancy::Xor { nodes: *dice.pick(&[3, 8]) },
@@ -90,6 +92,11 @@ impl Setup {
             has_stale_node: dice.once_in(16),
             has_neighbor: !is_large && dice.once_in(8),
         }
+    }
+
+    /// The same with `slots = 1`, if the other settings allow it.
+    pub fn with_one_slot(self) -> Self {
+        if self.has_older_agents { self } else { Self { slots: 1, disk_every: 1, ..self } }
     }
 
     pub fn has_parity(&self) -> bool {
@@ -107,7 +114,8 @@ impl Setup {
             return 64 << 20;
         }
         // A parity group has at least three nodes.
-        let shards = if self.has_parity() { 3 } else { 2 + 2 * self.replicas };
+        let shards =
+            if self.has_parity() { self.slots + 1 } else { self.slots * (1 + self.replicas) };
         let is_uneven = self.replicas > 0 && self.has_stale_node;
         let shards = self.ranks_a_node * (shards + if is_uneven { 2 } else { 0 });
         let jobs = 1 + usize::from(self.has_neighbor);
@@ -127,7 +135,7 @@ impl Setup {
         config.attempt_id = config.attempt_id.filter(|_| self.has_launcher);
         (config.attempt_wait, config.peer_wait) = (ATTEMPT_WAIT, PEER_WAIT);
         (config.replicas, config.redundancy) = (Some(self.replicas as u32), self.redundancy);
-        config.disk_every = self.disk_every;
+        (config.slots, config.disk_every) = (self.slots, self.disk_every);
         config.keep_every = Some(KEEP_EVERY).filter(|_| self.keep == Keep::Multiples);
         if self.keep == Keep::Best {
             (config.keep_best, config.mode) = (Some(1), Some(Mode::Min));

@@ -57,6 +57,10 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 pub fn prepare(cluster: &'static Cluster, seed: u64) -> Trial {
     let mut dice = Dice::new(seed);
     let setup = Setup::choose(&mut dice);
+    // Not by the dice, so that the other seeds keep their stories.
+    let has_one_slot =
+        crate::seeds::number("TIERKEEP_SIM_SLOTS").map_or(seed % 8 == 1, |slots| slots == 1);
+    let setup = if has_one_slot { setup.with_one_slot() } else { setup };
     note!("{setup:?}");
     let mut state = cluster.state();
     (state.fan_out, state.idle) = (setup.fan_out, setup.idle);
@@ -217,7 +221,7 @@ impl Trial {
             }
         }
         if fault.breaks_a_disk() {
-            if self.run.is_stuck {
+            if self.run.is_stuck && self.setup.slots > 1 {
                 return Err("a save hangs because of one disk".into());
             }
             self.train_without_disk()?;
@@ -237,7 +241,10 @@ impl Trial {
     /// A disk is broken. Steps still get to other nodes, and if they do, no rank logs the error twice.
     fn train_without_disk(&mut self) -> Outcome<()> {
         self.run.disk_errors.clear();
-        (0..2).try_for_each(|_| self.run.save_to_peers())?;
+        // With one slot, saves fail until the disk is repaired.
+        if self.setup.slots > 1 {
+            (0..2).try_for_each(|_| self.run.save_to_peers())?;
+        }
         self.runs().for_each(|run| run.oracle.disk_fails());
         let ranks = &self.run.disk_errors;
         match self.setup.replicas == 0 || BTreeSet::from_iter(ranks).len() == ranks.len() {

@@ -199,7 +199,7 @@ impl Host {
         !matches!(said.next_back().as_deref(), Some("no" | "false" | "0" | "off" | "n" | "f"))
     }
 
-    /// An agent allocates slots before anybody maps them, so only the mount can give them huge pages.
+    /// Only the mount gives huge pages to replicas and fetched shards, and to slots before Linux 6.1.
     fn huge_pages(&self, ram_root: &Path) -> Option<Finding> {
         let mounts = self.read("/proc/self/mounts")?;
         let fields = mounts.lines().map(|line| Vec::from_iter(line.split(' ')));
@@ -208,7 +208,7 @@ impl Host {
         let has_them =
             mount[3].split(',').any(|it| ["huge=within_size", "huge=always"].contains(&it));
         let text =
-            format!("{} has no huge pages: large slots take longer to map and to pin", mount[1]);
+            format!("{} is mounted without huge pages: some shards take longer to map", mount[1]);
         let fix = format!("`mount -o remount,huge=within_size {}`", mount[1]);
         (!has_them).then(|| Finding::new(Level::Note, "huge pages", text).fix(fix))
     }

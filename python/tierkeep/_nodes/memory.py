@@ -24,14 +24,15 @@ def check(group: Group, place: Place, settings: dict[str, Any], state_bytes: int
         sizes = [it["bytes"] for it in reports]
         size = max(sizes) if settings["replicated"] else sum(sizes)
         replicas = 1 if settings["replicas"] is None else settings["replicas"]
-        copies = settings["slots"] + (2 * replicas if settings["redundancy"] == "copies" else 0)
+        held = min(settings["slots"], 2) * replicas
+        copies = settings["slots"] + (held if settings["redundancy"] == "copies" else 0)
         limits = {it["node"]: it["limit"] for it in reports}
         if copies * size > (room := sum(limits.values())):
             raise InvalidError(
                 f"the job needs memory for {copies} copies of its state of {_mib(size)}, but the "
                 f"budgets in {place.ram_root} on its {len(limits)} nodes add up to {_mib(room)}. "
-                "Enlarge /dev/shm or TIERKEEP_RAM_BYTES_MAX, or save memory with replicated= or "
-                "replicas=0"
+                "Enlarge /dev/shm or TIERKEEP_RAM_BYTES_MAX, or save memory with slots=1, "
+                "replicated= or replicas=0"
             )
 
     group.decide(report, judge, place.wait_s)

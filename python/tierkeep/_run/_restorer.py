@@ -139,6 +139,7 @@ class Restorer:
             )
         _tree.leaves(state, tensors=False)  # Refuses cycles and excessive depth.
         session = self._session
+        session.place_near(state)
         session.wait_for_copy(FENCE_SECONDS)
         if request.is_training_state:
             _fsdp1.check_savers(state, session.settings["savers"], session.world_size)

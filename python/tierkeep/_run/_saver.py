@@ -6,7 +6,7 @@ import logging
 import operator
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +21,7 @@ from tierkeep._run._saves import (
     not_there,
     with_way_out,
 )
-from tierkeep._run._session import Session
+from tierkeep._run._session import IDLE_SECONDS, Session
 from tierkeep._settings._checks import (
     at_least_one,
     minutes_of,
@@ -140,6 +140,7 @@ class Saver:
         self._saved_at = time.monotonic()
         self._attempted_step = number
         self._raise_if_failing()
+        self._session.place_near(state)
         self._restorer.begin_if_new()
         said = (numbers(metrics), words("tags", tags))
         self._keeping.was_saved(number, said[0])
@@ -169,14 +170,14 @@ class Saver:
             self._restorer.newest_step, self._policy.every, asked
         )
 
-    def close(self, timeout_s: float) -> None:
+    def close(self, timeout_s: float | None) -> None:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
-        end = time.monotonic() + timeout_s
+        left = self._session.countdown(timeout_s)
         try:
             self._restorer.rank_check.close()
-            newest = self._close(timeout_s)
+            newest = self._close(IDLE_SECONDS if timeout_s is None else timeout_s, left)
         except BaseException:
             if self._publisher is not None:
                 self._publisher.close(0)
@@ -184,9 +185,9 @@ class Saver:
         if self._publisher is not None:
             if newest is not None and not newest.progress().skipped:
                 self._publisher.send(newest.step)
-            self._publisher.close(end - time.monotonic())
+            self._publisher.close(left())
 
-    def _close(self, timeout_s: float) -> Save | None:
+    def _close(self, timeout_s: float, left: Callable[[], float]) -> Save | None:
         """Closes the session. Returns the newest save, which is where it should be."""
         newest = self.saves.newest
         # Closing deletes slots that lie on disk, and with them a step that only they hold.
@@ -194,14 +195,13 @@ class Saver:
             self._is_extra or self._session.has_slots_on_disk
         )
         is_final |= self._session.nodes.has_own_agents  # The next job may get other nodes.
-        end = time.monotonic() + timeout_s
         if newest is not None and is_final:
             if (
                 "object" in self._session.settings
             ):  # The last step would go ahead of kept steps that wait.
                 self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
             self._session.handle.end_with(newest.step)
-        done = self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=False)
+        done = self._session.close(left, _HURRY_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))
@@ -245,10 +245,10 @@ class Saver:
         if self._publisher is not None:
             self._publisher.close(0)
         try:
-            end = time.monotonic() + _HURRY_SECONDS
+            left = self._session.countdown(_HURRY_SECONDS)
             self._restorer.rank_check.close()
             self._session.fence(_HURRY_SECONDS)
-            self._session.close(max(0.0, end - time.monotonic()), _HURRY_SECONDS, failed=True)
+            self._session.close(left, _HURRY_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
 

@@ -25,6 +25,7 @@ import socket
 import threading
 import time
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from tierkeep._cuda import Stager
 from tierkeep._events import Callback, Teller
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
+from tierkeep._settings import _numa
 from tierkeep._settings._address import is_url
 from tierkeep._settings._job_name import derived
 from tierkeep._tierkeep import Found, Handle, Reader, no_counters, reader_for, settings_for
@@ -43,6 +45,9 @@ logger = logging.getLogger("tierkeep")
 _ON_DISK = "_memory"
 
 _HURRY_SECONDS = 5.0
+
+#: How long `close` waits without progress, unless it was given a timeout.
+IDLE_SECONDS = 1800.0
 
 
 class Session:
@@ -83,6 +88,7 @@ class Session:
         self.state_bytes = 0
         self.closed = False
         self._has_begun = False
+        self._numa_node: int | None = None
         #: Functions that are called with every event.
         self.callbacks: list[Callback] = []
 
@@ -158,11 +164,18 @@ class Session:
         """The settings in force, defaults and environment included."""
         return self._expected if self.opened is None else self.opened.settings
 
+    def place_near(self, state: Any) -> None:
+        """Chooses the NUMA node of the slots, unless the rank is taken already."""
+        if self.opened is None:
+            self._numa_node = _numa.node_for(state)
+
     def _open(self) -> Handle:
         agent = self._expected["agent"]
         if agent is not None and not _listens(agent):
             logger.warning("waiting for this node's agent: nothing listens at %s yet", agent)
-        handle = Handle(self._path, self._given, self.allow_pickle, self.stager)
+        node = _numa.node_for({}) if self._numa_node is None else self._numa_node
+        given = {**self._given, "numa_node": node}
+        handle = Handle(self._path, given, self.allow_pickle, self.stager)
         rank, world = handle.settings["rank"], handle.settings["world_size"]
         self._teller = Teller(handle.events(), rank, world, self.callbacks)
         return handle
@@ -289,17 +302,32 @@ class Session:
             raise DeadlineError(f"the copy of the state did not end within {timeout_s} s")
         self.stager.settled()
 
-    def close(self, timeout_s: float, hurry_s: float, *, failed: bool) -> bool:
-        """Releases the rank after all saves have arrived in their tiers, or after `timeout_s`
-        seconds. Returns False if a save had not arrived.
+    def countdown(self, timeout_s: float | None) -> Callable[[], float]:
+        """Returns a function for the seconds that are left of `timeout_s`. Without a timeout, the
+        time counts from the last progress of any rank's copies.
         """
-        done, end = False, time.monotonic() + timeout_s
+        begun = time.monotonic()
+
+        def left() -> float:
+            waited = time.monotonic() - begun
+            if timeout_s is None and self.opened is not None:
+                waited = min(waited, self.opened.idle_s())
+            return max(0.0, (IDLE_SECONDS if timeout_s is None else timeout_s) - waited)
+
+        return left
+
+    def close(self, left: Callable[[], float], hurry_s: float, *, failed: bool) -> bool:
+        """Releases the rank after all saves have arrived in their tiers, or when no time is
+        `left`. Returns False if a save had not arrived.
+        """
+        done = False
         if self.opened is None:
             self.closed = True
             self.nodes.close(0, is_final=not failed)
             return True
         try:
-            done = self.opened.close(timeout_s, False, failed)
+            while not (done := self.opened.close(left(), False, failed)) and left():
+                pass
         finally:
             # The wait was too long or was interrupted. Close anyway: what is in RAM is safe there.
             if not done:
@@ -307,7 +335,7 @@ class Session:
             self.closed = True
             if self._teller is not None:
                 self._teller.join(hurry_s)
-            self.nodes.close(end - time.monotonic(), is_final=done and not failed)
+            self.nodes.close(left(), is_final=done and not failed)
         if done and not failed and self.has_slots_on_disk:
             # Everything is in checkpoints on disk, so the next start can choose a
             # place for its slots again.

@@ -119,7 +119,8 @@ impl RunningAttempt for AgentAttempt {
         let may_skip =
             skip_if_busy && locked(&self.shared.state).stop_after.is_none_or(|last| step < last);
         let call = Call::Lease(wire::Lease { step, bytes: len, skip_if_busy });
-        let within = self.shared.context.config.slot_wait + SHORT;
+        let config = &self.shared.context.config;
+        let within = (config.slot_wait + SHORT, config.extends_slot_wait());
         let (leased, fds) = loop {
             if !self.wait_for_agent(may_skip, interrupted)? {
                 self.skip(save);

@@ -79,6 +79,7 @@ pub(super) struct AgentConnection {
     path: PathBuf,
     open: Open,
     job: JobNames,
+    numa_node: Option<u32>,
     /// The file with the token that identifies this process to an agent with tenants.
     token: Option<PathBuf>,
     clock: SharedClock,
@@ -101,7 +102,7 @@ pub(super) fn unexpected_answer(question: &str) -> Error {
 impl AgentConnection {
     pub(super) fn new(
         path: PathBuf,
-        (open, job): (Open, JobNames),
+        (open, job, numa_node): (Open, JobNames, Option<u32>),
         token: Option<PathBuf>,
         clock: SharedClock,
     ) -> Arc<Self> {
@@ -109,6 +110,7 @@ impl AgentConnection {
             path,
             open,
             job,
+            numa_node,
             token,
             clock,
             state: Mutex::default(),
@@ -193,6 +195,7 @@ impl AgentConnection {
             given_job,
             derived_job,
             grows_slots: true,
+            numa_node: self.numa_node,
             ..Default::default()
         };
         send(&socket, &greeting, &beside).map_err(away)?;
@@ -367,18 +370,19 @@ impl AgentConnection {
     }
 
     /// Like [`ask_until`](Self::ask_until), but without an answer in time, closes the connection, so that a
-    /// new one replaces it.
+    /// new one replaces it. With `extends`, `within` counts from the last progress.
     ///
     /// # Errors
     /// The agent answered with an error, or did not answer in time.
     pub(super) fn ask_or_reset(
         &self,
         call: &Call,
-        within: Duration,
+        (within, extends): (Duration, bool),
         interrupted: Asked<'_>,
     ) -> Result<Option<Came>> {
-        let deadline = Deadline::after(&*self.clock, within);
-        let came = self.try_once(call, Timeout::Fixed(deadline), interrupted);
+        let end = Deadline::after(&*self.clock, within);
+        let timeout = if extends { Timeout::Idle(end, within) } else { Timeout::Fixed(end) };
+        let came = self.try_once(call, timeout, interrupted);
         if matches!(came, Err(Error::Deadline { .. })) {
             self.reset();
         }

@@ -69,8 +69,12 @@ fn listen(shared: &Shared, dial: &AgentConnection, stream: &UnixStream) -> io::R
     while let Some((reply, fds)) = receive::<Reply>(stream, FRAME_BYTES_MAX)? {
         match reply {
             Reply { id: 0, answer: Some(Answer::Told(told)) } => {
-                if told.events.iter().any(|event| event.kind == PROGRESS_EVENT) {
+                // Other events may be failures that repeat for ever.
+                if told.events.is_empty()
+                    || told.events.iter().any(|event| event.kind == PROGRESS_EVENT)
+                {
                     dial.note_progress();
+                    shared.context.observer.note_progress(&*shared.context.clock);
                 }
                 learn(shared, told);
             }

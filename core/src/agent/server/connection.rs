@@ -55,6 +55,8 @@ pub(super) struct Connection {
     pub(super) job: OnceLock<JobNames>,
     /// Whether the trainer extends its map of a slot that has grown.
     pub(super) grows_slots: OnceLock<bool>,
+    /// The NUMA node for the trainer's slots.
+    pub(super) numa_node: OnceLock<Option<u32>>,
     pub(super) socket: UnixStream,
     /// The process has connected at the socket that only the agent's operators can open.
     pub(super) is_private: bool,
@@ -94,6 +96,7 @@ impl Connection {
             job: OnceLock::new(),
             is_private,
             grows_slots: OnceLock::new(),
+            numa_node: OnceLock::new(),
             socket,
             writing: Mutex::default(),
             hosted: Mutex::default(),
@@ -154,6 +157,7 @@ impl Connection {
         };
         self.peer.learn(&hello.process, fds);
         self.grows_slots.get_or_init(|| request.grows_slots);
+        self.numa_node.get_or_init(|| request.numa_node);
         let job = JobNames { given: request.given_job, derived: request.derived_job };
         let known = match request.reads {
             true if self.is_private => Ok(()),

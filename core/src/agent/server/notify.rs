@@ -68,6 +68,8 @@ struct Known {
     fenced: bool,
     /// Set after the first message, which is sent in any case.
     begun: bool,
+    /// The last progress of a copy. Any message without events tells the trainer of it.
+    progress_at: Option<Duration>,
 }
 
 impl Known {
@@ -99,7 +101,9 @@ impl Known {
             self.fenced = true;
         }
         news.counts = new_counts(&observer.counters, &mut locked(&hosted.told));
+        let before = std::mem::replace(&mut self.progress_at, observer.progress_at());
         let any = !self.begun
+            || before != self.progress_at
             || news.busy != self.busy
             || !news.saves.is_empty()
             || !news.events.is_empty()

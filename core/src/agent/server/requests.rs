@@ -256,6 +256,7 @@ impl Connection {
                 hosted
             }
         };
+        hosted.session.storage.pool.place_on(self.numa_node.get().copied().flatten());
         let lost = match &open.back {
             Some(back) => reconnect(&hosted, self, back)?,
             None => Vec::new(),

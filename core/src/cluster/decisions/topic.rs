@@ -67,7 +67,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 26] = [
+const TOPICS: [(Topic, &str, Expiry); 27] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -94,6 +94,7 @@ const TOPICS: [(Topic, &str, Expiry); 26] = [
     (Topic::Heartbeat(RankProgress::OnDisk), "writing", Expiry::Disk),
     (Topic::Heartbeat(RankProgress::Held), "replicating", Expiry::Peers),
     (Topic::Heartbeat(RankProgress::InBucket), "uploading", Expiry::Bucket),
+    (Topic::Heartbeat(RankProgress::InRam), "queued", Expiry::Disk),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -159,7 +160,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading";
+                        uploading queued";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

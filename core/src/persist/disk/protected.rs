@@ -64,6 +64,11 @@ impl DiskLane {
         Some(format!("{step} is the last step with replicas on other nodes, and {why}"))
     }
 
+    /// True while the disk refuses the shard of the protected step.
+    pub(in crate::persist) fn retries_protected(&self) -> bool {
+        self.protected_in_slot().is_some() && locked(&self.state).protected.failure.is_some()
+    }
+
     /// The protected step, if its shard is to be written now.
     fn protected_to_write(&self) -> Option<CheckpointKey> {
         let (peers, key) = (self.peers.as_ref()?, self.protected_in_slot()?);
@@ -129,7 +134,7 @@ impl DiskLane {
         true
     }
 
-    fn write_protected(&self, key: &CheckpointKey) -> Result<()> {
+    pub(in crate::persist) fn write_protected(&self, key: &CheckpointKey) -> Result<()> {
         let rank = Rank(self.context.config.rank);
         if !TierListing::of(&*self.context.ram, key)?.has(rank) {
             return Ok(()); // No slot has it.

@@ -129,11 +129,47 @@ impl Client {
     }
 }
 
+impl RunReplicas {
+    /// Has `node`, and no other one, store a shard of about `bytes` that it holds in RAM.
+    pub(in crate::persist) fn store_on(
+        &self,
+        node: &str,
+        (key, rank): (&CheckpointKey, Rank),
+        bytes: u64,
+        on_progress: &dyn Fn(),
+    ) -> Result<()> {
+        let off = || Error::invalid("the run has no disk replicas");
+        let (summary, running) =
+            (self.folder.summary()?, Some(self.new_steps.running().ok_or_else(off)?));
+        let store = Some(Store {
+            key: key.clone(),
+            ranks: [rank.0].into(),
+            bytes,
+            purpose: Purpose::Repair,
+        });
+        let request = Request { summary, running, store, is_one_off: false };
+        match store_observed(self, node, &request, on_progress)? {
+            (Outcome::Stored, theirs) if theirs.has(key, rank.0) => Ok(()),
+            (Outcome::Failed(why), _) => Err(Error::unavailable(why)),
+            _ => Err(off()),
+        }
+    }
+}
+
 /// Repeats a request with a [`Store`] until `node` has written the shards. Returns its summary too.
 pub(super) fn store_at(
     run: &RunReplicas,
     node: &str,
     request: &Request,
+) -> Result<(Outcome, Summary)> {
+    store_observed(run, node, request, &|| ())
+}
+
+fn store_observed(
+    run: &RunReplicas,
+    node: &str,
+    request: &Request,
+    on_progress: &dyn Fn(),
 ) -> Result<(Outcome, Summary)> {
     let mut last = (0, SystemClock.monotonic());
     loop {
@@ -151,6 +187,7 @@ pub(super) fn store_at(
         let now = SystemClock.monotonic();
         if bytes != last.0 {
             last = (bytes, now);
+            on_progress();
         } else if now.saturating_sub(last.1) > STALLED_AFTER {
             let seconds = STALLED_AFTER.as_secs();
             return Err(Error::invalid(format!("its disk has written nothing for {seconds} s")));

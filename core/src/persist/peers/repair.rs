@@ -60,7 +60,11 @@ impl PeerLane {
         }
         let deadline = Deadline::after(&*self.context.clock, REPAIR_WITHIN);
         // Nodes that already hold a shard answer at once, without a transfer.
-        let (_, receipts) = self.protect(step, &deadline)?;
+        let (_, receipts) = match self.protect(step, &deadline) {
+            // A save may have overwritten the only slot. Its step makes up for the lost replicas.
+            Err(_) if locked(&self.state).wanted == Some(step) => return Ok(false),
+            sent => sent?,
+        };
         let mut state = locked(&self.state);
         if state.whole.as_ref() == Some(&key) {
             state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));

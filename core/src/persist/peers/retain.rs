@@ -150,6 +150,22 @@ impl PeerLane {
         locked(&self.state).trouble
     }
 
+    /// True if this rank has saved a newer step, or wants to, while there are too few nodes for its replicas.
+    /// That step need not be complete: ranks that have their replicas may wait for the slot of this one.
+    pub(super) fn is_superseded(&self, key: &CheckpointKey) -> bool {
+        let is_wanted = locked(&self.state).wanted == Some(key.step.0);
+        self.has_trouble()
+            && (is_wanted || self.shards.lock().shards.keys().any(|step| *step > key.step.0))
+    }
+
+    /// Notes that a save wants the only slot, which holds `step`. True while this lane needs it.
+    pub(in crate::persist) fn ask_for_only_slot(&self, step: u64, will_be_chosen: bool) -> bool {
+        let mut state = locked(&self.state);
+        state.wanted = Some(step);
+        state.now.as_ref().is_some_and(|now| now.step == step)
+            || (will_be_chosen && self.replicas > 0 && state.chosen < Some(step))
+    }
+
     /// True while a step is being sent and has time left.
     pub(in crate::persist) fn may_complete(&self) -> bool {
         let state = locked(&self.state);

@@ -1,17 +1,21 @@
-//! Chooses between the usual placement of replicas and the even one (`cluster::placement::even`).
+//! Chooses between the usual placement of replicas and the even one (`cluster::placement::even`), and warns
+//! before the first save if the replicas fit nowhere.
 //!
 //! # Invariants
 //!
 //! - The usual placement holds unless a node reports that its budget is too small for it.
 //! - All nodes of a group ask the same nodes and compute the same need, so they agree without a message.
-//! - A node is asked only if it would hold more than its share, and until it has answered once.
+//! - A node is asked only until it has answered once.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::PeerLane;
-use crate::{cluster::inventory::numbers, util::notify::locked};
+use crate::{
+    cluster::{inventory::numbers, shared::Protection},
+    util::{notify::locked, size::human},
+};
 
 /// The name of a decision that is not recorded: any agent answers with the bytes of its RAM budget that the
 /// run can have. Older agents have no answer.
@@ -19,7 +23,91 @@ pub(crate) const ROOM: &str = "ram-room";
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
+/// After so many nodes without room, the others are taken to have none either.
+const FULL_NODES_MAX: usize = 3;
+
 impl PeerLane {
+    pub(in crate::persist) fn expect_shards_of(&self, bytes: u64) {
+        let mut sizes = locked(&self.node.sizes);
+        let is_new = sizes.by_rank.insert(self.context.config.rank, bytes) != Some(bytes);
+        sizes.is_unchecked |= is_new && !sizes.has_warned;
+        self.context.signal.notify();
+    }
+
+    /// Warns, once for the node, if its replicas or its parity will not fit. Other nodes' ranks are taken to
+    /// be as large as this node's.
+    pub(super) fn check_room(&self) {
+        let (bytes, ranks) = {
+            let mut sizes = locked(&self.node.sizes);
+            if !std::mem::take(&mut sizes.is_unchecked) {
+                return;
+            }
+            (
+                sizes.by_rank.values().fold(0, |sum, bytes| bytes.saturating_add(sum)),
+                sizes.by_rank.len() as u64,
+            )
+        };
+        let is_copies = self.context.config.redundancy == Default::default();
+        if is_copies && self.lack_for_copies(bytes, ranks).is_none() {
+            return; // Most jobs end here, without a request to the leader.
+        }
+        let lack = match self.protection().ok().filter(|_| self.node.nodes.get().is_some()) {
+            Some(Protection::Copies) => self.lack_for_copies(bytes, ranks),
+            Some(Protection::Parity(group)) => {
+                let parity = bytes.saturating_mul(2) / (group.len().max(2) - 1) as u64;
+                self.lack_on(&self.peers.network.me(), bytes, parity)
+            }
+            None => {
+                locked(&self.node.sizes).is_unchecked = true; // Some ranks have not joined yet.
+                None
+            }
+        };
+        if let Some(lack) = lack
+            && !std::mem::replace(&mut locked(&self.node.sizes).has_warned, true)
+        {
+            let text = format!(
+                "the replicas of this node will not fit, so new steps in RAM will not survive its loss: \
+                 {lack}. Raise ram_bytes_max of the agents, or save memory with slots=1 or \
+                 redundancy=\"xor:8\""
+            );
+            self.context.observer.warn("replicas_do_not_fit", None, text);
+        }
+    }
+
+    /// Why too few nodes have room for the replicas of this node's `ranks`, which have `bytes` together.
+    fn lack_for_copies(&self, bytes: u64, ranks: u64) -> Option<String> {
+        let (members, mut full, mut first) = (self.peers.members(), BTreeSet::new(), None);
+        let senders =
+            self.node.nodes.get().map_or(self.replicas, |job| self.replicas.min(job.len()));
+        let held = bytes.saturating_mul((self.replica_slots() * senders) as u64);
+        while full.len() < FULL_NODES_MAX {
+            let holders = members.partners(self.replicas, &full);
+            let lack = holders.iter().find_map(|node| {
+                let own = (bytes / ranks).saturating_mul(self.ranks_on(node) as u64);
+                Some((node.clone(), self.lack_on(node, own, held)?))
+            });
+            let Some((node, lack)) = lack else {
+                return first.filter(|_| holders.len() < self.replicas);
+            };
+            full.insert(node);
+            first.get_or_insert(lack);
+        }
+        first
+    }
+
+    fn lack_on(&self, node: &str, state: u64, held: u64) -> Option<String> {
+        let own = state.saturating_mul(self.context.config.slots as u64);
+        let room = self.room_of(node).filter(|room| *room < own.saturating_add(held))?;
+        let [own, held, room] = [own, held, room].map(human);
+        Some(format!(
+            "node {node} needs {own} for its slots and {held} for other nodes, but has {room}"
+        ))
+    }
+
+    fn replica_slots(&self) -> usize {
+        if self.disks.is_some() { self.context.config.replica_slots() } else { 2 }
+    }
+
     /// The nodes to ask first for the replicas of a shard of `bytes`. Empty if the usual placement fits.
     pub(super) fn holders_with_room(&self, bytes: u64) -> Vec<String> {
         let even = self.peers.members().even_placement(self.replicas);
@@ -28,7 +116,8 @@ impl PeerLane {
         };
         let lacks_room = |(holder, senders): &&(String, Vec<String>)| {
             let held: usize = senders.iter().map(|node| self.ranks_on(node)).sum();
-            let shards = self.context.config.slots * self.ranks_on(holder) + 2 * held;
+            let shards =
+                self.context.config.slots * self.ranks_on(holder) + self.replica_slots() * held;
             self.room_of(holder).is_some_and(|room| room < bytes.saturating_mul(shards as u64))
         };
         let Some((small, senders)) = even.crowded.iter().find(lacks_room) else {

@@ -128,6 +128,7 @@ impl LocalSession {
                 peers,
                 node: node.unwrap_or_default(),
                 replicas: storage.replicas(),
+                disks: storage.disk_replicas.clone().filter(|disks| disks.setting != Some(false)),
                 fallback: elsewhere.fallback.clone(),
                 holders: elsewhere.holders.get(&storage.config.rank).cloned().unwrap_or_default(),
             }),

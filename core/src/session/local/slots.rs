@@ -18,7 +18,7 @@ use crate::{
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
-    persist::{Persister, save::Save, shards::Shard},
+    persist::{Persister, save::Save, shards::Shard, slot_wait::SlotWait},
     session::{Asked, FilledSlot},
     tier::memory::{
         budget::await_room,
@@ -44,7 +44,7 @@ impl LocalSession {
             return if saves { pool.trim(None) } else { pool.give_back() };
         }
         let mut needed = persister.backlog()?;
-        needed.extend(resumed.cloned());
+        needed.extend(resumed.cloned().into_iter().chain(persister.protected_in_surplus()));
         match saves {
             true => pool.trim_if(|key| !needed.contains(key)),
             false => {
@@ -80,6 +80,8 @@ impl LocalSession {
             false => Ok(()),
         };
         let deadline = Deadline::after(&*storage.clock, storage.config.slot_wait);
+        let mut wait = SlotWait::begin(persister, save.step(), len);
+        let _ = persister.take_slot_failure(); // It concerned an earlier save.
         let mut filling = await_room((&*storage.clock, &deadline), &go_on, &|| {
             storage.check_closed()?;
             self.with_room(acquire)
@@ -98,10 +100,6 @@ impl LocalSession {
             save.skip(why);
             return Ok(None);
         }
-        // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
-        // time to learn that another rank has given up the step.
-        let wait = storage.config.stragglers_wait.min(storage.config.slot_wait / 10 * 9);
-        let stragglers = Deadline::after(&*storage.clock, wait);
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
             let seen = storage.signal.seen();
@@ -113,8 +111,10 @@ impl LocalSession {
                 go_on()?;
                 ask = Deadline::after(&*storage.clock, ASK);
             }
-            let is_over = deadline.left(&*storage.clock).is_none();
-            let is_late = is_over || stragglers.left(&*storage.clock).is_none();
+            persister.take_slot_failure()?;
+            wait.beat();
+            let is_over = wait.is_over();
+            let is_late = is_over || wait.are_stragglers_late();
             if is_late && persister.give_up_straggler()? {
                 continue;
             }

@@ -371,6 +371,13 @@ fn acquire(
     let held = BTreeSet::from_iter(storage.pool.holds());
     let mut error = Error::Bug("no RAM buffer is free before a restore".into());
     for old in held.iter().filter(|old| *old != key) {
+        // It may be the last step with replicas, for which a second slot would have had room.
+        if storage.config.slots == 1
+            && old.step < key.step
+            && let Err(e) = spill(old)
+        {
+            tracing::debug!("could not move {old} to disk: {}", e.chain());
+        }
         if old.step < key.step
             && seen.may_be_kept(storage, record, old)
             && let Err(e) = spill(old)

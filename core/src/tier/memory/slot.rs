@@ -20,6 +20,7 @@ use std::{
 use super::{
     budget::{Budget, fill},
     map::SlotMap,
+    numa::Placement,
 };
 use crate::{
     error::{Context, Error, Result},
@@ -57,14 +58,16 @@ impl Slot {
     /// are allocated when they are written.
     pub(super) fn create(
         path: &Path,
-        len: u64,
+        (len, numa_node): (u64, Option<u32>),
         mapped: bool,
         budget: &Budget,
         go_on: Option<&dyn Fn() -> bool>,
     ) -> Result<Self> {
         let file = create_staged(path)?;
+        let placement = Placement::on(numa_node);
+        placement.apply(&file, len);
         let grown = match go_on {
-            Some(go_on) => budget.grow(&file, path, len, go_on),
+            Some(go_on) => placement.run_near(|| budget.grow(&file, path, len, go_on)),
             None => budget.reserve(&file, path, len),
         };
         let made = grown.and_then(|()| Self::new(file, path, len, mapped));

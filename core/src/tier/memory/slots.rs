@@ -103,6 +103,7 @@ pub struct SlotPool {
     pin: OnceLock<Arc<dyn Pin>>,
     /// See [`SlotPool::allow_growth`].
     allows_growth: AtomicBool,
+    numa_node: Mutex<Option<u32>>,
 }
 
 /// A slot that one thread is filling. If it is dropped without [`SlotPool::hold`], the slot is free again.
@@ -142,7 +143,7 @@ impl SlotPool {
         signal: Arc<Notifier>,
         mapped: bool,
     ) -> Arc<Self> {
-        assert!(slots_max >= 2, "a new snapshot never overwrites the newest complete one");
+        assert!(slots_max >= 1, "a pool needs a slot");
         let empty = || SlotEntry { slot: None, used: SlotState::Free, populated: false };
         let held = Mutex::new((0..slots_max).map(|_| empty()).collect());
         let closed = AtomicBool::new(false);
@@ -161,12 +162,18 @@ impl SlotPool {
             mapped,
             pin,
             allows_growth: false.into(),
+            numa_node: Mutex::default(),
         })
     }
 
     /// Pins all slots for a device from now on. Only the first call counts.
     pub fn pin_with(&self, pin: Arc<dyn Pin>) {
         let _ = self.pin.set(pin);
+    }
+
+    /// Sets the NUMA node of the slots that are created from now on.
+    pub(crate) fn place_on(&self, numa_node: Option<u32>) {
+        *locked(&self.numa_node) = numa_node;
     }
 
     /// Takes over the slots that an earlier process of this rank left, with the checkpoints in them, even if
@@ -338,7 +345,8 @@ impl SlotPool {
         let go_on: &dyn Fn() -> bool = &|| self.is_open();
         let in_place = memory == Memory::InPlace;
         let go_on = in_place.then_some(go_on);
-        let slot = Arc::new(Slot::create(&path, len, self.mapped, &self.budget, go_on)?);
+        let node = *locked(&self.numa_node);
+        let slot = Arc::new(Slot::create(&path, (len, node), self.mapped, &self.budget, go_on)?);
         slot.fit(slot.file_len()?, len)?;
         if in_place {
             self.put_in_place(&slot, false)?;

@@ -152,7 +152,10 @@ impl PeerService {
             let storage = &hosted.session.storage;
             let size = storage.pool.bytes().checked_div(storage.pool.inodes().len() as u64)?;
             let is_other = hosted.trainer().is_some() && storage.config.ram_dir() != ram_dir;
-            is_other.then(|| size * (storage.config.slots + 2 * storage.replicas()) as u64)
+            is_other.then(|| {
+                size * (storage.config.slots + storage.config.replica_slots() * storage.replicas())
+                    as u64
+            })
         };
         let others = self.hosted_ranks().iter().filter_map(needs).sum();
         let budget = self.budget(site, false)?;

@@ -42,6 +42,21 @@ impl SlotPool {
         self.remove(&std::mem::replace(&mut held[filling.index], DELETED)).map(|()| None)
     }
 
+    /// Retires the checkpoints for which `may_go` is true, and deletes all free slots but one. The next
+    /// `acquire` then creates a slot only if it has to.
+    pub(crate) fn keep_one_free(&self, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<()> {
+        for (key, index) in self.holders() {
+            let holds = SlotState::Holds(key.clone());
+            if may_go(&key) && self.take_if(index, &holds) {
+                let retired = self.retire(index, &key);
+                self.set(index, if retired.is_ok() { SlotState::Free } else { holds });
+                retired?;
+            }
+        }
+        let has_one = std::cell::Cell::new(false);
+        self.give_back_if(|held| held.is_none() && has_one.replace(true)).map(drop)
+    }
+
     fn has_surplus(&self, held: &[SlotEntry]) -> bool {
         held.iter().filter(|h| h.used != SlotState::Deleted).count() > self.slots_max
     }

@@ -1,0 +1,113 @@
+//! With `slots = 1`: decides when the newest complete step gives up its slot.
+//!
+//! # Invariants
+//!
+//! - A shard of that step is overwritten only after this node's disk has it, or the bucket has the step.
+//!   Each rank ensures that for itself. So the step stays complete whichever ranks are killed in the middle
+//!   of the next save, and the shard never has fewer copies than with two slots.
+//! - The slot also stays until the step is sealed or has failed on disk, and has its replicas or has failed
+//!   to get them. So no lane reads a slot that is being filled, and none skips a step.
+//! - If the disk refuses the shard, the save fails. Each save tries the disk once.
+//! - Nothing here has to outlive an agent: the next one reads the seal, or looks at the disk again.
+//! - Holders follow the same rule for their replicas (`persist::peers::older_replica`).
+
+use super::Persister;
+use crate::{
+    catalog::survey::listing_for,
+    error::{Error, ErrorKind, Result},
+    format::paths::CheckpointKey,
+    ids::Rank,
+    util::notify::locked,
+};
+
+/// The write of a shard that the disk lane has not brought to this node's disk.
+#[derive(Debug, Default)]
+pub(super) enum OwnWrite {
+    #[default]
+    None,
+    Wanted(CheckpointKey),
+    Done(CheckpointKey),
+    Failed(String),
+}
+
+impl Persister {
+    /// [`release`](Self::release) for the newest complete step.
+    pub(super) fn release_newest(&self, key: &CheckpointKey) -> bool {
+        let (step, is_own) = (key.step.0, self.context.is_own(key));
+        self.was_read(); // The lanes wait for the end of a restore.
+        // The step that this start resumed from may never be chosen, and the lanes can read it from disk.
+        let is_needed = || {
+            self.peers.as_ref().is_some_and(|peers| peers.ask_for_only_slot(step, is_own))
+                || (is_own && self.disk.may_be_chosen(step))
+                || self.disk.now() == Some(step)
+        };
+        // A lane whose disk does not answer may never choose the step. Then the write fails this save.
+        if (is_needed() && self.disk.trouble().is_none()) || !self.ensure_stored(key) {
+            return false;
+        }
+        let mut shards = self.shards.lock(); // No step is chosen while this is held.
+        if is_needed() {
+            return false;
+        }
+        shards.shards.remove(&step);
+        true
+    }
+
+    /// Whether the disk or the bucket has this rank's shard. If not, has it written in the background.
+    fn ensure_stored(&self, key: &CheckpointKey) -> bool {
+        let (step, rank) = (Some(key.step.0), Rank(self.context.config.rank));
+        if (self.context.is_own(key) && self.sealed() == step) || self.in_bucket() == step {
+            return true;
+        }
+        match &*locked(&self.own_write) {
+            OwnWrite::Done(done) if done == key => return true,
+            OwnWrite::Wanted(_) | OwnWrite::Failed(_) => return false,
+            OwnWrite::Done(_) | OwnWrite::None => {}
+        }
+        let listing = listing_for(&*self.context.disk, key, rank);
+        if listing.is_ok_and(|listing| listing.has(rank) && !listing.deleted) {
+            return true;
+        }
+        *locked(&self.own_write) = OwnWrite::Wanted(key.clone());
+        self.context.signal.notify();
+        false
+    }
+
+    /// Writes the shard that a save waits for, if there is one.
+    pub(super) fn write_only_slot(&self) -> bool {
+        let key = match &*locked(&self.own_write) {
+            OwnWrite::Wanted(key) => key.clone(),
+            _ => return false,
+        };
+        let outcome = match self.disk.write_protected(&key) {
+            Ok(()) => OwnWrite::Done(key),
+            // A damaged shard is of no use, and would block all later saves.
+            Err(e) if e.kind() == ErrorKind::Corrupt => OwnWrite::Done(key),
+            Err(e) => OwnWrite::Failed(refusal(&key, &e.chain())),
+        };
+        *locked(&self.own_write) = outcome;
+        self.context.signal.notify();
+        true
+    }
+
+    /// Fails if the disk has refused the shard in the only slot since the last call.
+    pub(crate) fn take_slot_failure(&self) -> Result<()> {
+        let mut write = locked(&self.own_write);
+        let OwnWrite::Failed(why) = &*write else { return Ok(()) };
+        let error = Error::unavailable(why.clone());
+        *write = OwnWrite::None;
+        Err(error)
+    }
+
+    /// The last step with replicas, which a start with one slot must not trim away with its surplus slots.
+    pub(crate) fn protected_in_surplus(&self) -> Option<CheckpointKey> {
+        self.disk.protected_in_slot().filter(|_| self.context.config.slots == 1)
+    }
+}
+
+fn refusal(key: &CheckpointKey, why: &str) -> String {
+    format!(
+        "the only slot holds {}, which could not be written to disk ({why}): repair the disk, or use 2 slots",
+        key.step
+    )
+}

@@ -1,0 +1,67 @@
+//! With `slots = 1`, a holder keeps the older replica on its disk, and receives the next one into the same
+//! slot. Most often that disk has the shard already, as its disk replica.
+//!
+//! # Invariants
+//!
+//! - A holder may overwrite a replica that is still needed only after its own disk has that shard. Otherwise
+//!   it takes a second slot, or refuses the new replica.
+//! - Retention spares that copy as it does the rank's own (`persist::disk::protected`).
+
+use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
+
+use super::{OwnShard, PeerLane};
+use crate::{
+    cluster::{convert, replica::one_slot_mark, unexpected_answer},
+    error::Result,
+    format::paths::{CheckpointKey, TOMBSTONE},
+    ids::Rank,
+    tier::{Source, TierKind},
+};
+
+impl PeerLane {
+    /// The checkpoints that `node` must keep in RAM while it receives `shard`. Calls `on_progress` while the
+    /// node writes the others to its disk.
+    pub(super) fn needed_in_ram_of(
+        &self,
+        node: &str,
+        shard: &OwnShard<'_>,
+        on_progress: &dyn Fn(),
+    ) -> Result<Vec<CheckpointKey>> {
+        let needed = self.needed_by(node);
+        if self.context.config.slots > 1 {
+            return Ok(needed);
+        }
+        let store = |key: &CheckpointKey| {
+            self.disks.as_ref().is_some_and(|disks| {
+                let stored = disks.run.store_on(node, (key, shard.rank), shard.len(), on_progress);
+                stored
+                    .inspect_err(|e| tracing::debug!("{node} keeps {key} in RAM: {}", e.chain()))
+                    .is_ok()
+            })
+        };
+        let mut keep = vec![one_slot_mark(&shard.key)];
+        for key in needed.into_iter().filter(|key| *key != shard.key) {
+            let has = |tier| self.has_shard(node, tier, (&key, shard.rank));
+            let is_on_disk =
+                has(TierKind::Disk).unwrap_or(false) || (has(TierKind::Ram)? && store(&key));
+            keep.extend((!is_on_disk).then_some(key));
+        }
+        Ok(keep)
+    }
+
+    fn has_shard(
+        &self,
+        node: &str,
+        tier: TierKind,
+        (key, rank): (&CheckpointKey, Rank),
+    ) -> Result<bool> {
+        let (tier, files) =
+            (convert::tier(tier).into(), vec![key.manifest(rank), key.file(TOMBSTONE)]);
+        let look = wire::Look { tier, files, names_only: true, ..wire::Look::default() };
+        let Answer::Seen(seen) = self.peers.ask(node, Ask::Look(look))? else {
+            return Err(unexpected_answer(node));
+        };
+        let has = |name: String| seen.files.iter().any(|file| file.name == name);
+        Ok(has(key.manifest(rank)) && !has(key.file(TOMBSTONE)))
+    }
+}

@@ -1,0 +1,117 @@
+//! The deadlines of a save that waits for a slot, which count from the last progress.
+//!
+//! # Invariants
+//!
+//! - A `slot_wait` that the user has set is not extended.
+//! - A rank that waits for a slot behind a moving copy sends heartbeats, so the others do not give up its
+//!   step. A rank that never calls `save` sends none.
+//! - A write that fails again and again extends nothing.
+
+use std::time::Duration;
+
+use super::Persister;
+use crate::{
+    cluster::decisions::{Lane, RankProgress},
+    config::SLOT_WAIT,
+    util::notify::locked,
+};
+
+/// The copy into a slot reports no progress, so other ranks get the time that it takes at this rate.
+const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 30;
+
+/// The heartbeats that the lanes' steps had at the last look.
+#[derive(Debug, Default)]
+pub(super) struct Heard {
+    at: Option<Duration>,
+    beats: [Option<(u64, usize)>; 3],
+}
+
+impl Persister {
+    /// Notes the progress of other ranks, from time to time while this rank is busy.
+    pub(super) fn watch_heartbeats(&self) {
+        let (clock, decisions) = (&*self.context.clock, &self.context.decisions);
+        let (mut heard, now) = (locked(&self.heard), clock.monotonic());
+        if now < *heard.at.get_or_insert(now) + SLOT_WAIT / 8 {
+            return;
+        }
+        heard.at = Some(now);
+        if !self.is_busy() {
+            return;
+        }
+        let steps = [
+            (decisions.chosen(Lane::Disk), RankProgress::OnDisk),
+            (decisions.copied(), RankProgress::Held),
+            (decisions.chosen(Lane::Bucket), RankProgress::InBucket),
+        ];
+        for ((step, towards), before) in steps.into_iter().zip(&mut heard.beats) {
+            if let Ok(Some(step)) = step
+                && let Ok(count @ 1..) = decisions.heartbeats(step, towards)
+                && before.replace((step, count)) != Some((step, count))
+            {
+                self.context.observer.note_progress(clock);
+            }
+        }
+    }
+}
+
+/// The wait of one save.
+pub(crate) struct SlotWait<'a> {
+    persister: &'a Persister,
+    step: u64,
+    begun: Duration,
+    /// How long other ranks may be silent about an older step.
+    patience: Duration,
+    /// The number of their heartbeats and of this step's, each with the time when it was seen.
+    theirs: (usize, Duration),
+    own: (usize, Duration),
+}
+
+impl<'a> SlotWait<'a> {
+    pub(crate) fn begin(persister: &'a Persister, step: u64, bytes: u64) -> Self {
+        let (config, begun) = (&persister.context.config, persister.context.clock.monotonic());
+        let capture = Duration::from_secs(bytes / CAPTURE_BYTES_PER_SECOND);
+        // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
+        // time to learn that another rank has given up the step.
+        let patience =
+            config.stragglers_wait.saturating_add(capture).min(config.slot_wait / 10 * 9);
+        Self { persister, step, begun, patience, theirs: (0, begun), own: (0, begun) }
+    }
+
+    fn since(&self, time: Duration) -> Duration {
+        self.persister.context.clock.monotonic().saturating_sub(time)
+    }
+
+    /// Whether `slot_wait` has passed.
+    pub(crate) fn is_over(&self) -> bool {
+        let (context, waited) = (&self.persister.context, self.since(self.begun));
+        let is_failing = self.persister.disk.retries_protected();
+        (if is_failing { waited } else { context.counted(waited) }) >= context.config.slot_wait
+    }
+
+    /// Tells the other ranks that this one is still on its way, if that is due.
+    pub(crate) fn beat(&mut self) {
+        let (context, (seen, at)) = (&self.persister.context, self.own);
+        if self.since(at) >= context.config.stragglers_wait / 4
+            && context.observer.progress_at() > Some(at)
+        {
+            let count = context.decisions.beat(self.step, RankProgress::InRam, seen);
+            self.own = (count.unwrap_or(seen), context.clock.monotonic());
+        }
+    }
+
+    /// Whether the ranks that an older step lacks have been silent for too long.
+    pub(crate) fn are_stragglers_late(&mut self) -> bool {
+        if self.since(self.theirs.1) < self.patience {
+            return false;
+        }
+        let context = &self.persister.context;
+        let step =
+            self.persister.shards.lock().shards.iter().find(|it| !it.1.complete).map(|it| *it.0);
+        let count =
+            step.and_then(|step| context.decisions.heartbeats(step, RankProgress::InRam).ok());
+        let Some(count) = count.filter(|count| *count > self.theirs.0) else { return true };
+        self.theirs = (count, context.clock.monotonic());
+        context.observer.note_progress(&*context.clock);
+        false
+    }
+}
