@@ -22,7 +22,7 @@ COLUMNS = {
     "memory": "extra memory, GB",
 }
 #: The columns and the workload of the README's table and of the picture.
-SHORT, HEADLINE = ("stall", "lost", "durable", "ram", "cold"), "1 GB"
+SHORT, HEADLINE = ("stall", "lost", "durable", "cold", "memory"), "1 GB"
 
 
 def values(rows: Rows, tool: str, workload: str, column: str) -> list[Any]:

@@ -142,6 +142,8 @@ def measure(wish: argparse.Namespace) -> Iterator[dict[str, Any]]:
                     with new_folder(wish.into) as folder:
                         begun = time.monotonic()
                         found = workers[name].trial("timed", workload, folder)
+                        for cache in () if "error" in found else ("cold", "hot"):
+                            found |= workers[name].trial(cache, workload, folder)
                         if time.monotonic() - begun > REPEATED_UP_TO:
                             slow.add((name, workload))
                     yield {"tool": name, "workload": workload, **found}

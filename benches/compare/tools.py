@@ -307,7 +307,7 @@ class Moonclip(Tool):
             state_dict=lambda: self.state,
             load_state_dict=lambda loaded: copy_into(self.state, loaded),
         )
-        self.snapshots: dict[int, str] = {}
+        self.snapshots = {row["step"]: row["id"] for row in self.manager.list_snapshots()}
 
     def save(self, step: int) -> Wait:
         self.snapshots[step] = self.manager.save(step, self.model)
@@ -331,7 +331,8 @@ class Tierkeep(Tool):
         import tierkeep
 
         self.ckpt = tierkeep.Checkpointer(self.folder / "run", agent=False)
-        self.ckpt.restore(self.state)
+        if not self.place(2).exists():  # Otherwise `restore` is what this process measures.
+            self.ckpt.restore(self.state)
 
     def save(self, step: int) -> Wait:
         save = self.ckpt.save(step, self.state)

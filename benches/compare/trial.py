@@ -17,6 +17,7 @@ import traceback
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -129,10 +130,15 @@ def timed(kind: type[Tool], workload: str, folder: Path) -> Result:
         if tool.has_ram:
             result["ram"] = restored(tool, tool.restore_from_ram, 2)
         tool.lose_ram()
-        for name, is_cached in (("cold", False), ("hot", True)):
-            set_cached(tool.place(2), is_cached)
-            result[name] = restored(tool, tool.restore, 2)
     return result
+
+
+def restart(cache: str, kind: type[Tool], workload: str, folder: Path) -> Result:
+    """Restores the files that `timed` has left in another process."""
+    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    with contextlib.closing(kind(folder, workloads.empty(workload))) as tool:
+        set_cached(tool.place(2), cache == "hot")
+        return {cache: restored(tool, tool.restore, 2)}
 
 
 def outcome(tool: Tool, step: int) -> str:
@@ -181,7 +187,13 @@ def full(kind: type[Tool], workload: str, folder: Path) -> Result:
         return {"full": told + older}
 
 
-TRIALS = {"timed": timed, "flipped": flipped, "full": full}
+TRIALS = {
+    "timed": timed,
+    "flipped": flipped,
+    "full": full,
+    "cold": partial(restart, "cold"),
+    "hot": partial(restart, "hot"),
+}
 
 
 def run(kind: type[Tool], wish: dict[str, str]) -> None:
