@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hint_changes_neither_message_nor_kind_nor_cause() {
+    fn adding_a_hint_preserves_error_message_kind_and_cause() {
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         let plain = || Error::Io { what: "write x".into(), source: full() };
         let hinted = plain().with_hint(Hint::AcceptOlder);

@@ -54,7 +54,7 @@ fn write(path: &Path, bytes: &[u8]) {
 }
 
 #[test]
-fn a_truncated_empty_or_garbage_manifest_costs_that_step_alone() {
+fn truncated_empty_or_garbage_manifest_loses_only_its_step() {
     let good = std::fs::read(file_of(&two_steps(), 2, "rank-000000.json")).unwrap();
     let deep = [b"{\"checksum\":\"00000000\",".as_slice(), &[b'['; 100_000]].concat();
     let lies: Vec<Vec<u8>> = vec![
@@ -91,7 +91,7 @@ fn lie(places: &Places, from: &str, to: &str) {
 }
 
 #[test]
-fn a_manifest_that_lies_is_damage() {
+fn manifest_with_wrong_contents_is_reported_as_corrupt() {
     let huge = u64::MAX.to_string();
     let cases = [
         ("\"step\":2", "\"step\":3", "it belongs to step 3"),
@@ -194,7 +194,7 @@ fn chunks_of_another_size_are_read_verified_copied_and_resumed() {
 }
 
 #[test]
-fn tensors_that_overlap_are_damage() {
+fn overlapping_tensors_are_reported_as_corrupt() {
     let places = two_steps();
     let text = std::fs::read_to_string(file_of(&places, 2, "rank-000000.json")).unwrap();
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -207,7 +207,7 @@ fn tensors_that_overlap_are_damage() {
 }
 
 #[test]
-fn a_newer_format_is_refused_and_nothing_is_passed_over() {
+fn newer_format_is_an_error_instead_of_being_skipped() {
     let places = two_steps();
     lie(&places, "\"format\":1", "\"format\":2");
     let ckpt = places.open();
@@ -217,7 +217,7 @@ fn a_newer_format_is_refused_and_nothing_is_passed_over() {
 }
 
 #[test]
-fn a_shard_of_another_run_or_attempt_is_damage() {
+fn shard_from_another_run_or_job_start_is_reported_as_corrupt() {
     let (places, other) = (two_steps(), two_steps());
     let theirs = file_of(&other, 2, "rank-000000.json");
     let ours = file_of(&places, 2, "rank-000000.json");
@@ -228,7 +228,7 @@ fn a_shard_of_another_run_or_attempt_is_damage() {
 }
 
 #[test]
-fn a_payload_that_is_gone_short_or_a_directory_costs_that_step_alone() {
+fn missing_or_truncated_tensor_file_loses_only_its_step() {
     for what in ["gone", "short", "directory"] {
         let places = two_steps();
         let payload = file_of(&places, 2, ".safetensors");
@@ -249,7 +249,7 @@ fn a_payload_that_is_gone_short_or_a_directory_costs_that_step_alone() {
 }
 
 #[test]
-fn another_world_size_goes_on_and_is_told() {
+fn resume_with_another_world_size_succeeds_and_is_logged() {
     let places = two_steps();
     let ckpt = Checkpointer::open(places.config_of(0, 2)).unwrap();
     assert_eq!(resume(&ckpt, &SMALL).unwrap(), 2);
@@ -259,7 +259,7 @@ fn another_world_size_goes_on_and_is_told() {
 }
 
 #[test]
-fn a_destination_that_is_a_file_is_said_at_once() {
+fn destination_that_is_a_file_fails_immediately() {
     let places = Places::new();
     let destination = places.destination();
     std::fs::File::create(&destination).unwrap();
@@ -272,7 +272,7 @@ fn a_destination_that_is_a_file_is_said_at_once() {
 }
 
 #[test]
-fn names_that_no_run_can_have_are_refused() {
+fn invalid_run_names_are_rejected() {
     for (name, why) in [
         ("..", "without a run name"),
         (".hidden", "reserved"),
@@ -292,7 +292,7 @@ fn names_that_no_run_can_have_are_refused() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_disk_that_fills_up_in_the_middle_of_a_save() {
+fn full_disk_fails_the_disk_write_but_not_the_save_to_ram() {
     let places = Places::new();
     let mount = Mount::new(&places.destination().join("disk"), "size=3m");
     let destination = mount.0.join("run");
@@ -320,7 +320,7 @@ fn a_disk_that_fills_up_in_the_middle_of_a_save() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_ram_of_64_mib_is_refused_with_the_sum() {
+fn too_little_shared_memory_is_rejected_with_the_required_size() {
     let places = Places::new();
     let mount = Mount::new(&places.destination().join("shm"), "size=64m");
     let config = common::config(&places.destination().join("run"), &mount.0.join("ram"), 0, 1);
@@ -338,7 +338,7 @@ fn a_ram_of_64_mib_is_refused_with_the_sum() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_directory_without_rights_is_said_at_once() {
+fn directory_without_permissions_fails_immediately() {
     let places = Places::new();
     let mount = Mount::new(&places.destination().join("ro"), "ro,size=1m");
     let config = common::config(&mount.0.join("run"), places.ram(), 0, 1);
@@ -348,7 +348,7 @@ fn a_directory_without_rights_is_said_at_once() {
 }
 
 #[test]
-fn a_wished_step_that_is_not_there_is_named() {
+fn missing_requested_step_is_named_in_the_error() {
     let places = two_steps();
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
     let wish = ResumeRequest { step: Some(Step(9)), ..ResumeRequest::default() };
@@ -364,7 +364,7 @@ fn a_wished_step_that_is_not_there_is_named() {
 }
 
 #[test]
-fn a_wished_step_that_is_broken_names_its_checkpoint_and_rank() {
+fn corrupt_requested_step_error_names_checkpoint_and_rank() {
     let places = Places::new();
     let ranks = [0, 1].map(|rank| Checkpointer::open(places.config_of(rank, 2)).unwrap());
     for ckpt in &ranks {
@@ -403,7 +403,7 @@ fn a_wished_step_that_is_broken_names_its_checkpoint_and_rank() {
 }
 
 #[test]
-fn a_wished_step_of_an_abandoned_branch_is_found_by_its_attempt() {
+fn rolled_back_step_can_be_restored_by_its_attempt_number() {
     let places = two_steps();
     let ckpt = places.open();
     let wish = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
@@ -431,7 +431,7 @@ fn a_save_before_restore_on_a_run_with_history_is_refused() {
 }
 
 #[test]
-fn steps_rise() {
+fn saved_step_numbers_must_increase() {
     let places = Places::new();
     let ckpt = places.open();
     let first = Model::at(0, &SMALL, 5).save(&ckpt, 5).unwrap();
@@ -444,7 +444,7 @@ fn steps_rise() {
 }
 
 #[test]
-fn a_payload_whose_header_says_2_to_the_63_costs_that_step_alone() {
+fn tensor_file_with_a_huge_header_length_loses_only_its_step() {
     let places = two_steps();
     let payload = file_of(&places, 2, ".safetensors");
     let mut bytes = std::fs::read(&payload).unwrap();
@@ -477,7 +477,7 @@ fn a_ram_directory_of_another_user_is_refused() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_tmpfs_that_others_fill_up_costs_the_save_that_needs_more() {
+fn tmpfs_filled_by_others_fails_only_the_save_that_needs_more_memory() {
     let places = Places::new();
     let mount = Mount::new(&places.destination().join("shm"), "size=8m");
     let mut config = common::config(&places.destination().join("run"), &mount.0.join("ram"), 0, 1);

@@ -111,26 +111,26 @@ fn exhaust(kind: TierKind, wipe_ram: bool, fault: fn(u64) -> Fault) {
 }
 
 #[test]
-fn no_crash_of_the_disk_tier_leaves_half_a_checkpoint() {
+fn crash_during_a_disk_write_never_leaves_a_partial_checkpoint() {
     exhaust(TierKind::Disk, true, Fault::DiesAt);
 }
 
 #[test]
-fn no_crash_of_the_disk_tier_costs_what_ram_has() {
+fn crash_during_a_disk_write_never_loses_the_ram_checkpoint() {
     exhaust(TierKind::Disk, false, Fault::DiesAt);
 }
 
 #[test]
-fn no_crash_of_the_ram_tier_leaves_half_a_checkpoint() {
+fn crash_during_a_ram_write_never_leaves_a_partial_checkpoint() {
     exhaust(TierKind::Ram, false, Fault::DiesAt);
 }
 
 #[test]
-fn a_lost_answer_at_any_operation_loses_nothing() {
+fn lost_reply_to_any_storage_operation_loses_no_data() {
     exhaust(TierKind::Disk, true, Fault::LosesAnswerOf);
 }
 
 #[test]
-fn a_disk_that_is_full_from_any_operation_on_costs_no_older_checkpoint() {
+fn disk_filling_up_at_any_point_loses_no_older_checkpoint() {
     exhaust(TierKind::Disk, true, Fault::FullFrom);
 }

@@ -64,7 +64,7 @@ fn deleted_kept_step_is_not_written_again() {
 }
 
 #[test]
-fn emptied_folder_does_not_make_the_run_go_back() {
+fn emptied_folder_does_not_roll_the_run_back() {
     let places = Places::new();
     killed(config(&places));
     delete(&places, &[1, 2, 3]);
@@ -73,7 +73,7 @@ fn emptied_folder_does_not_make_the_run_go_back() {
 }
 
 #[test]
-fn older_copy_of_the_folder_does_not_make_the_run_go_back() {
+fn older_copy_of_the_folder_does_not_roll_the_run_back() {
     for is_snapshot in [false, true] {
         let places = Places::new();
         killed(config(&places));

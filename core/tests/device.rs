@@ -98,7 +98,7 @@ fn save(ckpt: &Checkpointer, model: &Model, step: u64, overlap: bool, fails: boo
 type Gate = mpsc::Sender<()>;
 
 #[test]
-fn bytes_of_a_device_are_checksummed_where_they_landed() {
+fn device_data_is_checksummed_in_host_memory() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let ckpt = places.open();
@@ -120,7 +120,7 @@ fn bytes_of_a_device_are_checksummed_where_they_landed() {
 }
 
 #[test]
-fn only_the_owners_of_host_memory_wait_for_the_host() {
+fn waiting_for_host_tensors_does_not_wait_for_device_copies() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();
@@ -134,7 +134,7 @@ fn only_the_owners_of_host_memory_wait_for_the_host() {
 }
 
 #[test]
-fn a_device_that_fails_costs_one_save() {
+fn device_failure_fails_only_one_save() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();
@@ -189,7 +189,7 @@ impl PendingCopy for Waiting {
 }
 
 #[test]
-fn a_slot_is_nobodys_while_a_device_writes_to_it() {
+fn ram_buffer_is_not_reused_while_a_device_writes_to_it() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();
@@ -269,7 +269,7 @@ impl Bring for Asking {
 }
 
 #[test]
-fn slots_are_pinned_before_they_are_used_and_unpinned_before_they_go() {
+fn ram_buffers_are_pinned_before_use_and_unpinned_before_release() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();
@@ -297,7 +297,7 @@ fn slots_are_pinned_before_they_are_used_and_unpinned_before_they_go() {
 /// As a restore to devices reads: one tensor after the other, each into memory that the next one
 /// may have.
 #[test]
-fn a_damaged_copy_is_told_once_in_however_many_parts_it_is_read() {
+fn damaged_copy_read_in_several_parts_is_reported_once() {
     let sizes = [100_000, 9 << 20, 9 << 20, 100_000];
     let places = Places::new();
     let ckpt = places.open();

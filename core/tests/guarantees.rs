@@ -36,7 +36,7 @@ fn payload_of(dir: &Path, step: u64) -> std::path::PathBuf {
 }
 
 #[test]
-fn restored_bit_for_bit_or_error() {
+fn restore_is_bit_exact_or_fails() {
     let places = Places::new();
     let ckpt = places.open();
     assert_eq!(resume(&ckpt, &SIZES).unwrap(), 0);
@@ -59,7 +59,7 @@ fn restored_bit_for_bit_or_error() {
 }
 
 #[test]
-fn exists_only_when_every_rank_is_complete() {
+fn checkpoint_exists_only_when_every_rank_has_saved() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let two: Vec<Checkpointer> =
@@ -85,7 +85,7 @@ fn exists_only_when_every_rank_is_complete() {
 }
 
 #[test]
-fn a_save_never_makes_an_older_checkpoint_worse() {
+fn save_never_damages_an_older_checkpoint() {
     let places = Places::new();
     let mut config = places.config();
     config.keep_last = 1;
@@ -108,7 +108,7 @@ fn a_save_never_makes_an_older_checkpoint_worse() {
 }
 
 #[test]
-fn a_wait_that_returned_has_its_level() {
+fn wait_returns_only_after_the_requested_durability_is_reached() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SMALL).unwrap();
@@ -125,7 +125,7 @@ fn a_wait_that_returned_has_its_level() {
 }
 
 #[test]
-fn a_damaged_copy_costs_time_not_the_checkpoint() {
+fn restore_falls_back_to_another_copy_if_one_is_damaged() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();
@@ -173,7 +173,7 @@ fn a_save_that_fails_does_not_kill_training_and_is_never_silent() {
 }
 
 #[test]
-fn nothing_waits_for_ever() {
+fn no_call_blocks_forever() {
     let places = Places::new();
     let mut config = places.config_of(1, 2);
     config.attempt_wait = Duration::from_millis(300);
@@ -185,7 +185,7 @@ fn nothing_waits_for_ever() {
 
 /// It may have failed, and a notebook keeps its traceback.
 #[test]
-fn a_close_waits_for_no_restore_that_somebody_still_holds() {
+fn close_does_not_wait_for_an_open_restore_handle() {
     let places = Places::new();
     let open = || Checkpointer::open(Config { disk_every: 2, ..places.config() }).unwrap();
     let ckpt = open();
@@ -219,7 +219,7 @@ fn memory_stays_inside_the_budget() {
 }
 
 #[test]
-fn a_late_writer_of_an_older_attempt_changes_nothing() {
+fn late_write_from_an_earlier_job_start_changes_nothing() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let old = Checkpointer::open(places.config_of(1, 2)).unwrap();
@@ -246,7 +246,7 @@ fn a_late_writer_of_an_older_attempt_changes_nothing() {
 }
 
 #[test]
-fn a_resumed_run_never_falls_back_onto_an_abandoned_branch() {
+fn resume_never_falls_back_to_a_rolled_back_checkpoint() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SMALL).unwrap();
@@ -277,7 +277,7 @@ fn a_resumed_run_never_falls_back_onto_an_abandoned_branch() {
 }
 
 #[test]
-fn a_step_that_is_saved_again_is_the_old_one_until_the_new_one_is_complete() {
+fn overwritten_step_keeps_its_old_data_until_the_new_save_completes() {
     let Some(_time) = simulated_time() else { return };
     // How far the second save gets, whether the machine loses its memory, and whose step 2 counts then.
     let cases = [

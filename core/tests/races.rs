@@ -31,7 +31,7 @@ use tierkeep::{
 };
 
 #[test]
-fn a_slot_is_never_taken_between_its_publication_and_its_announcement() {
+fn ram_buffer_is_not_reused_while_its_save_is_being_published() {
     let mut bad_total = vec![];
     for _trial in 0..20 {
         let p = Places::new();
@@ -80,7 +80,7 @@ fn a_clean_close_keeps_a_save_that_is_still_being_published() {
 }
 
 #[test]
-fn a_slot_released_in_trouble_is_carried_for_no_step() {
+fn ram_buffer_released_after_an_error_is_not_written_to_disk() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
@@ -104,7 +104,7 @@ fn a_slot_released_in_trouble_is_carried_for_no_step() {
 }
 
 #[test]
-fn a_slot_released_to_a_newer_save_is_carried_for_no_step() {
+fn ram_buffer_reused_by_a_newer_save_is_not_written_as_the_old_step() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
@@ -129,7 +129,7 @@ fn a_slot_released_to_a_newer_save_is_carried_for_no_step() {
 }
 
 #[test]
-fn a_metric_that_is_nan_is_data() {
+fn nan_metric_is_stored_like_any_other_value() {
     let p = Places::new();
     let c = p.open();
     resume(&c, &SMALL).unwrap();
@@ -161,7 +161,7 @@ fn a_metric_that_is_nan_is_data() {
 }
 
 #[test]
-fn a_mended_ram_manifest_leaves_its_slot_whole() {
+fn repairing_a_manifest_in_ram_leaves_the_tensor_data_intact() {
     let p = Places::new();
     let c = p.open();
     resume(&c, &SMALL).unwrap();
@@ -198,7 +198,7 @@ fn a_mended_ram_manifest_leaves_its_slot_whole() {
 }
 
 #[test]
-fn a_begin_that_failed_costs_nothing() {
+fn failed_startup_loses_no_checkpoint() {
     let p = Places::new();
     let mut cfg = p.config();
     cfg.disk_every = 1000;
@@ -231,7 +231,7 @@ fn a_begin_that_failed_costs_nothing() {
 }
 
 #[test]
-fn preparing_before_restoring_keeps_what_ram_holds() {
+fn preallocating_before_a_restore_keeps_the_checkpoint_in_ram() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
@@ -257,7 +257,7 @@ fn preparing_before_restoring_keeps_what_ram_holds() {
 }
 
 #[test]
-fn preparing_before_the_first_save_is_allowed() {
+fn preallocating_before_the_first_save_is_allowed() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let c = p.open();
@@ -272,7 +272,7 @@ fn preparing_before_the_first_save_is_allowed() {
 }
 
 #[test]
-fn a_parent_that_the_leader_has_no_slot_of_pins_no_follower() {
+fn other_ranks_can_free_a_resumed_step_that_rank_0_does_not_have_in_ram() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mk = |r| {
@@ -321,7 +321,7 @@ fn a_parent_that_the_leader_has_no_slot_of_pins_no_follower() {
 }
 
 #[test]
-fn a_slot_that_shrank_grows_inside_the_budget() {
+fn shrunken_ram_buffer_grows_again_within_the_budget() {
     let p = Places::new();
     let mut cfg = p.alone();
     cfg.ram_bytes_max = Some(2_200_000);
@@ -349,7 +349,7 @@ fn a_slot_that_shrank_grows_inside_the_budget() {
 }
 
 #[test]
-fn a_resumed_shard_is_checked_before_it_is_sealed() {
+fn resumed_shard_is_verified_before_it_is_committed() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
@@ -400,7 +400,7 @@ fn a_resumed_shard_is_checked_before_it_is_sealed() {
 }
 
 #[test]
-fn what_is_resumed_from_ram_goes_to_disk_when_it_has_been_read() {
+fn step_resumed_from_ram_is_written_to_disk_after_the_restore() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mut cfg = p.config();
@@ -428,7 +428,7 @@ fn what_is_resumed_from_ram_goes_to_disk_when_it_has_been_read() {
 }
 
 #[test]
-fn no_rank_follows_a_record_that_may_be_succeeded() {
+fn ranks_join_a_job_start_only_after_rank_0_has_confirmed_it() {
     let p = Places::new();
     let gate = Gate::default();
     gate.no_claims.store(true, Ordering::SeqCst);
@@ -450,7 +450,7 @@ fn no_rank_follows_a_record_that_may_be_succeeded() {
 }
 
 #[test]
-fn a_call_that_was_left_behind_ends_with_its_handle() {
+fn abandoned_call_ends_when_its_checkpointer_closes() {
     let p = Places::new();
     // A leader that never begins; the follower would wait for a minute.
     let _leader = Checkpointer::open(p.config_of(0, 2)).unwrap();
@@ -465,7 +465,7 @@ fn a_call_that_was_left_behind_ends_with_its_handle() {
 }
 
 #[test]
-fn nothing_is_made_in_ram_after_the_end() {
+fn no_ram_files_are_created_after_close() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     for _ in 0..5 {
@@ -483,7 +483,7 @@ fn nothing_is_made_in_ram_after_the_end() {
 }
 
 #[test]
-fn an_older_step_is_resumed_from_only_by_a_rollback() {
+fn resuming_from_an_older_step_requires_a_rollback() {
     let p = Places::new();
     let c = p.open();
     resume(&c, &SMALL).unwrap();
@@ -503,7 +503,7 @@ fn an_older_step_is_resumed_from_only_by_a_rollback() {
 }
 
 #[test]
-fn a_rank_that_saw_the_rollback_before_it_was_told_follows_it() {
+fn rank_joins_a_rollback_that_rank_0_started_first() {
     let p = Places::new();
     let two = [0, 1].map(|rank| Checkpointer::open(p.config_of(rank, 2)).unwrap());
     for c in &two {
@@ -527,7 +527,7 @@ fn a_rank_that_saw_the_rollback_before_it_was_told_follows_it() {
 }
 
 #[test]
-fn a_tier_that_does_not_answer_is_gone_without_only_when_told() {
+fn resume_skips_unreachable_storage_only_with_accept_older() {
     let p = Places::new();
     let c = Checkpointer::open(p.alone()).unwrap();
     resume(&c, &SMALL).unwrap();
@@ -559,7 +559,7 @@ fn a_tier_that_does_not_answer_is_gone_without_only_when_told() {
 /// A rank that closes takes its shard out of RAM once it is on disk: whoever has listed the disk before
 /// that, and reads RAM after it, found it neither here nor there.
 #[test]
-fn a_shard_that_goes_from_ram_to_disk_while_it_is_looked_at_is_whole() {
+fn shard_moving_from_ram_to_disk_during_a_listing_counts_as_complete() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SIZES).unwrap();

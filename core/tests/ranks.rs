@@ -56,7 +56,7 @@ fn saved_or_skipped(ckpt: &Checkpointer, rank: u32, steps: u64) -> BTreeSet<u64>
 }
 
 #[test]
-fn what_is_saved_or_skipped_is_the_same_on_every_rank() {
+fn all_ranks_save_and_skip_the_same_steps() {
     let places = Places::new();
     let saved: Vec<BTreeSet<u64>> = std::thread::scope(|scope| {
         let ranks: Vec<_> = (0..3)
@@ -93,7 +93,7 @@ fn what_is_saved_or_skipped_is_the_same_on_every_rank() {
 }
 
 #[test]
-fn ranks_that_drift_apart_agree_on_what_was_complete_and_what_goes_to_disk() {
+fn drifting_ranks_agree_on_complete_steps_and_disk_writes() {
     let places = Places::new();
     let of_ranks: Vec<BTreeSet<u64>> = std::thread::scope(|scope| {
         let ranks: Vec<_> = (0..3)
@@ -150,7 +150,7 @@ fn all_ranks_restore_the_step_that_was_decided_though_more_shards_appear_meanwhi
 }
 
 #[test]
-fn a_rank_that_joins_with_the_given_id_needs_no_lock_to_find_the_record() {
+fn rank_with_an_explicit_start_id_joins_without_a_lock() {
     let places = Places::new();
     let id = tierkeep::ids::Id::random().unwrap();
     let open = |rank| {
@@ -167,7 +167,7 @@ fn a_rank_that_joins_with_the_given_id_needs_no_lock_to_find_the_record() {
 }
 
 #[test]
-fn ranks_that_disagree_about_the_saver_set_are_refused() {
+fn ranks_that_disagree_on_which_ranks_save_are_refused() {
     let places = Places::new();
     let lead = Checkpointer::open(places.config_of(0, 2)).unwrap();
     resume(&lead, &SMALL).unwrap();
@@ -177,7 +177,7 @@ fn ranks_that_disagree_about_the_saver_set_are_refused() {
 }
 
 #[test]
-fn a_rollback_in_a_running_process_begins_a_new_attempt_on_every_rank() {
+fn rollback_in_a_running_process_takes_effect_on_every_rank() {
     let places = Places::new();
     let open = |rank| Checkpointer::open(places.config_of(rank, 2)).unwrap();
     let ranks = [open(0), open(1)];
@@ -210,7 +210,7 @@ fn a_rollback_in_a_running_process_begins_a_new_attempt_on_every_rank() {
 
 /// A `close` is not to raise for it: the new attempt has the step, and brings it to disk.
 #[test]
-fn what_the_disk_has_not_yet_when_a_newer_attempt_begins_is_not_called_closed() {
+fn save_interrupted_by_a_rollback_is_not_reported_as_closed() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let held = Arc::new(AtomicBool::new(false));
@@ -294,7 +294,7 @@ fn a_job_that_was_asked_to_stop_saves_its_last_step_to_disk_on_every_rank() {
 }
 
 #[test]
-fn the_last_step_of_a_job_is_not_skipped_though_every_slot_is_in_use() {
+fn last_step_is_saved_even_if_all_ram_buffers_are_busy() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let gate = Gate::default();
@@ -320,7 +320,7 @@ fn the_last_step_of_a_job_is_not_skipped_though_every_slot_is_in_use() {
 }
 
 #[test]
-fn a_stop_is_over_with_a_rollback() {
+fn rollback_clears_a_stop_request() {
     let places = Places::new();
     let open = |rank| Checkpointer::open(places.config_of(rank, 2)).unwrap();
     let ranks = [open(0), open(1)];
@@ -369,7 +369,7 @@ fn a_hard_linked_backup_is_never_overwritten() {
 }
 
 #[test]
-fn late_tensors_are_copied_behind_and_early_ones_before_save_returns() {
+fn deferred_tensors_are_copied_in_the_background_and_others_before_save_returns() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &[1]).unwrap();
@@ -404,7 +404,7 @@ fn late_tensors_are_copied_behind_and_early_ones_before_save_returns() {
 }
 
 #[test]
-fn a_rank_that_starts_after_a_finished_job_has_ended_on_the_leader_resumes_too() {
+fn late_rank_resumes_a_finished_job_after_rank_0_has_exited() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let open = |rank| Checkpointer::open(places.config_of(rank, 2)).unwrap();

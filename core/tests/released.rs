@@ -226,7 +226,7 @@ mod verify {
 }
 
 #[test]
-fn old_and_new_paths_are_one_type() {
+fn deprecated_and_new_import_paths_name_the_same_type() {
     let step: tierkeep::names::Step = tierkeep::ids::Step(7);
     assert_eq!(step.to_string(), "step 7");
 }

@@ -71,7 +71,7 @@ fn failure(save: &Save, level: Level) -> String {
 }
 
 #[test]
-fn what_ranks_hold_alike_is_stored_once_and_comes_back_on_every_rank() {
+fn replicated_tensors_are_stored_once_and_restored_on_every_rank() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1, 2])];
     let ranks = open(&places, 3, &rules);
@@ -155,7 +155,7 @@ fn a_difference_between_ranks_is_an_error_that_names_tensor_and_ranks() {
 }
 
 #[test]
-fn groups_patterns_and_what_a_rank_has_alone_keep_apart() {
+fn replication_groups_and_patterns_keep_per_rank_tensors_separate() {
     let places = Places::new();
     // Two groups of two; t5 is each rank's own.
     let rules = |rank: u32| match rank {
@@ -196,7 +196,7 @@ fn groups_patterns_and_what_a_rank_has_alone_keep_apart() {
 }
 
 #[test]
-fn a_damaged_copy_of_what_another_rank_stores_is_told_and_another_is_read() {
+fn damaged_replicated_tensor_is_reported_and_read_from_another_copy() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
@@ -229,7 +229,7 @@ fn a_damaged_copy_of_what_another_rank_stores_is_told_and_another_is_read() {
 }
 
 #[test]
-fn a_rank_that_does_not_save_gets_everything_too_and_a_copied_out_checkpoint_is_whole() {
+fn non_saving_ranks_and_copied_checkpoints_get_all_replicated_tensors() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1])];
     let open = |places: &Places| -> Vec<Checkpointer> {
@@ -266,7 +266,7 @@ fn a_rank_that_does_not_save_gets_everything_too_and_a_copied_out_checkpoint_is_
 }
 
 #[test]
-fn what_ranks_say_must_be_the_same() {
+fn ranks_must_declare_the_same_replicated_tensors() {
     let places = Places::new();
     let error = |rules: &[Rule], rank| {
         let error = config(&places, rank, 2, rules).check().unwrap_err();
@@ -320,7 +320,7 @@ fn what_ranks_say_must_be_the_same() {
 }
 
 #[test]
-fn a_damaged_manifest_in_ram_costs_its_step_and_no_other() {
+fn damaged_manifest_in_ram_loses_only_its_step() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
@@ -366,7 +366,7 @@ fn a_damaged_manifest_in_ram_costs_its_step_and_no_other() {
 }
 
 #[test]
-fn what_the_storing_rank_does_not_read_is_marked_by_the_rank_that_cannot_restore() {
+fn corrupt_replicated_tensor_is_marked_by_the_rank_that_fails_to_read_it() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
@@ -417,7 +417,7 @@ fn a_tensor_on_a_device_cannot_be_declared_replicated() {
 }
 
 #[test]
-fn a_rank_whose_words_cannot_be_recorded_publishes_nothing() {
+fn rank_that_cannot_record_its_tensor_digest_publishes_no_shard() {
     let places = Places::new();
     let ranks = open(&places, 2, &[rule("*", &[0, 1])]);
     begin(&ranks);

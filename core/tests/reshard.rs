@@ -187,7 +187,7 @@ const CUTS: [(Cut, u32); 7] = [
 ];
 
 #[test]
-fn what_was_cut_in_one_way_comes_back_cut_in_another() {
+fn tensors_restore_with_a_different_sharding() {
     for (first, world) in CUTS {
         let places = Places::new();
         let ckpts = open(&places, world);
@@ -226,7 +226,7 @@ fn what_was_cut_in_one_way_comes_back_cut_in_another() {
 
 /// What is read of other ranks' shards is as much as the part takes, in whole chunks.
 #[test]
-fn only_chunks_with_wanted_elements_are_read() {
+fn resharding_reads_only_the_chunks_it_needs() {
     let places = Places::new();
     let ckpts = open(&places, 2);
     begin(&ckpts);
@@ -263,7 +263,7 @@ fn payload_of(places: &Places, rank: u32) -> std::path::PathBuf {
 }
 
 #[test]
-fn what_nobody_saved_is_an_error_that_names_it() {
+fn region_that_no_rank_saved_is_named_in_the_error() {
     let places = Places::new();
     let ckpts = open(&places, 2);
     begin(&ckpts);
@@ -293,7 +293,7 @@ fn what_nobody_saved_is_an_error_that_names_it() {
 }
 
 #[test]
-fn what_ranks_hold_alike_is_stored_once_and_compared() {
+fn replicated_regions_are_stored_once_and_compared_across_ranks() {
     let places = Places::new();
     let ckpts = open(&places, 4);
     begin(&ckpts);
@@ -326,7 +326,7 @@ fn what_ranks_hold_alike_is_stored_once_and_compared() {
 
 /// A rank that has restored may end at once. If its shard is on disk by then, its memory is freed.
 #[test]
-fn a_part_is_read_from_disk_if_its_rank_frees_the_memory_meanwhile() {
+fn resharding_reads_from_disk_if_the_ram_copy_is_freed_meanwhile() {
     let places = Places::new();
     let ckpts = open(&places, 2);
     begin(&ckpts);
@@ -354,7 +354,7 @@ fn a_part_is_read_from_disk_if_its_rank_frees_the_memory_meanwhile() {
 
 /// Where it is durable when it was read, else when a newer checkpoint is.
 #[test]
-fn memory_of_ranks_that_are_no_more_is_given_back() {
+fn memory_of_removed_ranks_is_freed() {
     if Places::new().is_hosted() {
         return; // An agent does it in its own time (`agent/server/recover.rs`).
     }

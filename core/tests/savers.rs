@@ -64,7 +64,7 @@ fn failure(save: &Save, level: Level) -> String {
 }
 
 #[test]
-fn every_rank_follows_and_restores_what_the_nearest_saver_below_saved() {
+fn non_saving_rank_restores_from_the_nearest_lower_saving_rank() {
     let places = Places::new();
     for savers in [&[0][..], &[1, 3], &[4]] {
         let places = if savers == [0] { &places } else { &Places::new() };
@@ -133,7 +133,7 @@ fn a_wait_for_ranks_that_have_not_saved_names_them() {
 }
 
 #[test]
-fn what_is_skipped_or_given_up_fails_the_same_way_on_a_rank_that_does_not_save() {
+fn skipped_or_failed_save_gives_the_same_error_on_non_saving_ranks() {
     let places = Places::new();
     let gate = Gate::default();
     let lead = config(&places, 0, 2, &[0]);
@@ -255,7 +255,7 @@ fn a_job_that_is_asked_to_stop_stops_on_ranks_that_do_not_save_too() {
 }
 
 #[test]
-fn the_number_of_ranks_that_do_not_save_may_change_and_who_saves_too() {
+fn saving_and_non_saving_ranks_may_change_between_restarts() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SMALL).unwrap();
@@ -280,7 +280,7 @@ fn the_number_of_ranks_that_do_not_save_may_change_and_who_saves_too() {
 }
 
 #[test]
-fn the_memory_of_a_rank_that_saves_no_more_is_given_back_once_it_is_not_needed() {
+fn memory_of_a_rank_that_stops_saving_is_freed_once_unneeded() {
     let places = Places::new();
     let open = |savers: &[u32]| -> Vec<Checkpointer> {
         let of = |rank| {
@@ -311,7 +311,7 @@ fn the_memory_of_a_rank_that_saves_no_more_is_given_back_once_it_is_not_needed()
 
 /// It begins while the saving ranks carry a step: that is theirs to wait for.
 #[test]
-fn a_rank_that_does_not_save_and_begins_late_closes() {
+fn non_saving_rank_that_starts_late_can_close() {
     let places = Places::new();
     let ranks = open_all(&places, 2, &[0]);
     assert_eq!(resume(&ranks[0], &SMALL).unwrap(), 0);
@@ -325,7 +325,7 @@ fn a_rank_that_does_not_save_and_begins_late_closes() {
 }
 
 #[test]
-fn who_saves_is_checked() {
+fn list_of_saving_ranks_is_validated() {
     let places = Places::new();
     let refused = |rank, world, savers: &[u32]| {
         let error = Checkpointer::open(config(&places, rank, world, savers)).unwrap_err();

@@ -141,7 +141,7 @@ fn nodes_that_share_a_folder_write_checkpoints_and_free_their_memory() {
 }
 
 #[test]
-fn ranks_on_two_nodes_reuse_slots_without_waiting_for_each_other() {
+fn ranks_on_two_nodes_reuse_ram_buffers_without_waiting_for_each_other() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 1, 1]);
     assert_eq!(resume_all(&ranks), 0);
@@ -210,7 +210,7 @@ fn after_a_node_lost_its_ram_all_ranks_resume_from_disk_with_a_warning() {
 }
 
 #[test]
-fn a_step_that_was_killed_on_its_way_to_disk_is_finished_after_the_ranks_swap_nodes() {
+fn interrupted_disk_write_is_finished_after_the_ranks_swap_nodes() {
     let (cluster, gate) = (Cluster::new(), Gate::default());
     let open = |config: Config| {
         let is_slow = config.rank == 1;
@@ -229,7 +229,7 @@ fn a_step_that_was_killed_on_its_way_to_disk_is_finished_after_the_ranks_swap_no
 }
 
 #[test]
-fn a_step_that_is_to_stay_but_has_lost_a_shard_is_no_failure_of_the_disk() {
+fn retained_step_with_a_lost_shard_is_not_reported_as_a_disk_failure() {
     let cluster = Cluster::new();
     cluster.kill_after(&[0, 1], 2);
     let shard = cluster.in_ram(1, &["00000000000000000001/", "rank-000001"]);
@@ -245,7 +245,7 @@ fn a_step_that_is_to_stay_but_has_lost_a_shard_is_no_failure_of_the_disk() {
 }
 
 #[test]
-fn a_restart_with_fewer_slots_frees_none_before_its_kept_step_is_on_disk() {
+fn restart_with_fewer_ram_buffers_first_writes_retained_steps_to_disk() {
     let cluster = Cluster::new();
     let ranks = cluster.open_with(&[0, 1], |config| (config.slots, config.disk_every) = (4, 100));
     assert_eq!(resume_all(&ranks), 0);
@@ -327,7 +327,7 @@ fn replicated_tensors_are_compared_between_nodes_and_restored_on_both() {
 }
 
 #[test]
-fn the_step_that_a_job_stops_after_reaches_the_shared_folder() {
+fn final_step_of_a_stopped_job_reaches_the_shared_folder() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 1]);
     assert_eq!(resume_all(&ranks), 0);
@@ -364,7 +364,7 @@ fn agents_that_do_not_know_each_other_resume_from_ram_and_drain_to_the_shared_fo
 }
 
 #[test]
-fn ranks_on_one_node_stop_reporting_their_shards_in_the_folder() {
+fn single_node_job_stops_writing_shard_reports_to_the_shared_folder() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 0]);
     assert_eq!(resume_all(&ranks), 0);
@@ -376,7 +376,7 @@ fn ranks_on_one_node_stop_reporting_their_shards_in_the_folder() {
 }
 
 #[test]
-fn all_ranks_raise_the_error_of_the_leaders_start_once() {
+fn all_ranks_raise_the_startup_error_of_rank_0_once() {
     let cluster = Cluster::new();
     cluster.kill_after(&[0, 1], 3);
     let ranks =
@@ -389,7 +389,7 @@ fn all_ranks_raise_the_error_of_the_leaders_start_once() {
 }
 
 #[test]
-fn the_ranks_of_a_node_report_together_and_a_late_one_is_named() {
+fn ranks_of_a_node_share_one_progress_report_and_a_late_rank_is_named() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 0, 1, 1, 1]);
     assert_eq!(resume_all(&ranks), 0);

@@ -58,7 +58,7 @@ fn a_restart_waits_for_a_slow_copy_from_ram_to_the_shared_disk() {
 }
 
 #[test]
-fn a_slow_upload_is_retried_unless_it_gets_no_further() {
+fn slow_upload_is_retried_while_it_makes_progress() {
     let Some(_time) = simulated_time() else { return };
     for (failures, succeeds) in [(1, true), (usize::MAX, false)] {
         let (places, folder) = (Places::new(), tempfile::tempdir().unwrap());

@@ -118,7 +118,7 @@ fn save(ckpt: &Checkpointer, step: u64) {
 }
 
 #[test]
-fn one_name_in_two_namespaces_is_two_runs() {
+fn same_run_name_in_two_namespaces_gives_separate_runs() {
     let agent = Agent::new();
     // The same user, the same name.
     for (token, step) in [("team-a/trainer", 7), ("team-b/trainer", 3), ("team-a/eval", 5)] {
@@ -141,7 +141,7 @@ fn one_name_in_two_namespaces_is_two_runs() {
 }
 
 #[test]
-fn whoever_shows_no_good_token_is_not_served() {
+fn client_without_a_valid_token_is_rejected() {
     let agent = Agent::new();
     let refused = |opened: tierkeep::Result<Checkpointer>| opened.map(drop).unwrap_err();
     let e = refused(Checkpointer::open(agent.config("/runs/gpt")));
@@ -160,7 +160,7 @@ fn whoever_shows_no_good_token_is_not_served() {
 }
 
 #[test]
-fn a_namespaces_bucket_is_out_of_reach_of_the_others() {
+fn namespace_cannot_access_the_bucket_of_another() {
     let agent = Agent::new();
     let url =
         |namespace: &str| format!("file://{}/bucket/{namespace}/gpt", agent.disk.path().display());
@@ -177,7 +177,7 @@ fn a_namespaces_bucket_is_out_of_reach_of_the_others() {
 }
 
 #[test]
-fn what_a_tenant_left_in_ram_is_there_after_an_upgrade_for_that_tenant_alone() {
+fn tenant_checkpoints_in_ram_survive_an_upgrade_and_stay_private() {
     let mut agent = Agent::new();
     let ckpt = agent.open("team-a/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&ckpt), 0);
@@ -196,7 +196,7 @@ fn what_a_tenant_left_in_ram_is_there_after_an_upgrade_for_that_tenant_alone() {
 
 /// What a rank records is a link whose text is its own: nobody is led by it to what is another's.
 #[test]
-fn what_a_tenant_has_recorded_leads_nowhere() {
+fn path_recorded_by_a_tenant_gives_no_access_to_other_files() {
     let agent = Agent::new();
     let secret = agent.disk.path().join("secret");
     std::fs::write(&secret, "another's").unwrap();
@@ -221,7 +221,7 @@ fn what_a_tenant_has_recorded_leads_nowhere() {
 }
 
 #[test]
-fn a_namespace_has_no_more_memory_than_its_share_and_others_save_on() {
+fn namespace_memory_quota_is_enforced_without_affecting_others() {
     let agent = agent_with_share(|shares, bytes| shares.user_bytes_max = Some(bytes));
     let first = agent.open("team-a/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&first), 0);
@@ -248,7 +248,7 @@ fn a_namespace_has_no_more_memory_than_its_share_and_others_save_on() {
 }
 
 #[test]
-fn a_namespace_has_no_more_on_disk_than_its_share_and_others_save_on() {
+fn namespace_disk_quota_is_enforced_without_affecting_others() {
     let agent = agent_with_share(|shares, bytes| shares.user_disk_bytes_max = Some(bytes));
     let open = |token, run| {
         let config = Config { disk_every: 1, ..agent.config(run) };

@@ -38,30 +38,30 @@ fn holds(dir: &Path, open: fn(&Path) -> Box<dyn Tier>) {
 }
 
 #[test]
-fn disk_keeps_the_contract() {
+fn disk_passes_the_storage_contract() {
     let dir = tempfile::tempdir().expect("tempdir");
     holds(dir.path(), |dir| Box::new(disk(dir)));
 }
 
 #[test]
-fn disk_on_tmpfs_keeps_the_contract() {
+fn disk_on_tmpfs_passes_the_storage_contract() {
     holds(shm().path(), |dir| Box::new(disk(dir)));
 }
 
 #[test]
-fn memory_keeps_the_contract() {
+fn memory_passes_the_storage_contract() {
     holds(shm().path(), |dir| Box::new(memory(dir)));
 }
 
 #[test]
-fn retried_limited_and_metered_keep_the_contract() {
+fn retry_throttle_and_metering_wrappers_pass_the_storage_contract() {
     holds(shm().path(), |dir| Box::new(RetryTier::new(disk(dir), clock())));
     holds(shm().path(), |dir| Box::new(ThrottledTier::new(disk(dir), 4 << 30, clock())));
     holds(shm().path(), |dir| Box::new(Metered::new(disk(dir), clock())));
 }
 
 #[test]
-fn a_stalling_tier_keeps_the_contract() {
+fn stalling_backend_passes_the_storage_contract() {
     holds(shm().path(), |dir| {
         let stall = Fault::Stalls(Duration::from_micros(50), clock());
         Box::new(Faulty::new(Arc::new(disk(dir)), stall))
@@ -69,7 +69,7 @@ fn a_stalling_tier_keeps_the_contract() {
 }
 
 #[test]
-fn a_retry_that_meets_its_own_file_succeeds() {
+fn retried_write_succeeds_if_the_first_try_created_the_file() {
     let dir = shm();
     for lost in 0..4 {
         let faulty = Faulty::new(Arc::new(disk(dir.path())), Fault::LosesAnswerOf(lost));
@@ -86,7 +86,7 @@ fn a_retry_that_meets_its_own_file_succeeds() {
 }
 
 #[test]
-fn a_limit_paces_payloads() {
+fn bandwidth_limit_throttles_writes() {
     let dir = shm();
     let tier = ThrottledTier::new(disk(dir.path()), 16 << 20, clock());
     let start = SystemClock;

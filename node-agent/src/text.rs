@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_five_digits_that_count() {
+    fn numbers_are_formatted_with_five_significant_digits() {
         for (x, text) in [
             (0.0, "0"),
             (0.1 + 0.2, "0.3"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_dates_in_utc() {
+    fn times_are_formatted_as_utc_dates() {
         for (seconds, text) in [
             (1, "1970-01-01 00:00:01"),
             (951_782_399, "2000-02-28 23:59:59"),
@@ -208,13 +208,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_terminal_would_obey_is_written_out() {
+    fn terminal_control_characters_are_escaped() {
         assert_eq!(safe("model/w🦀"), "model/w🦀");
         assert_eq!(safe("a\u{1b}[2Jb\n"), "a\\u{1b}[2Jb\\n");
     }
 
     #[test]
-    fn ranks_in_a_row_are_a_range() {
+    fn consecutive_ranks_are_formatted_as_a_range() {
         assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), "0-2, 5, 7-8");
         assert_eq!(ranges(&[]), "");
     }

@@ -48,7 +48,7 @@ async fn until(clusters: &[&Cluster], wanted: &[&str]) -> Duration {
 }
 
 #[tokio::test]
-async fn agents_find_each_other_by_one_seed_with_what_they_say_of_themselves() {
+async fn agents_discover_each_other_and_their_metadata_through_one_seed() {
     let (a, seed) = join("a", &[]).await;
     let (b, _) = join("b", &[seed]).await;
     let (c, _) = join("c", &[seed]).await;
@@ -60,7 +60,7 @@ async fn agents_find_each_other_by_one_seed_with_what_they_say_of_themselves() {
 }
 
 #[tokio::test]
-async fn one_that_dies_is_missed_and_comes_back_at_another_address() {
+async fn dead_agent_is_detected_and_can_rejoin_at_another_address() {
     let (a, seed) = join("a", &[]).await;
     let (b, _) = join("b", &[seed]).await;
     let (c, _) = join("c", &[seed]).await;
@@ -78,7 +78,7 @@ async fn one_that_dies_is_missed_and_comes_back_at_another_address() {
 }
 
 #[tokio::test]
-async fn of_two_with_one_name_the_later_counts_and_the_other_knows() {
+async fn newer_agent_wins_a_name_conflict_and_the_older_one_detects_it() {
     let (a, seed) = join("a", &[]).await;
     let (older, _) = join("b", &[seed]).await;
     until(&[&a, &older], &["a", "b"]).await;
@@ -93,7 +93,7 @@ async fn of_two_with_one_name_the_later_counts_and_the_other_knows() {
 }
 
 #[tokio::test]
-async fn where_a_node_is_and_that_it_is_to_go_away_is_heard_by_the_others() {
+async fn node_topology_and_drain_state_reach_the_other_agents() {
     let (a, seed) = join("a", &[]).await;
     let (b, _) = join("b", &[seed]).await;
     until(&[&a, &b], &["a", "b"]).await;
@@ -113,7 +113,7 @@ async fn where_a_node_is_and_that_it_is_to_go_away_is_heard_by_the_others() {
 }
 
 #[tokio::test]
-async fn strangers_and_noise_change_nothing() {
+async fn unauthenticated_agents_and_garbage_packets_are_ignored() {
     let (a, seed) = join("a", &[]).await;
     let (b, _) = join("b", &[seed]).await;
     let other = settings("stranger", b"another key", &[seed]);
@@ -131,7 +131,7 @@ async fn strangers_and_noise_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_cluster_of_another_name_is_not_listened_to() {
+async fn agents_with_another_cluster_name_are_ignored() {
     let (a, seed) = join("a", &[]).await;
     let mut elsewhere = settings("b", b"key", &[seed]);
     elsewhere.cluster = "other".into();
@@ -189,7 +189,7 @@ impl Drop for Agent {
 }
 
 #[test]
-fn the_command_names_the_live_agents() {
+fn cluster_command_lists_the_live_agents() {
     let first = Agent::start("first", None);
     let second = Agent::start("second", Some(first.at));
     let begun = Instant::now();
@@ -212,7 +212,7 @@ fn the_command_names_the_live_agents() {
 }
 
 #[test]
-fn an_agent_raises_its_limit_of_open_files_for_the_connections_that_it_is_to_have() {
+fn agent_raises_its_open_file_limit_to_fit_its_connection_limit() {
     let mut shell = Command::new("sh");
     shell.args(["-c", "ulimit -Sn 256 && exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_tierkeep")]);
     let agent = Agent::start_by(shell.env("TIERKEEP_CONNECTIONS_MAX", "300"), "first", None);

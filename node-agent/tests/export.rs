@@ -43,7 +43,7 @@ fn file(place: &Place, name: &str) -> (PathBuf, String) {
 }
 
 #[test]
-fn boxes_of_all_ranks_become_whole_tensors() {
+fn export_joins_the_shards_of_all_ranks_into_full_tensors() {
     let place = run(sharded);
     let (path, to) = file(&place, "out.safetensors");
     let ran = place.on("export", &["--to", &to, "--prefix", "model"]).ok();
@@ -68,7 +68,7 @@ fn boxes_of_all_ranks_become_whole_tensors() {
 }
 
 #[test]
-fn what_ranks_have_differently_is_the_lowest_ranks_and_named() {
+fn export_takes_differing_values_from_the_lowest_rank_and_reports_them() {
     let place = run(sharded);
     let (path, to) = file(&place, "out.safetensors");
     let ran = place.on("export", &["--to", &to, "--json"]).ok();
@@ -116,7 +116,7 @@ fn stages(rank: u32, _: u64) -> Vec<Stored> {
 }
 
 #[test]
-fn stages_are_one_model_under_the_names_that_it_has_without_wrappers() {
+fn export_merges_pipeline_stages_and_strips_wrapper_prefixes() {
     let place = Place::new();
     place.train(3, &[5], &StartOptions::default(), stages);
     let (path, to) = file(&place, "out.safetensors");
@@ -144,7 +144,7 @@ fn listed(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_folder_has_the_model_under_the_names_that_loaders_look_for() {
+fn exported_folder_uses_the_file_names_that_model_loaders_expect() {
     let place = run(sharded);
     let (folder, to) = file(&place, "out/");
     let ran = place.on("export", &["--to", &to]).ok();
@@ -171,7 +171,7 @@ fn a_folder_has_the_model_under_the_names_that_loaders_look_for() {
 }
 
 #[test]
-fn a_large_model_is_several_files_with_an_index() {
+fn large_model_is_exported_as_several_files_with_an_index() {
     let place = run(sharded);
     let folder = place.root().join("out");
     std::fs::create_dir(&folder).unwrap();
@@ -194,7 +194,7 @@ fn a_large_model_is_several_files_with_an_index() {
 }
 
 #[test]
-fn floats_are_cast_and_names_begin_anew_where_that_is_asked_for() {
+fn export_casts_floats_and_renames_tensors_on_request() {
     let place = run(sharded);
     let (path, to) = file(&place, "out.safetensors");
     let asked =
@@ -218,7 +218,7 @@ fn floats_are_cast_and_names_begin_anew_where_that_is_asked_for() {
 }
 
 #[test]
-fn what_cannot_be_done_is_said() {
+fn impossible_export_fails_with_an_explanation() {
     let place = run(model);
     let (_, to) = file(&place, "out.safetensors");
     let (_, other) = file(&place, "out.npz");
@@ -273,7 +273,7 @@ torch.save(t, path + ".again")
 "#;
 
 #[test]
-fn torch_loads_it_without_running_code_from_it() {
+fn exported_file_loads_in_torch_without_running_code() {
     let python = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../.venv/bin/python");
     let place = Place::new();
     place.train(1, &[5], &StartOptions::default(), of_all_types);
@@ -284,7 +284,7 @@ fn torch_loads_it_without_running_code_from_it() {
 }
 
 #[test]
-fn what_ranks_hold_alike_is_taken_from_whoever_stores_it() {
+fn export_reads_replicated_tensors_from_the_rank_that_stores_them() {
     let mut place = Place::new();
     place.replicated = vec![Rule { pattern: "model".into(), ranks: vec![0, 1] }];
     place.train(2, &[5], &StartOptions::default(), |rank, _| {

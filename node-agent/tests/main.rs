@@ -5,11 +5,11 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests use real processes and real time.
 #![allow(clippy::print_stdout, clippy::print_stderr, unreachable_pub)]
 
-mod caring;
 mod cluster;
 mod common;
-mod ending;
 mod export;
-mod looking;
+mod inspection;
+mod maintenance;
 mod mesh;
 mod serving;
+mod shutdown;

@@ -128,7 +128,7 @@ fn saved(trainer: &Checkpointer, step: u64, level: Level) {
 }
 
 #[test]
-fn status_is_told_over_grpc_as_a_table_and_as_json() {
+fn status_is_available_over_grpc_as_a_table_and_as_json() {
     let serving = Serving::new();
     let ran = serving.tierkeep(&["status"]).ok();
     ran.says(", 0 ranks\n");
@@ -181,7 +181,7 @@ fn status_is_told_over_grpc_as_a_table_and_as_json() {
 }
 
 #[test]
-fn status_and_metrics_tell_how_much_of_its_share_a_run_has() {
+fn status_and_metrics_report_the_quota_usage_of_a_run() {
     let serving = Serving::new();
     let mut shares = Shares::default();
     shares.run_disk_bytes_max = Some(1 << 30);
@@ -209,7 +209,7 @@ fn status_and_metrics_tell_how_much_of_its_share_a_run_has() {
 }
 
 #[test]
-fn only_the_agents_user_may_ask_and_a_live_socket_is_not_taken() {
+fn control_socket_serves_only_the_agent_user_and_cannot_be_taken_over() {
     let serving = Serving::new();
     let mode = std::fs::metadata(&serving.socket).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -226,7 +226,7 @@ fn only_the_agents_user_may_ask_and_a_live_socket_is_not_taken() {
 }
 
 #[test]
-fn the_socket_goes_with_the_agent_and_a_hint_says_what_to_do() {
+fn socket_is_removed_when_the_agent_exits_and_the_error_has_a_hint() {
     let mut serving = Serving::new();
     // Somebody who looks on does not keep it.
     let mut client = serving.runtime.block_on(control::connect(&serving.socket)).unwrap();
@@ -245,7 +245,7 @@ fn the_socket_goes_with_the_agent_and_a_hint_says_what_to_do() {
 }
 
 #[test]
-fn the_agent_that_a_job_would_find_is_the_one_that_is_asked() {
+fn status_command_finds_the_same_agent_as_a_job() {
     let serving = Serving::new();
     // By the ram tier's directory, by the variable, by a relative path.
     serving.place.tierkeep(&["status"]).ok().says("agent ");
@@ -263,7 +263,7 @@ fn the_agent_that_a_job_would_find_is_the_one_that_is_asked() {
 }
 
 #[test]
-fn pages_for_probes_and_prometheus() {
+fn agent_serves_health_probes_and_prometheus_metrics() {
     let serving = Serving::new();
     assert_eq!(serving.get("/healthz"), (200, "ok\n".into()));
     assert_eq!(serving.get("/readyz"), (200, "ok\n".into()));
@@ -321,7 +321,7 @@ fn pages_for_probes_and_prometheus() {
 }
 
 #[test]
-fn a_page_for_people_and_the_same_as_json() {
+fn agent_serves_its_status_as_html_and_json() {
     let serving = Serving::new();
     let (code, page) = serving.get("/");
     assert!(code == 200 && page.starts_with("<!doctype html>"), "{code}");
@@ -357,7 +357,7 @@ fn a_page_for_people_and_the_same_as_json() {
 }
 
 #[test]
-fn what_goes_to_a_bucket_is_told_and_what_keeps_it_from_there() {
+fn status_reports_upload_progress_and_upload_errors() {
     let serving = Serving::new();
     let place = serving.place.root().join("bucket");
     let url = format!("file://{}/run", place.display());
@@ -436,7 +436,7 @@ fn what_goes_to_a_bucket_is_told_and_what_keeps_it_from_there() {
 }
 
 #[test]
-fn a_slow_or_silent_client_is_let_go() {
+fn slow_or_silent_client_is_disconnected() {
     let serving = Serving::new();
     let mut silent = TcpStream::connect(serving.http).unwrap();
     silent.write_all(b"GET /healthz HTTP/1.1\r\n").unwrap();
@@ -455,7 +455,7 @@ fn a_slow_or_silent_client_is_let_go() {
 }
 
 #[test]
-fn a_drain_says_what_made_it() {
+fn drain_reports_which_steps_were_written() {
     let serving = Serving::new();
     let ran = serving.tierkeep(&["agent", "drain"]).ok();
     assert_eq!((ran.out.as_str(), ran.err.starts_with("note: ")), ("", true));

@@ -104,7 +104,7 @@ def train(run: Path, seed: int, stop: int) -> tuple[int, dict[int, float], Any]:
 
 
 @pytest.mark.parametrize("stop", [2, STEPS, STEPS + 3], ids=["first", "end of", "second"])
-def test_a_run_goes_on_bit_for_bit_in_an_epoch(run: Path, tmp_path: Path, stop: int) -> None:
+def test_run_resumes_mid_epoch_bit_for_bit(run: Path, tmp_path: Path, stop: int) -> None:
     _, losses, whole = train(tmp_path / "whole", 0, 0)
     assert train(run, 0, stop)[0] == 0
     # What another seed draws, weights and the order of the rows too, gives way to what was saved.
@@ -149,7 +149,7 @@ def averaged(run: Path, steps: int) -> nn.Linear:
     return average
 
 
-def test_what_a_script_saves_by_hooks_comes_back(
+def test_state_saved_by_hooks_is_restored(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     whole = averaged(tmp_path / "whole", 6)
@@ -158,7 +158,7 @@ def test_what_a_script_saves_by_hooks_comes_back(
     assert same(averaged(run, 6).state_dict(), whole.state_dict())
 
 
-def test_a_checkpoint_without_files_of_hooks_is_restored(
+def test_checkpoint_without_hook_files_is_restored(
     run: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as released:  # tierkeep 0.1.0 called no hooks.
@@ -168,7 +168,7 @@ def test_a_checkpoint_without_files_of_hooks_is_restored(
     assert "no files of register_save_state_pre_hook" in caplog.text
 
 
-def test_steps_that_pass_a_due_one_and_the_last_one_are_saved_whole(run: Path) -> None:
+def test_step_past_a_save_interval_and_the_last_step_are_saved_completely(run: Path) -> None:
     prepared = accelerator()
     net = prepared.prepare(nn.Linear(6, 2))
     with Keeper(prepared, run, every=10) as keeper:
@@ -221,7 +221,7 @@ def test_only_steps_that_are_due_are_saved(run: Path) -> None:
         assert same(*places)
 
 
-def test_several_models_and_optimizers_have_the_names_of_accelerates_files(run: Path) -> None:
+def test_several_models_and_optimizers_use_accelerate_file_names(run: Path) -> None:
     prepared = accelerator()
     loose = nn.Parameter(torch.ones(2))
     one, two = prepared.prepare(nn.Linear(2, 2), nn.Linear(2, 1))
@@ -265,7 +265,7 @@ def test_a_new_run_begins_with_the_weights_of_another(run: Path, tmp_path: Path)
             keeper.save(begin + 1 if begin else 1)
 
 
-def test_loaders_that_cannot_go_on_in_an_epoch_are_told(
+def test_data_loader_that_cannot_resume_mid_epoch_is_reported(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     prepared = accelerator(use_stateful_dataloader=False)
@@ -290,9 +290,7 @@ def unreachable(rank: int, *_: Any) -> None:
 
 
 @pytest.mark.parametrize("world", [1, 2], ids=["of one rank", "of two"])
-def test_what_the_first_rank_saved_comes_from_its_node_where_this_one_has_not_got_it(
-    run: Path, world: int
-) -> None:
+def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -> None:
     def opened(start: str, world: int) -> list[Any]:
         options: Any = {"world_size": world, "attempt_id": start * 32, "agent": False}
         return [tierkeep.Checkpointer(run, rank=rank, **options) for rank in range(world)]
@@ -318,7 +316,7 @@ def test_what_the_first_rank_saved_comes_from_its_node_where_this_one_has_not_go
 
 
 @pytest.mark.parametrize("kind", ["DEEPSPEED", "MEGATRON_LM", "FSDP"])
-def test_what_keeps_its_state_itself_is_refused(run: Path, kind: str) -> None:
+def test_backend_that_manages_its_own_state_is_rejected(run: Path, kind: str) -> None:
     other: Any = SimpleNamespace(distributed_type=DistributedType[kind], is_fsdp2=False)
     with pytest.raises(tierkeep.InvalidError, match=r"keeps its state itself|set fsdp_version=2"):
         Keeper(other, run)
@@ -381,7 +379,7 @@ RANKS = """
 
 
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
-def test_two_ranks_go_on_and_what_is_the_same_is_saved_once(run: Path, kind: str) -> None:
+def test_two_ranks_resume_and_replicated_state_is_saved_once(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 6, kind)]
     assert [code for code, *_ in results] == [-signal.SIGKILL] * 2, results
     whole = [json.loads(out.splitlines()[-1])[0] for _, out, _ in results]
@@ -400,7 +398,7 @@ def test_two_ranks_go_on_and_what_is_the_same_is_saved_once(run: Path, kind: str
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, [3, 4, 5, 6]), ({"keep_last": 3}, [4, 5, 6])])
-def test_total_limit_says_how_many_steps_stay(
+def test_total_limit_sets_the_number_of_kept_steps(
     run: Path, options: dict[str, Any], kept: list[int]
 ) -> None:
     limited = Accelerator(cpu=True, project_config=ProjectConfiguration(total_limit=4))

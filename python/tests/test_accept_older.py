@@ -24,7 +24,7 @@ def outage(bucket: Path) -> Iterator[None]:
         aside.rename(bucket)
 
 
-def test_the_variable_resumes_without_a_tier_but_never_at_step_0(
+def test_accept_older_variable_skips_missing_storage_but_never_starts_over(
     tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     bucket, state = tmp_path / "bucket", {"a": np.ones(4)}
@@ -48,7 +48,9 @@ def test_the_variable_resumes_without_a_tier_but_never_at_step_0(
     assert "the restore skipped the object tier" in caplog.text
 
 
-def test_a_misspelled_value_is_refused(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_misspelled_accept_older_value_is_rejected(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", "ture")
     with tierkeep.Checkpointer(run) as ckpt, pytest.raises(tierkeep.InvalidError, match="1 or 0"):
         ckpt.restore({"a": np.ones(4)})

@@ -40,9 +40,7 @@ def test_a_job_finds_the_agent_by_itself_and_resumes_through_it(agent: Agent, ru
         assert ckpt.steps()[-1].step == 3
 
 
-def test_without_an_agent_there_is_one_line_of_notice(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_missing_agent_is_logged_once(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "tierkeep"), tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state())
         assert "embedded" in repr(ckpt)
@@ -53,13 +51,13 @@ def test_without_an_agent_there_is_one_line_of_notice(
 
 
 @pytest.mark.parametrize("off", [False, "off"])
-def test_an_agent_that_is_not_wanted_is_not_used(agent: Agent, run: Path, off: object) -> None:
+def test_disabled_agent_is_not_used(agent: Agent, run: Path, off: object) -> None:
     with tierkeep.Checkpointer(run, agent=off) as ckpt:  # type: ignore[arg-type]
         assert ckpt.settings["agent"] is None
         ckpt.save(1, state())
 
 
-def test_an_agent_that_was_named_and_is_not_there_is_an_error(
+def test_explicitly_configured_but_missing_agent_is_an_error(
     ram: Path, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERKEEP_AGENT", str(ram / "nobody.sock"))
@@ -103,7 +101,7 @@ def train(run: Path, step: int) -> list[str]:
     return done.stdout.split("\n")
 
 
-def test_a_trainer_killed_right_after_staged_loses_nothing(agent: Agent, run: Path) -> None:
+def test_trainer_killed_right_after_the_copy_to_ram_loses_nothing(agent: Agent, run: Path) -> None:
     assert train(run, 1)[0] == "None 0"
     end = time.monotonic() + 30
     while not list(run.glob("*/*/CHECKPOINT.json")):
@@ -123,7 +121,7 @@ def test_a_trainer_killed_right_after_staged_loses_nothing(agent: Agent, run: Pa
         assert bool((model.weight == 2.0).all())
 
 
-def test_an_upgrade_of_the_agent_costs_no_checkpoint(agent: Agent, run: Path) -> None:
+def test_agent_upgrade_loses_no_checkpoint(agent: Agent, run: Path) -> None:
     current = state()
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(current)
@@ -168,7 +166,7 @@ def test_a_rank_that_ends_by_an_exception_finds_its_state_in_ram(
         assert (restored.step, restored.tier) == (1, "ram")
 
 
-def test_a_fork_of_a_trainer_with_an_agent_touches_nothing(agent: Agent, run: Path) -> None:
+def test_forked_trainer_does_not_disturb_the_agent_session(agent: Agent, run: Path) -> None:
     current = state()
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(current)
@@ -186,7 +184,7 @@ def test_a_fork_of_a_trainer_with_an_agent_touches_nothing(agent: Agent, run: Pa
         ckpt.save(2, current).wait("disk", timeout_s=30)
 
 
-def test_check_config_says_what_is_in_force_and_names_the_key(tmp_path: Path) -> None:
+def test_check_config_prints_effective_settings_and_names_a_bad_key(tmp_path: Path) -> None:
     config = tmp_path / "agent.toml"
     config.write_text('ram_bytes_max = "2GiB"\n')
     command = [COMMAND, "agent", "--check-config", "--config", str(config), "--idle", "5m"]

@@ -61,12 +61,12 @@ def resumes_on_another_machine(url, options, ram):
     assert np.array_equal(live, saved)
 
 
-def test_a_training_resumes_from_amazon(amazon, bucket, options, ram):
+def test_job_resumes_from_s3(amazon, bucket, options, ram):
     resumes_on_another_machine(f"s3://{bucket}/gpt", options, ram)
     assert "Uploads" not in amazon.list_multipart_uploads(Bucket=bucket)
 
 
-def test_a_training_resumes_from_s3_express_without_an_option(amazon, bucket, ram, tmp_path):
+def test_job_resumes_from_s3_express_without_extra_options(amazon, bucket, ram, tmp_path):
     with express.Express(amazon.meta.endpoint_url, bucket, tmp_path) as store:
         try:
             resumes_on_another_machine(f"s3://{express.BUCKET}/gpt", store.options, ram)
@@ -90,7 +90,7 @@ def test_a_missing_bucket_is_named(options, ram):
     assert "there is no such bucket" in complaint("s3://missing/gpt", options)
 
 
-def test_a_missing_right_is_named(amazon, bucket, options, ram):
+def test_missing_permission_is_named_in_the_error(amazon, bucket, options, ram):
     url = f"s3://{bucket}/gpt"
     with tierkeep.Checkpointer(url, storage_options=options) as ckpt:
         ckpt.save(1, {"w": np.ones(3)})

@@ -34,7 +34,7 @@ def test_steps_show_metrics_and_tags(run: Path) -> None:
         assert len({first, second}) == 2, "a StepInfo can be in a set"
 
 
-def test_the_best_stay_beside_the_newest(run: Path) -> None:
+def test_best_checkpoints_are_kept_in_addition_to_the_newest(run: Path) -> None:
     model = torch.nn.Linear(4, 4)
     how = {"keep_last": 1, "keep_best": 2, "metric": "val_loss", "mode": "min"}
     with tierkeep.Checkpointer(run, **how) as ckpt:  # type: ignore[arg-type]
@@ -49,7 +49,7 @@ def test_the_best_stay_beside_the_newest(run: Path) -> None:
         assert found.meta["metrics"] == {"val_loss": 4.0}
 
 
-def test_a_metric_of_another_name_is_reported_once(
+def test_mismatched_metric_name_is_reported_once(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with tierkeep.Checkpointer(run, keep_best=1, metric="val_loss", mode="min") as ckpt:
@@ -61,7 +61,7 @@ def test_a_metric_of_another_name_is_reported_once(
     assert caplog.text.count("keep_best looks at the metric 'val_loss'") == 1
 
 
-def test_how_the_best_are_found_is_said_whole_or_refused(run: Path) -> None:
+def test_incomplete_keep_best_settings_are_rejected(run: Path) -> None:
     for how, word in (
         ({"keep_best": 2}, "without metric"),
         ({"metric": "loss", "mode": "min"}, "without keep_best"),
@@ -73,7 +73,7 @@ def test_how_the_best_are_found_is_said_whole_or_refused(run: Path) -> None:
             tierkeep.Checkpointer(run, **how)  # type: ignore[arg-type]
 
 
-def test_a_second_save_keeps_metrics_and_tells_of_other_weights(
+def test_second_save_of_a_step_keeps_metrics_and_reports_changed_weights(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = torch.nn.Linear(4, 4)
@@ -98,7 +98,7 @@ def test_a_second_save_keeps_metrics_and_tells_of_other_weights(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
-def test_nan_in_the_weights_pushes_out_no_good_step(run: Path, dtype: torch.dtype) -> None:
+def test_nan_weights_do_not_evict_a_good_checkpoint(run: Path, dtype: torch.dtype) -> None:
     model = torch.nn.Linear(4, 4).to(dtype)
     model.register_buffer("mask", torch.full((4, 4), -torch.inf, dtype=dtype).triu(1))
     with tierkeep.Checkpointer(run, keep_last=1) as ckpt:

@@ -49,7 +49,7 @@ def test_helm_lint_finds_nothing(name: str) -> None:
 
 
 @EACH
-def test_every_object_is_one_that_the_newest_releases_of_kubernetes_take(name: str) -> None:
+def test_chart_objects_are_valid_for_recent_kubernetes_releases(name: str) -> None:
     found = rendered_with_hooks(name)
     wrong: list[str] = []
     for one in found:
@@ -62,7 +62,7 @@ def test_every_object_is_one_that_the_newest_releases_of_kubernetes_take(name: s
     assert len(set(names)) == len(names)
 
 
-def test_a_wrong_object_would_be_found() -> None:
+def test_schema_validation_detects_an_invalid_object() -> None:
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "x"}}
     assert len(faults({**pod, "spec": {"containers": [{"name": "a", "imagee": "b"}]}})) == 3
     assert len(faults({**pod, "spec": {"containers": "none"}})) == 3
@@ -72,14 +72,14 @@ def test_a_wrong_object_would_be_found() -> None:
 
 
 @EACH
-def test_the_agents_settings_are_ones_that_it_knows(name: str) -> None:
+def test_chart_uses_only_known_agent_settings(name: str) -> None:
     settings = settings_of(rendered(name))
     assert set(settings) - known_settings() == set()
     assert {"socket", "ram_dir", "ram_bytes_max", "identity", "control"} <= set(settings)
 
 
 @EACH
-def test_the_agent_itself_takes_its_settings(name: str, tmp_path: Path) -> None:
+def test_agent_accepts_the_rendered_config(name: str, tmp_path: Path) -> None:
     file = tmp_path / "agent.toml"
     file.write_text(settings_text(rendered(name)).replace("/etc/tierkeep/", f"{tmp_path}/"))
     # What the pod has mounted there.
@@ -104,7 +104,7 @@ def test_the_agent_itself_takes_its_settings(name: str, tmp_path: Path) -> None:
             assert in_force[key]["value"] == str(value)
 
 
-def test_what_is_told_of_trainers_is_in_force() -> None:
+def test_chart_values_for_trainers_take_effect() -> None:
     settings = settings_of(rendered("everything"))
     assert settings["identity"] == "kubernetes"
     assert settings["token_audience"] == "tierkeep"
@@ -123,7 +123,7 @@ def test_what_is_told_of_trainers_is_in_force() -> None:
     assert settings_of(rendered("alone"))["gossip"] == "off"
 
 
-def test_text_stays_what_it_is_on_its_way_into_toml() -> None:
+def test_strings_are_escaped_correctly_in_toml() -> None:
     hard = 'back\\slash "quotes" <é>'
     settings = settings_of(render({"agent": {"tokenAudience": hard}}))
     assert settings["token_audience"] == hard
@@ -133,7 +133,7 @@ def test_text_stays_what_it_is_on_its_way_into_toml() -> None:
     ("given", "budget"),
     [("64Gi", 64 * GIB), ("1Ti", 1024 * GIB), ("512Mi", GIB // 2), ("70000Ki", 70000 * 1024)],
 )
-def test_one_value_is_the_budget_the_request_and_the_limit(given: str, budget: int) -> None:
+def test_one_value_sets_memory_budget_request_and_limit(given: str, budget: int) -> None:
     found = render({"ram": {"bytes": given}})
     assert settings_of(found)["ram_bytes_max"] == budget
     [agent] = pod_of(found)["containers"]
@@ -143,7 +143,7 @@ def test_one_value_is_the_budget_the_request_and_the_limit(given: str, budget: i
     assert int(number) * (1 << 20 if unit else 1) == budget + (640 + budget // 209715200 << 20)
 
 
-def test_other_settings_make_other_pods_and_a_new_key_does_not() -> None:
+def test_changed_settings_restart_pods_but_a_new_key_does_not() -> None:
     def checksum(values: Values) -> str:
         found = the(render(values), "DaemonSet")["spec"]["template"]["metadata"]
         return str(found["annotations"]["checksum/config"])
@@ -209,13 +209,13 @@ REFUSED: list[tuple[Values, str]] = [
 
 
 @pytest.mark.parametrize(("values", "said"), REFUSED, ids=[said for _, said in REFUSED])
-def test_a_wrong_value_is_refused_by_its_name(values: Values, said: str) -> None:
+def test_invalid_chart_value_is_named_in_the_error(values: Values, said: str) -> None:
     done = template(values)
     assert done.returncode != 0, done.stdout
     assert said in done.stderr
 
 
-def test_every_value_is_in_the_schema_with_one_sentence() -> None:
+def test_every_chart_value_has_a_description_in_the_schema() -> None:
     seen = 0
 
     def look(schema: dict[str, Any], path: str) -> None:
@@ -232,7 +232,7 @@ def test_every_value_is_in_the_schema_with_one_sentence() -> None:
     assert seen > 100
 
 
-def test_the_readme_has_every_value() -> None:
+def test_readme_documents_every_chart_value() -> None:
     tool = ROOT / "charts" / "tools" / "table.py"
     done = subprocess.run([sys.executable, str(tool)], capture_output=True, text=True, check=True)
     page = (CHART / "README.md").read_text()
@@ -268,7 +268,7 @@ def test_generated_certificates_let_agents_trust_each_other(tmp_path: Path) -> N
     assert server.getpeercert() and client.getpeercert()
 
 
-def test_a_key_is_long_enough_and_the_pods_mount_what_was_made() -> None:
+def test_generated_key_is_long_enough_and_mounted_by_the_pods() -> None:
     found = rendered("defaults")
     secret = the(found, "Secret", "-cluster")
     assert len(b64decode(secret["data"]["cluster.key"])) >= 32
@@ -278,7 +278,7 @@ def test_a_key_is_long_enough_and_the_pods_mount_what_was_made() -> None:
     assert named == {secret["metadata"]["name"], the(found, "Secret", "-tls")["metadata"]["name"]}
 
 
-def test_secrets_that_exist_are_mounted_and_none_is_made() -> None:
+def test_existing_secrets_are_mounted_instead_of_generated() -> None:
     found = rendered("secret")
     assert not [o for o in found if o["kind"] == "Secret"]
     text = json.dumps(pod_of(found)["volumes"])
@@ -307,7 +307,7 @@ def notes(values: Values) -> str:
 
 
 @EACH
-def test_notes_say_openly_what_the_namespace_needs_and_what_to_do_next(name: str) -> None:
+def test_install_notes_list_namespace_requirements_and_next_steps(name: str) -> None:
     text = notes(MATRIX[name])
     commands = re.findall(r"^  (kubectl .*)$", text, re.M)
     assert len(commands) == 3
@@ -322,7 +322,7 @@ def metrics_in(query: str) -> set[str]:
     return set(re.findall(r"tierkeep_[a-z_]+", query))
 
 
-def test_the_dashboard_shows_metrics_that_there_are() -> None:
+def test_dashboard_uses_only_existing_metrics() -> None:
     data = the(rendered("everything"), "ConfigMap", "-dashboard")["data"]
     board = json.loads(data["tierkeep.json"])
     expressions = [t["expr"] for panel in board["panels"] for t in panel["targets"]]
@@ -334,7 +334,7 @@ def test_the_dashboard_shows_metrics_that_there_are() -> None:
     assert len(set(ids)) == len(ids)
 
 
-def test_alerts_watch_metrics_that_there_are_and_name_a_runbook() -> None:
+def test_alerts_use_existing_metrics_and_link_a_runbook() -> None:
     [group] = the(render(EVERYTHING), "PrometheusRule")["spec"]["groups"]
     for rule in group["rules"]:
         assert metrics_in(rule["expr"]) - known_metrics() == set()

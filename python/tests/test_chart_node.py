@@ -16,7 +16,7 @@ NODE_NAME = "authentication.kubernetes.io/node-name"
 
 
 @pytest.mark.parametrize("name", MATRIX)
-def test_only_the_agents_container_has_a_token_and_only_where_it_asks(name: str) -> None:
+def test_only_the_agent_container_gets_a_token_and_only_if_needed(name: str) -> None:
     found = rendered(name)
     pod, settings = pod_of(found), settings_of(found)
     assert pod["automountServiceAccountToken"] is False
@@ -42,7 +42,9 @@ def test_only_the_agents_container_has_a_token_and_only_where_it_asks(name: str)
         ("everything", ["get", "watch", "patch"]),
     ],
 )
-def test_its_rights_are_these_and_no_others(name: str, verbs: list[str] | None) -> None:
+def test_agent_has_exactly_the_expected_rbac_permissions(
+    name: str, verbs: list[str] | None
+) -> None:
     found = rendered(name)
     roles = [o for o in found if o["kind"] in ("Role", "ClusterRole")]
     # The other one is the right to use OpenShift's constraints.
@@ -54,7 +56,7 @@ def test_its_rights_are_these_and_no_others(name: str, verbs: list[str] | None) 
     assert has == (policy if verbs is not None and "patch" in verbs else set())
 
 
-def test_what_is_told_of_nodes_is_in_force() -> None:
+def test_chart_values_for_nodes_take_effect() -> None:
     settings = settings_of(rendered("everything"))
     assert settings["node_watch"] == "kubernetes"
     assert settings["node_labels"]["rack"] == "example.com/rack"
@@ -111,7 +113,7 @@ HELD = {
 }
 
 
-def test_an_agent_holds_its_own_node_and_lets_it_go() -> None:
+def test_agent_may_block_and_unblock_removal_of_its_own_node() -> None:
     held = changed(annotations=HELD)
     assert refused(held) == []
     assert refused(NODE, before=held) == []
@@ -120,7 +122,7 @@ def test_an_agent_holds_its_own_node_and_lets_it_go() -> None:
     assert refused(changed(annotations={"tierkeep.dev/held": "why"}), before=bare) == []
 
 
-def test_an_agent_changes_nothing_else_of_it() -> None:
+def test_agent_cannot_change_other_fields_of_its_node() -> None:
     no_other = "an agent of tierkeep changes no annotations but those that hold its Node"
     nothing = "an agent of tierkeep changes nothing of its Node but annotations"
     for values in ({"theirs": "2"}, {}, {"theirs": "1", "more": "1"}):

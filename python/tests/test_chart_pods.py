@@ -39,7 +39,7 @@ ON_THE_HOST = {"ram", "disk", "socket"}
 
 
 @EACH
-def test_the_agent_is_restricted_but_for_directories_of_the_host(name: str) -> None:
+def test_agent_pod_meets_the_restricted_policy_except_for_host_paths(name: str) -> None:
     pod = pod_of(rendered(name))
     broken = pod_security.broken(pod)
     assert broken.pop("host_path") == broken.pop("volume_types") == ON_THE_HOST
@@ -65,7 +65,7 @@ def test_the_hooks_are_restricted_and_the_plugin_is_root_without_capabilities() 
     assert set(broken) == {"host_path", "volume_types", "run_as_non_root", "run_as_user"}
 
 
-def test_the_control_socket_is_not_where_trainers_look() -> None:
+def test_control_socket_is_not_exposed_to_trainers() -> None:
     pod = pod_of(rendered("defaults"))
     volumes = {v["name"]: v for v in pod["volumes"]}
     [agent] = pod["containers"]
@@ -99,7 +99,7 @@ def test_only_agents_reach_the_port_between_agents() -> None:
     assert out == names | {("TCP", n) for n in (80, 443, 988, 6443, 9000, 9178)} | {("UDP", 9178)}
 
 
-def test_nothing_on_a_node_follows_from_the_releases_name() -> None:
+def test_host_paths_do_not_depend_on_the_helm_release_name() -> None:
     """Two releases meet on a node's directories, and `prepare` tells them apart; they do not meet
     elsewhere in the cluster."""
     first = render(MATRIX["everything"] | {"fullnameOverride": ""})
@@ -130,14 +130,14 @@ def test_the_cluster_autoscaler_does_not_evict_the_agent_with_the_trainers() -> 
     assert annotations["mine"] == "too"
 
 
-def test_no_trainer_is_put_off_its_node_for_an_agent() -> None:
+def test_agent_pod_never_preempts_a_trainer() -> None:
     found = rendered("everything")
     made = the(found, "PriorityClass", "-never-preempts")
     assert made["preemptionPolicy"] == "Never"
     assert pod_of(found)["priorityClassName"] == made["metadata"]["name"]
 
 
-def test_words_that_the_containers_run_are_the_commands(tmp_path: Path) -> None:
+def test_container_arguments_are_valid_tierkeep_commands(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="tierkeep-test-", dir="/dev/shm") as ram:
         inits = {c["name"]: c for c in pod_of(rendered("everything"))["initContainers"]}
         assert inits["doctor-bucket"]["command"][-1] == "s3://models/preflight"
@@ -202,14 +202,14 @@ def node(tmp_path: Path) -> Iterator[Node]:
         yield Node(Path(ram), tmp_path / "disk", tmp_path / "socket")
 
 
-def test_prepare_gives_the_directories_to_the_agents_user(node: Node) -> None:
+def test_init_script_gives_the_directories_to_the_agent_user(node: Node) -> None:
     done = node.prepare()
     assert done.returncode == 0, done.stderr
     modes = {"RAM_DIR": 0o700, "DISK_DIR": 0o700, "SOCKET_DIR": 0o755}
     assert node.state() == {key: (node.uid, mode) for key, mode in modes.items()}
 
 
-def test_prepare_leaves_the_state_of_the_release_before(node: Node) -> None:
+def test_init_script_keeps_the_state_of_the_previous_release(node: Node) -> None:
     assert node.prepare().returncode == 0
     shard = node.dirs["DISK_DIR"] / "team-a" / "shard"
     shard.parent.mkdir()
@@ -221,7 +221,7 @@ def test_prepare_leaves_the_state_of_the_release_before(node: Node) -> None:
     assert shard.read_bytes() == b"state"
 
 
-def test_prepare_refuses_a_second_release_by_name_and_takes_over_when_told(node: Node) -> None:
+def test_init_script_refuses_a_second_release_unless_takeover_is_set(node: Node) -> None:
     assert node.prepare(RELEASE="a/first").returncode == 0
     done = node.prepare(RELEASE="b/second")
     assert done.returncode == 1
@@ -233,7 +233,7 @@ def test_prepare_refuses_a_second_release_by_name_and_takes_over_when_told(node:
     assert node.prepare(RELEASE="a/first").returncode == 1
 
 
-def test_prepare_takes_nothing_that_is_somebody_elses(node: Node) -> None:
+def test_init_script_does_not_take_over_foreign_directories(node: Node) -> None:
     for key in ("DISK_DIR", "SOCKET_DIR"):
         (node.dirs[key] / "somebody").write_text("else's")
     before = node.state()["DISK_DIR"]
@@ -244,7 +244,7 @@ def test_prepare_takes_nothing_that_is_somebody_elses(node: Node) -> None:
     assert not (node.dirs["DISK_DIR"] / ".release").exists()
 
 
-def test_prepare_refuses_a_ram_tier_that_is_no_memory_or_too_small(node: Node) -> None:
+def test_init_script_rejects_a_ram_directory_on_disk_or_too_small(node: Node) -> None:
     done = node.prepare(RAM_DIR="/proc")
     assert done.returncode == 1
     assert "ram.hostPath: /proc is proc on this node" in done.stderr
@@ -256,7 +256,7 @@ def test_prepare_refuses_a_ram_tier_that_is_no_memory_or_too_small(node: Node) -
 @pytest.mark.skipif(
     os.geteuid() != 0, reason="NOT TESTED: a directory that refuses its owner, root"
 )
-def test_prepare_says_what_to_do_where_selinux_keeps_it_out(node: Node) -> None:
+def test_init_script_explains_an_selinux_denial(node: Node) -> None:
     # Root owns this one, and may not write there either.
     done = node.prepare(DISK_DIR="/proc/sys", AGENT_UID="0")
     assert done.returncode == 1
@@ -265,7 +265,7 @@ def test_prepare_says_what_to_do_where_selinux_keeps_it_out(node: Node) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files to another user")
-def test_prepare_brings_files_along_where_the_agents_user_has_changed(node: Node) -> None:
+def test_init_script_changes_file_owners_if_the_agent_user_changed(node: Node) -> None:
     assert node.prepare().returncode == 0
     kept = node.dirs["DISK_DIR"] / "kept"
     kept.write_text("x")
@@ -300,7 +300,7 @@ def pods_of(found: Object) -> Iterator[tuple[Object, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
-def test_an_example_is_what_clusters_take_and_is_explained(path: Path) -> None:
+def test_example_manifests_are_valid_and_documented(path: Path) -> None:
     wrong: list[str] = []
     for found in objects(path.read_text()):
         if (found["apiVersion"], found["kind"]) in NOT_COVERED:
@@ -316,7 +316,7 @@ def test_an_example_is_what_clusters_take_and_is_explained(path: Path) -> None:
     assert all(line.startswith("#") for line in head)
 
 
-def test_trainers_are_restricted_but_for_the_agents_socket() -> None:
+def test_trainer_pods_meet_the_restricted_policy_except_for_the_socket() -> None:
     trainers = 0
     for path in MANIFESTS:
         for found in objects(path.read_text()):
@@ -332,7 +332,7 @@ def test_trainers_are_restricted_but_for_the_agents_socket() -> None:
     assert trainers == 3
 
 
-def test_the_readme_begins_with_what_a_trainers_pod_needs() -> None:
+def test_readme_starts_with_the_trainer_pod_requirements() -> None:
     text = (CHART / "README.md").read_text()
     [added] = objects(text.split("```yaml\n")[1].split("```")[0])
     assert_has_what_a_trainer_needs(added["spec"])
@@ -354,7 +354,7 @@ def assert_has_what_a_trainer_needs(pod: dict[str, Any]) -> None:
     assert mounts["identity"] == "/var/run/secrets/tierkeep"
 
 
-def test_the_restore_after_a_disaster_is_what_the_command_takes(tmp_path: Path) -> None:
+def test_disaster_recovery_example_uses_valid_command_arguments(tmp_path: Path) -> None:
     job = next(
         o for o in objects((EXAMPLES / "restore-job.yaml").read_text()) if o["kind"] == "Job"
     )
@@ -369,7 +369,7 @@ def test_the_restore_after_a_disaster_is_what_the_command_takes(tmp_path: Path) 
     assert 3 in job["spec"]["podFailurePolicy"]["rules"][0]["onExitCodes"]["values"]
 
 
-def test_images_run_as_users_that_the_pods_have() -> None:
+def test_image_users_match_the_pod_users() -> None:
     agent = (ROOT / "node-agent" / "Containerfile").read_text()
     assert f"USER {pod_of(rendered('defaults'))['securityContext']['runAsUser']}:" in agent
     trainer = (EXAMPLES / "Containerfile").read_text()
@@ -385,7 +385,7 @@ def test_images_run_as_users_that_the_pods_have() -> None:
 # -- the controls themselves --------------------------------------------------------------------
 
 
-def test_each_control_finds_a_pod_that_breaks_it() -> None:
+def test_each_pod_security_check_detects_a_violating_pod() -> None:
     bad = {
         "hostPID": True,
         "securityContext": {

@@ -48,7 +48,7 @@ def state() -> dict[str, Any]:
         ({"timeouts_s": {"slot_wait_s": -1}}, "slot_wait_s = -1"),
     ],
 )
-def test_a_wrong_argument_is_told(run: Path, options: dict[str, Any], message: str) -> None:
+def test_invalid_argument_raises(run: Path, options: dict[str, Any], message: str) -> None:
     with pytest.raises(tierkeep.InvalidError) as caught:
         tierkeep.Checkpointer(run, **options)
     assert message in str(caught.value)
@@ -63,7 +63,7 @@ def test_a_wrong_argument_is_told(run: Path, options: dict[str, Any], message: s
         ("/tmp/x\0y", "NUL"),
     ],
 )
-def test_a_wrong_destination_is_told(ram: Path, destination: str, message: str) -> None:
+def test_invalid_destination_raises(ram: Path, destination: str, message: str) -> None:
     with pytest.raises(tierkeep.InvalidError, match=message):
         tierkeep.Checkpointer(destination)
     with pytest.raises((tierkeep.InvalidError, tierkeep.CheckpointNotFoundError)):
@@ -85,14 +85,14 @@ def test_a_wrong_destination_is_told(ram: Path, destination: str, message: str) 
         ("/tmp/run", {"object_every": 2}, "is a directory: leave out object_every="),
     ],
 )
-def test_a_wrong_bucket_is_told(
+def test_invalid_bucket_raises(
     ram: Path, destination: str, options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(tierkeep.InvalidError, match=message):
         tierkeep.Checkpointer(destination, ram_dir=ram, agent=False, **options)
 
 
-def test_a_destination_that_is_a_file_is_told(run: Path) -> None:
+def test_destination_that_is_a_file_raises(run: Path) -> None:
     run.write_text("x")
     with pytest.raises(tierkeep.InvalidError):
         tierkeep.Checkpointer(run)
@@ -120,7 +120,7 @@ def test_settings_come_from_arguments_then_the_environment(
         tierkeep.Checkpointer(run)
 
 
-def test_repr_tells_rank_and_mode(run: Path) -> None:
+def test_repr_shows_rank_and_mode(run: Path) -> None:
     with tierkeep.Checkpointer(run, rank=1, world_size=4, every=50) as ckpt:
         assert repr(ckpt) == (
             f"Checkpointer({str(run)!r}, rank 1 of 4 (arguments), embedded, every=50, "
@@ -132,7 +132,7 @@ def test_repr_tells_rank_and_mode(run: Path) -> None:
 # -- saving ----------------------------------------------------------------------------------
 
 
-def test_step_saves_what_is_due(run: Path) -> None:
+def test_step_saves_only_at_the_configured_interval(run: Path) -> None:
     with tierkeep.Checkpointer(run, every=3) as ckpt:
         ckpt.restore(state())
         saved = [ckpt.step(step, STATE) for step in range(1, 8)]
@@ -142,7 +142,7 @@ def test_step_saves_what_is_due(run: Path) -> None:
     assert tierkeep.latest_step(run.with_name("other")) is None
 
 
-def test_a_save_tells_how_far_it_is(run: Path) -> None:
+def test_save_reports_its_progress(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         save = ckpt.save(7, STATE, metrics={"loss": 0.5}, tags=["good"])
@@ -164,7 +164,7 @@ def test_a_save_tells_how_far_it_is(run: Path) -> None:
     assert abs(found.meta["saved_unix_ms"] / 1000 - time.time()) < 60
 
 
-def test_a_level_or_scope_that_is_not_there_is_told(run: Path) -> None:
+def test_wait_rejects_an_unknown_level_or_scope(run: Path) -> None:
     with tierkeep.Checkpointer(run, disk_every=2) as ckpt:
         ckpt.restore(STATE)
         save = ckpt.save(1, STATE)
@@ -211,7 +211,7 @@ def test_the_first_save_without_restore_needs_a_new_run(run: Path) -> None:
             ckpt.restore(state(), step=4)
 
 
-def test_rollback_goes_back_and_stays_there(run: Path) -> None:
+def test_rollback_persists_across_restarts(run: Path) -> None:
     with tierkeep.Checkpointer(run, keep_last=5) as ckpt:
         ckpt.restore(state())
         for step in (1, 2, 3):
@@ -231,7 +231,7 @@ def test_rollback_goes_back_and_stays_there(run: Path) -> None:
         assert ckpt.restore(live, step=3, attempt=1, read_only=True).step == 3  # type: ignore[union-attr]
 
 
-def test_read_only_creates_no_attempt(run: Path) -> None:
+def test_read_only_restore_records_no_job_start(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.restore(state(), read_only=True) is None
         ckpt.save(1, STATE)
@@ -243,7 +243,7 @@ def test_read_only_creates_no_attempt(run: Path) -> None:
     assert len(list((run / "attempts").glob("*.json"))) == 1
 
 
-def test_steps_and_pins(run: Path) -> None:
+def test_steps_can_be_listed_and_pinned(run: Path) -> None:
     with tierkeep.Checkpointer(run, keep_last=1) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(1, STATE).wait("disk", 30)
@@ -263,7 +263,7 @@ def test_steps_and_pins(run: Path) -> None:
 # -- failures --------------------------------------------------------------------------------
 
 
-def test_a_failed_save_is_told_counted_kept_and_raised_by_its_wait(
+def test_failed_save_is_logged_counted_and_raised_by_wait(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     big = {"x": torch.zeros(1 << 20)}
@@ -285,7 +285,7 @@ def test_a_failed_save_is_told_counted_kept_and_raised_by_its_wait(
     assert any("step 1 was not saved" in r.getMessage() for r in errors_told)
 
 
-def test_a_clean_end_raises_what_happened_to_the_last_save(run: Path) -> None:
+def test_clean_close_raises_if_the_last_save_failed(run: Path) -> None:
     with (
         pytest.raises(tierkeep.InvalidError, match="budget"),
         tierkeep.Checkpointer(run, ram_bytes_max=1 << 20) as ckpt,
@@ -294,7 +294,7 @@ def test_a_clean_end_raises_what_happened_to_the_last_save(run: Path) -> None:
         ckpt.save(1, {"x": torch.zeros(1 << 20)})
 
 
-def test_an_exception_is_not_hidden_by_the_end(run: Path) -> None:
+def test_close_does_not_mask_an_exception(run: Path) -> None:
     with (
         pytest.raises(ZeroDivisionError),
         tierkeep.Checkpointer(run, ram_bytes_max=1 << 20) as ckpt,
@@ -304,7 +304,7 @@ def test_an_exception_is_not_hidden_by_the_end(run: Path) -> None:
         _ = 1 / 0
 
 
-def test_an_exception_leaves_the_last_save_behind(run: Path) -> None:
+def test_last_save_survives_an_exception(run: Path) -> None:
     with pytest.raises(ZeroDivisionError), tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({})
         ckpt.save(1, STATE)
@@ -323,7 +323,7 @@ def test_after_close_calls_are_refused(run: Path) -> None:
         ckpt.restore(STATE)
 
 
-def test_events_are_told_to_callbacks_and_a_bad_callback_is_harmless(
+def test_callbacks_receive_events_and_a_failing_callback_is_harmless(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[tierkeep.Event] = []
@@ -355,7 +355,7 @@ def test_a_reentrant_save_is_refused(run: Path) -> None:
             ckpt.save(1, {"a": Again()})
 
 
-def test_a_budget_that_is_too_small_is_told_before_the_training_begins(run: Path) -> None:
+def test_too_small_memory_budget_is_reported_before_training(run: Path) -> None:
     big = {"x": torch.zeros(1 << 20)}
     with tierkeep.Checkpointer(run, ram_bytes_max=1 << 20) as ckpt:
         for call in (ckpt.prepare, ckpt.restore):
@@ -363,7 +363,7 @@ def test_a_budget_that_is_too_small_is_told_before_the_training_begins(run: Path
                 call(big)
 
 
-def test_wait_all_waits_for_the_newest(run: Path) -> None:
+def test_wait_all_waits_for_the_newest_save(run: Path) -> None:
     with tierkeep.Checkpointer(run, disk_every=2) as ckpt:
         ckpt.wait_all()
         ckpt.restore(STATE)
@@ -404,7 +404,7 @@ def test_a_thread_that_replaces_tensors_during_a_save_does_no_harm(run: Path) ->
 # -- overlap ---------------------------------------------------------------------------------
 
 
-def test_guard_needs_optimizers(run: Path) -> None:
+def test_guard_method_accepts_only_optimizers(run: Path) -> None:
     with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="register_step_pre_hook"):
             ckpt.guard(object())
@@ -444,7 +444,7 @@ def test_a_write_during_an_overlapping_copy_fails_the_save(run: Path) -> None:
     assert tierkeep.load(run)["model"]["weight"][-1, 0] == step
 
 
-def test_a_pin_keeps_only_what_gets_to_disk(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_pin_keeps_only_steps_that_reach_disk(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     with tierkeep.Checkpointer(run, every=10, disk_every=30) as ckpt:
         ckpt.restore({"step": 0})
         for step in range(1, 41):
@@ -458,7 +458,7 @@ def test_a_pin_keeps_only_what_gets_to_disk(run: Path, caplog: pytest.LogCapture
     assert [line for line in caplog.messages if "step 40 is only in memory" in line]
 
 
-def test_a_save_of_less_than_was_restored_is_told_once(
+def test_saving_fewer_keys_than_were_restored_warns_once(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
@@ -483,7 +483,7 @@ def test_every_error_pickles(name: str) -> None:
         assert again.differences == ["a", "b"]
 
 
-def test_every_error_has_a_parent_among_the_built_in_ones() -> None:
+def test_every_error_subclasses_a_builtin_exception() -> None:
     parents = {
         "CheckpointNotFoundError": FileNotFoundError,
         "CorruptError": OSError,
@@ -517,16 +517,14 @@ def test_the_gil_is_free_while_a_save_is_waited_for(run: Path) -> None:
         assert blocked and done.is_set()
 
 
-def test_steps_that_pass_a_multiple_of_every_are_saved(run: Path) -> None:
+def test_step_that_jumps_past_a_save_interval_is_saved(run: Path) -> None:
     with tierkeep.Checkpointer(run, every=10, keep_last=9) as ckpt:
         ckpt.restore(STATE)
         saved = [step for step in range(4, 40, 4) if ckpt.step(step, STATE) is not None]
     assert saved == [12, 20, 32]
 
 
-def test_a_training_that_saved_nothing_is_told_at_its_end(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_job_that_saved_nothing_warns_on_close(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     with tierkeep.Checkpointer(run, every=50) as ckpt:
         ckpt.restore(STATE)
         for epoch in range(10):
@@ -534,7 +532,7 @@ def test_a_training_that_saved_nothing_is_told_at_its_end(
     assert "step() was called 10 times and saved nothing: every=50" in caplog.text
 
 
-def test_a_metric_that_is_missing_is_left_out_and_a_wrong_one_named(run: Path) -> None:
+def test_missing_metric_is_omitted_and_an_invalid_one_is_named(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(1, STATE, metrics={"loss": torch.tensor(0.5), "val": None})

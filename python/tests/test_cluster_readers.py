@@ -135,7 +135,7 @@ def test_rm_deletes_nothing_while_a_job_without_an_agent_uses_the_run(lab: Lab) 
     assert not files(lab, "used/*")
 
 
-def test_gc_needs_force_without_half_of_the_nodes() -> None:
+def test_gc_needs_force_if_half_of_the_nodes_are_down() -> None:
     needs_lab()
     with Lab(2) as lab:
         lab.start_agents()
@@ -201,7 +201,7 @@ def test_runs_are_read_and_removed_while_a_node_is_away(lab: Lab) -> None:
     stop(owner.train(lab.nodes[:2], gone, [1], resumes=None))
 
 
-def test_tenant_and_operator_find_a_run_by_the_trainers_name() -> None:
+def test_tenant_and_operator_find_a_run_by_the_path_the_trainer_used() -> None:
     needs_lab()
     with Lab(2) as lab:
         lab.root.chmod(0o1777)

@@ -93,7 +93,7 @@ def test_cuda_tensors_are_saved_as_they_were(run: Path, capture: Capture) -> Non
 
 @captures
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_a_fresh_process_goes_on_with_the_same_bits(run: Path, capture: Capture, tier: str) -> None:
+def test_new_process_resumes_bit_for_bit(run: Path, capture: Capture, tier: str) -> None:
     state = make()
     # A run whose end is on disk gives its memory back.
     every = 1 if tier == "disk" else 100
@@ -120,7 +120,7 @@ def test_a_fresh_process_goes_on_with_the_same_bits(run: Path, capture: Capture,
 
 
 @captures
-def test_what_changes_at_once_after_a_save_does_not_reach_it(
+def test_change_right_after_a_save_does_not_affect_the_checkpoint(
     run: Path, capture: Capture, busy: Any
 ) -> None:
     big = torch.nn.Parameter(torch.ones(64 * MEGA, device="cuda"))
@@ -143,7 +143,7 @@ def test_what_changes_at_once_after_a_save_does_not_reach_it(
         assert bool((saved["buffer"] == step - 1).all()), step
 
 
-def test_the_copy_follows_the_stream_that_is_current(run: Path) -> None:
+def test_copy_is_ordered_after_the_current_cuda_stream(run: Path) -> None:
     tensor = torch.zeros(32 * MEGA, device="cuda")
     side = torch.cuda.Stream()
     with tierkeep.Checkpointer(run) as ckpt, torch.cuda.stream(side):
@@ -203,7 +203,7 @@ def test_every_form_of_tensor_comes_back(run: Path, capture: Capture) -> None:
     assert all(live[name].device == state[name].device for name in state)
 
 
-def test_slots_are_pinned_whatever_size_the_state_has(run: Path) -> None:
+def test_ram_buffers_are_pinned_for_any_state_size(run: Path) -> None:
     with tierkeep.Checkpointer(run, keep_last=9) as ckpt:
         ckpt.restore({"x": torch.zeros(MEGA, device="cuda")})
         for step, size in enumerate([MEGA, MEGA, 4 * MEGA, 4 * MEGA, 10, 10], 1):
@@ -218,7 +218,7 @@ def test_slots_are_pinned_whatever_size_the_state_has(run: Path) -> None:
         assert bool((saved == step).all())
 
 
-def test_memory_that_cannot_be_pinned_is_told_and_changes_nothing(
+def test_failure_to_pin_memory_is_logged_and_saves_still_work(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ckpt = tierkeep.Checkpointer(run)
@@ -236,7 +236,7 @@ def test_memory_that_cannot_be_pinned_is_told_and_changes_nothing(
     assert torch.equal(tierkeep.load(run)["x"], tensor.cpu())
 
 
-def test_a_live_tensor_of_another_device_takes_the_bytes(run: Path) -> None:
+def test_restore_fills_a_tensor_on_another_device(run: Path) -> None:
     state = make(64)
     train(state)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -281,7 +281,7 @@ KILLED = """
 
 @pytest.mark.long
 @captures
-def test_killed_at_any_moment_the_newest_whole_checkpoint_comes_back(
+def test_newest_complete_checkpoint_is_restored_after_a_kill_at_any_moment(
     run: Path, capture: Capture
 ) -> None:
     reached = []
@@ -310,7 +310,7 @@ def test_killed_at_any_moment_the_newest_whole_checkpoint_comes_back(
 
 @captures
 @pytest.mark.parametrize("owner", ["agent"], indirect=True)
-def test_an_agent_that_is_upgraded_costs_no_checkpoint_and_no_pinned_slot(
+def test_agent_upgrade_keeps_checkpoints_and_pinned_buffers(
     run: Path, agent: Agent, capture: Capture
 ) -> None:
     big = torch.nn.Parameter(torch.zeros(16 * MEGA, device="cuda"))

@@ -73,7 +73,7 @@ def round_trip(run: Path, cuda: FakeCuda) -> bool:
     return is_restored and torch.equal(tierkeep.load(run)["x"], ones)
 
 
-def test_all_waits_together_give_the_right_bytes(run: Path, cuda: FakeCuda) -> None:
+def test_stream_synchronization_gives_the_correct_bytes(run: Path, cuda: FakeCuda) -> None:
     assert round_trip(run, cuda)
 
 
@@ -87,7 +87,7 @@ def test_all_waits_together_give_the_right_bytes(run: Path, cuda: FakeCuda) -> N
         (Stream, "wait_event"),
     ],
 )
-def test_the_simulation_detects_a_removed_wait(
+def test_cuda_simulation_detects_missing_synchronization(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, holder: Any, wait: str
 ) -> None:
     monkeypatch.setattr(holder, wait, lambda *_: None)
@@ -195,7 +195,7 @@ def test_large_tensors_are_restored_through_small_buffers(
     assert fingerprint(live) == fingerprint(state)
 
 
-def test_slots_are_pinned_in_pieces(
+def test_ram_buffers_are_pinned_in_pieces(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_pinning, "PIECE_BYTES", 64 * KIB)
@@ -203,7 +203,9 @@ def test_slots_are_pinned_in_pieces(
     assert cuda.register_calls >= 8
 
 
-def test_nothing_is_pinned_between_fence_and_the_next_save(run: Path, cuda: FakeCuda) -> None:
+def test_no_memory_is_pinned_between_a_fence_call_and_the_next_save(
+    run: Path, cuda: FakeCuda
+) -> None:
     state, fenced, tried = {"x": ramp(KIB)}, threading.Event(), threading.Semaphore(0)
     with tierkeep.Checkpointer(run) as ckpt:
         stager: Any = ckpt._session.stager
@@ -219,7 +221,7 @@ def test_nothing_is_pinned_between_fence_and_the_next_save(run: Path, cuda: Fake
         assert len(cuda.registered) == 2
 
 
-def test_pinning_relaxes_the_capture_mode_of_its_thread(
+def test_pinning_thread_uses_relaxed_cuda_graph_capture_mode(
     cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     modes = [(0, 0)]
@@ -242,7 +244,7 @@ def save_and_check(ckpt: tierkeep.Checkpointer, run: Path, step: int, kib: int) 
 
 
 @owners
-def test_a_state_that_grows_a_little_keeps_its_slots(
+def test_slightly_grown_state_reuses_its_ram_buffers(
     run: Path, cuda: FakeCuda, owner: None
 ) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
@@ -256,7 +258,7 @@ def test_a_state_that_grows_a_little_keeps_its_slots(
 
 
 @owners
-def test_the_device_does_not_write_to_pages_that_a_slot_has_lost(
+def test_device_does_not_write_to_freed_buffer_pages(
     run: Path, cuda: FakeCuda, owner: None
 ) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
@@ -269,7 +271,7 @@ def test_the_device_does_not_write_to_pages_that_a_slot_has_lost(
         save_and_check(ckpt, run, 6, 512)
 
 
-def test_a_refused_slot_is_pinned_later(run: Path, cuda: FakeCuda) -> None:
+def test_failed_memory_pinning_is_retried_later(run: Path, cuda: FakeCuda) -> None:
     cuda.refuses_to_pin = True
     with tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 7):
@@ -279,7 +281,7 @@ def test_a_refused_slot_is_pinned_later(run: Path, cuda: FakeCuda) -> None:
 
 
 @pytest.mark.parametrize("platform", ["refused", "rocm", "xpu"])
-def test_without_pinned_slots_the_copy_ends_inside_save(
+def test_without_pinned_memory_the_copy_finishes_inside_save(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, platform: str
 ) -> None:
     cuda.refuses_to_pin = platform == "refused"
@@ -299,7 +301,9 @@ def test_without_pinned_slots_the_copy_ends_inside_save(
     assert torch.equal(weight, ramp(64 * KIB))
 
 
-def test_slots_for_the_moments_are_pinned_before_the_first_save(run: Path, cuda: FakeCuda) -> None:
+def test_memory_for_optimizer_moments_is_pinned_before_the_first_save(
+    run: Path, cuda: FakeCuda
+) -> None:
     model = torch.nn.Linear(1024, 1024, bias=False).cuda()
     model.weight.grad = torch.ones_like(model.weight)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -331,7 +335,7 @@ def resume_from_ram(run: Path, state: Any, before: Any = lambda slot: None) -> t
 
 @owners
 @pytest.mark.parametrize("platform", ["nvidia", "refused", "refused later", "rocm", "xpu"])
-def test_a_restart_reads_the_slot_by_dma_or_falls_back(
+def test_restart_reads_shared_memory_by_dma_or_falls_back(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, owner: None, platform: str
 ) -> None:
     monkeypatch.setattr(_pinning, "PIECE_BYTES", 128 * KIB)
@@ -358,7 +362,7 @@ def test_a_restart_reads_the_slot_by_dma_or_falls_back(
 
 
 @owners
-def test_a_damaged_chunk_of_the_slot_comes_from_disk(run: Path, owner: None) -> None:
+def test_damaged_chunk_in_ram_is_read_from_disk(run: Path, owner: None) -> None:
     def damage(slot: Path) -> None:
         with slot.open("r+b") as file:
             os.pwrite(file.fileno(), b"damage", slot.stat().st_size - 8 * KIB)

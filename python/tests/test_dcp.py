@@ -67,7 +67,7 @@ def loaded(path: Path, like: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def test_what_was_saved_is_loaded(run: Path) -> None:
+def test_dcp_save_and_load_round_trip(run: Path) -> None:
     saved = state()
     dcp.save(saved, storage_writer=StorageWriter(run / "step-3"))
     assert same(loaded(run / "step-3", saved), saved)
@@ -79,7 +79,7 @@ def test_what_was_saved_is_loaded(run: Path) -> None:
         StorageReader(run / "step-4").read_metadata()
 
 
-def test_one_writer_and_a_checkpoint_id_for_each_save(run: Path) -> None:
+def test_one_writer_can_be_reused_with_a_checkpoint_id_per_save(run: Path) -> None:
     saved, writer = state(), StorageWriter(run)
     for step in (10, 20):
         saved["scalar"] = torch.tensor(step)
@@ -92,7 +92,7 @@ def test_one_writer_and_a_checkpoint_id_for_each_save(run: Path) -> None:
     assert isinstance(caught.value, Exception) and isinstance(caught.value, dcp.CheckpointException)
 
 
-def test_what_file_system_writers_users_pass_keeps_working(run: Path) -> None:
+def test_file_system_writer_arguments_are_accepted(run: Path) -> None:
     writer = StorageWriter(
         run, single_file_per_rank=False, sync_files=False, thread_count=2, overwrite=False,
         per_thread_copy_ahead=1, cache_staged_state_dict=True, serialization_format=None,
@@ -106,7 +106,7 @@ def test_what_file_system_writers_users_pass_keeps_working(run: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["thread", "process"])
-def test_async_saves_are_those_of_their_moment(
+def test_async_save_captures_the_state_at_call_time(
     run: Path, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # torch keeps one process for all saves, also when that has ended with an earlier test.
@@ -136,7 +136,7 @@ def test_async_saves_are_those_of_their_moment(
             dist.destroy_process_group()
 
 
-def test_a_state_of_the_same_form_is_staged_into_its_slot(
+def test_state_with_unchanged_structure_is_staged_directly_in_shared_memory(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copies: list[int] = []
@@ -185,7 +185,7 @@ def test_a_state_of_the_same_form_is_staged_into_its_slot(
     assert len(copies) == 3, "it was staged by torch's, then by its own"
 
 
-def test_plans_that_torch_keeps_are_written_anew(run: Path) -> None:
+def test_cached_dcp_plans_still_write_new_data(run: Path) -> None:
     saved = state()
     for step in (1, 2, 3):
         saved["half"] = saved["half"] + 1
@@ -222,7 +222,7 @@ def test_a_checkpointer_reads_what_dcp_saved_and_the_other_way_round(run: Path) 
     assert keys == {"values": {"lr": 0.5, "names": ["a"]}}
 
 
-def test_a_state_that_does_not_fit_says_where(run: Path) -> None:
+def test_state_mismatch_error_names_the_path(run: Path) -> None:
     dcp.save({"w": torch.ones(3)}, storage_writer=StorageWriter(run))
     for other in ({"v": torch.ones(3)}, {"w": torch.ones(4)}):
         with pytest.raises(BaseException, match=r"[vw]"):
@@ -233,7 +233,7 @@ def test_a_state_that_does_not_fit_says_where(run: Path) -> None:
     assert cast["w"].tolist() == [1.0, 1.0, 1.0]
 
 
-def test_a_damaged_byte_is_no_checkpoint(run: Path) -> None:
+def test_corrupt_byte_fails_the_load(run: Path) -> None:
     """torch's own format loads a flipped bit."""
     dcp.save({"w": torch.ones(4096)}, storage_writer=StorageWriter(run))
     _runs.close_all()
@@ -246,7 +246,7 @@ def test_a_damaged_byte_is_no_checkpoint(run: Path) -> None:
         dcp.load(found, storage_reader=StorageReader(run))
 
 
-def test_a_run_goes_on_from_what_was_loaded(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_run_continues_from_the_loaded_step(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     for step in (1, 2, 3):
         dcp.save({"w": torch.full((2,), step)}, storage_writer=StorageWriter(run / f"step-{step}"))
     _runs.close_all()
@@ -330,7 +330,7 @@ ALONE = """
 
 
 @pytest.mark.parametrize("mode", ["no_dist", "no_collectives", "lists", "raises"])
-def test_two_ranks(run: Path, mode: str) -> None:
+def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
     results = [ended(rank) for rank in start(2, ALONE, run, mode)]
     assert all(code == 0 for code, *_ in results), results
     found = {"all": torch.zeros(4), "of0": 7}
@@ -343,7 +343,7 @@ def test_two_ranks(run: Path, mode: str) -> None:
             assert "this rank cannot" in json.loads(out)
 
 
-def test_it_comes_back_on_any_other_mesh(run: Path) -> None:
+def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
     results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]
     assert all(code == 0 for code, _, _ in results), results
@@ -353,6 +353,6 @@ def test_it_comes_back_on_any_other_mesh(run: Path) -> None:
     assert all(line["step"] == line["turn"] for line in told)
 
 
-def test_the_import_of_tierkeep_brings_no_torch() -> None:
+def test_importing_tierkeep_does_not_import_torch() -> None:
     code = "import sys, tierkeep; assert 'torch' not in sys.modules"
     subprocess.run([Path(__import__("sys").executable), "-c", code], check=True)

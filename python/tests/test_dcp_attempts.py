@@ -50,7 +50,7 @@ def lineage(run: Path) -> list[int]:
     return [row["step"] for row in Reader(os.fspath(run)).steps() if row["in_lineage"]]
 
 
-def test_ranks_that_chose_two_checkpoints_read_neither(run: Path) -> None:
+def test_load_fails_if_ranks_choose_different_checkpoints(run: Path) -> None:
     plans = []
     for step in (1, 2):
         save(run, step)
@@ -84,7 +84,7 @@ REOPENED = """
 """
 
 
-def test_a_rank_that_opens_the_run_anew_saves_with_the_others(run: Path) -> None:
+def test_rank_that_reopens_the_run_saves_with_the_others(run: Path) -> None:
     results = [ended(rank) for rank in start(2, REOPENED, run)]
     assert all(code == 0 for code, *_ in results), results
     for step in range(1, 6):
@@ -92,7 +92,7 @@ def test_a_rank_that_opens_the_run_anew_saves_with_the_others(run: Path) -> None
     assert lineage(run) == [1, 2, 3, 4, 5]
 
 
-def test_a_process_of_its_own_goes_on_from_what_the_training_loaded(
+def test_async_save_process_continues_from_the_step_the_trainer_loaded(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # torch keeps one process for all saves, also when that has ended with an earlier test.
@@ -117,7 +117,7 @@ def test_a_process_of_its_own_goes_on_from_what_the_training_loaded(
     assert lineage(run) == [1, 2, 4, 5]
 
 
-def test_a_save_before_all_there_is_abandons_nothing_but_where_it_was_asked_to(run: Path) -> None:
+def test_saving_below_all_existing_steps_abandons_them_only_on_request(run: Path) -> None:
     for step in (5, 6):
         save(run, step)
     anew()
@@ -130,7 +130,7 @@ def test_a_save_before_all_there_is_abandons_nothing_but_where_it_was_asked_to(r
     assert lineage(run) == [4]
 
 
-def test_a_save_between_goes_on_from_the_step_before_it(run: Path) -> None:
+def test_save_between_existing_steps_continues_from_the_earlier_one(run: Path) -> None:
     for step in (5, 6, 8):
         save(run, step)
     anew()
@@ -138,7 +138,7 @@ def test_a_save_between_goes_on_from_the_step_before_it(run: Path) -> None:
     assert lineage(run) == [5, 6, 7]
 
 
-def test_a_look_at_an_older_step_leaves_the_newer_ones(run: Path) -> None:
+def test_reading_an_older_step_keeps_the_newer_ones(run: Path) -> None:
     for step in (1, 2):
         save(run, step)
     anew()
@@ -149,7 +149,7 @@ def test_a_look_at_an_older_step_leaves_the_newer_ones(run: Path) -> None:
     assert lineage(run) == [1, 2, 3]
 
 
-def test_what_this_process_saved_itself_is_gone_on_from_where_a_run_is_opened_anew(
+def test_reopened_run_continues_from_the_last_save_of_this_process(
     run: Path,
 ) -> None:
     for step in (1, 2):
@@ -165,7 +165,7 @@ def test_what_this_process_saved_itself_is_gone_on_from_where_a_run_is_opened_an
     assert tierkeep.load(run, 4)["w"].tolist() == [4.0] * 3
 
 
-def test_a_plan_that_torch_kept_says_nothing_of_what_a_run_goes_on_from(run: Path) -> None:
+def test_cached_dcp_plan_does_not_determine_the_resume_step(run: Path) -> None:
     for step in (1, 2):
         save(run, step)
     anew()
@@ -229,7 +229,7 @@ def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
     assert tierkeep.load(run)["w"].tolist() == [step] * 3
 
 
-def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch, caplog):
+def test_overwrite_falls_back_to_a_rollback_if_the_agent_lacks_support(run, monkeypatch, caplog):
     def refuse(ckpt, step):
         raise tierkeep.InvalidError("the run already has checkpoints or attempts")
 
@@ -240,7 +240,7 @@ def test_an_agent_that_cannot_replace_a_step_rolls_back(run, monkeypatch, caplog
     assert "cannot replace step 2 atomically" in caplog.text
 
 
-def test_without_overwrite_a_step_stays(run: Path) -> None:
+def test_existing_step_is_kept_without_overwrite(run: Path) -> None:
     save(run, 0)
     with pytest.raises(dcp.CheckpointException, match=r"step 0 of .* was saved before"):
         save(run, 0, 7.5, overwrite=False)

@@ -74,7 +74,7 @@ def filled(value: float) -> dict[str, Any]:
 # -- values ----------------------------------------------------------------------------------
 
 
-def test_what_deepspeed_puts_into_its_dicts_comes_back(run: Path, opened: Open) -> None:
+def test_deepspeed_state_dict_values_round_trip(run: Path, opened: Open) -> None:
     net = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     dynamic = DynamicLossScaler(2.0**16, 1000, 1.0, 2, False)
     dynamic.cur_scale = 4096.0
@@ -114,7 +114,7 @@ def test_what_deepspeed_puts_into_its_dicts_comes_back(run: Path, opened: Open) 
     assert same(found, optim)
 
 
-def test_no_other_object_is_saved_or_made(run: Path, opened: Open) -> None:
+def test_unknown_object_types_are_neither_saved_nor_constructed(run: Path, opened: Open) -> None:
     engine = opened()
     with pytest.raises(tierkeep.InvalidError, match="allow_pickle"):
         save(engine, run, "global_step1", **{MODEL: {"client": types.SimpleNamespace(a=1)}})
@@ -124,7 +124,7 @@ def test_no_other_object_is_saved_or_made(run: Path, opened: Open) -> None:
         engine.load(str(run / "global_step2" / MODEL))
 
 
-def test_a_damaged_byte_is_no_checkpoint(run: Path, opened: Open) -> None:
+def test_corrupt_byte_fails_the_load(run: Path, opened: Open) -> None:
     save(opened(), run, "global_step1", **{MODEL: {"w": torch.ones(4096)}})
     opened()
     payload = next(run.glob("0*/*/*.safetensors"))
@@ -139,7 +139,7 @@ def test_a_damaged_byte_is_no_checkpoint(run: Path, opened: Open) -> None:
 # -- which checkpoint ------------------------------------------------------------------------
 
 
-def test_a_directory_that_says_too_much_or_nothing_is_not_believed(
+def test_resume_does_not_trust_a_stale_or_empty_tag_directory(
     run: Path, tmp_path: Path, opened: Open
 ) -> None:
     engine = opened()
@@ -165,9 +165,7 @@ def test_a_directory_that_says_too_much_or_nothing_is_not_believed(
         w_of(opened(), elsewhere, "global_step3")
 
 
-def test_a_run_that_is_moved_with_its_directories_is_read_where_it_is(
-    run: Path, tmp_path: Path, opened: Open
-) -> None:
+def test_moved_run_is_read_from_its_new_location(run: Path, tmp_path: Path, opened: Open) -> None:
     save(opened(), run, "global_step3", **filled(3))
     opened().cleanup()
     moved = tmp_path / "moved"
@@ -175,7 +173,7 @@ def test_a_run_that_is_moved_with_its_directories_is_read_where_it_is(
     assert w_of(opened(), moved, "global_step3") == [3.0, 3.0]
 
 
-def test_a_checkpoint_that_is_deleted_while_tags_are_listed_is_none_of_them(
+def test_tag_listing_omits_a_concurrently_deleted_checkpoint(
     run: Path, opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = opened()
@@ -186,7 +184,7 @@ def test_a_checkpoint_that_is_deleted_while_tags_are_listed_is_none_of_them(
     assert engine.tags() == {"global_step3": 3}
 
 
-def test_what_was_loaded_is_where_it_goes_on_from(
+def test_training_continues_from_the_loaded_checkpoint(
     run: Path, opened: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = opened()
@@ -214,7 +212,7 @@ def test_what_was_loaded_is_where_it_goes_on_from(
         opened().begin(str(run), "best")
 
 
-def test_a_step_has_one_tag(run: Path, opened: Open) -> None:
+def test_step_cannot_have_two_deepspeed_tags(run: Path, opened: Open) -> None:
     steps = iter([3, 3, 3, 2, 4])
     engine = opened(step=lambda: next(steps))
     save(engine, run, "first", **filled(1))
@@ -230,7 +228,7 @@ def test_a_step_has_one_tag(run: Path, opened: Open) -> None:
         save(engine, run, "final")
 
 
-def test_a_save_that_failed_is_not_taken_for_one(run: Path, opened: Open) -> None:
+def test_failed_save_is_not_treated_as_a_checkpoint(run: Path, opened: Open) -> None:
     engine = opened()
     save(engine, run, "global_step3", **filled(3))
     with pytest.raises(tierkeep.InvalidError):
@@ -243,7 +241,9 @@ def test_a_save_that_failed_is_not_taken_for_one(run: Path, opened: Open) -> Non
 # -- files of torch's ------------------------------------------------------------------------
 
 
-def test_files_for_others_are_files_of_torchs(run: Path, tmp_path: Path, opened: Open) -> None:
+def test_files_for_other_tools_are_written_in_torch_format(
+    run: Path, tmp_path: Path, opened: Open
+) -> None:
     engine, w = opened(), {"w": torch.arange(3.0)}
     # As `save_16bit_model` goes about it, and on a rank that has nothing to do there.
     for path in (tmp_path / "pytorch_model.bin", None):
@@ -269,7 +269,7 @@ def test_files_for_others_are_files_of_torchs(run: Path, tmp_path: Path, opened:
         engine.load(str(tmp_path / "torch" / "global_step2" / MODEL))
 
 
-def test_what_goes_past_the_engine_is_refused(run: Path, opened: Open) -> None:
+def test_features_that_bypass_the_checkpoint_engine_are_rejected(run: Path, opened: Open) -> None:
     class Fast(TorchCheckpointEngine):
         """A writer of DeepSpeed's."""
 
@@ -390,7 +390,7 @@ JOB = """
 """
 
 
-def test_two_ranks_go_on_bit_for_bit_at_every_stage_of_zero(run: Path, opened: Open) -> None:
+def test_two_ranks_resume_bit_for_bit_at_every_zero_stage(run: Path, opened: Open) -> None:
     results = [ended(rank) for rank in start(2, JOB, run)]
     assert all(code == 0 for code, *_ in results), results
     told = [

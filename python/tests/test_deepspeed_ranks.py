@@ -37,7 +37,9 @@ def cut(groups: list[Group], stage: int, ranks: int, rank: int) -> list[torch.Te
 
 @pytest.mark.parametrize("stage", [2, 3])
 @pytest.mark.parametrize("paddings", [(), (3, 0, 1, 0)], ids=["plain", "padded"])
-def test_elements_come_from_the_rank_that_had_them(stage: int, paddings: tuple[int, ...]) -> None:
+def test_repartition_reads_elements_from_the_rank_that_saved_them(
+    stage: int, paddings: tuple[int, ...]
+) -> None:
     groups = [Group({"a": 7, "b": 1, "c": 12, "d": 5}, paddings), Group({"e": 3})]
     for before, now in itertools.product(range(1, 7), repeat=2):
         for rank in range(now):
@@ -138,7 +140,7 @@ def trained(ranks: int, *runs: tuple[Path, int]) -> list[list[Any]]:
     return told[0]
 
 
-def test_a_run_goes_on_with_any_number_of_ranks_as_if_nothing_had_happened(run: Path) -> None:
+def test_run_resumes_exactly_on_any_number_of_ranks(run: Path) -> None:
     parts = (run / "parts", 2)
     *found, _ = trained(2, parts)
     assert [stage[0] for stage in found] == [0] * 3

@@ -72,7 +72,7 @@ def test_a_run_survives_a_power_cut_and_a_dead_node_and_is_repaired_without_a_jo
         run_job([*survivors, survivors[0]], "roll back")
 
 
-def test_the_argument_overrides_the_variable(
+def test_disk_replicas_argument_overrides_the_environment_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with tierkeep.Checkpointer(tmp_path / "run") as ckpt:

@@ -68,7 +68,7 @@ def anchors(page: Path) -> set[str]:
     return found
 
 
-def test_links_between_files_lead_somewhere() -> None:
+def test_links_between_docs_resolve() -> None:
     lost, seen = [], 0
     for page in pages():
         text = prose(page.read_text())
@@ -104,7 +104,7 @@ def lines(words: str) -> list[tuple[Path, str]]:
 
 
 @pytest.mark.system
-def test_helm_commands_are_ones_that_the_chart_takes() -> None:
+def test_documented_helm_commands_work_with_the_chart() -> None:
     said = lines("helm install") + lines("helm upgrade")
     assert len(said) >= 4
     for page, line in said:
@@ -119,7 +119,7 @@ def test_helm_commands_are_ones_that_the_chart_takes() -> None:
         assert {"tierkeep-cluster", "tierkeep-tls"} >= set(kept) >= {"tierkeep-cluster"}, line
 
 
-def test_make_targets_are_there_and_files_that_commands_name_too() -> None:
+def test_documented_make_targets_and_files_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
     said = lines("make ")
     assert len(said) >= 3

@@ -30,7 +30,7 @@ def said(done: subprocess.CompletedProcess[str], word: str) -> str:
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_an_example_kills_itself_goes_on_and_ends_with_the_same_weights(
+def test_killed_example_resumes_and_ends_with_the_same_weights(
     script: str, ram: Path, tmp_path: Path
 ) -> None:
     whole = run(script, str(tmp_path / "whole"))
@@ -52,7 +52,7 @@ def test_an_example_runs_in_a_new_interpreter(script: str, ram: Path, tmp_path: 
     assert said(done, "weights")
 
 
-def test_the_lines_that_an_example_adds_are_as_many_as_its_page_says() -> None:
+def test_documented_count_of_added_lines_matches_each_example() -> None:
     page = (EXAMPLES / "README.md").read_text()
     told = {
         name: int(lines) for name, lines in re.findall(r"^\| (\w+\.py) \| (\d+) \|", page, re.M)

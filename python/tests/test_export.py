@@ -86,7 +86,7 @@ def tiny(kind: str) -> Any:
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("dtype", [None, "bf16"])
-def test_a_trained_model_leaves_with_its_config_and_gives_the_same_logits(
+def test_exported_model_has_its_config_and_gives_the_same_logits(
     run: Path, tmp_path: Path, kind: str, dtype: str | None
 ) -> None:
     transformers = pytest.importorskip("transformers")
@@ -126,7 +126,7 @@ def test_a_trained_model_leaves_with_its_config_and_gives_the_same_logits(
 
 @pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small tmpfs")
-def test_a_disk_that_is_full_has_no_half_of_a_model(run: Path, tmp_path: Path) -> None:
+def test_export_to_a_full_disk_leaves_no_partial_model(run: Path, tmp_path: Path) -> None:
     save(run, {"model": nn.Linear(4, 3)})
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / "config.json").write_text("{}")

@@ -89,7 +89,7 @@ ADAPTED = {
 
 
 @pytest.mark.parametrize("kind", ADAPTED)
-def test_a_model_with_adapters_is_refused(run, kind):
+def test_plain_export_of_a_model_with_adapters_is_refused(run, kind):
     save(run, {"model": ADAPTED[kind]()})
     assert_refused(run, "PEFT adapters")
 
@@ -101,12 +101,12 @@ def test_renaming_or_selecting_tensors_does_not_hide_the_adapters(run):
 
 
 @pytest.mark.parametrize("make", [frozen_embedding, prompt_tuning])
-def test_a_checkpoint_without_its_frozen_parameters_is_refused(run, make):
+def test_export_without_the_frozen_parameters_is_refused(run, make):
     save(run, {"nested": training_state(make(), trainable_only=True)})
     assert_refused(run, "trainable_only=True", "--prefix=nested/model")
 
 
-def test_checkpoints_of_older_releases_are_judged_by_their_hash(run, monkeypatch):
+def test_export_detects_omitted_frozen_weights_in_old_checkpoints_by_hash(run, monkeypatch):
     current = _trained.Base.state_dict
     monkeypatch.setattr(_trained.Base, "state_dict", lambda base: {"sha256": base.sha256})
     save(run, training_state(frozen_embedding(), trainable_only=True))
@@ -119,7 +119,7 @@ def test_checkpoints_of_older_releases_are_judged_by_their_hash(run, monkeypatch
 
 
 @pytest.mark.parametrize("trainable_only", [False, True])
-def test_the_advice_gives_the_trained_model(run, tmp_path, trainable_only):
+def test_following_the_export_error_advice_gives_the_trained_model(run, tmp_path, trainable_only):
     trained = lora()
     for parameter in trained.parameters():
         if parameter.requires_grad:
@@ -140,7 +140,7 @@ def test_the_advice_gives_the_trained_model(run, tmp_path, trainable_only):
         torch.testing.assert_close(opened(TOKENS).logits, trained(TOKENS).logits)
 
 
-def test_the_hub_gets_nothing_and_the_log_has_the_advice(run, hub, caplog):
+def test_refused_export_uploads_nothing_to_the_hub_and_logs_advice(run, hub, caplog):
     state = {"model": lora()}
     with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:
         ckpt.restore(state)

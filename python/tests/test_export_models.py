@@ -54,7 +54,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_the_folder_is_that_of_save_pretrained(run, tmp_path, kind):
+def test_exported_folder_matches_save_pretrained(run, tmp_path, kind):
     model = MODELS[kind]()
     save(run, {"model": model})
     ours, theirs = exported(run, "--max-shard-size=8KB"), tmp_path / "theirs"
@@ -79,14 +79,14 @@ def rearranged(_, state):
     }
 
 
-def test_any_rearrangement_of_the_library_is_repeated(run, monkeypatch):
+def test_export_reproduces_the_tensor_rearrangements_of_the_library(run, monkeypatch):
     monkeypatch.setattr(transformers.modeling_utils, "revert_weight_conversion", rearranged)
     save(run, {"model": llama()})
     expected = rearranged(None, dict(llama().bfloat16().state_dict()))
     assert_equal(weights(exported(run, "--dtype=bf16")), expected)
 
 
-def test_a_library_that_computes_its_saved_values_is_refused(run, tmp_path, monkeypatch):
+def test_export_is_refused_if_the_library_computes_values_when_saving(run, tmp_path, monkeypatch):
     def negated(_, state):
         return {name: -tensor for name, tensor in state.items()}
 
@@ -96,7 +96,7 @@ def test_a_library_that_computes_its_saved_values_is_refused(run, tmp_path, monk
     assert (done.returncode, "aten.neg" in done.stderr) == (2, True)
 
 
-def test_saves_follow_the_config_and_describe_only_a_new_structure(run, monkeypatch):
+def test_saves_track_config_changes_and_retrace_only_a_changed_model(run, monkeypatch):
     state = {"model": (model := llama())}
     with tierkeep.Checkpointer(run, keep_last=3) as ckpt:
         numbers = torch.get_rng_state()
@@ -119,7 +119,7 @@ def test_saves_follow_the_config_and_describe_only_a_new_structure(run, monkeypa
     assert alive() is None
 
 
-def test_a_large_config_is_read_from_the_payload(run):
+def test_export_reads_a_large_config_from_the_tensor_file(run):
     save(run, {"model": llama(num_labels=12_000)})
     assert len(json.loads((exported(run) / "config.json").read_text())["id2label"]) == 12_000
 
@@ -151,7 +151,7 @@ def test_a_model_is_found_inside_other_modules(run, tmp_path, capfd):
     assert "both.student, both.teacher" in capfd.readouterr().err
 
 
-def test_dtype_spares_what_the_library_or_the_script_keeps_in_fp32(run):
+def test_export_dtype_leaves_tensors_that_must_stay_in_fp32(run):
     own = nn.Linear(8, 8).half()
     own.register_buffer("router", torch.rand(4))
     save(run, {"model": t5(), "own": own})
@@ -163,7 +163,7 @@ def test_dtype_spares_what_the_library_or_the_script_keeps_in_fp32(run):
     assert (tensors["router"].dtype, tensors["bias"].dtype) == (torch.float32, torch.bfloat16)
 
 
-def test_config_copies_and_lists_only_the_files_of_a_model(run, tmp_path):
+def test_export_config_option_copies_only_model_files(run, tmp_path):
     config = '{"auto_map": {"A": "net.Net"}, "top": Infinity, "dtype": "T", "torch_dtype": "T"}'
     wanted = {
         "config.json": f"\ufeff{config}",
@@ -187,7 +187,7 @@ def test_config_copies_and_lists_only_the_files_of_a_model(run, tmp_path):
     assert "config.json is not valid" in export(run, f"{out}2/", "--config", base).stderr
 
 
-def test_the_live_config_wins_and_a_stale_one_in_the_folder_is_refused(run, tmp_path, capfd):
+def test_saved_config_takes_precedence_and_a_stale_config_file_is_refused(run, tmp_path, capfd):
     llama().config.save_pretrained(tmp_path / "base")
     model = transformers.LlamaForSequenceClassification(llama(num_labels=3).config)
     save(run, {"model": model})
@@ -197,7 +197,7 @@ def test_the_live_config_wins_and_a_stale_one_in_the_folder_is_refused(run, tmp_
     assert "differs from the trained model in id2label" in capfd.readouterr().err
 
 
-def test_a_recorded_file_stays_in_the_folder(run, tmp_path, monkeypatch):
+def test_recorded_file_name_cannot_escape_the_export_folder(run, tmp_path, monkeypatch):
     monkeypatch.setattr(_libraries, "model_files", lambda _: {"../outside.json": "{}"})
     save(run, {"model": llama()})
     assert export_here(run, f"{tmp_path}/out/") == 1
@@ -205,14 +205,14 @@ def test_a_recorded_file_stays_in_the_folder(run, tmp_path, monkeypatch):
 
 
 @pytest.mark.system
-def test_config_takes_the_name_of_a_hub_model(run):
+def test_export_config_option_accepts_a_hub_model_name(run):
     save(run, {"model": llama()})
     folder = exported(run, "--config=distilbert/distilgpt2")
     assert {"tokenizer.json", "merges.txt"} < set(os.listdir(folder))
     assert_same_logits(AutoModelForCausalLM.from_pretrained(folder), llama())
 
 
-def test_ranks_with_different_weights_need_rank(run, tmp_path, capfd):
+def test_export_needs_the_rank_option_if_ranks_have_different_weights(run, tmp_path, capfd):
     models = [nn.Linear(4, 4), nn.Linear(4, 4)]
 
     def train(rank):

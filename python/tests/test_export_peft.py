@@ -71,7 +71,7 @@ def test_the_adapter_and_the_merged_model_open_as_trained(run, base, kind, train
         assert_same_logits(auto.from_pretrained(exported(run, "--merge", name="merged")), model)
 
 
-def test_an_adapter_that_transformers_has_added_to_experts(run):
+def test_adapter_on_mixture_of_experts_layers_is_exported(run):
     model = mixtral()
     model.add_adapter(peft.LoraConfig(r=2, target_modules=["q_proj", "w1", "w2", "w3"]))
     save(run, {"model": train(model)})
@@ -80,7 +80,7 @@ def test_an_adapter_that_transformers_has_added_to_experts(run):
     assert_same_logits(AutoModelForCausalLM.from_pretrained(merged), model)
 
 
-def test_the_folder_has_the_adapter_in_use(run, base):
+def test_export_writes_the_active_adapter(run, base):
     model = lora(base)
     model.add_adapter("second", CONFIGS["lora"]())
     model.set_adapter("second")
@@ -92,7 +92,9 @@ def test_the_folder_has_the_adapter_in_use(run, base):
 
 
 @pytest.mark.parametrize("is_unfrozen", [False, True])
-def test_weights_that_are_trained_beside_the_adapter_need_merge(run, base, capfd, is_unfrozen):
+def test_export_needs_merge_if_weights_outside_the_adapter_were_trained(
+    run, base, capfd, is_unfrozen
+):
     state = training_state(model := lora(base), trainable_only=not is_unfrozen)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)

@@ -56,7 +56,7 @@ def trained(run, kind):
 
 
 @pytest.mark.parametrize("kind", ["numbered", "named"])
-def test_torch_load_resumes(run, tmp_path, kind):
+def test_exported_state_resumes_with_torch_load(run, tmp_path, kind):
     def resumed(name):
         saved, parts = torch.load(tmp_path / name, weights_only=True, mmap=True), job()
         for key, part in parts.items():
@@ -70,7 +70,7 @@ def test_torch_load_resumes(run, tmp_path, kind):
     assert resumed("ours.pt") == resumed("own.pt") == losses(parts)
 
 
-def test_values_are_plain_and_pickled_objects_are_refused(run, tmp_path, capfd):
+def test_state_export_writes_plain_values_and_refuses_pickled_objects(run, tmp_path, capfd):
     same = [None, True, -1, 2**70, -(2**64), float("inf"), 1j, "é\udc80", b"\xff\0", (), {1, 2}]
     same += [torch.bfloat16, torch.Size([2]), torch.device("cpu"), {(1, 2): 3}, [0.5] * 50_000]
     point = collections.namedtuple("point", "x")(1)
@@ -92,7 +92,7 @@ def for_dcp(parts):
 
 
 @pytest.mark.parametrize("kind", ["wrapped", "named", "dcp"])
-def test_dcp_resumes(run, tmp_path, kind):
+def test_exported_state_resumes_with_dcp(run, tmp_path, kind):
     def resumed(folder):
         dcp.load(state := for_dcp(parts := job()), checkpoint_id=folder)
         loaded = {"model_state_dict": state["model"], "optim_state_dict": state["optim"]}
@@ -127,7 +127,7 @@ def trainer_of(kind, folder, **settings):
 
 
 @pytest.mark.parametrize("kind", ["plain", "lora", "experts"])
-def test_the_trainer_resumes(run, tmp_path, monkeypatch, kind):
+def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, monkeypatch, kind):
     def logged(trainer, folder):
         trainer.train(resume_from_checkpoint=folder and str(folder))
         return [row["loss"] for row in trainer.state.log_history[:7]]
@@ -151,7 +151,7 @@ def test_the_trainer_resumes(run, tmp_path, monkeypatch, kind):
 
 @pytest.mark.system
 @pytest.mark.parametrize("kind", ["train_state", "nnx", "adapter"])
-def test_orbax_resumes(run, tmp_path, kind):
+def test_exported_state_resumes_with_orbax(run, tmp_path, kind):
     import jax
     import optax
     import orbax.checkpoint as ocp

@@ -84,7 +84,9 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("heading", [heading for heading, code in ANSWERS.items() if code])
-def test_each_answer_runs(heading: str, trained: Path, ram: Path, tmp_path: Path, hub: Hub) -> None:
+def test_each_how_to_snippet_runs(
+    heading: str, trained: Path, ram: Path, tmp_path: Path, hub: Hub
+) -> None:
     shutil.copytree(trained, tmp_path / "ckpt")
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / "config.json").write_text("{}")
@@ -100,7 +102,7 @@ def test_each_answer_runs(heading: str, trained: Path, ram: Path, tmp_path: Path
         assert done.returncode == 0, (script or line, done.stderr)
 
 
-def test_the_answers_were_found() -> None:
+def test_how_to_snippets_are_found_in_the_docs() -> None:
     assert len([heading for heading, code in ANSWERS.items() if code]) > 10
 
 
@@ -123,7 +125,7 @@ def train(model, optimizer, batch):
 
 
 @pytest.mark.parametrize("kill_at", [50, 51, 60])
-def test_an_epoch_goes_on_where_it_was(ram: Path, tmp_path: Path, kill_at: int) -> None:
+def test_documented_loop_resumes_mid_epoch(ram: Path, tmp_path: Path, kill_at: int) -> None:
     """With 25 batches in an epoch, step 50 is saved after the last one of the second."""
     page = (ROOT / "docs" / "pytorch.md").read_text()
     loop = re.search(r"^```python\n(.*?)^```", page, re.M | re.S)

@@ -40,7 +40,7 @@ def test_a_child_has_the_arguments_environment_and_folder_of_the_test(
         ("signal.raise_signal(signal.SIGTERM)", -signal.SIGTERM, ""),
     ],
 )
-def test_a_child_ends_like_an_interpreter(last_line: str, code: int, out: str) -> None:
+def test_forked_child_exits_like_a_normal_interpreter(last_line: str, code: int, out: str) -> None:
     script = f"""
         import atexit, signal, threading, torch
         atexit.register(print, "atexit")

@@ -54,7 +54,7 @@ def shard(place: Path) -> Path:
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_safetensors_opens_a_shard_as_it_lies(
+def test_safetensors_opens_a_shard_file_directly(
     saved: dict[str, Any], run: Path, ram: Path, tier: str
 ) -> None:
     path = shard(ram if tier == "ram" else run)
@@ -78,7 +78,7 @@ NASTY = st.text(st.sampled_from("ab/~#.0-_\0🦀é"), max_size=4) | st.sampled_f
 
 @settings(max_examples=60, deadline=None)
 @given(st.sets(st.one_of(NASTY, st.integers(-3, 99), st.tuples(NASTY)), max_size=8))
-def test_names_of_any_kind_come_back(keys: set[Any]) -> None:
+def test_keys_with_any_characters_round_trip(keys: set[Any]) -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as ram, tempfile.TemporaryDirectory() as disk:
         state = {key: torch.tensor(i) for i, key in enumerate(keys)}
         with tierkeep.Checkpointer(f"{disk}/run", ram_dir=ram) as ckpt:
@@ -152,9 +152,7 @@ def test_parameters_of_a_plain_dict_come_back_as_parameters(run: Path) -> None:
     assert loaded["p"].requires_grad
 
 
-def test_a_damaged_shard_in_ram_is_passed_over_and_repaired(
-    saved: dict[str, Any], ram: Path
-) -> None:
+def test_damaged_shard_in_ram_is_skipped_and_repaired(saved: dict[str, Any], ram: Path) -> None:
     path = shard(ram)
     with path.open("r+b") as file:
         file.seek(-3, 2)

@@ -57,7 +57,7 @@ def test_smaller_storage_at_the_same_address_is_refused(run: Path) -> None:
 
 @pytest.mark.parametrize("how", [{}, {"read_only": True}, {"include": ["*"]}])
 @pytest.mark.parametrize("init_from", [False, True])
-def test_restore_refuses_before_it_changes_anything(
+def test_restore_rejects_freed_storage_before_changing_anything(
     run: Path, how: dict[str, Any], init_from: bool
 ) -> None:
     source = run.with_name("base") if init_from else run

@@ -65,7 +65,7 @@ JOB = """
 """
 
 
-def test_fsdp1_is_right_or_refused_before_the_first_step(run):
+def test_fsdp1_resumes_correctly_or_is_refused_before_the_first_step(run):
     results = [ended(rank) for rank in start(2, JOB, run)]
     assert all(code == 0 for code, *_ in results), results
     for _, out, _ in results:

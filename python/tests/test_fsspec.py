@@ -36,7 +36,7 @@ def state(at: float = 0.0) -> dict[str, Any]:
     return {"model": {"w": torch.arange(6.0).reshape(2, 3) + at}, "lr": 0.1}
 
 
-def test_torch_saves_and_loads_by_the_url_alone(run: Path) -> None:
+def test_dcp_saves_and_loads_with_only_a_tierkeep_url(run: Path) -> None:
     url = f"tierkeep://{run}/step-5"
     dcp.save(state(1), checkpoint_id=url)
     dcp.async_save(state(2), checkpoint_id=f"tierkeep://{run}/step-6").result()
@@ -48,7 +48,7 @@ def test_torch_saves_and_loads_by_the_url_alone(run: Path) -> None:
     assert tierkeep.load(run, 5)["lr"] == 0.1
 
 
-def test_a_script_that_names_tierkeep_in_the_url_only_needs_no_import(run: Path) -> None:
+def test_tierkeep_url_works_without_importing_tierkeep(run: Path) -> None:
     told = {e.name: e.value for e in importlib.metadata.entry_points(group="fsspec.specs")}
     assert told["tierkeep"] == "tierkeep.fsspec.FileSystem"
     script = (
@@ -77,7 +77,7 @@ def test_a_script_may_look_for_steps_before_it_imports_torch(run: Path) -> None:
     assert tierkeep.load(run)["w"].sum() == 3
 
 
-def test_torchs_classes_give_way_to_ours_for_our_paths_alone(tmp_path: Path) -> None:
+def test_dcp_storage_classes_are_replaced_only_for_tierkeep_urls(tmp_path: Path) -> None:
     ours = FsspecWriter(f"tierkeep://{tmp_path}/run/step-1", overwrite=False)
     assert isinstance(ours, StorageWriter)
     assert isinstance(FsspecReader(f"tierkeep://{tmp_path}/run"), StorageReader)
@@ -90,7 +90,7 @@ def test_torchs_classes_give_way_to_ours_for_our_paths_alone(tmp_path: Path) -> 
     assert torch.equal(got["model"]["w"], state(3)["model"]["w"])
 
 
-def test_a_step_is_a_folder_of_safetensors_files_with_whole_tensors(run: Path) -> None:
+def test_step_appears_as_a_folder_of_unsharded_safetensors_files(run: Path) -> None:
     whole = torch.arange(12, dtype=torch.bfloat16).reshape(4, 3)
     alike = torch.arange(1000.0)
     ranks = [
@@ -129,7 +129,7 @@ def test_a_step_is_a_folder_of_safetensors_files_with_whole_tensors(run: Path) -
             assert file.read() == data[-100:]
 
 
-def test_what_is_not_there_or_cannot_be_is_an_error_that_says_so(run: Path) -> None:
+def test_missing_paths_and_unsupported_operations_give_clear_errors(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state())
     fs = fsspec.filesystem("tierkeep")
@@ -145,7 +145,7 @@ def test_what_is_not_there_or_cannot_be_is_an_error_that_says_so(run: Path) -> N
         fs.open(f"{run}/step-1")
 
 
-def test_a_script_finds_its_newest_step_by_torchs_metadata(run: Path) -> None:
+def test_script_finds_the_newest_step_by_its_dcp_metadata_file(run: Path) -> None:
     fs = fsspec.filesystem("tierkeep")
     assert not fs.exists(str(run))
     dcp.save(state(), checkpoint_id=f"tierkeep://{run}/step-0")
@@ -157,7 +157,7 @@ def test_a_script_finds_its_newest_step_by_torchs_metadata(run: Path) -> None:
 
 
 @pytest.mark.parametrize("question", ["exists", "isdir", "isfile"])
-def test_a_bucket_that_does_not_answer_is_no_new_run(
+def test_unreachable_bucket_is_not_mistaken_for_a_new_run(
     question: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def silent(*_: Any) -> None:
@@ -189,7 +189,7 @@ class Manager:
 """
 
 
-def test_a_run_keeps_what_torchtitans_manager_would(
+def test_retention_matches_the_torchtitan_checkpoint_manager(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a double. `make test-hosts` has the real one."""

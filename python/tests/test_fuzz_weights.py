@@ -34,7 +34,7 @@ HEADERS = st.one_of(
 @given(HEADERS, st.sampled_from([0, 0, 0, -1, 1, 1 << 62]))
 @example(json.dumps({"w": GOOD}).encode(), 0)
 @example(json.dumps({"w": GOOD | {"shape": [float("inf")]}}).encode(), 0)
-def test_any_header_gives_the_files_bytes_or_an_error_of_tierkeep(header, length_off_by):
+def test_fuzzed_header_gives_correct_bytes_or_a_tierkeep_error(header, length_off_by):
     data = np.arange(4, dtype=np.float32).tobytes()
     length = max(0, len(header) + length_off_by).to_bytes(8, "little")
     with tempfile.NamedTemporaryFile(suffix=".safetensors") as file:

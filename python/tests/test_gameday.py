@@ -10,7 +10,7 @@ from lab_jobs import needs_lab
 SEED = os.environ.get("TIERKEEP_GAMEDAY_SEED", "2")
 
 
-def test_a_gameday_ends_bit_for_bit(tmp_path):
+def test_job_under_random_cluster_faults_ends_bit_for_bit(tmp_path):
     needs_lab()
     command = [sys.executable, "-m", "gameday", "--seed", SEED, "--minutes", "2"]
     done = subprocess.run(

@@ -51,7 +51,7 @@ def assert_same(found: dict[str, Any], run: Path, rank: int) -> None:
     assert torch.equal(found["half"], meant["half"])
 
 
-def test_a_run_of_each_format_is_restored_and_goes_on(golden: Path) -> None:
+def test_run_in_each_released_format_resumes(golden: Path) -> None:
     with tierkeep.Checkpointer(golden / "one") as ckpt:
         newest = ckpt.steps()[-1]
         assert (newest.step, newest.metrics, newest.tags) == (3, {"loss": 1 / 3}, ("golden",))
@@ -64,7 +64,7 @@ def test_a_run_of_each_format_is_restored_and_goes_on(golden: Path) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_each_rank_finds_its_state(golden: Path, rank: int) -> None:
+def test_each_rank_restores_its_state_from_a_released_format(golden: Path, rank: int) -> None:
     ckpt = tierkeep.Checkpointer(golden / "two", rank=rank, world_size=2)
     live = blank(rank)
     found = ckpt.restore(live, read_only=True)
@@ -72,7 +72,7 @@ def test_each_rank_finds_its_state(golden: Path, rank: int) -> None:
     assert_same(live, golden / "two", rank)
 
 
-def test_the_commands_read_them(golden: Path) -> None:
+def test_commands_read_every_released_format(golden: Path) -> None:
     for run in ("one", "two"):
         for command in ("ls", "inspect", "verify"):
             done = subprocess.run([COMMAND, command, golden / run], capture_output=True, text=True)

@@ -56,7 +56,7 @@ def assert_resumes(ckpt: tierkeep.Checkpointer, rank: int, step: int, **how: Any
     np.testing.assert_equal(live, state(rank, step))
 
 
-def test_a_checkpoint_whose_ranks_are_written_as_ranges(tmp_path: Path) -> None:
+def test_stored_checkpoint_with_rank_ranges_is_readable(tmp_path: Path) -> None:
     run, last = unpack("ranges", tmp_path), MANY_RANKS - 1
     (attempt,) = records(run, "attempts/*.json")
     (manifest,) = records(run, f"0*/*/rank-{last:06}.json")
@@ -68,7 +68,7 @@ def test_a_checkpoint_whose_ranks_are_written_as_ranges(tmp_path: Path) -> None:
         assert_resumes(ckpt, 0, 1)
 
 
-def test_a_run_with_a_summary_of_old_attempts(tmp_path: Path) -> None:
+def test_stored_run_with_summarized_restart_records_is_readable(tmp_path: Path) -> None:
     run = unpack("summary", tmp_path)
     attempts = records(run, "attempts/*.json")
     (summary,) = [record for record in attempts if "summary" in record["required_features"]]
@@ -85,7 +85,7 @@ def test_a_run_with_a_summary_of_old_attempts(tmp_path: Path) -> None:
         assert ckpt.steps()[-1].attempt == ATTEMPTS + 1
 
 
-def test_metrics_that_came_after_the_save(tmp_path: Path) -> None:
+def test_stored_metrics_added_after_the_save_are_readable(tmp_path: Path) -> None:
     run = unpack("late_metrics", tmp_path)
     assert all("val" not in shard["meta"]["metrics"] for shard in records(run, "0*/*/rank-*.json"))
     assert len(records(run, f"_notes/{1:020}.*")) == 2

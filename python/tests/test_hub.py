@@ -44,7 +44,7 @@ def test_a_model_is_exported_to_the_hub_and_replaces_the_one_before(run: Path, h
     assert len(hub.created) == 1
 
 
-def test_what_the_hub_refuses_is_told(run: Path, hub: Hub) -> None:
+def test_hub_rejection_is_reported(run: Path, hub: Hub) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"model": nn.Linear(4, 3)})
         ckpt.save(1, {"model": nn.Linear(4, 3)})
@@ -57,7 +57,7 @@ def test_what_the_hub_refuses_is_told(run: Path, hub: Hub) -> None:
     assert "HF_TOKEN" in refused.stderr
 
 
-def test_a_training_publishes_pinned_steps_and_the_last_one(
+def test_job_publishes_pinned_steps_and_the_last_step_to_the_hub(
     run: Path, hub: Hub, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "tierkeep")
@@ -76,7 +76,7 @@ def test_a_training_publishes_pinned_steps_and_the_last_one(
     assert torch.equal(sent["weight"], model.weight)
 
 
-def test_a_hub_that_refuses_costs_no_training(
+def test_hub_rejection_does_not_stop_training(
     run: Path, hub: Hub, caplog: pytest.LogCaptureFixture
 ) -> None:
     hub.refuses = True
@@ -100,7 +100,7 @@ def test_a_hub_that_refuses_costs_no_training(
         tierkeep.Checkpointer(run, publish="org/model")
 
 
-def test_a_model_of_transformers_arrives_with_its_config(run: Path, hub: Hub) -> None:
+def test_transformers_model_is_uploaded_with_its_config(run: Path, hub: Hub) -> None:
     config = transformers.GPT2Config(
         n_layer=1, n_head=2, n_embd=8, vocab_size=32, n_positions=16, bos_token_id=0, eos_token_id=0
     )

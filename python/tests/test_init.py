@@ -61,9 +61,7 @@ def source(run: Path) -> Path:
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_weights_are_taken_and_the_rest_is_fresh(
-    run: Path, ram: Path, source: Path, tier: str
-) -> None:
+def test_init_from_loads_only_the_weights(run: Path, ram: Path, source: Path, tier: str) -> None:
     base, state = trained(1), trained(2)
     fresh = fingerprint([state["optim"], state["epoch"]])
     places = [p.data_ptr() for p in state["model"].parameters()]
@@ -81,9 +79,7 @@ def test_weights_are_taken_and_the_rest_is_fresh(
     assert record["parent"] is None
 
 
-def test_once_this_run_has_a_checkpoint_the_source_is_not_looked_at(
-    run: Path, source: Path
-) -> None:
+def test_init_from_is_ignored_once_the_run_has_a_checkpoint(run: Path, source: Path) -> None:
     state = trained(2)
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:
         assert ckpt.restore(state) is None
@@ -105,7 +101,7 @@ def test_once_this_run_has_a_checkpoint_the_source_is_not_looked_at(
     assert caught.value.__notes__ == [f"(init_from={str(source)!r})"]
 
 
-def test_a_state_of_another_form_keeps_what_the_source_has_not(run: Path, source: Path) -> None:
+def test_init_from_keeps_values_that_the_source_lacks(run: Path, source: Path) -> None:
     state = trained(2)
     state["head"] = nn.Linear(2, 9)
     state["ema"].append(torch.ones(2))
@@ -119,14 +115,14 @@ def test_a_state_of_another_form_keeps_what_the_source_has_not(run: Path, source
     assert fingerprint(state["model"]) == fingerprint(trained(1)["model"])
 
 
-def test_a_state_that_has_less_takes_what_it_has(run: Path, source: Path) -> None:
+def test_init_from_loads_a_subset_into_a_smaller_state(run: Path, source: Path) -> None:
     state = {"ema": [torch.zeros(4)], "model": nn.Sequential(nn.Linear(5, 7))}
     assert begin(run, state, source).startswith("3 of the state's 3 tensors")
     assert len(state["ema"]) == 1
     assert fingerprint(state["ema"]) == fingerprint(trained(1)["ema"][:1])
 
 
-def test_what_does_not_fit_is_told_at_once_and_nothing_is_changed(run: Path, source: Path) -> None:
+def test_init_from_mismatch_raises_and_changes_nothing(run: Path, source: Path) -> None:
     state = trained(2, width=6)
     state["ema"][0] = torch.zeros(4, dtype=torch.float64)
     before = fingerprint(state)
@@ -145,7 +141,7 @@ def test_what_does_not_fit_is_told_at_once_and_nothing_is_changed(run: Path, sou
     assert "the state has net/bias, net/weight (restore(rename=" in str(caught.value)
 
 
-def test_another_head_keeps_the_scripts_values_and_goes_on_as_trained(
+def test_new_model_head_keeps_its_initial_values_and_resumes_as_trained(
     run: Path, source: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = None
@@ -166,7 +162,7 @@ def test_another_head_keeps_the_scripts_values_and_goes_on_as_trained(
             ckpt.save(found.step + 1 if found else 1, state)
 
 
-def test_include_that_stays_in_the_script_is_told(
+def test_include_left_in_the_script_is_reported_on_resume(
     run: Path, source: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
@@ -177,7 +173,7 @@ def test_include_that_stays_in_the_script_is_told(
             ckpt.save(1 if found is None else found.step + 1, state)
 
 
-def test_include_narrows_and_names_what_is_not_weights(run: Path, source: Path) -> None:
+def test_include_filters_weights_and_can_select_other_state(run: Path, source: Path) -> None:
     base, state = trained(1), trained(2)
     old = fingerprint(state)
     begin(run, state, source, {"include": ["model/0.*", "ema/1"]})
@@ -219,7 +215,7 @@ class Hooked(nn.Module):
         return super().load_state_dict(tree, *arguments, **options)
 
 
-def test_a_module_with_a_loader_of_its_own_is_loaded_by_it(run: Path, source: Path) -> None:
+def test_init_from_uses_the_custom_loader_of_a_module(run: Path, source: Path) -> None:
     module = Hooked()
     rename = {"model/0.weight": "model/inner.weight", "model/1.bias": "model/odd"}
     begin(run, {"model": module}, source, {"rename": rename, "strict": False})
@@ -253,7 +249,7 @@ def everything() -> dict[str, torch.Tensor]:
     }
 
 
-def test_a_plain_file_fills_what_it_names(run: Path, tmp_path: Path) -> None:
+def test_init_from_a_safetensors_file_fills_matching_tensors(run: Path, tmp_path: Path) -> None:
     file = tmp_path / "weights.safetensors"
     made = everything()
     safetensors.torch.save_file({f"net/{name}": t for name, t in made.items()}, file)
@@ -268,7 +264,7 @@ def test_a_plain_file_fills_what_it_names(run: Path, tmp_path: Path) -> None:
     assert begin(run, state, file, include).startswith("1 of the state's 8")
 
 
-def test_a_modules_own_file_needs_no_prefix(run: Path, tmp_path: Path) -> None:
+def test_state_dict_file_of_a_module_needs_no_prefix(run: Path, tmp_path: Path) -> None:
     file = tmp_path / "model.safetensors"
     base, state = trained(1)["model"], trained(2)
     safetensors.torch.save_file(base.state_dict(), file)
@@ -286,7 +282,7 @@ def test_a_modules_own_file_needs_no_prefix(run: Path, tmp_path: Path) -> None:
     assert fingerprint(alone) == fingerprint(base)
 
 
-def test_a_folder_of_a_model_is_taken_whole(run: Path, tmp_path: Path) -> None:
+def test_init_from_loads_all_files_of_a_model_folder(run: Path, tmp_path: Path) -> None:
     base, state = trained(1)["model"], trained(2)
     tensors = list(base.state_dict().items())
     halves = {"one.safetensors": dict(tensors[:3]), "two.safetensors": dict(tensors[3:])}
@@ -300,7 +296,7 @@ def test_a_folder_of_a_model_is_taken_whole(run: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", ["plain", "below a key", "compiled", "distributed"])
-def test_what_torch_saved_is_taken(run: Path, tmp_path: Path, form: str) -> None:
+def test_init_from_reads_torch_save_files(run: Path, tmp_path: Path, form: str) -> None:
     base, state = trained(1)["model"], trained(2)
     tensors = base.state_dict()
     saved = {
@@ -315,7 +311,7 @@ def test_what_torch_saved_is_taken(run: Path, tmp_path: Path, form: str) -> None
     assert fingerprint(state["model"]) == fingerprint(base)
 
 
-def test_no_code_of_a_file_of_torch_runs(run: Path, tmp_path: Path) -> None:
+def test_init_from_runs_no_code_from_a_torch_file(run: Path, tmp_path: Path) -> None:
     torch.save({"model": trained(1)["model"]}, tmp_path / "model.pt")
     with pytest.raises(tierkeep.InvalidError, match="save its state_dict alone"):
         begin(run, trained(2), tmp_path / "model.pt")
@@ -324,7 +320,7 @@ def test_no_code_of_a_file_of_torch_runs(run: Path, tmp_path: Path) -> None:
         begin(run, trained(2), tmp_path / "model.pt")
 
 
-def test_a_shard_of_tierkeep_is_a_plain_file_too(run: Path, source: Path) -> None:
+def test_init_from_reads_a_single_tierkeep_shard_file(run: Path, source: Path) -> None:
     (file,) = source.rglob("rank-*.safetensors")
     state = trained(2)
     assert begin(run, state, file).startswith("11 of the state's 11 tensors")
@@ -370,7 +366,7 @@ def test_a_file_that_is_damaged_is_refused_and_changes_nothing(
     assert not state["b"].any()
 
 
-def test_a_source_that_is_not_there_is_named(run: Path, tmp_path: Path) -> None:
+def test_missing_init_source_is_named_in_the_error(run: Path, tmp_path: Path) -> None:
     for name in ("nothing", "nothing.safetensors"):
         with pytest.raises(tierkeep.CheckpointNotFoundError, match="nothing"):
             begin(run, trained(1), tmp_path / name)
@@ -407,7 +403,7 @@ def save_by(run: Path, states: list[Any], step: int = 30, **options: Any) -> Non
     close(made)
 
 
-def test_each_rank_takes_its_own_shard_where_as_many_saved(run: Path) -> None:
+def test_each_rank_loads_its_own_shard_if_the_world_size_matches(run: Path) -> None:
     source = run.with_name("base")
     save_by(source, [{"x": torch.tensor(float(rank))} for rank in range(3)])
     states = [{"x": torch.tensor(-1.0)} for _ in range(3)]
@@ -415,7 +411,7 @@ def test_each_rank_takes_its_own_shard_where_as_many_saved(run: Path) -> None:
     assert [s["x"].item() for s in states] == [0, 1, 2]
 
 
-def test_another_number_of_ranks_takes_what_is_whole_and_the_same_everywhere(run: Path) -> None:
+def test_different_world_size_loads_unsharded_replicated_tensors(run: Path) -> None:
     source = run.with_name("base")
 
     def shard(rank: int) -> dict[str, Any]:
@@ -461,7 +457,7 @@ def test_ranks_that_do_not_save_begin_with_the_same_weights(run: Path, source: P
     close(made)
 
 
-def test_all_ranks_take_the_step_that_the_first_one_saw(run: Path) -> None:
+def test_all_ranks_initialize_from_the_step_that_rank_0_chose(run: Path) -> None:
     source = run.with_name("base")
     state = {"x": torch.ones(3)}
     with tierkeep.Checkpointer(source) as other:
@@ -506,7 +502,7 @@ KILLED = """
 """
 
 
-def test_a_job_that_is_killed_goes_on_from_its_own_checkpoint(run: Path) -> None:
+def test_killed_job_resumes_from_its_own_checkpoint_instead_of_the_source(run: Path) -> None:
     source = run.with_name("base")
     save(source, {"x": torch.full((1000,), 40.0)})
     for stop, expected in ((1, {"begin": 0, "x": 40.0}), (0, {"begin": 1, "x": 41.0})):

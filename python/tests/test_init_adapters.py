@@ -29,7 +29,7 @@ def started(run, trainable_only=False, **options):
     return base, model
 
 
-def test_the_copy_of_a_tied_head_gets_the_base(run):
+def test_adapter_copy_of_a_tied_head_gets_the_base_weights(run):
     base, model = started(run, modules_to_save=["lm_head"])
     tokens = torch.arange(8)[None]
     assert torch.equal(model(tokens).logits, base(tokens).logits)
@@ -49,7 +49,7 @@ def test_weights_that_would_stay_random_are_refused_without_strict(run, option, 
         started(run, **{option: value})
 
 
-def test_an_adapter_names_the_base_that_init_from_loaded_also_after_a_resume(run):
+def test_exported_adapter_names_its_base_model_even_after_a_resume(run):
     base, model = started(run)
     again = peft.get_peft_model(type(base)(base.config), peft.LoraConfig(r=2))
     for step, live in (1, model), (2, again):

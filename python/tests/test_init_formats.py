@@ -33,7 +33,7 @@ def loaded(run, source, **how):
 
 @pytest.mark.parametrize("name", ["a.pth.tar", "a", "a.safetensors", "consolidated.00.pth"])
 @pytest.mark.parametrize("write", [torch.save, save_file])
-def test_name_of_a_file_does_not_matter(run, tmp_path, name, write):
+def test_format_detection_ignores_the_file_name(run, tmp_path, name, write):
     (folder := tmp_path / "old").mkdir()
     write(WEIGHTS, folder / name)
     assert loaded(run, folder / name) == loaded(run, folder) == fingerprint(net(1))
@@ -51,7 +51,7 @@ def test_name_of_a_file_does_not_matter(run, tmp_path, name, write):
     ],
 )
 @pytest.mark.filterwarnings("ignore:Detected pickle protocol")
-def test_error_names_what_the_file_is(run, tmp_path, content, cause):
+def test_error_names_the_detected_file_type(run, tmp_path, content, cause):
     file = tmp_path / "a.pt"
     file.write_bytes(content) if type(content) is bytes else torch.save(WEIGHTS, file, **content)
     with pytest.raises(tierkeep.TierkeepError, match=cause):
@@ -75,13 +75,13 @@ def test_file_with_two_models_needs_a_choice(run, tmp_path, prefix):
     assert loaded(run, file, rename={"ema": "model"}) == fingerprint(net(1))
 
 
-def test_nested_model_is_a_candidate(run, tmp_path):
+def test_model_nested_in_a_checkpoint_file_is_found(run, tmp_path):
     torch.save({"state": {"model": WEIGHTS}, "ema": OTHERS}, tmp_path / "a.pt")
     with pytest.raises(tierkeep.MismatchError, match="candidates fit: state/model, ema"):
         loaded(run, tmp_path / "a.pt")
 
 
-def test_key_of_the_state_chooses_unless_renamed(run, tmp_path):
+def test_state_key_selects_the_source_model_unless_renamed(run, tmp_path):
     torch.save({"model": WEIGHTS, "ema": OTHERS}, file := tmp_path / "a.pt")
     assert loaded(run, file) == fingerprint(net(1))
     assert loaded(run, file, rename={"ema": "model"}) == fingerprint(net(3))
@@ -114,13 +114,13 @@ def test_key_with_a_slash_matches(run, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-def test_newest_step_of_dcp_is_a_source(run, tmp_path):
+def test_init_from_reads_the_newest_dcp_step(run, tmp_path):
     dcp.save({"app": {"model": OTHERS}}, checkpoint_id=tmp_path / "old/step-9")
     dcp.save({"app": {"model": WEIGHTS}}, checkpoint_id=tmp_path / "old/step-10")
     assert loaded(run, tmp_path / "old") == fingerprint(net(1))
 
 
-def test_excluded_tensor_stays_and_unused_one_is_named(run, tmp_path, caplog):
+def test_excluded_tensor_is_unchanged_and_an_unused_one_is_reported(run, tmp_path, caplog):
     save_file(net(1, 2).state_dict(), tmp_path / "file")
     begin(run, {"model": (model := net(2))}, tmp_path / "file", {"exclude": ["*/body.bias"]})
     assert model["body"].bias.equal(net(2)["body"].bias)
@@ -139,7 +139,7 @@ class Versioned(nn.Linear):
         super()._load_from_state_dict(state, prefix, metadata, *rest)
 
 
-def test_loader_gets_old_names_and_the_saved_version(run, tmp_path):
+def test_module_loader_receives_legacy_names_and_the_saved_version(run, tmp_path):
     old, model = nn.Linear(2, 3).state_dict(), Versioned(2, 3)
     weight, before = old.pop("weight"), fingerprint(model)
     torch.save(old, tmp_path / "a.pt")

@@ -54,7 +54,7 @@ def test_train_state_gets_the_weights_and_keeps_its_new_optimizer(run, tmp_path,
     assert are_equal(found.state, new.replace(params=old.params))
 
 
-def test_arrays_in_a_dict_are_replaced_cast_or_named(run, tmp_path):
+def test_jax_arrays_in_a_dict_are_replaced_cast_or_reported(run, tmp_path):
     save(tmp_path / "base", {"train": created(5, jnp.bfloat16)})
     state = {"train": created(0), "head": jnp.zeros(2), "key": jax.random.key(0)}
     with pytest.raises(tierkeep.MismatchError) as caught:
@@ -65,7 +65,7 @@ def test_arrays_in_a_dict_are_replaced_cast_or_named(run, tmp_path):
     assert (kernel.tolist(), kernel.dtype) == ([5, 6], jnp.float32)
 
 
-def test_one_dict_at_two_paths_gets_the_values_of_each(run, tmp_path):
+def test_dict_shared_by_two_paths_gets_separate_values_for_each(run, tmp_path):
     save(
         tmp_path / "base", {"params": {"a": {"w": jnp.ones(1)}}, "ema": {"a": {"w": jnp.zeros(1)}}}
     )
@@ -74,7 +74,7 @@ def test_one_dict_at_two_paths_gets_the_values_of_each(run, tmp_path):
     assert [tree["a"]["w"].item() for tree in state.values()] == [1, 0]
 
 
-def test_optimizer_with_a_copy_of_the_weights_is_named(run, tmp_path):
+def test_optimizer_holding_a_copy_of_the_weights_is_reported(run, tmp_path):
     save(tmp_path / "base", {"train": created(5)})
     state = {"train": created(0, tx=optax.contrib.schedule_free_sgd(0.1))}
     with pytest.raises(tierkeep.MismatchError, match="opt_state would keep the initial weights"):

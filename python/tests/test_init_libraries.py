@@ -45,7 +45,7 @@ def lora(model, **options):
 
 @pytest.mark.parametrize("new", [mixtral, vit, bert])
 @pytest.mark.parametrize("inside", [False, True])
-def test_model_equals_from_pretrained(run, tmp_path, new, inside):
+def test_init_from_matches_from_pretrained(run, tmp_path, new, inside):
     new().bfloat16().save_pretrained(tmp_path / "base", max_shard_size="4KB")
     model = new()
     places = [param.data_ptr() for param in model.parameters()]
@@ -63,21 +63,21 @@ def test_prefix_of_the_base_model_is_removed(run, tmp_path, kind):
     assert fingerprint(model) == fingerprint(old.model)
 
 
-def test_experts_are_read_into_place(run, tmp_path, monkeypatch):
+def test_mixture_of_experts_weights_are_loaded_in_place(run, tmp_path, monkeypatch):
     (old := mixtral()).save_pretrained(tmp_path / "base")
     monkeypatch.setattr("tierkeep._weights._view.View.tensor", None)
     begin(run, {"model": (model := mixtral())}, tmp_path / "base")
     assert fingerprint(model) == fingerprint(old)
 
 
-def test_new_head_is_named(run, tmp_path):
+def test_new_model_head_is_reported(run, tmp_path):
     mixtral().model.save_pretrained(tmp_path / "base")
     with pytest.raises(tierkeep.MismatchError) as caught:
         begin(run, {"model": mixtral()}, tmp_path / "base")
     assert caught.value.differences == ["model/lm_head.weight: not in the source"]
 
 
-def test_module_with_two_such_models_needs_a_choice(run, tmp_path):
+def test_module_with_two_pretrained_models_needs_an_explicit_choice(run, tmp_path):
     (old := vit()).save_pretrained(tmp_path / "base")
     both = torch.nn.ModuleDict({"student": vit(), "teacher": vit()})
     with pytest.raises(tierkeep.MismatchError, match="candidates fit: student, teacher"):
@@ -87,7 +87,7 @@ def test_module_with_two_such_models_needs_a_choice(run, tmp_path):
     assert fingerprint(both["teacher"]) == fingerprint(old)
 
 
-def test_base_is_loaded_below_an_adapter(run, tmp_path, caplog):
+def test_base_weights_load_into_a_model_with_an_adapter(run, tmp_path, caplog):
     (old := vit()).save_pretrained(tmp_path / "base")
     model = lora(vit(), modules_to_save=["classifier"])
     begin(run, {"model": model}, tmp_path / "base", {"strict": False})
@@ -96,7 +96,7 @@ def test_base_is_loaded_below_an_adapter(run, tmp_path, caplog):
     assert fingerprint(model.unload()) == fingerprint(old)
 
 
-def test_frozen_base_is_compared_after_the_conversion(run, tmp_path, caplog):
+def test_frozen_base_weights_are_compared_after_format_conversion(run, tmp_path, caplog):
     (old := mixtral()).save_pretrained(tmp_path / "base")
     old.model.layers[0].mlp.experts.down_proj.data += 1
     state = training_state(lora(old), trainable_only=True)
@@ -123,7 +123,7 @@ ADAPTERS = {
 
 @pytest.mark.parametrize("kind", ADAPTERS)
 @pytest.mark.parametrize("trainable_only", [False, True])
-def test_adapter_equals_that_of_peft(run, tmp_path, caplog, kind, trainable_only):
+def test_loaded_adapter_matches_the_peft_loader(run, tmp_path, caplog, kind, trainable_only):
     def base():
         return tf.MixtralForCausalLM.from_pretrained(tmp_path / "base")
 
@@ -139,7 +139,7 @@ def test_adapter_equals_that_of_peft(run, tmp_path, caplog, kind, trainable_only
     assert "experts.down_proj" in caplog.text, "a random base must be named"
 
 
-def test_adapter_is_refused_by_another_model(run, tmp_path):
+def test_adapter_for_a_different_model_is_rejected(run, tmp_path):
     lora(vit(), lora_alpha=4).save_pretrained(tmp_path / "adapter")
     with pytest.raises(tierkeep.MismatchError, match="lora_alpha: saved as 4, in the model 8"):
         begin(run, {"model": lora(vit())}, tmp_path / "adapter")

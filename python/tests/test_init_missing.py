@@ -135,7 +135,7 @@ class Average:
 
 
 @pytest.mark.parametrize("saved_as", ["ema", "average"])
-def test_an_object_that_holds_weights_is_named(run, caplog, saved_as):
+def test_init_from_reports_a_custom_object_that_holds_weights(run, caplog, saved_as):
     save(source := run.with_name("base"), {"model": net(1), saved_as: Average(1)})
     state = {"model": net(2), "ema": Average(2)}
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:

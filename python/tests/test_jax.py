@@ -73,7 +73,7 @@ def test_an_array_comes_back_on_every_mesh(run: Path, dtype: Any) -> None:
             assert equal(x, put(whole, mesh(*other_shape), *other_spec))
 
 
-def test_a_whole_training_state_comes_back(run: Path) -> None:
+def test_full_jax_training_state_is_restored(run: Path) -> None:
     model = linen.Dense(3)
     params = model.init(jax.random.key(0), jnp.ones((1, 4)))
     tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
@@ -114,7 +114,7 @@ def test_modules_of_nnx_come_back(run: Path) -> None:
     assert equal(nnx.state(other), nnx.state(model))
 
 
-def test_a_copy_behind_is_of_its_moment_also_where_the_array_is_donated(run: Path) -> None:
+def test_background_copy_is_correct_even_if_the_array_is_donated(run: Path) -> None:
     step = jax.jit(lambda tree: jax.tree.map(lambda x: x + 1, tree), donate_argnums=0)
     state = {"w": jnp.zeros((1 << 20,)), "b": put(jnp.zeros((1 << 18,)), mesh(4), "a")}
     with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
@@ -128,7 +128,7 @@ def test_a_copy_behind_is_of_its_moment_also_where_the_array_is_donated(run: Pat
             assert {float(x) for x in np.unique(loaded["b"])} == {float(info.step)}
 
 
-def test_what_has_no_values_is_refused_by_name(run: Path) -> None:
+def test_saving_an_array_without_data_raises_with_its_path(run: Path) -> None:
     gone = jnp.ones(3)
     gone.delete()
     with tierkeep.Checkpointer(run) as ckpt:
@@ -223,7 +223,7 @@ JOB = """
 """
 
 
-def test_processes_of_one_job_share_what_they_hold(run: Path) -> None:
+def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
     for turn, world in enumerate([2, 3, 1, 2]):
         results = [ended(rank) for rank in start(world, JOB, run)]
         assert all(code == 0 for code, *_ in results), results
@@ -236,7 +236,7 @@ def test_processes_of_one_job_share_what_they_hold(run: Path) -> None:
     assert sum(sizes) < 4 * 24 * 10 * 4 + 2 * 2048
 
 
-def test_parts_that_begin_at_one_place_are_told_apart_by_their_size(run: Path) -> None:
+def test_shards_at_the_same_offset_are_distinguished_by_size(run: Path) -> None:
     whole = jnp.arange(8.0 * 12).reshape(8, 12)
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"a": whole, "b": whole})  # One array: stored once.

@@ -35,7 +35,7 @@ def arrays(start: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("capture", ["now", "overlap"])
-def test_arrays_come_back_and_only_the_save_downloads(
+def test_arrays_round_trip_and_only_the_save_copies_to_the_host(
     run: Path, monkeypatch: pytest.MonkeyPatch, capture: Any
 ) -> None:
     def state_at(start: int) -> dict[str, Any]:
@@ -56,7 +56,7 @@ def test_arrays_come_back_and_only_the_save_downloads(
         assert live[name].sharding == array.sharding
 
 
-def test_transfers_overlap_within_a_window(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_transfers_overlap_up_to_a_limit(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     start, host = _jax._start_transfer, _jax._host
     started, ended, in_flight = [], [], []
     is_full = threading.Event()
@@ -117,7 +117,7 @@ def test_a_save_works_while_the_interpreter_exits(run, monkeypatch):
     assert numpy.array_equal(tierkeep.load(run)["w3"], arrays(1)["w3"])
 
 
-def test_an_array_of_several_processes_comes_to_the_host_to_be_compared(monkeypatch):
+def test_multi_process_array_is_copied_to_the_host_for_comparison(monkeypatch):
     monkeypatch.setattr(_jax, "_layout", lambda *_: (True, (0, 1), {(0,): (0, 1)}))
     [box] = _jax.look(jax.numpy.ones(3), defers=True).boxes
     assert type(box.local) is numpy.ndarray

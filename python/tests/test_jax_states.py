@@ -116,7 +116,7 @@ class Train:
     phase: int = struct.field(pytree_node=False, default=0)
 
 
-def test_dtypes_that_training_changed_come_back_unless_the_script_changed(run):
+def test_saved_dtypes_are_restored_unless_the_script_changed_them(run):
     start = Train(jnp.array(0), numpy.ones(2))
     trained = jax.jit(lambda state: state.replace(total=state.total + 0.5))(start)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -160,7 +160,7 @@ def test_rngs_with_a_default_stream_resume_and_are_not_advanced(run):
     assert old() == new() == nnx.Rngs(1)()
 
 
-def test_average_that_shares_variables_does_not_overwrite_the_model(run):
+def test_weight_average_sharing_variables_does_not_overwrite_the_model(run):
     model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
     shared = {"model": model, "ema": nnx.state(model)}
     resumed(run.with_name("equal"), shared, shared)
@@ -173,7 +173,7 @@ def test_objects_that_the_script_has_not_created_are_reported(run, caplog):
     assert "the state lacks the saved objects ema, " in caplog.text
 
 
-def test_frozen_node_is_filled_but_not_the_dict_that_it_was_built_from(run):
+def test_restore_fills_a_frozen_pytree_node_but_not_its_source_dict(run):
     reference = {"layer": {"w": jnp.zeros(())}}
     live = Train(0, reference)
     state = resumed(run, Train(0, {"layer": {"w": jnp.ones(())}}), live)
@@ -184,7 +184,7 @@ def test_frozen_node_is_filled_but_not_the_dict_that_it_was_built_from(run):
     ("create", "warns"),
     [(list, True), (lambda: nnx.Param(jnp.ones(2)), True), (lambda: {"w": jnp.ones(2)}, False)],
 )
-def test_values_that_training_has_joined_are_reported(run, caplog, create, warns):
+def test_values_that_became_shared_during_training_are_reported(run, caplog, create, warns):
     state = {"a": create(), "b": create()}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)

@@ -29,7 +29,7 @@ def started(nodes, step=0, **variables):
     return job
 
 
-def test_the_agents_serve_the_restarted_job_after_a_node_is_replaced_and_end_with_it(lab):
+def test_job_agents_survive_a_node_replacement_and_exit_with_the_job(lab):
     a, b, c, spare = lab.nodes
     job = started([a, a, b, c])
     (line,), *others = job.each("logged")
@@ -77,7 +77,7 @@ def test_the_agents_of_a_dead_job_upload_its_last_step_and_end(lab):
         job.kill()
 
 
-def test_a_second_start_during_an_upload_resumes_and_the_next_job_needs_no_old_node(lab):
+def test_restart_during_an_upload_resumes_and_later_jobs_need_no_old_node(lab):
     run, disk = f"file://{lab.root}/gpt", f"{lab.here}/disk"
     job = Job(lab.nodes[:3], NUMBERS="1000000")
     assert job.restore(run, disk=disk, object_bytes_per_second_max="1MB") == 0
@@ -143,7 +143,7 @@ def test_two_jobs_on_the_same_nodes_have_their_own_agents_and_keys(lab):
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
-def test_a_firewall_is_named_on_all_ranks(lab, protocol):
+def test_firewall_between_nodes_is_reported_on_all_ranks(lab, protocol):
     nodes = lab.nodes[:2]
     for node in nodes:
         node.run("ip", "rule", "add", "ipproto", protocol, "dport", "9180", "prohibit")
@@ -167,7 +167,7 @@ def test_the_agents_use_the_jobs_interface_although_no_host_name_resolves(lab):
     job.refuses(["n0 has no such interface", "ib0"], lab.run)
 
 
-def test_installed_agents_on_only_some_nodes_are_refused_and_can_be_left_aside(lab):
+def test_agents_installed_on_only_some_nodes_are_an_error_unless_disabled(lab):
     a, b = nodes = lab.nodes[:2]
     socket = "/dev/shm/tierkeep-0/agent.sock"
 
@@ -184,7 +184,7 @@ def test_installed_agents_on_only_some_nodes_are_refused_and_can_be_left_aside(l
     job.kill()
 
 
-def test_a_job_on_other_nodes_neither_starts_over_nor_goes_back(lab):
+def test_job_moved_to_other_nodes_neither_starts_over_nor_rolls_back(lab):
     a, b, c, d = lab.nodes
     for step, nodes, others in ((0, [a, b], [c, d]), (1, [b, c], [a, d])):
         job = started(nodes, step)
@@ -222,7 +222,7 @@ def test_replicas_in_a_shared_folder_follow_ranks_that_change_nodes(lab):
     assert_nothing_is_left(lab.nodes)
 
 
-def test_a_job_that_only_reads_starts_nothing_and_one_that_trains_is_refused_at_step_1(lab):
+def test_read_only_job_starts_no_agents_and_unsafe_setups_fail_at_step_1(lab):
     nodes = lab.nodes[:2]
     job = Job(nodes)
     assert job.each(f"tierkeep.Checkpointer({lab.run!r}).latest_step()") == [None, None]
@@ -247,7 +247,7 @@ def test_ranks_without_a_process_group_need_a_shared_folder(lab):
     two_launchers.kill()
 
 
-def test_ranks_with_a_given_id_start_agents_too(lab):
+def test_ranks_with_an_explicit_start_id_also_launch_agents(lab):
     """As those of torch.distributed.checkpoint."""
     job = Job(nodes := lab.nodes[:2])
     assert job.restore(lab.run, attempt_id="ab" * 16) == 0

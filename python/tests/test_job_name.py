@@ -26,7 +26,7 @@ POD = "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"
         ({"TORCHELASTIC_RUN_ID": "0b1f6c9e-5d2a-4c1b-9a7e-3f2d1c0b9a8e"}, None),
     ],
 )
-def test_a_name_is_derived_only_from_stable_variables(env, name, tmp_path):
+def test_job_name_is_derived_only_from_stable_environment_variables(env, name, tmp_path):
     assert derived(env, tmp_path) == name
 
 
@@ -46,7 +46,7 @@ def test_a_name_is_derived_only_from_stable_variables(env, name, tmp_path):
         ("gpu-node-7", "# Kubernetes-managed hosts file (host network).\n", None),
     ],
 )
-def test_pods_of_one_workload_have_one_name(pod, hosts, name, tmp_path):
+def test_pods_of_one_workload_get_the_same_job_name(pod, hosts, name, tmp_path):
     account = tmp_path / "var/run/secrets/kubernetes.io/serviceaccount"
     for file, text in ((tmp_path / "etc/hosts", hosts), (account / "namespace", "a")):
         file.parent.mkdir(parents=True)
@@ -55,7 +55,9 @@ def test_pods_of_one_workload_have_one_name(pod, hosts, name, tmp_path):
     assert derived(env, tmp_path) == (name and f"kubernetes:a/{name}")
 
 
-def test_in_one_folder_only_a_given_name_refuses_a_start(ram, tmp_path, monkeypatch):
+def test_in_a_shared_folder_only_an_explicit_job_name_mismatch_is_refused(
+    ram, tmp_path, monkeypatch
+):
     run, state = tmp_path / "run", {"w": np.ones(3)}
     monkeypatch.setenv("SLURM_JOB_NAME", "first")
     with tierkeep.Checkpointer(run, job="lr-1") as ckpt:

@@ -92,7 +92,7 @@ def test_the_priority_class_of_the_first_release_is_admitted(cluster: Cluster) -
     assert cluster.get("/api/v1/namespaces/team-a/pods/old-class")["spec"]["priority"] == 1_000_000
 
 
-def test_a_restricted_job_resumes_from_ram_in_its_pods_and_as_another_user(
+def test_restricted_pods_resume_from_ram_even_as_another_user(
     cluster: Cluster,
 ) -> None:
     job = Job(cluster, "again", "team-b")
@@ -110,7 +110,9 @@ def test_a_restricted_job_resumes_from_ram_in_its_pods_and_as_another_user(
     assert "fresh=True" not in job.log()
 
 
-def test_an_upgrade_fails_no_save_and_no_arriving_pod(cluster: Cluster, release: Release) -> None:
+def test_chart_upgrade_fails_no_save_and_no_starting_pod(
+    cluster: Cluster, release: Release
+) -> None:
     def secrets() -> list[Object]:
         path = f"/api/v1/namespaces/{NAMESPACE}/secrets"
         return [cluster.get(f"{path}/tierkeep-{name}")["data"] for name in ("cluster", "tls")]
@@ -158,7 +160,7 @@ def test_an_example_resumes_from_ram(cluster: Cluster, release: Release, manifes
     assert set(starts()) == {"from ram"}
 
 
-def test_a_job_loses_a_node_and_no_step(cluster: Cluster) -> None:
+def test_job_loses_no_step_when_a_node_fails(cluster: Cluster) -> None:
     first, second, third = cluster.nodes
     job = Job(cluster, "lost")
     job.start([third, second])
@@ -202,7 +204,7 @@ def test_an_uninstall_releases_the_nodes_and_trainers_then_fail(
         assert error in Job(cluster, name).log()
 
 
-def test_on_cgroup_v2_nodes_go_below_the_nearest_cgroup_that_delegates(tmp_path: Path) -> None:
+def test_test_nodes_use_the_nearest_delegating_cgroup_on_cgroup_v2(tmp_path: Path) -> None:
     (tmp_path / "slice/scope").mkdir(parents=True)
     (tmp_path / "cgroup.controllers").touch()
     for folder in ("", "slice", "slice/scope"):

@@ -102,7 +102,7 @@ def strike(release: Release, job: Job, fault: str, node: Node) -> None:
             cluster.start_nodes()
 
 
-def test_a_gameday_ends_bit_for_bit(release: Release) -> None:
+def test_job_under_random_cluster_faults_ends_bit_for_bit(release: Release) -> None:
     release.install(AT_ONCE)
     cluster, chance = release.cluster, random.Random(SEED)
     job, places = Job(cluster, "gameday"), list(cluster.nodes)
@@ -160,7 +160,7 @@ def test_a_job_does_not_start_over_while_a_node_is_late(release: Release, replic
     job.resumes(step)
 
 
-def test_ranks_move_within_the_documented_memory_and_it_is_freed(release: Release) -> None:
+def test_moving_ranks_stays_within_the_memory_budget_and_frees_memory(release: Release) -> None:
     release.install(AT_ONCE | {"agent": {"idle": "30s"}})
     nodes, job, step = release.cluster.nodes, Job(release.cluster, "moved"), 0
     job.numbers = LARGE
@@ -189,7 +189,7 @@ def test_agents_start_with_a_full_disk_and_without_their_bucket(release: Release
     job.trains()
 
 
-def test_a_second_release_is_refused_and_harms_nobody(release: Release) -> None:
+def test_second_helm_release_is_refused_without_harming_the_first(release: Release) -> None:
     release.install(AT_ONCE)
     cluster, other = release.cluster, ("other", "--namespace=team-a")
     cluster.helm("install", *other, str(CHART), "--set=ram.bytes=256Mi")

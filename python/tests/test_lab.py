@@ -122,16 +122,16 @@ def four() -> Iterator[Lab]:
         yield made
 
 
-def test_any_node_is_killed_and_wiped(four: Lab) -> None:
+def test_job_resumes_after_any_node_is_killed_and_wiped(four: Lab) -> None:
     kill_and_resume(four, world=8, replicas=1, victims=1, trials=KILLS)
 
 
-def test_with_two_copies_any_two_nodes_are_killed_and_wiped() -> None:
+def test_job_with_two_replicas_resumes_after_any_two_nodes_are_wiped() -> None:
     with lab(4) as made:
         kill_and_resume(made, world=8, replicas=2, victims=2, trials=KILLS)
 
 
-def test_with_parity_any_node_is_killed_and_rebuilt() -> None:
+def test_job_with_parity_resumes_after_any_node_is_killed() -> None:
     with lab(4) as made, Job(made, 8, numbers=SMALL, redundancy="xor:4") as job:
         kills = Kills(job)
         for _ in range(KILLS):
@@ -147,7 +147,7 @@ def test_with_parity_any_node_is_killed_and_rebuilt() -> None:
         print(f"1 of 4 nodes with parity killed: {kills.summary()}")
 
 
-def test_two_nodes_are_killed_at_once_while_a_third_hangs() -> None:
+def test_job_resumes_after_two_nodes_are_killed_while_a_third_hangs() -> None:
     """One node more is silent than two copies allow for. If the others have every shard, the job
     goes on without the one that hangs. If not, it takes nothing older, and goes on when that wakes.
     """
@@ -184,7 +184,7 @@ def test_two_nodes_are_killed_at_once_while_a_third_hangs() -> None:
         )
 
 
-def test_a_partition_in_the_middle_of_saves_costs_nothing_that_was_told(four: Lab) -> None:
+def test_partition_during_saves_loses_no_acknowledged_step(four: Lab) -> None:
     """Half of the nodes do not hear the other half, for `TIERKEEP_PARTITION_SECONDS`."""
     truth = Truth(8, SMALL)
     with Job(four, 8, numbers=SMALL, run="parted") as job:
@@ -206,7 +206,7 @@ def test_a_partition_in_the_middle_of_saves_costs_nothing_that_was_told(four: La
         truth.holds(job.resumed)
 
 
-def test_a_hint_to_a_new_node_has_its_shards_there_before_its_ranks_are() -> None:
+def test_prefetch_brings_shards_to_a_new_node_before_its_ranks_start() -> None:
     truth = Truth(6, SMALL)
     with lab(3) as made, Job(made, 6, numbers=SMALL) as job:
         job.start(made.nodes, 60)
@@ -232,7 +232,7 @@ def test_a_hint_to_a_new_node_has_its_shards_there_before_its_ranks_are() -> Non
         assert ": fetched " not in new.log.read_text(), "it was fetched again"
 
 
-def test_what_was_cut_is_put_together_from_other_nodes_by_fewer_and_by_more_ranks() -> None:
+def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> None:
     with lab(3) as made, Job(made, 3, numbers=SMALL, cut=True, disk_every=1000) as job:
         job.start(made.nodes, 400)
         assert job.has_resumed() == 0
@@ -258,7 +258,7 @@ def test_what_was_cut_is_put_together_from_other_nodes_by_fewer_and_by_more_rank
 
 
 @pytest.mark.parametrize("has_disk", [True, False])
-def test_a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_fewer_nodes(
+def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
     tmp_path: Path, has_disk: bool
 ) -> None:
     world, truth = 6, Truth(6, SMALL)
@@ -305,6 +305,6 @@ def test_a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_fewer_nodes(
 @pytest.mark.parametrize(
     "nodes", [2, 5, *(pytest.param(count, marks=pytest.mark.long) for count in (3, 7))]
 )
-def test_other_numbers_of_nodes_work_as_well(nodes: int) -> None:
+def test_node_loss_recovery_works_for_other_cluster_sizes(nodes: int) -> None:
     with lab(nodes) as made:
         kill_and_resume(made, world=nodes, replicas=1, victims=1, trials=max(1, KILLS // 4))

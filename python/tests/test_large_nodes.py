@@ -21,7 +21,7 @@ from tierkeep._settings import _numa
 
 @pytest.mark.parametrize("owner", ["ram", "agent"])
 @pytest.mark.parametrize(("node", "policy"), [(0, "prefer:0"), (999, "default")])
-def test_slots_get_the_policy_of_their_node(
+def test_ram_buffers_get_the_memory_policy_of_their_numa_node(
     request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
     ram: Path,
@@ -38,7 +38,7 @@ def test_slots_get_the_policy_of_their_node(
         assert {line.split()[1] for line in maps if str(ram) in line} == {policy}
 
 
-def test_node_is_that_of_the_gpu_or_else_of_the_cpus(
+def test_numa_node_follows_the_gpu_or_else_the_cpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, text in {

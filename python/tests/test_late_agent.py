@@ -58,7 +58,7 @@ def read_until(trainer: subprocess.Popen[str], words: str) -> None:
     pytest.fail(f"no {words!r} in:\n{''.join(lines)}")
 
 
-def test_a_process_with_a_token_waits_for_its_agent_and_never_runs_without(nodes: Lab) -> None:
+def test_process_with_an_auth_token_waits_for_its_agent_and_requires_it(nodes: Lab) -> None:
     node = nodes.nodes[0]
     (node.root / "token").write_text("token")
     token = f"TIERKEEP_TOKEN_FILE={nodes.here}/token"
@@ -103,7 +103,7 @@ def test_a_full_or_read_only_disk_does_not_keep_the_agent_from_starting(
     assert re.search(r"^warning +disk +could not", node.run(*doctor, "--for-agent"), re.MULTILINE)
 
 
-def test_a_job_with_replicas_does_not_resume_without_its_agent_unasked(nodes: Lab) -> None:
+def test_job_with_replicas_needs_its_agent_to_resume_by_default(nodes: Lab) -> None:
     node = nodes.nodes[0]
     nodes.start_agents()
     assert train(node, "disk").wait(60) == 0

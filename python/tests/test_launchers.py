@@ -183,7 +183,9 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", FOUND)
-def test_the_rank_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_is_detected_from_launcher_variables(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     environment, expected = FOUND[name]
     for variable, value in environment.items():
         monkeypatch.setenv(variable, value)
@@ -192,7 +194,7 @@ def test_the_rank_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_nobody_is_alone_where_something_says_that_there_are_others(
+def test_single_process_mode_is_refused_if_the_launcher_indicates_more_ranks(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     environment, message = REFUSED[name]

@@ -256,7 +256,7 @@ STOPS = (1, 2, STEPS, STEPS + 3)
         "nothing_to_validate",
     ],
 )
-def test_a_training_that_was_stopped_anywhere_ends_as_if_it_had_not_been(
+def test_training_interrupted_at_any_step_ends_with_the_same_result(
     run: Path, stops: tuple[int, ...], options: dict[str, Any]
 ) -> None:
     ends_the_same(run, stops, **options)
@@ -275,7 +275,7 @@ def saved_steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return steps
 
 
-def test_steps_that_are_passed_by_are_saved_with_the_next_one(
+def test_missed_save_interval_is_saved_at_the_next_step(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = saved_steps(monkeypatch)
@@ -318,7 +318,7 @@ class Hooks(Net):
         type(self).loaded = checkpoint["mine"]
 
 
-def test_other_callbacks_and_hooks_go_on_where_they_were(run: Path, tmp_path: Path) -> None:
+def test_state_of_other_callbacks_and_hooks_is_restored(run: Path, tmp_path: Path) -> None:
     best = tmp_path / "best"
     callbacks = [
         EMAWeightAveraging,
@@ -330,7 +330,9 @@ def test_other_callbacks_and_hooks_go_on_where_they_were(run: Path, tmp_path: Pa
     assert Hooks.loaded is not None
 
 
-def test_the_state_is_copied_from_where_it_lies(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_saved_without_an_intermediate_copy(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     model = Net()
     callback = CheckpointCallback(run, every=2)
     trains = trainer([callback], max_epochs=1)
@@ -353,7 +355,7 @@ def test_the_state_is_copied_from_where_it_lies(run: Path, monkeypatch: pytest.M
     assert kept["lightning"]["global_step"] == STEPS
 
 
-def test_a_training_that_has_ended_is_not_done_again(run: Path) -> None:
+def test_finished_training_is_not_repeated(run: Path) -> None:
     whole, _, _ = fit(run, keeps={"every": 5})
     again, begin, _ = fit(run, keeps={"every": 5})
     # Its end was saved though it was not due; there is nothing left.
@@ -368,7 +370,7 @@ def test_a_training_that_has_ended_is_not_done_again(run: Path) -> None:
     assert more[1] == longer[1][-STEPS:]
 
 
-def test_a_second_fit_goes_on_with_what_it_has(run: Path) -> None:
+def test_second_fit_continues_from_the_in_memory_state(run: Path) -> None:
     model = Net()
     callback = CheckpointCallback(run, every=3)
     trains = trainer([callback], max_epochs=2)
@@ -392,7 +394,7 @@ def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step:
     assert (again[0], seen + again[1]) == whole
 
 
-def test_a_second_fit_after_a_sigterm_goes_on_to_the_end(run):
+def test_second_fit_after_sigterm_runs_to_completion(run):
     callback, ends = CheckpointCallback(run, every=1, stop_on_sigterm=True), []
     for stop in [(1, lambda: os.kill(os.getpid(), signal.SIGTERM)), None]:
         model, trains = Net(), trainer([callback], max_epochs=2)
@@ -402,7 +404,7 @@ def test_a_second_fit_after_a_sigterm_goes_on_to_the_end(run):
     assert ends == [2, 2 * STEPS]
 
 
-def test_a_file_of_lightnings_counts_until_the_run_has_a_checkpoint(
+def test_lightning_ckpt_file_is_used_until_the_run_has_a_checkpoint(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     pl.seed_everything(7, verbose=False)
@@ -449,7 +451,9 @@ class Untrained(Net):
 
 
 @pytest.mark.parametrize(("net", "callback"), [(Net, Keyed), (Untrained, Counts)])
-def test_what_lightning_lets_a_script_do_can_be_saved(run: Path, net: Any, callback: Any) -> None:
+def test_customized_lightning_training_loops_can_be_saved(
+    run: Path, net: Any, callback: Any
+) -> None:
     for epochs in (1, 2):
         counts = callback()
         trains = trainer([CheckpointCallback(run, every=1), counts], max_epochs=epochs)
@@ -467,7 +471,7 @@ class TriesRates(LearningRateFinder):  # type: ignore[misc]
         self.lr_find(trainer, pl_module)
 
 
-def test_steps_that_are_only_tried_are_not_saved(run: Path) -> None:
+def test_trial_steps_of_the_tuner_are_not_saved(run: Path) -> None:
     tries = TriesRates(num_training_steps=3 * STEPS, attr_name="lr")
     trains = trainer([tries, CheckpointCallback(run, every=1)], default_root_dir=run)
     trains.fit(Net(), *loaders(None))
@@ -475,7 +479,7 @@ def test_steps_that_are_only_tried_are_not_saved(run: Path) -> None:
         assert ckpt.latest_step() == trains.global_step == STEPS * EPOCHS
 
 
-def test_what_cannot_be_resumed_is_refused_by_name(run: Path) -> None:
+def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:
     class FSDPStrategy:
         pass
 
@@ -486,7 +490,7 @@ def test_what_cannot_be_resumed_is_refused_by_name(run: Path) -> None:
         CheckpointCallback(run).on_fit_start(Trains(), None)
 
 
-def test_two_ranks_end_the_same_under_every_strategy(run: Path) -> None:
+def test_two_ranks_resume_exactly_under_every_strategy(run: Path) -> None:
     ranks = [ended(rank) for rank in start(2, JOB, run)]
     assert [code for code, *_ in ranks] == [0, 0], ranks
     for _, out, _ in ranks:
@@ -500,7 +504,7 @@ def test_two_ranks_end_the_same_under_every_strategy(run: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_other_name_of_lightning_is_served_too(run: Path) -> None:
+def test_both_lightning_package_names_are_supported(run: Path) -> None:
     script = """
         import os, sys
         import pytorch_lightning as pl
@@ -537,7 +541,7 @@ class Finetuned(Net):
         return torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=0.1)
 
 
-def test_a_backbone_that_is_unfrozen_later_goes_on_before_and_after_that(run: Path) -> None:
+def test_finetuning_resumes_before_and_after_the_backbone_is_unfrozen(run: Path) -> None:
     def finetuning() -> Any:
         return BackboneFinetuning(unfreeze_backbone_at_epoch=1, train_bn=False)
 

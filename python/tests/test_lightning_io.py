@@ -47,7 +47,7 @@ def names(directory: Path) -> set[str]:
     return {path.name for path in directory.glob("*.ckpt")}
 
 
-def test_model_checkpoint_finds_what_it_saved_and_removes_it(run: Path) -> None:
+def test_model_checkpoint_callback_finds_and_removes_its_checkpoints(run: Path) -> None:
     trains, keeper, model = checkpointed(run, epochs=2, save_top_k=2, save_last=True)
     assert names(run) == {f"epoch={e}-step={STEPS * (e + 1)}.ckpt" for e in (0, 1)} | {"last.ckpt"}
     saved = {n: v.clone() for n, v in model.state_dict().items()}
@@ -71,7 +71,7 @@ def test_model_checkpoint_finds_what_it_saved_and_removes_it(run: Path) -> None:
     assert len(steps(run)) <= len(kept) + 1
 
 
-def test_versions_and_links_are_names_too(run: Path) -> None:
+def test_versioned_and_symlinked_ckpt_paths_load(run: Path) -> None:
     checkpointed(run, save_last="link", save_top_k=-1, filename="same")
     assert names(run) == {"same.ckpt", "same-v1.ckpt", "same-v2.ckpt", "last.ckpt"}
     assert (run / "last.ckpt").is_symlink()
@@ -91,7 +91,7 @@ def test_versions_and_links_are_names_too(run: Path) -> None:
     assert io.load_checkpoint(run.with_name("moved") / "same.ckpt")["global_step"] == STEPS
 
 
-def test_a_name_holds_its_checkpoint_and_gives_it_back(run: Path) -> None:
+def test_ckpt_file_pins_its_checkpoint_until_it_is_removed(run: Path) -> None:
     io = CheckpointIO(run / "elsewhere")
     for step in (10, 10, 5):
         tree = {"global_step": step, "w": torch.full((3,), float(step))}
@@ -118,7 +118,7 @@ def test_a_name_holds_its_checkpoint_and_gives_it_back(run: Path) -> None:
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_a_bucket_has_the_checkpoints_that_names_are_of(run: Path, disk: bool) -> None:
+def test_checkpoints_referenced_by_ckpt_files_reach_the_bucket(run: Path, disk: bool) -> None:
     bucket = f"file://{run}/bucket/gpt"
     io = CheckpointIO(bucket, **({"disk": run / "disk"} if disk else {}))
     for step in (1, 2, 3, 4):
@@ -133,7 +133,7 @@ def test_a_bucket_has_the_checkpoints_that_names_are_of(run: Path, disk: bool) -
 
 @pytest.mark.parametrize("removes", [False, True])
 @pytest.mark.parametrize("where", ["pin", "write", "unpin"])
-def test_a_process_that_is_killed_leaves_no_pin(
+def test_killed_process_leaves_no_stale_checkpoint_pin(
     run: Path, where: str, removes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def save(step: int, name: str, at: Path = run) -> None:
@@ -163,14 +163,14 @@ def test_a_process_that_is_killed_leaves_no_pin(
     assert not (moved / "steps.pins").exists()
 
 
-def test_a_model_is_made_from_its_checkpoint(run: Path) -> None:
+def test_load_from_checkpoint_builds_the_model(run: Path) -> None:
     _, keeper, model = checkpointed(run)
     made = load_from_checkpoint(Net, keeper.best_model_path, lr=0.5)
     assert (made.hparams["lr"], made.hparams["scheduler"]) == (0.5, "epoch")
     assert same(dict(made.state_dict()), dict(model.state_dict()))
 
 
-def test_files_of_torchs_are_read_as_before(run: Path, tmp_path: Path) -> None:
+def test_ordinary_torch_checkpoint_files_still_load(run: Path, tmp_path: Path) -> None:
     first = trainer([], max_epochs=1)
     first.fit(Net(), *loaders())
     first.save_checkpoint(tmp_path / "old.ckpt")
@@ -181,7 +181,7 @@ def test_files_of_torchs_are_read_as_before(run: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "old.ckpt").exists()
 
 
-def test_hyperparameters_that_are_code_are_left_out_and_told(
+def test_hyperparameters_that_are_code_are_omitted_with_a_warning(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     given = {"lr": 0.1, "where": Path("x"), "kind": nn.ReLU, "part": nn.Linear(1, 1)}
@@ -200,7 +200,7 @@ def test_hyperparameters_that_are_code_are_left_out_and_told(
     assert not (run / "b.ckpt").exists()
 
 
-def test_tensors_go_where_map_location_says(run: Path) -> None:
+def test_load_respects_map_location(run: Path) -> None:
     io = CheckpointIO()
     io.save_checkpoint({"a": [torch.ones(2)], "b": (1, torch.zeros(1))}, run / "a.ckpt")
     for where in ("meta", torch.device("meta"), {"cpu": "meta"}):

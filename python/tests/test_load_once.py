@@ -49,7 +49,7 @@ def test_object_is_loaded_once(run: Path, held: str, layout: str) -> None:
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_objects_load_once_and_after_what_they_read(run: Path, named: bool) -> None:
+def test_objects_load_once_and_after_their_dependencies(run: Path, named: bool) -> None:
     calls = []
 
     def make(value: float) -> dict[str, Any]:
@@ -109,7 +109,7 @@ def refusing(seed: int) -> dict[str, Any]:
     }
 
 
-def test_refusal_after_the_weights_is_undone(run: Path) -> None:
+def test_restore_is_undone_if_an_object_fails_after_the_weights_loaded(run: Path) -> None:
     save(run, refusing(1))
     live = refusing(2)
     before = fingerprint(live)
@@ -118,7 +118,7 @@ def test_refusal_after_the_weights_is_undone(run: Path) -> None:
     assert fingerprint(live) == before
 
 
-def test_refusal_without_room_for_a_backup_reports_the_change(
+def test_failed_restore_without_memory_for_a_backup_reports_changed_state(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(run, refusing(1))
@@ -127,7 +127,7 @@ def test_refusal_without_room_for_a_backup_reports_the_change(
         restore(run, refusing(2))
 
 
-def test_object_that_cannot_go_back_is_reported(run: Path) -> None:
+def test_object_whose_restore_cannot_be_undone_is_reported(run: Path) -> None:
     save(run, {"warmup": Warmup(None, 40), **refusing(1)})
     with pytest.raises(tierkeep.InvalidError, match="could not undo the changes to warmup:"):
         restore(run, {"warmup": Warmup(None), **refusing(2)})

@@ -38,7 +38,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
 
 
-def test_parts_of_several_ranks_are_whole_tensors(
+def test_load_joins_shards_of_several_ranks_into_full_tensors(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     whole = torch.arange(40.0).reshape(10, 4)
@@ -50,7 +50,7 @@ def test_parts_of_several_ranks_are_whole_tensors(
     assert warnings(caplog) == []
 
 
-def test_the_stages_of_a_pipeline_are_one_model(
+def test_load_merges_pipeline_stages_into_one_model(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     layers = [nn.Linear(3, 3) for _ in range(3)]
@@ -80,7 +80,7 @@ def states() -> list[dict[str, Any]]:
     return found
 
 
-def test_what_ranks_have_differently_is_the_lowest_ranks_and_told_once(
+def test_load_takes_differing_values_from_the_lowest_rank_and_warns_once(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = states()
@@ -99,7 +99,7 @@ def test_what_ranks_have_differently_is_the_lowest_ranks_and_told_once(
     assert warnings(caplog) == []
 
 
-def test_a_tensor_that_lies_elsewhere_in_the_file_is_compared(
+def test_tensors_at_different_file_offsets_are_compared_across_ranks(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Ranks that have other tensors beside it, and so other offsets."""
@@ -112,7 +112,7 @@ def test_a_tensor_that_lies_elsewhere_in_the_file_is_compared(
     assert "the 2 ranks differ in w: " in line
 
 
-def test_numbers_of_one_optimizer_are_no_parameters_of_another(
+def test_parameter_indices_of_different_optimizers_are_not_merged(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each stage numbers its own parameters from 0."""
@@ -130,9 +130,7 @@ def test_numbers_of_one_optimizer_are_no_parameters_of_another(
     assert "optim/param_groups/0/params, optim/state/1" in line
 
 
-def test_tensors_that_one_rank_stores_for_others_come_once(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_load_returns_replicated_tensors_once(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     model = {f"w{i}": torch.full((50,), float(i)) for i in range(4)}
     save(run, {"model": model, "own": 1}, {"model": model, "own": 1}, replicated=["model/*"])
     loaded = tierkeep.load(run)
@@ -142,7 +140,7 @@ def test_tensors_that_one_rank_stores_for_others_come_once(
     assert warnings(caplog) == []
 
 
-def test_parts_of_several_tensors_with_one_name_are_not_mixed(run: Path) -> None:
+def test_shards_of_different_tensors_with_the_same_name_are_not_mixed(run: Path) -> None:
     """Two stages of a pipeline, each cut over two ranks."""
     first, second = torch.arange(8.0).reshape(4, 2), -torch.arange(12.0).reshape(6, 2)
     parts = [rows(first, 0, 2), rows(first, 2, 4), rows(second, 0, 3), rows(second, 3, 6)]

@@ -106,7 +106,7 @@ def strike(made, loss):
 
 
 @pytest.mark.parametrize("loss", table())
-def test_each_setup_keeps_what_the_manual_says(loss):
+def test_each_setup_survives_the_failures_that_the_docs_promise(loss):
     needs_lab()
     cells, launcher = table()[loss], Launcher()
     with lab(4) as made:

@@ -64,7 +64,9 @@ def other_order(count: int) -> dict[str, Any]:
     ],
     ids=["dict", "model and optimizer", "another order", "patterns", "renamed"],
 )
-def test_work_is_linear(run: Path, make: Any, fresh: Any, how: dict[str, Any]) -> None:
+def test_work_grows_linearly_with_the_number_of_tensors(
+    run: Path, make: Any, fresh: Any, how: dict[str, Any]
+) -> None:
     def counts(size: int) -> tuple[int, int, int]:
         state, live, path = make(size), fresh(size), run.with_name(f"run{size}")
         with tierkeep.Checkpointer(path) as ckpt:

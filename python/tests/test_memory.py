@@ -75,7 +75,7 @@ def test_a_deleted_run_gives_its_memory_to_a_new_one(run: Path, tmp_path: Path) 
     assert has_room(tmp_path / "new")
 
 
-def test_what_only_memory_has_stays(run: Path, tmp_path: Path) -> None:
+def test_checkpoint_that_exists_only_in_ram_is_not_evicted(run: Path, tmp_path: Path) -> None:
     killed(run, "ram")
     assert not has_room(tmp_path / "new")
     assert tierkeep.load(run)["w"].sum() == 250_000
@@ -108,7 +108,7 @@ def test_a_live_trainer_of_an_older_release_keeps_its_memory(run: Path, tmp_path
     assert has_room(tmp_path / "new")
 
 
-def test_a_run_whose_directory_was_removed_says_where_it_goes_on_from(
+def test_run_with_a_removed_directory_logs_where_it_resumes_from(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     killed(run, "ram")
@@ -142,9 +142,7 @@ SMALL = """
 
 @pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small tmpfs")
-def test_where_dev_shm_is_too_small_saves_go_through_files_on_disk(
-    run: Path, tmp_path: Path
-) -> None:
+def test_saves_use_disk_files_if_dev_shm_is_too_small(run: Path, tmp_path: Path) -> None:
     (tmp_path / "shm").mkdir()
     script = tmp_path / "train.py"
     script.write_text(textwrap.dedent(SMALL))

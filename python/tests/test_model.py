@@ -188,7 +188,7 @@ class Run(RuleBasedStateMachine):
             assert found["content"] == content and np.all(found["weights"] == content)
 
 
-def test_any_history_through_python_ends_as_the_plain_model_says():
+def test_random_operation_sequences_match_the_reference_model():
     cases = int(os.environ.get("TIERKEEP_MODEL_CASES", "8"))
     how = settings(
         max_examples=cases,

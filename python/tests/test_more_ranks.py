@@ -45,7 +45,7 @@ def seed(number: int) -> None:
     torch.manual_seed(number)
 
 
-def test_random_numbers_of_new_ranks_are_their_own(run: Path) -> None:
+def test_new_ranks_get_distinct_random_numbers(run: Path) -> None:
     def states(world: int) -> list[dict[str, Any]]:
         return [{"rng": tierkeep.Rng(), "seed": 5 + rank, "after": 0} for rank in range(world)]
 
@@ -63,9 +63,7 @@ def test_random_numbers_of_new_ranks_are_their_own(run: Path) -> None:
 
 
 @pytest.mark.parametrize("apart", [True, False])
-def test_random_numbers_of_ranks_that_never_save_are_as_the_script_seeds_them(
-    run: Path, apart: bool
-) -> None:
+def test_non_saving_ranks_keep_the_seed_set_by_the_script(run: Path, apart: bool) -> None:
     drawn = []
     for start in (1, 2):
         for rank in range(2):
@@ -109,7 +107,7 @@ def taken(loader: Any, count: int) -> list[int]:
 
 
 @pytest.mark.parametrize(("before", "after"), [(2, 1), (1, 4), (2, 4), (3, 2)])
-def test_each_row_comes_once_on_another_number_of_ranks(
+def test_each_sample_is_seen_once_after_the_rank_count_changes(
     run: Path, before: int, after: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = [{"loader": loader(rank, before), "seed": 0} for rank in range(before)]
@@ -134,7 +132,7 @@ def test_each_row_comes_once_on_another_number_of_ranks(
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 0), (2, 3)])
-def test_each_row_comes_once_on_another_number_of_workers(
+def test_each_sample_is_seen_once_after_the_worker_count_changes(
     run: Path, before: int, after: int
 ) -> None:
     state = {"loader": loader(0, 1, before, 3), "seed": 0}
@@ -167,7 +165,7 @@ class Stream(IterableDataset[int]):
         self.at = state["at"]
 
 
-def test_a_position_that_lies_in_other_workers_is_refused_before_anything_changes(
+def test_per_worker_data_position_is_refused_if_the_worker_count_changes(
     run: Path,
 ) -> None:
     def make(workers: int) -> dict[str, Any]:

@@ -27,7 +27,7 @@ def mount(lab, options):
 
 
 @pytest.mark.parametrize("ranks", [None, [0]])
-def test_a_job_saves_stops_and_resumes_through_caches(lab, ranks):
+def test_job_saves_stops_and_resumes_on_a_caching_network_file_system(lab, ranks):
     mount(lab, "attr_timeout=60,entry_timeout=60,negative_timeout=1")
     a, b = lab.nodes
     job = Job([a, a, b, b])
@@ -60,12 +60,12 @@ def test_gc_on_another_node_leaves_the_file_that_a_rank_is_writing(lab):
     job.kill()
 
 
-def test_a_mount_that_hides_new_files_is_refused_with_its_option(lab):
+def test_mount_that_hides_new_files_is_refused_with_the_option_to_fix(lab):
     mount(lab, "negative_timeout=60")
     Job(lab.nodes).refuses(["n1 still misses a file", "negative_timeout=0"], lab.run)
 
 
-def test_locks_of_one_node_are_refused_without_a_process_group(lab):
+def test_mount_with_node_local_locks_is_refused_without_a_process_group(lab):
     mount(lab, "attr_timeout=0")
     Job(lab.nodes, NO_GROUP="1").refuses(["locks", "`localflock`"], lab.run)
 
@@ -101,7 +101,7 @@ ckpt.save(1, state).wait("disk")
 @pytest.mark.parametrize(
     ("lack", "option"), [("NO_LOCKS", "`flock`"), ("NO_LINKS", "`mfsymlinks`"), ("NO_SYNC", "")]
 )
-def test_a_mount_that_lacks_a_call_works_or_is_refused_with_its_option(run, lack, option):
+def test_mount_lacking_a_system_call_works_or_names_the_option_to_fix(run, lack, option):
     library = run.with_name("model.so")
     cc = ["cc", "-std=gnu11", "-shared", "-fPIC", f"-D{lack}", "-xc", "-", "-o", library, "-ldl"]
     subprocess.run(cc, input=MODEL, text=True, check=True)

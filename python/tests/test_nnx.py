@@ -75,7 +75,7 @@ def test_resumed_training_equals_an_uninterrupted_one(run: Path) -> None:
     ],
     ids=["root", "tuple", "frozen node", "nnx.State", "variable", "two paths"],
 )
-def test_model_is_updated_wherever_it_is(run: Path, wrap: Any) -> None:
+def test_nnx_model_is_restored_anywhere_in_the_state(run: Path, wrap: Any) -> None:
     saved, model = (nnx.Linear(2, 2, rngs=nnx.Rngs(seed)) for seed in (0, 1))
     save(run, wrap(saved))
     kernel, state = model.kernel, wrap(model)
@@ -84,7 +84,7 @@ def test_model_is_updated_wherever_it_is(run: Path, wrap: Any) -> None:
     assert (kernel[...] == saved.kernel[...]).all()
 
 
-def test_abstract_model_gets_values_and_keys(run: Path) -> None:
+def test_abstract_nnx_model_gets_weights_and_rng_keys(run: Path) -> None:
     saved, model = Net(0).layers, nnx.eval_shape(lambda: Net(1).layers)
     save(run, {"model": saved})
     restore(run, {"model": model})

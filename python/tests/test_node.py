@@ -90,7 +90,7 @@ def save(ckpt: tierkeep.Checkpointer, step: int) -> None:
     ckpt.save(step, {"x": numpy.full(100_000, step)}).wait("ram", 60)
 
 
-def test_a_node_that_is_to_go_away_lets_go_what_is_newest_and_stays_when_it_is_wanted_again(
+def test_cordoned_node_flushes_the_newest_step_and_recovers_on_uncordon(
     node: Node,
 ) -> None:
     agent = node.start("--http", "127.0.0.1:0")
@@ -116,7 +116,7 @@ def test_a_node_that_is_to_go_away_lets_go_what_is_newest_and_stays_when_it_is_w
 
 
 @pytest.mark.parametrize("sign", ["karpenter.sh/disrupted", "its host is shutting down"])
-def test_an_agent_of_a_node_that_goes_takes_the_last_save_to_the_bucket(
+def test_agent_on_a_terminating_node_uploads_the_last_save(
     node: Node, tmp_path: Path, sign: str
 ) -> None:
     """Karpenter and the autoscaler evict agents with the trainers, or before them."""
@@ -140,7 +140,7 @@ def test_an_agent_of_a_node_that_goes_takes_the_last_save_to_the_bucket(
     assert list((tmp_path / "bucket").glob("run/*2/*/CHECKPOINT.json"))
 
 
-def test_an_upgrade_on_a_cordoned_node_waits_for_nobody(node: Node) -> None:
+def test_agent_upgrade_on_a_cordoned_node_does_not_wait_for_trainers(node: Node) -> None:
     agent = node.start()
     save(node.open(), 1)
     node.api.spec(unschedulable=True)
@@ -149,7 +149,7 @@ def test_an_upgrade_on_a_cordoned_node_waits_for_nobody(node: Node) -> None:
     assert "the agent stops when the trainers have ended" not in agent.log.read_text()
 
 
-def test_a_server_that_is_away_changes_nothing_and_what_it_says_then_counts(node: Node) -> None:
+def test_api_server_outage_changes_nothing_and_later_updates_apply(node: Node) -> None:
     agent = node.start()
     node.api.spec(unschedulable=True)
     until("it leaves", lambda: node.leaving() is not None)
@@ -162,7 +162,7 @@ def test_a_server_that_is_away_changes_nothing_and_what_it_says_then_counts(node
     assert agent.log.read_text().count("could not learn from the API server") == 1
 
 
-def test_another_server_is_not_believed(node: Node, tmp_path: Path) -> None:
+def test_untrusted_api_server_is_rejected(node: Node, tmp_path: Path) -> None:
     """One whose certificate another authority has signed gets neither the token nor a word in."""
     other = ApiServer(tmp_path / "other", "gpu-1")
     other.spec(unschedulable=True)
@@ -174,7 +174,7 @@ def test_another_server_is_not_believed(node: Node, tmp_path: Path) -> None:
     assert (other.asked, other.strangers) == ({}, 0)
 
 
-def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
+def test_node_topology_comes_from_labels_and_survives_an_agent_restart(
     node: Node, tmp_path: Path
 ) -> None:
     key = tmp_path / "key"
@@ -206,7 +206,7 @@ def test_where_a_node_is_its_labels_say_and_the_next_agent_knows_it_too(
     assert "before the agent restarted" in agent.log.read_text()
 
 
-def test_a_node_is_held_while_it_has_what_no_bucket_has(node: Node) -> None:
+def test_node_removal_is_blocked_while_a_checkpoint_is_not_uploaded(node: Node) -> None:
     node.api.annotate("karpenter.sh/do-not-disrupt", "true")
     node.start()
     mine = {"karpenter.sh/do-not-disrupt": "true"}
@@ -232,7 +232,7 @@ def test_a_node_is_held_while_it_has_what_no_bucket_has(node: Node) -> None:
     until("the next agent holds it", lambda: node.api.annotations() == HELD)
 
 
-def test_it_is_held_for_so_long_at_most_and_never_against_another_word(node: Node) -> None:
+def test_node_removal_block_expires_and_respects_annotations_set_by_others(node: Node) -> None:
     agent = node.start("--node-hold", "4s")
     ckpt = node.open(object_every=1000)
     save(ckpt, 1)
@@ -245,7 +245,7 @@ def test_it_is_held_for_so_long_at_most_and_never_against_another_word(node: Nod
     assert node.api.annotations() == {key: "false"}
 
 
-def test_an_agent_is_left_in_peace_where_it_is_told_so(node: Node) -> None:
+def test_zero_hold_time_never_blocks_node_removal(node: Node) -> None:
     node.start("--node-hold", "0s")
     save(node.open(object_every=1000), 1)
     # With a hold time, an agent would now keep an earlier agent's annotation and add the others.

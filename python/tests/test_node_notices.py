@@ -94,7 +94,7 @@ def start(node: Node, sources: str) -> Agent:
     ],
     ids=["aws", "gcp-spot", "gcp-maintenance", "azure"],
 )
-def test_a_notice_that_comes_with_the_signal_saves_the_last_step(
+def test_preemption_notice_arriving_with_sigterm_saves_the_last_step(
     node, metadata, tmp_path, cloud, item, text, why
 ):
     agent = start(node, f"{cloud}={metadata.url}")
@@ -113,7 +113,7 @@ def test_a_notice_that_comes_with_the_signal_saves_the_last_step(
     assert "could not read notices" not in agent.log.read_text()
 
 
-def test_a_node_leaves_while_the_file_exists(node, tmp_path):
+def test_node_drains_while_the_notice_file_exists(node, tmp_path):
     file = tmp_path / "node-ends"
     agent = start(node, str(file))
     save(node.open(disk_every=1000, object_every=1000), 1)
@@ -126,7 +126,7 @@ def test_a_node_leaves_while_the_file_exists(node, tmp_path):
     assert agent.stop(signal.SIGTERM) == 0, "an upgrade waits for no trainer"
 
 
-def test_a_service_that_fails_takes_no_notice_back_and_is_told_once(node, metadata):
+def test_failing_metadata_service_keeps_the_preemption_notice_and_logs_once(node, metadata):
     metadata.items[f"GET {SPOT}"] = "{}"
     agent = start(node, f"aws={metadata.url}")
     until("it leaves", lambda: node.leaving() is not None)
@@ -136,7 +136,7 @@ def test_a_service_that_fails_takes_no_notice_back_and_is_told_once(node, metada
     assert agent.log.read_text().count("could not read notices") == 1
 
 
-def test_a_notice_outranks_a_cordon_and_is_told_on_the_node(node, tmp_path):
+def test_preemption_notice_overrides_a_cordon_and_is_reported_on_the_node(node, tmp_path):
     file = tmp_path / "node-ends"
     node.start("--node-notices", str(file))
     save(node.open(object_every=1000), 1)

@@ -58,7 +58,7 @@ def same(found: Any, step: int) -> None:
     assert np.array_equal(found["w"].view(np.uint8), wanted["w"].view(np.uint8))
 
 
-def test_a_job_saves_to_a_bucket_and_another_machine_goes_on(
+def test_job_saves_to_a_bucket_and_resumes_on_another_machine(
     url: str, options: dict[str, str], ram: Path, tmp_path: Path
 ) -> None:
     here, there = ram / "here", ram / "there"
@@ -124,7 +124,7 @@ def test_a_clean_end_waits_for_the_bucket(url: str, options: dict[str, str], ram
     same(tierkeep.load(url, storage_options=options), 4)
 
 
-def test_a_step_that_is_not_due_for_the_bucket_says_so(
+def test_waiting_for_an_upload_that_is_not_scheduled_raises(
     url: str, options: dict[str, str], ram: Path
 ) -> None:
     with open_(url, options, ram, object_every=2) as ckpt:
@@ -155,7 +155,7 @@ def test_the_command_restores_from_a_bucket_with_the_job_down(
     same(tierkeep.load(to, ram_dir=ram), 1)
 
 
-def test_the_doctor_tries_a_bucket_and_leaves_nothing(url: str, options: dict[str, str]) -> None:
+def test_doctor_checks_a_bucket_and_leaves_no_objects(url: str, options: dict[str, str]) -> None:
     flags = [word for name, value in options.items() for word in ("--option", f"{name}={value}")]
 
     def doctor(url: str) -> tuple[int, dict[str, Any]]:
@@ -175,7 +175,7 @@ def test_the_doctor_tries_a_bucket_and_leaves_nothing(url: str, options: dict[st
 RANKS = 64
 
 
-def test_a_laptop_restores_a_checkpoint_of_64_ranks_whole_and_in_part(
+def test_one_process_restores_all_or_part_of_a_64_rank_checkpoint(
     url: str, options: dict[str, str], ram: Path, tmp_path: Path
 ) -> None:
     def of(rank: int) -> dict[str, Any]:
@@ -230,7 +230,7 @@ def _rss(pid: int) -> int:
 
 
 @pytest.mark.parametrize("has_disk", [True, False])
-def test_a_bucket_that_is_away_under_training_is_told_and_holds_nothing_up(
+def test_bucket_outage_is_reported_and_does_not_block_training(
     tmp_path: Path, agent: Agent, has_disk: bool
 ) -> None:
     """The server hangs for `TIERKEEP_OUTAGE_SECONDS`: it takes connections and answers nothing."""

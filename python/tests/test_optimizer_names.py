@@ -39,7 +39,7 @@ def moments(state: dict[str, Any]) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("groups", [False, True])
-def test_parameters_in_another_order_find_their_moments(run: Path, groups: bool) -> None:
+def test_reordered_parameters_get_their_own_optimizer_moments(run: Path, groups: bool) -> None:
     saved = stepped("abc", groups=groups)
     save(run, saved)
     live = stepped("cab", groups=groups)
@@ -53,7 +53,7 @@ def test_parameters_in_another_order_find_their_moments(run: Path, groups: bool)
         assert rates == {"a.weight": 0.1, "b.weight": 0.2, "c.weight": pytest.approx(0.3)}
 
 
-def test_a_new_group_keeps_the_settings_of_the_script(run: Path) -> None:
+def test_new_parameter_group_keeps_the_settings_of_the_script(run: Path) -> None:
     saved = stepped("ab", groups=True)
     save(run, saved)
     live = stepped("abc", groups=True)
@@ -66,7 +66,7 @@ def test_a_new_group_keeps_the_settings_of_the_script(run: Path) -> None:
     assert [group["lr"] for group in live["optim"].param_groups] == [0.1, 0.2, 7.0]
 
 
-def test_where_no_names_were_saved_shapes_must_agree(run: Path) -> None:
+def test_optimizer_shapes_must_match_if_no_parameter_names_were_saved(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {key: one.state_dict() for key, one in stepped("abc", {"a": 5}).items()})
     live = stepped("bac", {"a": 5})
@@ -91,7 +91,7 @@ def test_moments_of_another_optimizer_are_refused_at_the_restore(run: Path) -> N
     restore(run, live, exclude=["optim"])
 
 
-def test_names_are_those_of_the_optimizer_that_is_saved(run: Path) -> None:
+def test_recorded_parameter_names_belong_to_the_saved_optimizer(run: Path) -> None:
     """A notebook: model and optimizer are made anew after the restore."""
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(stepped("abc"))
@@ -102,7 +102,7 @@ def test_names_are_those_of_the_optimizer_that_is_saved(run: Path) -> None:
     assert moments(live) == moments(saved)
 
 
-def test_torch_finds_a_parameter_without_a_search(
+def test_optimizer_load_avoids_a_linear_search_for_each_parameter(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """torch asks for each moment whether a group has its parameter."""
@@ -150,7 +150,7 @@ def all_of(model, optimizer):
 
 @pytest.mark.parametrize("after", WRAPPERS)
 @pytest.mark.parametrize("before", WRAPPERS)
-def test_wrappers_of_layers_change_no_name_in_an_optimizer(run, before, after):
+def test_layer_wrappers_do_not_change_optimizer_parameter_names(run, before, after):
     saved, live = wrapped(before, True), wrapped(after, False)
     save(run, training_state(*saved))
     assert set(tierkeep.load(run)["optim"]["state"]) == {"0.weight", "0.bias", "1.weight", "1.bias"}
@@ -159,7 +159,7 @@ def test_wrappers_of_layers_change_no_name_in_an_optimizer(run, before, after):
 
 
 @pytest.mark.parametrize("after", ["none", "both"])
-def test_the_names_that_0_1_saved_with_wrappers_are_found(run, after):
+def test_wrapped_parameter_names_saved_by_release_0_1_are_matched(run, after):
     (model, optimizer), live = wrapped("both", True), wrapped(after, False)
     named = NamedOptimizer.of(optimizer, [name for name, _ in model.named_parameters()])
     save(run, {**training_state(model), "optim": named})
@@ -167,7 +167,7 @@ def test_the_names_that_0_1_saved_with_wrappers_are_found(run, after):
     assert all_of(*live) == all_of(model, optimizer)
 
 
-def test_a_group_that_joins_during_the_training_is_saved_by_name(run):
+def test_parameter_group_added_during_training_is_saved_by_name(run):
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
     optimizer = torch.optim.AdamW(model[1].parameters())
     state = training_state(model, optimizer)
@@ -206,7 +206,7 @@ class Container(torch.optim.Optimizer):
 
 
 @pytest.mark.parametrize("state_of", [training_state, lambda m, o: {"model": m, "optim": o}])
-def test_an_optimizer_with_a_state_of_its_own_form_comes_back(run, state_of):
+def test_optimizer_with_a_custom_state_format_is_restored(run, state_of):
     model = nn.Linear(2, 2)
     save(run, state_of(model, Container(model, 7.0)))
     container = Container(model, 0.0)

@@ -68,7 +68,7 @@ def on_disk(run: Path) -> set[int]:
 # -- the manager -----------------------------------------------------------------------------
 
 
-def test_a_manager_keeps_and_counts_steps_as_ever(root: Path) -> None:
+def test_orbax_manager_retains_and_lists_steps_as_usual(root: Path) -> None:
     with manager(root, max_to_keep=2, save_interval_steps=2) as one:
         assert one.latest_step() is None
         assert [one.save(n, args=Save(made(n))) for n in range(2, 9)] == [True, False] * 3 + [True]
@@ -84,14 +84,14 @@ def test_a_manager_keeps_and_counts_steps_as_ever(root: Path) -> None:
         assert equal(again.restore(8, args=Restore(made(0))), made(8))
 
 
-def test_a_manager_may_wait_for_each_save(root: Path) -> None:
+def test_orbax_manager_supports_synchronous_saves(root: Path) -> None:
     with manager(root, enable_async_checkpointing=False) as one:
         one.save(1, args=Save(made(1)))
         assert (root / "1/default/tierkeep.json").exists()
         assert equal(one.restore(1, args=Restore(made(0))), made(1))
 
 
-def test_a_step_of_orbax_holds_a_name_and_the_run_the_arrays(root: Path) -> None:
+def test_orbax_step_directory_holds_only_a_reference_to_the_arrays(root: Path) -> None:
     saved(root, 1)
     assert json.loads((root / "1/default/tierkeep.json").read_text())["step"] == 1
     assert sum(path.stat().st_size for path in (root / "1").rglob("*")) < 40_000
@@ -131,7 +131,7 @@ def test_restore_args_give_the_shardings(root, item):
     assert back["w"].sharding == sharding and equal(back, tree)
 
 
-def test_a_placeholder_stays_one(root):
+def test_orbax_placeholder_is_not_restored(root):
     saved(root, 1)
     like = {**made(0), "params": {"w": ocp.PLACEHOLDER, "b": jnp.zeros(12)}, "step": ...}
     back = restored(root, 1, like)
@@ -156,7 +156,7 @@ def test_arrays_come_back_on_the_sharding_of_the_target(root: Path) -> None:
                 assert np.array_equal(np.asarray(x), np.asarray(whole))
 
 
-def test_without_a_target_values_are_what_they_were_saved_as(root: Path) -> None:
+def test_values_keep_their_saved_types_without_a_restore_target(root: Path) -> None:
     key = jax.random.key(7, impl="rbg")
     state = {"x": put(jnp.arange(8), mesh(4), "a"), "n": np.arange(3), "i": 3, "f": 0.5, "key": key}
     with manager(root) as one:
@@ -185,7 +185,7 @@ def test_typed_random_keys_come_back_as_such(root: Path) -> None:
                 assert equal(jax.random.key_data(back[name]), jax.random.key_data(key))
 
 
-def test_a_target_is_only_looked_at(root: Path) -> None:
+def test_restore_does_not_modify_its_target(root: Path) -> None:
     with manager(root) as one:
         one.save(1, args=Save({"n": np.ones(3), "d": {"i": 1}, "l": [1, np.ones(1)]}))
         target = {"n": np.zeros(3), "d": {"i": 0}, "l": [0, np.zeros(1)]}
@@ -194,7 +194,7 @@ def test_a_target_is_only_looked_at(root: Path) -> None:
     assert (target["n"].tolist(), target["d"], target["l"][0]) == ([0, 0, 0], {"i": 0}, 0)
 
 
-def test_what_does_not_fit_is_told_in_one_error(root: Path) -> None:
+def test_all_mismatches_are_reported_in_one_error(root: Path) -> None:
     saved(root, 1)
     wrong = {"params": {"w": jnp.ones((8, 11)), "b": jnp.ones(12, jnp.int32)}}
     with manager(root) as one:
@@ -209,7 +209,7 @@ def test_what_does_not_fit_is_told_in_one_error(root: Path) -> None:
         assert equal(back, {"params": {"b": jnp.arange(12.0) + 1}})
 
 
-def test_each_item_has_a_run_of_its_own_beside_other_handlers(root: Path) -> None:
+def test_each_orbax_item_gets_its_own_run_and_other_handlers_still_work(root: Path) -> None:
     items = {"params": Save(made(1)["params"]), "ema": Save({"w": jnp.ones(3)})}
     with manager(root) as one:
         one.save(1, args=ocp.args.Composite(**items, meta=ocp.args.JsonSave({"epoch": 2})))
@@ -225,7 +225,7 @@ def test_each_item_has_a_run_of_its_own_beside_other_handlers(root: Path) -> Non
     assert runs == ["ema", "ema.pins", "params", "params.pins"]
 
 
-def test_two_items_are_not_mixed_in_one_run(root: Path, tmp_path: Path) -> None:
+def test_two_orbax_items_cannot_share_a_run(root: Path, tmp_path: Path) -> None:
     one = tmp_path / "one"
     with ocp.Checkpointer(Handler(one)) as a, ocp.Checkpointer(Handler(one)) as b:
         a.save(root / "1" / "a", args=Save({"x": 1}))
@@ -246,13 +246,13 @@ def test_directories_of_steps_may_have_any_name_that_ends_in_a_number(root: Path
             alone.save(root / "final", args=Save(made(14)))
 
 
-def test_a_directory_is_moved_with_all_that_is_in_it(root: Path, tmp_path: Path) -> None:
+def test_moved_checkpoint_directory_still_restores(root: Path, tmp_path: Path) -> None:
     saved(root, 1, 2)
     shutil.move(root, tmp_path / "elsewhere")
     assert equal(restored(tmp_path / "elsewhere", 1), made(1))
 
 
-def test_a_run_that_orbax_has_written_goes_on_with_tierkeep(root: Path) -> None:
+def test_run_written_by_orbax_resumes_with_tierkeep(root: Path) -> None:
     state = made(1)
     with manager(root) as one:
         one.save(1, args=ocp.args.StandardSave(state))
@@ -280,7 +280,7 @@ def test_orbax_does_not_commit_what_is_not_complete(root: Path) -> None:
         assert one.latest_step() is None
 
 
-def test_what_a_dead_process_did_not_commit_is_saved_anew(
+def test_step_left_uncommitted_by_a_dead_process_is_saved_again(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(root, 1, 2)
@@ -331,7 +331,7 @@ def test_the_run_keeps_what_orbax_keeps_and_nothing_else(root: Path) -> None:
     assert {1, 2, 8} <= on_disk(run) <= {1, 2, 6, 7, 8}
 
 
-def test_what_a_person_has_pinned_stays_after_orbax_deleted_it(root: Path) -> None:
+def test_pinned_step_survives_deletion_by_orbax(root: Path) -> None:
     run = root / "tierkeep/default"
     with manager(root, max_to_keep=1) as one:
         one.save(1, args=Save(made(1)))
@@ -374,7 +374,7 @@ def test_orbax_deletes_no_run_when_it_cleans_up(
     assert pinned(run) == {1, 2, 3}
 
 
-def test_an_older_step_is_gone_on_from(root: Path) -> None:
+def test_training_can_resume_from_an_older_step(root: Path) -> None:
     saved(root, 1, 2, 3)
     with manager(root) as one:
         state = one.restore(1, args=Restore(made(0)))
@@ -387,7 +387,7 @@ def test_an_older_step_is_gone_on_from(root: Path) -> None:
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [1, 2]
 
 
-def test_a_process_goes_on_from_what_it_restored(
+def test_process_continues_from_the_step_it_restored(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(root, 1, 2, 3)
@@ -424,7 +424,7 @@ def test_restoring_takes_no_lock(root: Path) -> None:
 # -- the new API -----------------------------------------------------------------------------
 
 
-def test_the_new_api_saves_and_loads(root: Path) -> None:
+def test_orbax_v1_api_saves_and_loads(root: Path) -> None:
     sharding = NamedSharding(mesh(4), PartitionSpec("a"))
     state = {"x": put(jnp.arange(8.0), mesh(2), "a"), "step": 5}
     with tierkeep.orbax.context():
@@ -441,7 +441,7 @@ def test_the_new_api_saves_and_loads(root: Path) -> None:
         v1.load(root / "5")  # Without the context: an error, not an empty tree.
 
 
-def test_a_checkpointer_of_the_new_api_keeps_what_it_is_told(root: Path) -> None:
+def test_orbax_v1_checkpointer_follows_its_retention_policy(root: Path) -> None:
     class Quick(tierkeep.orbax.PyTreeHandler):
         level = "ram"
         options = {"keep_last": 1}  # noqa: RUF012
@@ -462,7 +462,7 @@ def test_a_checkpointer_of_the_new_api_keeps_what_it_is_told(root: Path) -> None
     assert pinned(root / "tierkeep/state") == {4, 5}
 
 
-def test_what_orbax_saved_by_the_new_api_is_loaded_in_our_context(root: Path) -> None:
+def test_native_orbax_v1_checkpoint_loads_in_the_tierkeep_context(root: Path) -> None:
     v1.save(root / "1", made(1))
     with tierkeep.orbax.context():
         assert equal(v1.load(root / "1", made(0))["params"], made(1)["params"])
@@ -511,7 +511,7 @@ JOB = """
 """
 
 
-def test_processes_commit_one_step_of_what_each_of_them_has(root: Path) -> None:
+def test_several_processes_commit_their_shards_as_one_step(root: Path) -> None:
     for world, told in ((2, "0 [2, 3]"), (1, "3 [5, 6]")):
         results = [ended(rank) for rank in start(world, JOB, root)]
         assert all(code == 0 for code, *_ in results), results

@@ -62,7 +62,7 @@ CONTAINERS = {
 
 
 @pytest.mark.parametrize("container", CONTAINERS.values(), ids=CONTAINERS)
-def test_moments_follow_reordered_parameters_in_every_container(run, container):
+def test_optimizer_moments_follow_reordered_parameters_in_every_container(run, container):
     old, new = layers(), layers()
     before = torch.optim.Adam(old.parameters())
     after = torch.optim.Adam(reversed([*new.parameters()]))
@@ -86,7 +86,7 @@ class Preconditioned(torch.optim.SGD):
         super().load_state_dict(saved)
 
 
-def test_training_state_keeps_extra_keys_unless_their_order_is_unknown(run):
+def test_extra_optimizer_keys_are_kept_unless_their_order_is_unknown(run):
     old, new = layers(), layers()
     before, after = Preconditioned(old.parameters()), Preconditioned(new.parameters())
     before.factors, before.state["k"] = [torch.ones(()), torch.zeros(())], 7
@@ -128,7 +128,7 @@ def test_moments_get_the_memory_format_of_their_parameter(run):
     assert torch.equal(old, new) and old.stride() == new.stride()
 
 
-def test_optimizer_is_an_alias_of_the_key_in_training_state(run):
+def test_optimizer_is_accepted_as_an_alias_for_the_training_state_key(run):
     model = layers()
     old, new = (torch.optim.SGD(model.parameters(), lr) for lr in (0.1, 0.5))
     states = training_state(model, old), training_state(model, new)
@@ -178,7 +178,7 @@ class SavesCopies(nn.Linear):
         state.update({prefix + name: p.detach().clone() for name, p in self.named_parameters()})
 
 
-def test_layer_that_saves_copies_gets_its_weights(run):
+def test_layer_whose_state_dict_returns_copies_is_restored(run):
     old, new = (nn.Sequential(SavesCopies(2, 2)) for _ in range(2))
     resumed(run, {"model": old}, {"model": new})
     assert torch.equal(old[0].weight, new[0].weight)
@@ -266,7 +266,7 @@ def test_position_in_a_dataset_of_another_length_is_reported(run, caplog, rows):
     assert ("saved in a dataset of 100 rows" in caplog.text) is (rows != 100)
 
 
-def test_many_differences_fit_on_a_screen(run):
+def test_error_with_many_mismatches_fits_on_a_screen(run):
     with pytest.raises(tierkeep.MismatchError) as error:
         resumed(run, *([torch.ones(size) for _ in range(300)] for size in (1, 2)))
     assert len(error.value.differences) == 300
@@ -352,7 +352,7 @@ def test_rank_that_does_not_save_keeps_a_separate_seed(run, module, seed):
     assert (module.random() == of_rank_0) is (seed == 0)
 
 
-def test_tensor_that_training_has_resized_comes_back_unless_it_is_an_alias(run):
+def test_tensor_resized_in_training_is_restored_unless_it_is_an_alias(run):
     state, points = {"points": torch.zeros(2)}, torch.zeros(2)
     resumed(run, state, {"points": points}, lambda: state.update(points=torch.ones(5)))
     assert points.tolist() == [1] * 5
@@ -361,7 +361,7 @@ def test_tensor_that_training_has_resized_comes_back_unless_it_is_an_alias(run):
         tierkeep.Checkpointer(run).restore({"points": owner.detach()}, read_only=True)
 
 
-def test_object_keeps_requires_grad_and_is_told_what_it_cannot_keep(run, caplog):
+def test_object_keeps_requires_grad_and_unsupported_cases_are_reported(run, caplog):
     def holder(**late):
         flat = torch.zeros(4)
         return Holder(flat=flat, view=flat[:2], **late)
@@ -380,7 +380,7 @@ class Compressing(torch.optim.SGD):
         return saved
 
 
-def test_only_moments_that_state_dict_compresses_are_widened_again(run):
+def test_only_optimizer_moments_downcast_by_state_dict_are_upcast_again(run):
     param = nn.Parameter(torch.ones(2))
     old, new = Compressing([param]), Compressing([param])
     old.state[param] = {"m": torch.ones(2), "v": torch.ones(2).bfloat16()}
@@ -388,7 +388,7 @@ def test_only_moments_that_state_dict_compresses_are_widened_again(run):
     torch.testing.assert_close(new.state[param], old.state[param])
 
 
-def test_moments_follow_renamed_weights_of_a_script_that_never_restored(run):
+def test_optimizer_moments_follow_renamed_weights_without_an_earlier_restore(run):
     old, new = layers(), layers()
     before, after = (torch.optim.Adam(model.parameters()) for model in (old, new))
     step(before)
@@ -436,7 +436,7 @@ def test_two_saved_modules_are_not_loaded_into_one(run):
         resumed(run, {"pool": old, "opponent": old[1]}, {"pool": new, "opponent": new[0]})
 
 
-def test_placeholders_get_the_values_that_training_put_there(run):
+def test_placeholder_values_are_replaced_by_the_saved_values(run):
     old, new = ({"frames": [torch.zeros(())] * 3, "alpha": None} for _ in range(2))
     trained = {"frames": [*torch.rand(2), None], "alpha": torch.ones(1, requires_grad=True)}
     assert resumed(run, old, new, lambda: old.update(trained)) == trained

@@ -73,19 +73,19 @@ def test_packed_values_keep_their_types_and_bits(run: Path) -> None:
             assert _tierkeep.encode_tree(found[key]) == _tierkeep.encode_tree(state[key])
 
 
-def test_a_small_state_is_not_packed(run: Path) -> None:
+def test_small_plain_values_are_not_packed_into_binary_form(run: Path) -> None:
     save(run, {"order": list(range(10_000)), "bytes": bytes(10_000)})
     assert json.loads(only(run, "rank-*.json").read_text())["tensors"] == []
 
 
-def test_many_medium_values_are_packed(run: Path) -> None:
+def test_many_medium_sized_values_are_packed_into_binary_form(run: Path) -> None:
     rows = [{"w": np.ones(1), "image": bytes([n]) * 50_000} for n in range(100)]
     save(run, {"rows": rows})
     assert only(run, "rank-*.json").stat().st_size < 600_000
     assert tierkeep.load(run)["rows"] == rows
 
 
-def test_a_background_copy_has_the_values_of_the_save(run: Path) -> None:
+def test_background_copy_captures_the_values_at_save_time(run: Path) -> None:
     model = torch.nn.Linear(512, 512)
     optimizer = torch.optim.SGD(model.parameters())
     rows = [BLOB + bytes([n]) for n in range(64)]
@@ -97,7 +97,7 @@ def test_a_background_copy_has_the_values_of_the_save(run: Path) -> None:
     assert tierkeep.load(run)["rows"] == [BLOB + bytes([n]) for n in range(64)]
 
 
-def test_a_growing_list_keeps_the_size_of_the_payload(run: Path) -> None:
+def test_growing_list_does_not_resize_the_tensor_file_at_each_save(run: Path) -> None:
     losses, sizes = [0.5] * 40_000, set()
     with tierkeep.Checkpointer(run) as ckpt:
         for step in range(1, 6):
@@ -184,7 +184,7 @@ def test_export_refuses_a_tensor_that_is_stored_in_parts(run: Path, kind: str) -
     assert command("export", run, "--to", file, "--include", "model/w").returncode == 0
 
 
-def test_a_container_may_occur_many_times(run: Path) -> None:
+def test_same_container_may_appear_many_times_in_a_state(run: Path) -> None:
     row = [*range(2000), np.ones(1)]
     save(run, {"rows": [row] * 60})
     assert tierkeep.load(run)["rows"][59] == row

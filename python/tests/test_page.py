@@ -100,7 +100,7 @@ def form(value: Any) -> Any:
     return [form(part) for part in value[:1]] if isinstance(value, list) else None
 
 
-def test_a_node_is_told_live_and_an_agent_that_is_gone_is_not_taken_for_one(
+def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
     browser: Browser, ram: Path, run: Path
 ) -> None:
     agent, url = served(ram)
@@ -159,7 +159,7 @@ def test_a_node_is_told_live_and_an_agent_that_is_gone_is_not_taken_for_one(
         agent.log.unlink()
 
 
-def test_nodes_are_told_of_each_other_and_of_one_that_is_lost(
+def test_status_page_shows_other_nodes_and_a_lost_node(
     browser: Browser, ram: Path, run: Path, tmp_path: Path
 ) -> None:
     key = tmp_path / "cluster.key"
@@ -231,7 +231,7 @@ def test_nodes_are_told_of_each_other_and_of_one_that_is_lost(
             agent.stop(signal.SIGKILL)
 
 
-def test_the_browser_is_told_to_run_nothing_but_the_page(ram: Path) -> None:
+def test_status_page_sets_a_strict_content_security_policy(ram: Path) -> None:
     agent, url = served(ram)
     try:
         with urllib.request.urlopen(url, timeout=60) as answer:
@@ -243,7 +243,7 @@ def test_the_browser_is_told_to_run_nothing_but_the_page(ram: Path) -> None:
         agent.log.unlink()
 
 
-def test_without_a_browser_it_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_browser_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import browser as module
 
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -235,7 +235,7 @@ def words(tab: Tab) -> str:
 @pytest.mark.parametrize(
     ("data", "how", "verdict", "more"), [s[1:] for s in STATES], ids=[s[0] for s in STATES]
 )
-def test_what_a_person_reads(
+def test_status_page_shows_the_expected_text_in_each_state(
     shared: Tab,
     canned: Canned,
     data: dict[str, Any],
@@ -257,14 +257,14 @@ def test_what_a_person_reads(
     assert all(url.startswith(canned.url) for url in shared.requests), shared.requests
 
 
-def test_what_is_not_known_is_not_told_of_a_node(shared: Tab, canned: Canned) -> None:
+def test_status_page_omits_unknown_node_details(shared: Tab, canned: Canned) -> None:
     canned.data = next(s[1] for s in STATES if s[0] == "one_did_not_answer")
     shared.open(canned.url)
     for node in ("n1", "n2", "n3"):
         expect(shared.page.locator(f"[data-node={node}] td").nth(3)).to_have_text("not known")
 
 
-def test_an_agent_that_cannot_say_is_told_in_its_words(browser: Browser, canned: Canned) -> None:
+def test_status_page_shows_the_error_of_a_failing_agent(browser: Browser, canned: Canned) -> None:
     canned.data = "the host did not answer within 5 s\n"
     tab = Tab(browser)
     tab.page.goto(canned.url)
@@ -278,7 +278,7 @@ def test_an_agent_that_cannot_say_is_told_in_its_words(browser: Browser, canned:
     tab.close()
 
 
-def test_each_rank_is_there_and_stays_open_while_the_page_is_drawn_anew(
+def test_status_page_lists_each_rank_and_keeps_it_expanded_on_refresh(
     browser: Browser, canned: Canned
 ) -> None:
     canned.data = eight_nodes()
@@ -306,7 +306,7 @@ LOOKS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("size", ["phone", "wide"])
 @pytest.mark.parametrize("name", LOOKS)
-def test_it_can_be_read(
+def test_status_page_is_legible(
     browser: Browser, canned: Canned, name: str, size: str, scheme: str
 ) -> None:
     canned.data = LOOKS[name]

@@ -55,7 +55,7 @@ def has_numbers(series: list[Series]) -> bool:
     return any(math.isfinite(value) for _, points in series for _, value in points)
 
 
-def test_every_query_of_a_panel_has_numbers(story: Story, board: dict[str, Any]) -> None:
+def test_every_dashboard_query_returns_data(story: Story, board: dict[str, Any]) -> None:
     values = panels.variables(board, story.server)
     assert values["job"] == f"({NAMESPACE}/tierkeep)"
     empty = set()
@@ -73,7 +73,7 @@ def test_every_query_of_a_panel_has_numbers(story: Story, board: dict[str, Any])
     assert empty == set()
 
 
-def test_what_went_wrong_is_seen_in_the_numbers(story: Story, board: dict[str, Any]) -> None:
+def test_failures_are_visible_in_the_dashboard_metrics(story: Story, board: dict[str, Any]) -> None:
     values = panels.variables(board, story.server)
     stats: dict[str, list[float]] = {}
     for panel in board["panels"]:
@@ -97,7 +97,7 @@ def test_what_went_wrong_is_seen_in_the_numbers(story: Story, board: dict[str, A
     }
 
 
-def test_a_healthy_cluster_fires_nothing_and_an_ill_one_says_what_is_wrong(story: Story) -> None:
+def test_alerts_fire_only_for_an_unhealthy_cluster(story: Story) -> None:
     firing = 'ALERTS{alertstate="firing"}'
     assert story.server.range(firing, story.began, story.ended) == []
     alerts = story.server.alerts()
@@ -114,7 +114,7 @@ def test_a_healthy_cluster_fires_nothing_and_an_ill_one_says_what_is_wrong(story
     assert sum("fewer copies on other nodes" in summary for summary in summaries) >= 2
 
 
-def test_panels_are_drawn_and_can_be_read(story: Story, board: dict[str, Any]) -> None:
+def test_dashboard_panels_render_legibly(story: Story, board: dict[str, Any]) -> None:
     values = panels.variables(board, story.server)
     with chromium() as browser:
         for name, end in (("grafana-healthy", story.healthy), ("grafana-trouble", story.ended)):
@@ -142,7 +142,9 @@ def test_panels_are_drawn_and_can_be_read(story: Story, board: dict[str, Any]) -
                 tab.close()
 
 
-def test_panels_lie_side_by_side_and_their_targets_can_be_told_apart(board: dict[str, Any]) -> None:
+def test_dashboard_panels_do_not_overlap_and_their_series_are_distinct(
+    board: dict[str, Any],
+) -> None:
     taken: set[tuple[int, int]] = set()
     for panel in board["panels"]:
         at = panel["gridPos"]
@@ -302,7 +304,7 @@ def test_each_alert_fires_when_it_should_and_only_then(
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_runbooks_are_sections_of_the_page() -> None:
+def test_alert_runbook_links_point_to_existing_doc_sections() -> None:
     page = (ROOT / "docs" / "operate.md").read_text()
     [group] = the(render(VALUES), "PrometheusRule")["spec"]["groups"]
     named = [rule["annotations"]["runbook_url"].partition("#")[2] for rule in group["rules"]]

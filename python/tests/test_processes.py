@@ -70,7 +70,7 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_the_loop_of_the_docstring_killed_after_every_save(
+def test_docstring_example_resumes_after_a_kill_at_every_save(
     run: Path, ram: Path, tmp_path: Path, tier: str
 ) -> None:
     code, out, err = ended(python(LOOP, tmp_path / "whole", "live"))
@@ -129,7 +129,7 @@ class Touching(torch.utils.data.Dataset[int]):
         return index
 
 
-def test_a_forked_data_loader_worker_touches_nothing(run: Path) -> None:
+def test_forked_data_loader_worker_does_not_disturb_checkpoints(run: Path) -> None:
     state = {"x": torch.ones(100_000)}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -145,7 +145,7 @@ def test_a_forked_data_loader_worker_touches_nothing(run: Path) -> None:
     assert tierkeep.load(run)["x"].sum() == 100_000
 
 
-def test_a_forked_child_that_ends_leaves_the_parent_its_run(run: Path) -> None:
+def test_exit_of_a_forked_child_does_not_close_the_run_of_its_parent(run: Path) -> None:
     state = {"x": torch.ones(10)}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -181,7 +181,7 @@ def test_a_forked_child_that_ends_leaves_the_parent_its_run(run: Path) -> None:
 # -- twice -----------------------------------------------------------------------------------
 
 
-def test_a_notebook_cell_that_is_run_twice_takes_over(run: Path) -> None:
+def test_rerun_notebook_cell_takes_over_the_run(run: Path) -> None:
     cell = textwrap.dedent(
         """
         ckpt = tierkeep.Checkpointer(run)
@@ -259,7 +259,7 @@ def test_a_second_sigterm_after_a_while_ends_the_process(run: Path) -> None:
     assert (code, out) == (-signal.SIGTERM, ""), err
 
 
-def test_a_forked_child_dies_of_sigterm_as_ever(run: Path) -> None:
+def test_sigterm_still_terminates_a_forked_child(run: Path) -> None:
     script = """
         import os, signal, sys, time, tierkeep
         ckpt = tierkeep.Checkpointer(sys.argv[1])
@@ -307,7 +307,7 @@ def interrupt() -> Iterator[None]:
         sender.join()
 
 
-def test_ctrl_c_ends_a_wait_for_a_level(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_a_wait_for_durability(run: Path, hurry: None) -> None:
     with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
         ckpt.restore({})
         save = ckpt.save(1, {})
@@ -345,7 +345,7 @@ def test_ctrl_c_ends_a_wait_for_a_lock(run: Path) -> None:
         ended(owner)
 
 
-def test_ctrl_c_ends_a_wait_for_a_slot(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, hurry: None) -> None:
     with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
         ckpt.restore({})
         ckpt.save(1, {})
@@ -355,7 +355,7 @@ def test_ctrl_c_ends_a_wait_for_a_slot(run: Path, hurry: None) -> None:
         ckpt._saver.abort()
 
 
-def test_ctrl_c_ends_a_close_and_what_is_in_ram_stays(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_close_and_keeps_the_checkpoint_in_ram(run: Path, hurry: None) -> None:
     ckpt = tierkeep.Checkpointer(run, rank=0, world_size=2)
     ckpt.restore({})
     ckpt.save(1, {})

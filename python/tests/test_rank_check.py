@@ -48,12 +48,12 @@ def job(run, caplog):
     return job
 
 
-def test_per_rank_stream_is_named_before_the_first_save(job):
+def test_unsaved_per_rank_data_stream_is_reported_before_the_first_save(job):
     [warning] = job([{"data": Stream(rank)} for rank in range(2)], every=100)
     assert "rank 1 does not save, but at step 1 it differs from rank 0 in data/file" in warning
 
 
-def test_resume_names_a_stream_that_differs_from_the_start(job, run):
+def test_resume_reports_a_data_stream_that_differs_by_rank_at_startup(job, run):
     job([{"data": Stream(rank)} for rank in range(2)])
     shutil.rmtree(run / "_ranks")  # As on a new node.
     [warning] = job([{"data": Stream(rank)} for rank in range(2)])
@@ -63,7 +63,7 @@ def test_resume_names_a_stream_that_differs_from_the_start(job, run):
 @pytest.mark.parametrize(
     ("options", "count"), [({}, 1), ({"ranks": None}, 1), ({"exclude": ["data"]}, 0)]
 )
-def test_resume_names_a_stream_that_differed_only_during_training(job, options, count):
+def test_resume_reports_a_data_stream_that_diverged_during_training(job, options, count):
     job([{"data": Stream()}, {"data": Stream()}], lambda rank, s: setattr(s["data"], "file", rank))
     warnings = job([{"data": Stream()}, {"data": Stream()}], **options)
     assert ["rank 1 resumes with" in warning for warning in warnings] == [True] * count
@@ -74,7 +74,7 @@ def test_each_rank_is_compared_with_the_rank_that_it_would_restore(job):
     assert "rank 4 does not save, but at step 1 it differs from rank 2 in w" in warning
 
 
-def test_extra_state_of_a_module_is_compared(job):
+def test_extra_module_state_is_compared_across_ranks(job):
     class Counting(torch.nn.Module):
         count = 0
 
@@ -141,7 +141,7 @@ DDP = """
 """
 
 
-def test_plain_ddp_is_quiet_and_per_rank_moments_and_weights_are_named(run):
+def test_per_rank_weights_and_moments_warn_but_plain_ddp_does_not(run):
     results = [ended(rank) for rank in start(2, DDP, run)]
     assert [code for code, *_ in results] == [0, 0], results
     plain, resumed, [moments], [weights] = json.loads(results[1][1])

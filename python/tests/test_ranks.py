@@ -87,7 +87,7 @@ SWEEP = """
 """
 
 
-def test_trainings_that_srun_numbers_as_one_say_what_makes_each_its_own(
+def test_independent_jobs_under_one_srun_get_advice_on_separating_them(
     ram: Path, tmp_path: Path
 ) -> None:
     slurm = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2"}
@@ -238,7 +238,7 @@ def test_all_ranks_restore_what_one_of_them_saved(
     assert loaded["model"]["weight"].tolist() == whole[2]["model"][0]
 
 
-def test_a_wait_on_a_rank_that_does_not_save_names_those_that_should(run: Path) -> None:
+def test_wait_on_a_non_saving_rank_names_the_ranks_that_have_not_saved(run: Path) -> None:
     state = {"x": torch.ones(3)}
     made = [
         tierkeep.Checkpointer(run, rank=rank, world_size=3, ranks=[0, 1], disk_every=2)
@@ -300,12 +300,12 @@ def test_a_rank_that_does_not_save_only_reads(run: Path) -> None:
         (0, r"ranks = 0: must be a list, as in \[0\]"),
     ],
 )
-def test_ranks_that_cannot_be_are_named(run: Path, ranks: Any, message: str) -> None:
+def test_invalid_ranks_argument_is_named_in_the_error(run: Path, ranks: Any, message: str) -> None:
     with pytest.raises(tierkeep.InvalidError, match=message):
         tierkeep.Checkpointer(run, rank=0, world_size=2, ranks=ranks)
 
 
-def test_ranks_that_were_told_different_lists_are_refused_with_both(run: Path) -> None:
+def test_mismatched_ranks_arguments_are_rejected_showing_both_lists(run: Path) -> None:
     lead = tierkeep.Checkpointer(run, rank=0, world_size=3, ranks=[0])
     assert lead.restore({}) is None
     other = tierkeep.Checkpointer(run, rank=2, world_size=3, ranks=[0, 1])
@@ -333,7 +333,7 @@ BY_THE_CLOCK = """
 """
 
 
-def test_ranks_that_save_by_the_clock_save_the_same_steps(run: Path) -> None:
+def test_time_based_saving_picks_the_same_steps_on_all_ranks(run: Path) -> None:
     ranks = [python(BY_THE_CLOCK, run, str(rank)) for rank in range(2)]
     saved = []
     for process in ranks:
@@ -344,7 +344,7 @@ def test_ranks_that_save_by_the_clock_save_the_same_steps(run: Path) -> None:
     assert len(saved[0]) > 1, "0.3 s apart, in one second or more"
 
 
-def test_one_rank_saves_by_the_clock(run: Path) -> None:
+def test_time_based_saving_works_on_a_single_rank(run: Path) -> None:
     with tierkeep.Checkpointer(run, every_minutes=60) as ckpt:
         ckpt.restore({"n": 0})
         assert all(ckpt.step(step, {"n": step}) is None for step in range(1, 10))
@@ -353,7 +353,7 @@ def test_one_rank_saves_by_the_clock(run: Path) -> None:
         tierkeep.Checkpointer(run, every_minutes="soon")  # type: ignore[arg-type]
 
 
-def test_a_rank_that_trains_and_does_not_save_is_told_before_the_training_dies(
+def test_rank_that_never_calls_save_is_reported_before_the_job_times_out(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = {"x": torch.ones(3)}

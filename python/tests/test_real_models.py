@@ -110,6 +110,6 @@ def test_model_makes_the_round_trip(ram, name):
 
 
 @pytest.mark.long
-def test_no_architecture_is_silently_wrong():
+def test_no_model_architecture_is_restored_wrongly_without_an_error():
     script, variables = processes.HERE / "architectures.py", {"PYTHONPATH": ZOO}
     subprocess.run([sys.executable, script], env=os.environ | variables, check=True)

@@ -61,7 +61,7 @@ def job(size: int, at: int) -> dict[str, Any]:
     }
 
 
-def test_what_refuses_leaves_everything_as_it_was(run: Path) -> None:
+def test_failed_load_state_dict_leaves_the_state_unchanged(run: Path) -> None:
     save(run, job(8, 1))
     live = job(9, 2)
     before = fingerprint(live)
@@ -78,7 +78,7 @@ def test_what_refuses_leaves_everything_as_it_was(run: Path) -> None:
     assert (type(again), str(again)) == (tierkeep.MismatchError, str(caught.value))
 
 
-def test_an_optimizer_of_others_that_refuses_leaves_the_weights(run: Path) -> None:
+def test_failing_third_party_optimizer_load_leaves_the_weights_unchanged(run: Path) -> None:
     class Careful(torch.optim.SGD):
         def __setstate__(self, state: Any) -> None:
             super().__setstate__(state)
@@ -102,7 +102,7 @@ def test_an_optimizer_of_others_that_refuses_leaves_the_weights(run: Path) -> No
     assert fingerprint(live) == before
 
 
-def test_an_object_that_shares_memory_with_a_tensor_gets_its_bytes_in_time(run: Path) -> None:
+def test_object_saved_with_a_shared_tensor_receives_its_values_on_load(run: Path) -> None:
     class Average:
         def __init__(self, of: torch.Tensor) -> None:
             self.of = of
@@ -150,7 +150,7 @@ def scaler(enabled: bool) -> torch.amp.GradScaler:
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_a_scaler_that_was_off_or_on_is_understood(
+def test_grad_scaler_can_be_enabled_or_disabled_between_restarts(
     run: Path, enabled: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved = {"model": nn.Linear(2, 2), "scaler": scaler(not enabled)}

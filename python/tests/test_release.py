@@ -22,7 +22,7 @@ TARGETS = {
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", TARGETS)
-def test_the_workflow_is_one_that_github_takes(name: str) -> None:
+def test_release_workflow_is_valid_for_github_actions(name: str) -> None:
     tool = Path(sys.prefix) / "stores" / "bin" / "actionlint"
     if not tool.exists():
         pytest.skip("NOT TESTED: the workflow; neither micromamba nor conda is installed")
@@ -33,7 +33,7 @@ def test_the_workflow_is_one_that_github_takes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_the_workflow_calls_make_targets_that_there_are(name: str) -> None:
+def test_release_workflow_calls_existing_make_targets(name: str) -> None:
     jobs = yaml.safe_load((WORKFLOWS / name).read_text())["jobs"]
     steps = [step.get("run", "") for job in jobs.values() for step in job["steps"]]
     called = set(re.findall(r"^make ([\w-]+)", "\n".join(steps), re.M))

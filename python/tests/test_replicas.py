@@ -31,23 +31,25 @@ SAVERS = [0, 1, 2]
         ({}, []),
     ],
 )
-def test_what_is_said_becomes_rules(said: Any, expected: list[tuple[str, list[int]]]) -> None:
+def test_replicated_argument_is_parsed_into_rules(
+    said: Any, expected: list[tuple[str, list[int]]]
+) -> None:
     assert rules(said, SAVERS) == expected
 
 
 @pytest.mark.parametrize("said", [3, [], ["a", 1], {1: True}, {"a": 3}, {"a": "b"}, [-1, 0]])
-def test_what_cannot_be_meant_is_refused(said: Any, run: Path) -> None:
+def test_invalid_replicated_argument_is_rejected(said: Any, run: Path) -> None:
     with pytest.raises(tierkeep.InvalidError, match="replicated = "):
         tierkeep.Checkpointer(run, rank=0, world_size=2, replicated=said)
 
 
-def test_ranks_that_do_not_save_are_refused(run: Path) -> None:
+def test_replication_group_with_non_saving_ranks_is_rejected(run: Path) -> None:
     for said in ([0, 7], {"a": [1, 2], "*": [0, 3]}):
         with pytest.raises(tierkeep.InvalidError, match="among those that save"):
             tierkeep.Checkpointer(run, rank=0, world_size=3, replicated=said)
 
 
-def test_one_mapping_for_all_ranks_and_a_pattern_without_a_tensor(
+def test_replicated_accepts_a_shared_mapping_and_an_unmatched_pattern(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     said = {"a": [0, 1], "b": [2, 3], "modle/*": True}
@@ -65,7 +67,7 @@ def test_one_mapping_for_all_ranks_and_a_pattern_without_a_tensor(
         assert loaded["a"].tolist() == loaded["b"].tolist() == [rank // 2] * 3
 
 
-def test_a_module_of_another_run_is_taken_from_whoever_stores_it(run: Path) -> None:
+def test_init_from_reads_replicated_tensors_from_the_rank_that_stores_them(run: Path) -> None:
     ckpts = both(run, replicated={"own": False, "*": True})
     model, _ = replica()
     for rank, ckpt in enumerate(ckpts):
@@ -162,7 +164,7 @@ def test_replicas_come_back_bit_for_bit(run: Path, capture: Any, closed: bool) -
     )
 
 
-def test_a_difference_names_tensor_and_ranks(run: Path) -> None:
+def test_replicated_tensor_mismatch_names_the_tensor_and_ranks(run: Path) -> None:
     ckpts = both(run, replicated=True)
     states = [{"w": np.arange(1000.0), "b": np.zeros(3)} for _ in range(2)]
     for ckpt, state in zip(ckpts, states, strict=True):
@@ -200,7 +202,7 @@ GROUP = """
 """
 
 
-def test_a_process_group_is_a_group_of_ranks(run: Path) -> None:
+def test_replicated_accepts_a_process_group(run: Path) -> None:
     for before in ("0", "1"):
         ranks = start(4, GROUP, run)
         results = [ended(rank) for rank in ranks]

@@ -55,7 +55,9 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("build", [plain, training_state])
 @pytest.mark.parametrize(("before", "after"), LAYOUTS.values(), ids=LAYOUTS)
-def test_each_layer_gets_its_moments_and_its_rate(run, caplog, build, before, after):
+def test_each_layer_keeps_its_moments_and_learning_rate_after_a_resize(
+    run, caplog, build, before, after
+):
     job(run, [stage(build, *one) for one in before], save=1)
     states = [stage(build, layers) for layers in after]
     job(run, states)
@@ -90,7 +92,7 @@ def test_weights_that_differ_between_ranks_are_an_error(run, caplog):
     assert "differed between the ranks: model/weight" in caplog.text
 
 
-def test_object_with_get_state_is_reported_on_more_ranks(run, caplog):
+def test_object_with_get_state_is_reported_when_resuming_on_more_ranks(run, caplog):
     job(run, [{"noise": torch.Generator()}], save=1)
     job(run, [{"noise": torch.Generator()} for _ in range(2)])
     assert "noise: its state was saved with 1 ranks, and the job has 2" in caplog.text

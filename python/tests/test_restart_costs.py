@@ -26,7 +26,7 @@ def test_the_garbage_collector_is_as_before_after_a_restore_or_a_load(run, is_on
         gc.enable()
 
 
-def test_the_import_leaves_out_what_a_restart_does_not_need():
+def test_import_skips_modules_that_a_restart_does_not_need():
     script = "import sys, tierkeep; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     assert "tierkeep._restore._plan" in imported

@@ -96,7 +96,7 @@ def test_every_shape_and_stride_comes_back_in_place(run: Path) -> None:
     assert live["columns"].stride() == state["columns"].clone().stride()
 
 
-def test_a_view_of_a_larger_tensor_is_filled_and_nothing_beside_it(run: Path) -> None:
+def test_restoring_a_view_leaves_the_rest_of_its_base_tensor_unchanged(run: Path) -> None:
     state = {"part": torch.randn(4, 5)}
     save(run, state)
     whole = torch.zeros(8, 9)
@@ -107,7 +107,7 @@ def test_a_view_of_a_larger_tensor_is_filled_and_nothing_beside_it(run: Path) ->
     assert not whole.any()
 
 
-def test_views_of_one_memory_are_all_filled(run: Path) -> None:
+def test_views_sharing_storage_are_all_restored(run: Path) -> None:
     def make(flat: torch.Tensor) -> dict[str, torch.Tensor]:
         return {"first": flat[:10], "flat": flat, "rows": flat.view(10, 10)[:, 2:5]}
 
@@ -146,7 +146,7 @@ def test_an_expanded_buffer_and_one_that_was_empty_come_back(run: Path) -> None:
     assert numpy.array_equal(live["losses"], numpy.ones(7))
 
 
-def test_different_values_do_not_fit_where_elements_share_memory(run: Path) -> None:
+def test_distinct_values_cannot_be_restored_into_an_expanded_tensor(run: Path) -> None:
     save(run, {"w": torch.ones(2), "x": torch.arange(3.0)})
     live = {"w": torch.zeros(2), "x": torch.zeros(1).expand(3)}
     with pytest.raises(tierkeep.MismatchError, match=r"x: in the state its elements share memory"):
@@ -155,7 +155,7 @@ def test_different_values_do_not_fit_where_elements_share_memory(run: Path) -> N
     assert not live["x"].any()
 
 
-def test_an_empty_tensor_takes_no_other_dtype(run: Path) -> None:
+def test_empty_tensor_rejects_a_different_dtype(run: Path) -> None:
     save(run, {"x": torch.ones(3)})
     with pytest.raises(tierkeep.MismatchError, match="x: saved as F32"):
         restore(run, {"x": torch.empty(0, dtype=torch.int64)})
@@ -184,7 +184,7 @@ def test_numpy_arrays_come_back_in_place(run: Path) -> None:
     assert all(type(a) is numpy.ndarray for a in loaded.values())
 
 
-def test_a_read_only_array_is_a_difference(run: Path) -> None:
+def test_read_only_array_is_reported_as_a_mismatch(run: Path) -> None:
     save(run, {"a": numpy.ones(3)})
     frozen = numpy.zeros(3)
     frozen.flags.writeable = False
@@ -238,7 +238,7 @@ def test_containers_are_updated_in_place(run: Path) -> None:
     assert torch.equal(tensor, torch.ones(2))
 
 
-def test_what_does_not_exist_yet_is_made(run: Path) -> None:
+def test_restore_creates_entries_that_do_not_exist_yet(run: Path) -> None:
     state = {"best": {"w": torch.ones(2)}, "log": [torch.zeros(1)], "maybe": torch.ones(1)}
     save(run, state)
     live: dict[str, Any] = {"best": {}, "log": [], "maybe": None}
@@ -246,14 +246,14 @@ def test_what_does_not_exist_yet_is_made(run: Path) -> None:
     assert same(live, state)
 
 
-def test_a_state_that_is_one_tensor(run: Path) -> None:
+def test_state_can_be_a_single_tensor(run: Path) -> None:
     save(run, torch.arange(5))
     live = torch.zeros(5, dtype=torch.int64)
     assert restore(run, live) is live
     assert torch.equal(live, torch.arange(5))
 
 
-def test_all_differences_are_in_one_error_and_nothing_is_changed(run: Path) -> None:
+def test_all_mismatches_are_reported_in_one_error_and_nothing_changes(run: Path) -> None:
     state = {
         "model": nn.Linear(4, 3),
         "shape": torch.ones(3),
@@ -292,7 +292,7 @@ def test_all_differences_are_in_one_error_and_nothing_is_changed(run: Path) -> N
     assert fingerprint(live) == before
 
 
-def test_a_smaller_model_in_the_optimizer_is_a_difference(run: Path) -> None:
+def test_optimizer_for_a_smaller_model_is_a_mismatch(run: Path) -> None:
     def make(bias: bool) -> dict[str, Any]:
         model = nn.Linear(2, 2, bias=bias)
         return {"optim": torch.optim.SGD(model.parameters(), momentum=0.9)}
@@ -302,7 +302,7 @@ def test_a_smaller_model_in_the_optimizer_is_a_difference(run: Path) -> None:
         restore(run, make(False))
 
 
-def test_an_object_that_only_one_side_has_is_a_difference(run: Path) -> None:
+def test_object_missing_from_state_or_checkpoint_is_a_mismatch(run: Path) -> None:
     save(run, {"rng": tierkeep.Rng(), "x": 1})
     with pytest.raises(tierkeep.MismatchError) as caught:
         restore(run, {"x": 1, "model": nn.Linear(1, 1)})
@@ -312,14 +312,14 @@ def test_an_object_that_only_one_side_has_is_a_difference(run: Path) -> None:
     ]
 
 
-def test_tensors_that_were_saved_apart_do_not_fit_into_one(run: Path) -> None:
+def test_separately_saved_tensors_cannot_restore_into_tied_tensors(run: Path) -> None:
     save(run, {"a": torch.zeros(2), "b": torch.ones(2)})
     one = torch.zeros(2)
     with pytest.raises(tierkeep.MismatchError, match="one memory in the state"):
         restore(run, {"a": one, "b": one.view(2)})
 
 
-def test_tensors_that_were_saved_as_one_fill_two(run: Path) -> None:
+def test_tied_tensors_restore_into_separate_tensors(run: Path) -> None:
     one = torch.randn(2)
     save(run, {"a": one, "b": one})
     live = {"a": torch.zeros(2), "b": torch.zeros(2)}
@@ -331,7 +331,7 @@ def test_tensors_that_were_saved_as_one_fill_two(run: Path) -> None:
 # -- strict, include, rename -----------------------------------------------------------------
 
 
-def test_not_strict_leaves_alone_what_only_one_side_has(run: Path) -> None:
+def test_non_strict_restore_ignores_missing_and_unexpected_keys(run: Path) -> None:
     save(run, {"model": nn.Linear(2, 2), "old": torch.ones(1), "x": 1})
     model = nn.Sequential(nn.Linear(2, 2))
     weight = model[0].weight.detach().clone()
@@ -361,7 +361,7 @@ def test_include_restores_what_matches_and_nothing_else(run: Path) -> None:
         restore(run, live, include=["modle/*"])
 
 
-def test_include_lets_other_parts_differ(run: Path) -> None:
+def test_include_ignores_mismatches_outside_the_selection(run: Path) -> None:
     save(run, {"model": nn.Linear(2, 2), "head": torch.ones(10)})
     live = {"model": nn.Linear(2, 2), "head": torch.zeros(3), "extra": nn.Linear(1, 1)}
     restore(run, live, include="model")
@@ -384,7 +384,7 @@ def test_rename_by_a_mapping_and_by_a_function(run: Path) -> None:
             restore(run, wrapped, rename=wrong)
 
 
-def test_a_script_that_renames_goes_on_from_its_own_checkpoints(run: Path) -> None:
+def test_script_with_rename_resumes_from_its_own_checkpoints(run: Path) -> None:
     save(run, {"net": nn.Linear(2, 2)})
     names = {"net/weight": "net/w.weight", "net/bias": "net/w.bias"}
     for start in (1, 2):
@@ -430,7 +430,7 @@ class Halved(nn.Module):
             self.weight.copy_(state["half"] * 2)
 
 
-def test_modules_with_a_way_of_their_own_load_by_it(run: Path) -> None:
+def test_modules_with_custom_loaders_are_loaded_through_them(run: Path) -> None:
     def make(n: int) -> dict[str, Any]:
         normed = nn.utils.parametrizations.weight_norm(nn.Linear(3, 3))
         return {"extra": Versioned(n), "own": Halved(), "normed": normed}
@@ -467,7 +467,7 @@ def test_a_plain_module_is_filled_without_load_state_dict(
     assert fingerprint(live) == fingerprint(saved)
 
 
-def test_an_exception_in_load_state_dict_learns_where_it_was(run: Path) -> None:
+def test_exception_in_load_state_dict_gets_the_path_of_the_object(run: Path) -> None:
     class Fails:
         def state_dict(self) -> Any:
             return {}
@@ -481,7 +481,7 @@ def test_an_exception_in_load_state_dict_learns_where_it_was(run: Path) -> None:
     assert "(while restoring a/b)" in caught.value.__notes__
 
 
-def test_state_dicts_instead_of_objects(run: Path) -> None:
+def test_state_dicts_can_be_passed_instead_of_objects(run: Path) -> None:
     """The way of torch.save: the script calls state_dict and load_state_dict itself."""
 
     def make() -> tuple[nn.Module, torch.optim.Optimizer, dict[str, Any]]:
@@ -502,7 +502,7 @@ def test_state_dicts_instead_of_objects(run: Path) -> None:
     assert fingerprint(its_optimizer) == fingerprint(optimizer)
 
 
-def test_an_object_gets_new_tensors_and_keeps_its_own(run: Path) -> None:
+def test_load_state_dict_gets_new_tensors_and_the_old_ones_are_untouched(run: Path) -> None:
     class Keeps:
         def __init__(self, fill: float) -> None:
             self.inner = {"a": torch.full((2,), fill), "list": [torch.full((1,), fill), "x"]}
@@ -520,7 +520,7 @@ def test_an_object_gets_new_tensors_and_keeps_its_own(run: Path) -> None:
     assert fingerprint(live.loaded) == fingerprint(Keeps(1).inner)
 
 
-def test_a_dict_takes_the_place_of_an_object_and_the_reverse(run: Path) -> None:
+def test_dict_and_stateful_object_are_interchangeable_on_restore(run: Path) -> None:
     model = nn.Linear(2, 2)
     save(run, {"m": model})
     live = {"m": {k: torch.zeros_like(v) for k, v in model.state_dict().items()}}
@@ -528,7 +528,7 @@ def test_a_dict_takes_the_place_of_an_object_and_the_reverse(run: Path) -> None:
     assert torch.equal(live["m"]["weight"], model.weight)
 
 
-def test_a_state_may_change_its_form_from_step_to_step(run: Path) -> None:
+def test_state_structure_may_change_between_steps(run: Path) -> None:
     state: dict[str, Any] = {"x": torch.ones(3)}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -541,7 +541,7 @@ def test_a_state_may_change_its_form_from_step_to_step(run: Path) -> None:
     assert fingerprint(tierkeep.load(run)) == fingerprint(state)
 
 
-def test_a_tensor_that_changes_under_the_same_object_is_seen(run: Path) -> None:
+def test_save_detects_changed_storage_behind_the_same_tensor_object(run: Path) -> None:
     x = torch.arange(12.0).reshape(3, 4)
     z = torch.zeros(4, dtype=torch.complex64)
     state = {"x": x, "z": z}
@@ -565,7 +565,7 @@ def ckpt_load(ckpt: tierkeep.Checkpointer, state: Any) -> Any:
     return tierkeep.load(destination)
 
 
-def test_what_include_does_not_name_stays_as_it_is(run: Path) -> None:
+def test_values_outside_include_are_unchanged(run: Path) -> None:
     save(run, {"m": torch.ones(2), "list": [1, 2, [3]], "deep": {"x": torch.ones(1), "n": 5}})
     live = {"deep": {"n": 6, "x": torch.zeros(1)}, "list": [9], "m": torch.zeros(2), "own": 8}
     state = restore(run, live, include=["m", "deep/x"])

@@ -63,7 +63,9 @@ def resumed(run, source, state, how=None, **options):
 @pytest.mark.parametrize("tool", ["torch.save", "dcp"])
 @pytest.mark.parametrize("saved_by_name", [False, True])
 @pytest.mark.parametrize("by_name", [False, True])
-def test_losses_continue_over_the_switch_and_a_restart(run, caplog, tool, saved_by_name, by_name):
+def test_losses_match_after_migrating_to_tierkeep_and_restarting(
+    run, caplog, tool, saved_by_name, by_name
+):
     run.mkdir(parents=True)
     for step in (2, 3):
         old = Job(1, step)
@@ -84,14 +86,14 @@ def test_losses_continue_over_the_switch_and_a_restart(run, caplog, tool, saved_
 
 
 @pytest.mark.parametrize(("name", "more"), [("last.pt", {"epoch": 1}), ("step-4.pt", {"step": 3})])
-def test_unclear_step_is_asked_for(run, tmp_path, name, more):
+def test_resume_from_needs_an_explicit_step_if_it_is_ambiguous(run, tmp_path, name, more):
     torch.save(Job(1, 3).saved() | more, tmp_path / name)
     with pytest.raises(tierkeep.InvalidError, match=r"optimizer: 3\). Pass resume_step="):
         resumed(run, tmp_path / name, Job(2).state())
     assert resumed(run, tmp_path / name, Job(2).state(), resume_step=3) == 3
 
 
-def test_everything_that_only_one_side_has_is_named(run, tmp_path, caplog):
+def test_resume_from_reports_all_missing_and_unexpected_keys(run, tmp_path, caplog):
     saved = Job(1, 3).saved()
     torch.save({"net": saved["net"], "lr": saved["lr"], "iter_num": 3}, tmp_path / "a.pt")
     state = Job(2).state() | {"best": 1.0}
@@ -120,7 +122,7 @@ def test_state_need_not_be_a_dict(run, tmp_path, kind):
     assert (state.step, state.best) == (0 if kind == "list" else 3, 1.0)
 
 
-def test_two_saved_models_need_a_choice(run, tmp_path):
+def test_source_with_two_models_needs_an_explicit_choice(run, tmp_path):
     old, new = Job(1, 3), Job(2)
     torch.save(old.saved() | {"ema": Job(3).model.state_dict()}, file := tmp_path / "3.pt")
     with pytest.raises(tierkeep.MismatchError, match="candidates fit: net, ema"):
@@ -130,7 +132,7 @@ def test_two_saved_models_need_a_choice(run, tmp_path):
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_moments_in_another_order_are_refused(run, tmp_path, by_name):
+def test_reordered_optimizer_moments_are_rejected(run, tmp_path, by_name):
     torch.save(Job(1, 3).saved(), tmp_path / "3.pt")
     (new := Job(2)).optimizer.param_groups[0]["params"].reverse()
     with pytest.raises(tierkeep.MismatchError, match="shape"):

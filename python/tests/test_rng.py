@@ -24,7 +24,7 @@ def draw() -> list[object]:
     ]
 
 
-def test_every_generator_goes_on_where_it_stood(run: Path) -> None:
+def test_every_random_generator_continues_its_sequence(run: Path) -> None:
     state = {"rng": tierkeep.Rng()}
     draw()  # An odd number of gaussians: Python and numpy each keep one for later.
     with tierkeep.Checkpointer(run) as ckpt:
@@ -39,7 +39,7 @@ def test_every_generator_goes_on_where_it_stood(run: Path) -> None:
         assert [draw(), draw()] == expected
 
 
-def test_saving_and_restoring_draw_no_numbers(run: Path) -> None:
+def test_save_and_restore_consume_no_random_numbers(run: Path) -> None:
     state = {"rng": tierkeep.Rng(), "x": torch.ones(3)}
     before = fingerprint(state["rng"])
     with tierkeep.Checkpointer(run) as ckpt:
@@ -61,7 +61,7 @@ def save(run: Path) -> tierkeep.Save:
         return ckpt.save(3, {"x": torch.ones(1 << 20)})
 
 
-def test_a_bar_is_drawn_on_a_terminal_only(
+def test_progress_bar_is_drawn_only_on_a_terminal(
     save: tierkeep.Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     terminal, file = Terminal(), io.StringIO()

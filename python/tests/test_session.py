@@ -47,7 +47,7 @@ def files(place: Path) -> dict[str, int]:
 # -- looking ---------------------------------------------------------------------------------
 
 
-def test_who_only_looks_makes_nothing(run: Path, ram: Path) -> None:
+def test_read_only_use_creates_no_files(run: Path, ram: Path) -> None:
     ckpt = tierkeep.Checkpointer(run)
     assert ckpt.steps() == [] and ckpt.latest_step() is None
     assert ckpt.restore(STATE, read_only=True) is None
@@ -58,7 +58,7 @@ def test_who_only_looks_makes_nothing(run: Path, ram: Path) -> None:
     assert not run.exists() and list(ram.iterdir()) == []
 
 
-def test_looking_goes_on_beside_a_live_job_and_writes_nothing(run: Path, ram: Path) -> None:
+def test_read_only_use_works_during_a_live_job_and_writes_nothing(run: Path, ram: Path) -> None:
     trains = job(run)
     assert first_line(trains) == "saved 1\n"
     before = files(run) | files(ram)
@@ -73,7 +73,7 @@ def test_looking_goes_on_beside_a_live_job_and_writes_nothing(run: Path, ram: Pa
     trains.communicate("\n", 30)
 
 
-def test_a_job_starts_while_somebody_looks(run: Path) -> None:
+def test_job_can_start_while_a_reader_is_open(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(4, STATE)
@@ -89,7 +89,7 @@ def test_a_job_starts_while_somebody_looks(run: Path) -> None:
 
 
 @pytest.mark.parametrize("owner", ["embedded", "agent"])
-def test_a_closed_run_is_free_whoever_holds_the_variable(
+def test_close_unlocks_the_run_even_if_the_object_is_still_referenced(
     run: Path, owner: str, request: pytest.FixtureRequest
 ) -> None:
     if owner == "agent":
@@ -106,7 +106,7 @@ def test_a_closed_run_is_free_whoever_holds_the_variable(
         ckpt.save(3, STATE)
 
 
-def test_what_is_closed_before_its_first_use_stays_closed(run: Path) -> None:
+def test_checkpointer_closed_before_first_use_stays_closed(run: Path) -> None:
     ckpt = tierkeep.Checkpointer(run)
     ckpt.close()
     with pytest.raises(tierkeep.InvalidError, match="closed"):
@@ -117,7 +117,7 @@ def test_what_is_closed_before_its_first_use_stays_closed(run: Path) -> None:
 # -- after a restore that failed ---------------------------------------------------------------
 
 
-def test_after_a_failed_restore_no_save_replaces_what_is_good(run: Path) -> None:
+def test_save_after_a_failed_restore_cannot_replace_good_checkpoints(run: Path) -> None:
     with tierkeep.Checkpointer(run, every=10) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(100, STATE)
@@ -135,7 +135,7 @@ def test_after_a_failed_restore_no_save_replaces_what_is_good(run: Path) -> None
     assert [info.step for info in ckpt.steps() if info.complete] == [100, 110]
 
 
-def test_a_look_does_not_make_up_for_a_failed_restore(run: Path) -> None:
+def test_read_only_restore_does_not_clear_a_failed_restore(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(1, STATE)
@@ -148,7 +148,7 @@ def test_a_look_does_not_make_up_for_a_failed_restore(run: Path) -> None:
         ckpt.save(2, edited)
 
 
-def test_a_failed_restore_can_be_left_behind_on_purpose(run: Path) -> None:
+def test_failed_restore_can_be_overridden_explicitly(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(100, STATE)
@@ -168,7 +168,7 @@ class Odd:
     """Of a class that nobody allowed."""
 
 
-def test_what_a_save_would_refuse_is_refused_by_restore(run: Path) -> None:
+def test_restore_rejects_a_state_that_could_not_be_saved(run: Path) -> None:
     state: dict[str, Any] = {**STATE, "args": Odd()}
     with tierkeep.Checkpointer(run, every=1000) as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="args"):
@@ -177,7 +177,7 @@ def test_what_a_save_would_refuse_is_refused_by_restore(run: Path) -> None:
         assert ckpt.restore(state) is None
 
 
-def test_a_run_that_nobody_restored_is_refused_at_the_first_step(run: Path) -> None:
+def test_existing_run_without_a_restore_is_refused_at_the_first_step(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(5, STATE)
@@ -197,7 +197,7 @@ class Quantised(torch.optim.SGD):
         return super().step(closure)
 
 
-def test_what_an_optimizer_has_after_its_first_step_is_looked_at_then(run: Path) -> None:
+def test_optimizer_state_is_validated_after_its_first_step(run: Path) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = Quantised(model.parameters(), lr=0.1)
     with tierkeep.Checkpointer(run, every=1000) as ckpt:
@@ -207,7 +207,7 @@ def test_what_an_optimizer_has_after_its_first_step_is_looked_at_then(run: Path)
         optimizer.step()
 
 
-def test_the_look_after_the_first_step_is_in_no_other_hooks_way(run: Path) -> None:
+def test_first_step_validation_does_not_disturb_other_optimizer_hooks(run: Path) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     state = {"model": model, "optim": optimizer}
@@ -226,7 +226,7 @@ def test_the_look_after_the_first_step_is_in_no_other_hooks_way(run: Path) -> No
 # -- signals -----------------------------------------------------------------------------------
 
 
-def test_a_signal_that_dumps_the_stack_goes_on_doing_so(run: Path) -> None:
+def test_stack_dump_signal_handler_keeps_working(run: Path) -> None:
     script = """
         import faulthandler, os, signal, sys, tierkeep
         faulthandler.register(signal.SIGUSR1)

@@ -87,7 +87,7 @@ def test_ordinary_resumes_are_silent(run: Path, told: Told) -> None:
     assert told() == []
 
 
-def test_a_changed_rate_is_told_once_at_each_start(run: Path, told: Told) -> None:
+def test_changed_learning_rate_is_logged_once_per_restart(run: Path, told: Told) -> None:
     life(run, job())
     for _ in range(2):
         state = life(run, job(lr=0.01))
@@ -99,7 +99,7 @@ def test_a_changed_rate_is_told_once_at_each_start(run: Path, told: Told) -> Non
     assert told() == []
 
 
-def test_what_a_person_has_changed_is_told_in_one_line(run: Path, told: Told) -> None:
+def test_changed_hyperparameters_are_logged_in_one_line(run: Path, told: Told) -> None:
     life(run, job(batch=4, flags=["a"]))
     state = job(length=20, batch=8, flags=["b"])
     state["args"]["epochs"] = 6
@@ -111,7 +111,7 @@ def test_what_a_person_has_changed_is_told_in_one_line(run: Path, told: Told) ->
         assert change in line
 
 
-def test_exclude_keeps_the_live_value_and_then_nothing_is_told(run: Path, told: Told) -> None:
+def test_exclude_keeps_the_current_value_without_a_warning(run: Path, told: Told) -> None:
     life(run, job())
     state = job(lr=0.01)
     state["args"]["epochs"] = 6
@@ -144,7 +144,7 @@ SCHEDULES: list[Callable[[Any], Any]] = [
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_a_schedule_goes_on_at_the_rate_that_exclude_keeps(
+def test_scheduler_continues_with_an_excluded_learning_rate(
     run: Path, schedule: Callable[[Any], Any], told: Told
 ) -> None:
     def rates(ckpt: tierkeep.Checkpointer, lr: float, count: int, **how: Any) -> list[float]:
@@ -168,7 +168,7 @@ def test_a_schedule_goes_on_at_the_rate_that_exclude_keeps(
     assert told() == []
 
 
-def test_a_state_that_is_restored_again_is_no_news(run: Path, told: Told) -> None:
+def test_second_restore_logs_no_changed_settings(run: Path, told: Told) -> None:
     state = job()
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -183,7 +183,7 @@ def test_a_state_that_is_restored_again_is_no_news(run: Path, told: Told) -> Non
     assert told() == []
 
 
-def test_options_that_the_checkpoint_lacks_are_those_of_the_script(run: Path) -> None:
+def test_options_missing_from_the_checkpoint_keep_their_script_values(run: Path) -> None:
     def make(is_scheduled: bool) -> dict[str, Any]:
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1, momentum=0.9)
         state: dict[str, Any] = {"optim": optimizer}
@@ -204,7 +204,7 @@ def life_of_one(run: Path, state: dict[str, Any]) -> None:
         ckpt.save(found.step + 1 if found else 1, state)
 
 
-def test_exclude_leaves_out_what_does_not_fit(run: Path) -> None:
+def test_exclude_skips_mismatched_values(run: Path) -> None:
     saved = {"model": nn.Linear(2, 2), "head": nn.Linear(2, 9), "old": torch.ones(1), "x": 1}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(saved)
@@ -220,7 +220,7 @@ def test_exclude_leaves_out_what_does_not_fit(run: Path) -> None:
     assert (list(live), live["x"]) == (["model", "head", "x", "new"], 1)
 
 
-def test_the_record_is_seen_by_nobody(run: Path) -> None:
+def test_internal_settings_record_is_hidden_from_users(run: Path) -> None:
     state = life(run, job())
     assert list(tierkeep.load(run)) == list(state)
     live = {"progress": {}}

@@ -14,7 +14,7 @@ from tierkeep.torch import training_state
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.float64])
-def test_the_sum_depends_on_values_and_places_but_not_on_parts(monkeypatch, dtype):
+def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, dtype):
     def total(tensor):
         return _shard_sums.summarize(tensor, None)[0]
 
@@ -25,7 +25,7 @@ def test_the_sum_depends_on_values_and_places_but_not_on_parts(monkeypatch, dtyp
     assert total(tensor.t().contiguous().t()) == totals[0]
 
 
-def test_the_stored_hash_never_changes_and_probes_agree():
+def test_frozen_weight_hash_is_stable_and_sampled_checks_agree():
     tensors = {"w": torch.arange(6000.0).view(3, 2000), "s": torch.tensor(2.0), "e": torch.ones(0)}
     of_sums, of_bytes = {}, {}
     assert _trained._sha256(tensors, of_sums, True).startswith("1dddaf48680fc215")

@@ -31,7 +31,7 @@ JOB = (Path(__file__).parent / "sharded_job.py").read_text()
 JOBS = [("plain", 4), ("fsdp-tp", 4), ("hsdp", 4), ("fsdp", 3), ("plain", 1), ("fsdp", 5)]
 
 
-def test_it_comes_back_bit_for_bit_on_any_other_mesh(run: Path) -> None:
+def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None:
     """Every one after every other one."""
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)]
     jobs.append(jobs[0])
@@ -88,7 +88,7 @@ SILENT = """
 """
 
 
-def test_a_save_has_no_collective(run: Path) -> None:
+def test_save_runs_no_collective_operation(run: Path) -> None:
     results = [ended(rank) for rank in start(4, SILENT, run)]
     assert all(code == 0 for code, *_ in results), results
     assert sorted(path.name for path in run.glob("0*"))[-1] == f"{5:020}"
@@ -107,7 +107,7 @@ def mesh() -> Iterator[Any]:
     dist.destroy_process_group()
 
 
-def test_what_is_no_part_of_a_value_is_refused_by_name(mesh: Any, run: Path) -> None:
+def test_dtensor_with_partial_placement_is_rejected_with_its_path(mesh: Any, run: Path) -> None:
     partial = DTensor.from_local(torch.ones(3), mesh, [Partial()])
     with tierkeep.Checkpointer(run) as ckpt:
         with pytest.raises(tierkeep.InvalidError, match=r"model/w: .*Partial placement"):
@@ -144,7 +144,7 @@ SOME = """
 """
 
 
-def test_parts_on_ranks_that_do_not_save_are_refused(run: Path) -> None:
+def test_shards_on_non_saving_ranks_are_rejected(run: Path) -> None:
     results = [ended(rank) for rank in start(2, SOME, run)]
     assert all(code == 0 for code, *_ in results), results
     said = results[0][1].splitlines()
@@ -167,7 +167,7 @@ DIFFERENT = """
 """
 
 
-def test_what_other_ranks_have_differently_is_nobodys(run: Path) -> None:
+def test_restore_on_fewer_ranks_rejects_nested_values_that_differ_by_rank(run: Path) -> None:
     """Also deep in what this rank does not have at all."""
     results = [ended(rank) for rank in start(3, DIFFERENT, run)]
     assert all(code == 0 for code, *_ in results), results
@@ -192,7 +192,9 @@ def test_what_other_ranks_have_differently_is_nobodys(run: Path) -> None:
     assert state["of2"].tolist() == [2, 2, 2, 2]
 
 
-def test_a_laptop_reads_whole_tensors_of_what_was_cut(run: Path, tmp_path: Path) -> None:
+def test_single_process_reads_full_tensors_from_a_sharded_checkpoint(
+    run: Path, tmp_path: Path
+) -> None:
     """With `load`, with the command, and by a plain reader of safetensors."""
     jobs = [["fsdp-tp", 4]]
     assert all(
@@ -241,7 +243,7 @@ STAGES = """
 """
 
 
-def test_stages_of_a_pipeline_come_back_in_other_places(run: Path) -> None:
+def test_pipeline_stages_restore_on_different_ranks(run: Path) -> None:
     """Each rank finds what it has now with whichever rank had it."""
 
     def life(order: list[list[str]]) -> dict[str, float]:
@@ -258,7 +260,7 @@ def test_stages_of_a_pipeline_come_back_in_other_places(run: Path) -> None:
         assert life(order) == first
 
 
-def test_what_several_ranks_have_in_different_ways_is_nobodys(run: Path) -> None:
+def test_value_that_differs_between_saving_ranks_is_not_picked_arbitrarily(run: Path) -> None:
     ckpts = [tierkeep.Checkpointer(run, rank=rank, world_size=3) for rank in range(3)]
     states = [
         {"own": torch.full((2,), rank), **({"late": torch.full((3,), rank)} if rank else {})}
@@ -281,7 +283,7 @@ def test_what_several_ranks_have_in_different_ways_is_nobodys(run: Path) -> None
         assert live["own"].tolist() == [0, 0]
 
 
-def test_the_weights_of_a_file_and_of_another_run_fill_a_model_that_is_cut(
+def test_init_from_a_file_or_run_fills_a_sharded_model(
     mesh: Any, run: Path, tmp_path: Path
 ) -> None:
     plain = nn.Linear(5, 3)
@@ -296,7 +298,7 @@ def test_the_weights_of_a_file_and_of_another_run_fill_a_model_that_is_cut(
         assert same(model.bias.full_tensor().data, plain.bias.data)
 
 
-def test_guarded_parts_are_copied_behind(mesh: Any, run: Path) -> None:
+def test_shards_of_guarded_optimizers_are_copied_in_the_background(mesh: Any, run: Path) -> None:
     model = fully_shard(nn.Linear(64, 64), mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters())
     model(torch.ones(2, 64)).sum().backward()

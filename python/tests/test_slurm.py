@@ -90,7 +90,7 @@ def documented() -> str:
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_a_preempted_job_saves_its_last_step_and_goes_on_from_it(
+def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm: Slurm, tmp_path: Path, is_released: bool
 ) -> None:
     """The released script needs a shared folder. The documented one runs on local disks here."""

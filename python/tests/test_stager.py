@@ -161,7 +161,7 @@ def same(a: dict[str, Any], b: dict[str, Any]) -> bool:
     return {k: plain(v) for k, v in a.items()} == {k: plain(v) for k, v in b.items()}
 
 
-def test_out_and_back(run: Path, cuda: Cuda) -> None:
+def test_device_tensors_round_trip(run: Path, cuda: Cuda) -> None:
     with tierkeep.Checkpointer(run, disk_every=100) as ckpt:
         ckpt.restore(state_at(0))
         for step in range(1, 4):
@@ -180,7 +180,9 @@ def test_out_and_back(run: Path, cuda: Cuda) -> None:
     assert not cuda.registered
 
 
-def test_the_optimizers_stream_waits_and_the_cpu_does_not(run: Path, cuda: Cuda) -> None:
+def test_optimizer_stream_waits_for_the_copy_without_blocking_the_cpu(
+    run: Path, cuda: Cuda
+) -> None:
     class Owner:
         """As much of an optimizer as is guarded."""
 
@@ -211,7 +213,7 @@ def test_the_optimizers_stream_waits_and_the_cpu_does_not(run: Path, cuda: Cuda)
         cuda.capturing = False
 
 
-def test_ctrl_c_during_the_copy_reaches_the_script_and_the_slot_is_kept(
+def test_ctrl_c_during_the_copy_reaches_the_script_and_keeps_the_buffer(
     run: Path, cuda: Cuda
 ) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
@@ -231,7 +233,7 @@ def test_ctrl_c_during_the_copy_reaches_the_script_and_the_slot_is_kept(
     assert same(live, state_at(2))
 
 
-def test_a_copy_that_fails_to_begin_or_to_end_costs_one_save(
+def test_failed_device_copy_fails_only_one_save(
     run: Path, cuda: Cuda, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     copy, calls = torch._foreach_copy_, 0
@@ -262,7 +264,7 @@ def test_a_copy_that_fails_to_begin_or_to_end_costs_one_save(
     assert "step 3 was not saved" in caplog.text
 
 
-def test_a_save_within_inference_mode_is_one_like_others(run: Path, cuda: Cuda) -> None:
+def test_save_works_in_inference_mode(run: Path, cuda: Cuda) -> None:
     state = {"x": pretended(torch.ones(1 << 20))}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -274,7 +276,7 @@ def test_a_save_within_inference_mode_is_one_like_others(run: Path, cuda: Cuda) 
         assert ckpt.last_error is None
 
 
-def test_slots_that_cannot_be_pinned_are_told_once_and_used(
+def test_buffers_that_cannot_be_pinned_warn_once_and_are_still_used(
     run: Path, cuda: Cuda, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -287,9 +289,7 @@ def test_slots_that_cannot_be_pinned_are_told_once_and_used(
     assert tierkeep.load(run)["x"].tolist() == [4.0] * 4
 
 
-def test_memory_that_cuda_does_not_give_back_is_not_used_for_anything_else(
-    run: Path, cuda: Cuda
-) -> None:
+def test_memory_that_cuda_fails_to_unpin_is_not_reused(run: Path, cuda: Cuda) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"x": pretended(torch.zeros(1 << 20))})
         ckpt.save(1, {"x": pretended(torch.zeros(1 << 20))}).wait("disk")

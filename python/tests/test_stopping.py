@@ -39,7 +39,7 @@ def test_stop_is_requested_by_sigterm(run: Path, monkeypatch: pytest.MonkeyPatch
         ckpt._saver.abort()
 
 
-def test_a_signal_between_a_step_and_the_question_loses_no_step(run: Path) -> None:
+def test_signal_between_a_step_and_the_stop_check_loses_no_step(run: Path) -> None:
     with tierkeep.Checkpointer(run, every=100) as ckpt:
         ckpt.restore({"step": 0})
         for step in range(1, 100):
@@ -68,7 +68,7 @@ def test_a_loop_that_is_asked_to_stop_loses_no_step(run: Path, signalled_at: int
     assert tierkeep.load(run) == {"step": step}
 
 
-def test_the_last_step_is_not_saved_between_two_steps_of_the_optimizer(run: Path) -> None:
+def test_final_save_is_not_taken_between_optimizer_steps(run: Path) -> None:
     model = torch.nn.Linear(3, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with tierkeep.Checkpointer(run, every=8) as ckpt:

@@ -16,7 +16,7 @@ def command(*words):
 
 
 @pytest.mark.parametrize("words", [("inspect", "--step", "7"), ("inspect", "--rank", "7")])
-def test_the_run_stays_one_word(run, words):
+def test_suggested_commands_quote_the_run_path(run, words):
     run = run.with_name("it's gpt(lr=0.1); $x")
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"w": np.ones(4)})
@@ -25,7 +25,7 @@ def test_the_run_stays_one_word(run, words):
     assert seen.splitlines()[:2] == ["ls", str(run)]
 
 
-def test_json_has_no_character_that_a_terminal_acts_on(run):
+def test_json_output_escapes_terminal_control_characters(run):
     tag = "a\x9b\u202eb"
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"w": np.ones(4)}, tags=[tag])

@@ -122,7 +122,7 @@ def node(anybody: None) -> Iterator[Node]:
             assert time.monotonic() < end, f"{place} or {node.ram} is still written to"
 
 
-def test_a_namespace_is_who_it_is_under_any_uid_and_no_other_namespace_is(node: Node) -> None:
+def test_tenant_is_identified_by_namespace_regardless_of_uid(node: Node) -> None:
     team_a, team_b = (node.cluster.token(ns, "trainer") for ns in ("team-a", "team-b"))
     first = node.train(team_a, 2001, steps=3)
     assert first.stdout == "0 0\n", first.stderr
@@ -138,7 +138,7 @@ def test_a_namespace_is_who_it_is_under_any_uid_and_no_other_namespace_is(node: 
     assert entries == ["team-a/trainer", "team-b/trainer"]
 
 
-def test_keys_are_the_api_servers_and_the_last_ones_where_it_is_away(node: Node) -> None:
+def test_signing_keys_come_from_the_api_server_and_are_cached_for_outages(node: Node) -> None:
     server = ApiServer(node.place / "api", "gpu-1", node.cluster)
     asks = ["--kubernetes-api", server.url, "--kubernetes-dir", str(server.dir)]
     node.agent.stop(signal.SIGTERM)
@@ -156,7 +156,7 @@ def test_keys_are_the_api_servers_and_the_last_ones_where_it_is_away(node: Node)
 
 
 @pytest.mark.parametrize("kernel", ["this", "before 6.5"])
-def test_a_trainer_that_an_agent_cannot_see_is_followed_in_place_when_it_dies(
+def test_dead_trainer_in_another_pid_namespace_can_restart_in_place(
     node: Node, kernel: str
 ) -> None:
     """As in a pod of its own: the agent knows no process of others, not even by a number."""
@@ -177,7 +177,7 @@ def test_a_trainer_that_an_agent_cannot_see_is_followed_in_place_when_it_dies(
     assert node.train(token, 2001).stdout == "1 1\n"
 
 
-def test_a_pod_with_users_of_its_own_trusts_the_agent(node: Node) -> None:
+def test_pod_with_a_user_namespace_trusts_the_agent(node: Node) -> None:
     """`hostUsers: false`: there the kernel does not say which user the agent runs as."""
     token = node.cluster.token("team-a", "trainer")
     first = node.train(token, 2001, first=OWN_USERS)
@@ -185,7 +185,7 @@ def test_a_pod_with_users_of_its_own_trusts_the_agent(node: Node) -> None:
     assert node.train(token, 2001, first=OWN_USERS).stdout == "1 1\n"
 
 
-def test_without_a_good_token_nobody_is_served(node: Node) -> None:
+def test_client_without_a_valid_token_is_rejected(node: Node) -> None:
     cluster = node.cluster
     past = cluster.token("team-a", "trainer", exp=int(time.time()) - 600)
     vault = cluster.token("team-a", "trainer", aud=["vault"])
@@ -208,7 +208,7 @@ def test_without_a_good_token_nobody_is_served(node: Node) -> None:
     assert list(node.disk.glob("team*")) == []
 
 
-def test_an_upgrade_of_an_agent_of_tenants_loses_nothing(node: Node) -> None:
+def test_upgrade_of_a_multi_tenant_agent_loses_nothing(node: Node) -> None:
     token = node.cluster.token("team-a", "trainer")
     assert node.train(token, 2001, steps=2).stdout == "0 0\n"
     for how in (signal.SIGTERM, signal.SIGKILL):
@@ -227,7 +227,7 @@ def test_an_upgrade_of_an_agent_of_tenants_loses_nothing(node: Node) -> None:
     assert refused.returncode != 0 and "ermission denied" in refused.stderr, refused.stderr
 
 
-def test_a_pod_on_a_node_without_an_agent_says_how_to_bring_one(ram: Path, tmp_path: Path) -> None:
+def test_pod_on_a_node_without_an_agent_gets_setup_advice(ram: Path, tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("a token")
     env = os.environ | {"TIERKEEP_TOKEN_FILE": str(token)}

@@ -21,7 +21,7 @@ SYSTEM_PACKAGES = {
 }  # fmt: skip
 
 
-def test_every_test_of_a_guarantee_runs_in_ci_except_the_gameday() -> None:
+def test_ci_runs_every_guarantee_test_except_the_long_chaos_test() -> None:
     named = set(re.findall(r"`(\w+)`", (HERE.parents[1] / "core" / "GUARANTEES.md").read_text()))
     found, only_long = set(), set()
     for path in HERE.glob("test_*.py"):
@@ -33,10 +33,10 @@ def test_every_test_of_a_guarantee_runs_in_ci_except_the_gameday() -> None:
                 if long_file or "pytest.mark.long" in map(ast.unparse, node.decorator_list):
                     only_long.add(node.name)
     assert len(found) > 30
-    assert only_long == {"test_a_gameday_ends_bit_for_bit"}
+    assert only_long == {"test_job_under_random_cluster_faults_ends_bit_for_bit"}
 
 
-def test_the_default_tier_imports_no_package_of_the_system_tier() -> None:
+def test_default_tests_import_no_package_that_only_system_tests_install() -> None:
     unread = [path for path in HERE.glob("test_*.py") if tiers.tier_of_file(path) == "default"]
     unread.append(HERE / "conftest.py")
     seen = set(unread)

@@ -94,7 +94,7 @@ def test_ranks_commit_one_checkpoint_that_others_reshard(run: Path, kind: str) -
         assert all(code == 0 for code, *_ in results), results
 
 
-def test_a_writer_without_the_barrier_commits_nothing_and_is_told(run: Path) -> None:
+def test_writer_without_the_barrier_commits_nothing_and_reports_it(run: Path) -> None:
     storage = StorageConfig()
     config = CheckpointManager.Config(save=SyncCheckpointSaverConfig(), storage_config=storage)
     manager = CheckpointManager(config)
@@ -110,7 +110,9 @@ def test_a_writer_without_the_barrier_commits_nothing_and_is_told(run: Path) -> 
         manager.save(str(run / "step_2"), state(2))
 
 
-def test_a_save_that_failed_costs_itself_alone(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_save_does_not_affect_other_saves(
+    run: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     manager = CheckpointManager(configured(CheckpointManager.Config.with_sync_save()))
     manager.save(str(run / "step_1"), state(1))
     with pytest.raises(Exception, match="pickle"):
@@ -123,7 +125,7 @@ def test_a_save_that_failed_costs_itself_alone(run: Path, caplog: pytest.LogCapt
     manager.close()
 
 
-def test_a_training_that_loaded_an_older_step_goes_on_from_there(run: Path) -> None:
+def test_job_continues_from_the_older_step_that_it_loaded(run: Path) -> None:
     manager = CheckpointManager(configured(CheckpointManager.Config.with_sync_save(), keep_last=9))
     for step in (10, 20, 30):
         manager.save(str(run / f"step_{step}"), state(step))
@@ -136,7 +138,7 @@ def test_a_training_that_loaded_an_older_step_goes_on_from_there(run: Path) -> N
         assert [info.step for info in ckpt.steps() if info.in_lineage] == [10, 40]
 
 
-def test_files_are_those_of_a_storage(run: Path) -> None:
+def test_storage_adapter_supports_file_operations(run: Path) -> None:
     config = StorageConfig()
     storage = config.create_storage()
     with storage.stream_write(run / "tmp_step_7" / "a" / "one.bin") as stream:

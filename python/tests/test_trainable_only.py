@@ -40,14 +40,14 @@ def saved_names(run):
     return {name.removeprefix("base_model.model.") for name in tierkeep.load(run)["model"]}
 
 
-def test_lora_goes_on_bit_for_bit_without_its_base_in_the_checkpoint(run):
+def test_lora_resumes_bit_for_bit_without_saving_the_base_model(run):
     interrupted(lambda: job(lora(base()), trainable_only=True), run, 3, 3)
     names = saved_names(run)
     assert {"0.lora_A.default.weight", "1.running_mean"} <= names
     assert not {"0.base_layer.weight", "1.weight"} & names
 
 
-def test_another_base_is_refused_and_nothing_changes(run):
+def test_different_base_model_is_refused_and_nothing_changes(run):
     save(run, job(lora(base()), trainable_only=True)[0])
     model = lora(base(1))
     before = fingerprint(model)
@@ -56,7 +56,7 @@ def test_another_base_is_refused_and_nothing_changes(run):
     assert fingerprint(model) == before
 
 
-def test_compiling_a_layer_does_not_change_the_base(run):
+def test_compiling_a_layer_does_not_count_as_a_different_base_model(run):
     saved, live = lora(base()), lora(base())
     save(run, job(saved, trainable_only=True)[0])
     live.base_model.model[0] = torch.compile(live.base_model.model[0], backend="eager")
@@ -93,7 +93,7 @@ def test_peft_can_be_turned_on_and_off_between_two_starts(run, tmp_path):
     assert fingerprint(again) == fingerprint(plain)
 
 
-def test_a_trainer_saves_the_adapters_and_goes_on(run, tmp_path):
+def test_transformers_trainer_saves_only_adapters_and_resumes(run, tmp_path):
     def train(*callbacks):
         model = get_peft_model(Regression(0), LoraConfig(r=2, target_modules=["net.0"]))
         options = {"report_to": "none", "disable_tqdm": True, "remove_unused_columns": False}
@@ -113,7 +113,7 @@ def test_a_trainer_saves_the_adapters_and_goes_on(run, tmp_path):
     AcceleratorState._reset_state(reset_partial_state=True)
 
 
-def test_accelerate_saves_the_adapters_and_goes_on(run):
+def test_accelerate_saves_only_adapters_and_resumes(run):
     first = lora(base())
     second = copy.deepcopy(first)
     regression(first, [torch.optim.SGD(first.parameters(), lr=0.1)])()
@@ -129,7 +129,7 @@ def test_accelerate_saves_the_adapters_and_goes_on(run):
 
 
 @pytest.mark.parametrize("rows", [[3], [998], [5, 6]])
-def test_frozen_rows_that_are_written_through_data_are_saved(run, rows):
+def test_frozen_rows_modified_through_tensor_data_are_saved(run, rows):
     def create():
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Embedding(999, 6), torch.nn.Linear(6, 1))

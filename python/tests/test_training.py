@@ -50,7 +50,7 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_a_fresh_optimizer_comes_back(name: str, run: Path) -> None:
+def test_newly_created_optimizer_is_restored(name: str, run: Path) -> None:
     interrupted(job(lambda m: {"optim": OPTIMIZERS[name](m.parameters())}), run, 3, 4)
 
 
@@ -219,7 +219,7 @@ def in_backward() -> tuple[State, Callable[[], float]]:
 
 
 @pytest.mark.parametrize("capture", CAPTURES)
-def test_an_optimizer_in_backward_comes_back(run: Path, capture: str) -> None:
+def test_optimizer_that_steps_in_backward_is_restored(run: Path, capture: str) -> None:
     interrupted(in_backward, run, 3, 4, capture=capture)
 
 
@@ -246,7 +246,7 @@ def test_tied_weights_are_stored_once_and_come_back_tied(run: Path) -> None:
         assert [k for k in names if k.startswith("model/")] == ["model/embed.weight"]
 
 
-def test_overlap_saves_the_same_bits_as_now(ram: Path, tmp_path: Path) -> None:
+def test_overlapped_save_stores_the_same_bits_as_a_blocking_save(ram: Path, tmp_path: Path) -> None:
     trees = []
     for capture in CAPTURES:
         torch.manual_seed(3)
@@ -275,7 +275,7 @@ def on_disk(run: Path, step: int) -> bool:
     return any(run.glob(f"{step:020}/*/CHECKPOINT.json"))
 
 
-def test_only_guarded_optimizers_tensors_are_late(run: Path) -> None:
+def test_only_tensors_of_guarded_optimizers_are_copied_in_the_background(run: Path) -> None:
     """What is not guarded may change the moment `save` returns."""
     model = nn.Linear(700, 700)
     guarded = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -57,7 +57,7 @@ def job(seed: int) -> tuple[dict[str, Any], Any]:
     return state, train
 
 
-def test_a_resumed_job_goes_on_bit_for_bit(run: Path) -> None:
+def test_job_resumes_bit_for_bit(run: Path) -> None:
     state, train = job(0)
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.restore(state) is None
@@ -91,7 +91,7 @@ def test_the_order_of_the_parameters_does_not_matter(run: Path) -> None:
         assert torch.equal(one.state[param]["exp_avg"], other.state[param]["exp_avg"])
 
 
-def test_what_cannot_be_meant_is_refused() -> None:
+def test_invalid_training_state_arguments_are_rejected() -> None:
     model = nn.Linear(2, 2)
     stranger = torch.optim.SGD([nn.Parameter(torch.ones(1))])
     with pytest.raises(tierkeep.InvalidError, match="group 0 of the optimizer has a parameter"):
@@ -110,7 +110,7 @@ def test_what_cannot_be_meant_is_refused() -> None:
     ],
     ids=["itself", "list", "dict", "none"],
 )
-def test_an_optimizer_that_was_saved_in_another_form_is_named(
+def test_optimizer_saved_in_another_format_is_named_in_the_error(
     run: Path, form: Callable[..., Any], words: str
 ) -> None:
     def made() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -132,7 +132,7 @@ def test_an_optimizer_that_was_saved_in_another_form_is_named(
         assert not optimizer.state
 
 
-def test_parameters_that_only_one_side_steps_are_named(run: Path) -> None:
+def test_parameters_in_only_the_saved_or_the_live_optimizer_are_reported(run: Path) -> None:
     model = nn.Linear(3, 2)
     weight, bias = (torch.optim.AdamW([param]) for param in (model.weight, model.bias))
     model(torch.ones(3)).sum().backward()
@@ -200,7 +200,7 @@ STAGES = """
 """
 
 
-def test_a_pipeline_that_is_cut_elsewhere_finds_its_moments(run: Path) -> None:
+def test_repartitioned_pipeline_restores_its_optimizer_moments(run: Path) -> None:
     def life(order: list[list[str]]) -> dict[str, Any]:
         results = [ended(rank) for rank in start(len(order), STAGES, run, json.dumps(order))]
         assert all(code == 0 for code, *_ in results), results

@@ -155,7 +155,7 @@ SHUFFLES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("shuffle", SHUFFLES)
 @pytest.mark.parametrize("at", [3, STEPS + 1, STEPS + 3], ids=["first", "end of", "second"])
-def test_a_training_goes_on_bit_for_bit_in_an_epoch(
+def test_training_resumes_mid_epoch_bit_for_bit(
     run: Path, tmp_path: Path, at: int, shuffle: str
 ) -> None:
     whole = make(tmp_path / "whole", 0, **SHUFFLES[shuffle])
@@ -175,7 +175,7 @@ def test_a_training_goes_on_bit_for_bit_in_an_epoch(
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 15
 
 
-def test_a_language_model_with_tied_weights_goes_on(run: Path, tmp_path: Path) -> None:
+def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> None:
     def language(output: Path, seed: int, *callbacks: Any) -> Trainer:
         config = GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=2)
         torch.manual_seed(seed)
@@ -205,9 +205,7 @@ def test_a_language_model_with_tied_weights_goes_on(run: Path, tmp_path: Path) -
     assert all_of(trainer) == all_of(whole)
 
 
-def test_the_loss_that_is_told_at_the_end_is_that_of_the_steps_after_the_resume(
-    run: Path, tmp_path: Path
-) -> None:
+def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"logging_steps": 1, "lr_scheduler_type": "linear"}
     options["lr_scheduler_kwargs"] = {}
     whole = make(tmp_path / "whole", 0, **options)
@@ -221,7 +219,9 @@ def test_the_loss_that_is_told_at_the_end_is_that_of_the_steps_after_the_resume(
     assert done.training_loss == pytest.approx(sum(losses[6:]) / len(losses[6:]), rel=1e-6)
 
 
-def test_the_newer_one_of_both_checkpoints_wins_if_it_is_whole(run: Path, tmp_path: Path) -> None:
+def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
+    run: Path, tmp_path: Path
+) -> None:
     own = {"save_strategy": "steps", "save_steps": 4}
     killed(run, tmp_path / "out", 7, **own)
     keeper = CheckpointCallback(run, every=3)
@@ -257,7 +257,7 @@ def test_the_newer_one_of_both_checkpoints_wins_if_it_is_whole(run: Path, tmp_pa
         assert ckpt.latest_step() == 15
 
 
-def test_a_second_training_after_a_sigterm_goes_on_to_the_end(run, tmp_path):
+def test_second_train_call_after_sigterm_runs_to_completion(run, tmp_path):
     class Ask(TrainerCallback):
         def on_step_end(self, args, state, control, **more):
             if state.global_step == 3:
@@ -272,7 +272,7 @@ def test_a_second_training_after_a_sigterm_goes_on_to_the_end(run, tmp_path):
 
 
 @pytest.mark.parametrize("at", [7, STEPS], ids=["within", "end of"])
-def test_sigterm_ends_the_training_saved_in_an_epoch(
+def test_sigterm_mid_epoch_saves_and_stops_training(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     options = SHUFFLES["no seed"]
@@ -298,7 +298,7 @@ def test_sigterm_ends_the_training_saved_in_an_epoch(
 
 
 @pytest.mark.parametrize("at", [7, 2 * STEPS], ids=["within", "end of"])
-def test_a_job_that_is_stopped_in_an_epoch_has_its_best_model(
+def test_job_stopped_mid_epoch_keeps_its_best_model(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     options: dict[str, Any] = {
@@ -324,7 +324,7 @@ def test_a_job_that_is_stopped_in_an_epoch_has_its_best_model(
 @pytest.mark.parametrize(
     ("rows", "kind"), [(1, numpy.ndarray), (1000, list)], ids=["bytes", "0.1.0"]
 )
-def test_a_long_log_is_one_tensor_and_comes_back(
+def test_long_log_history_is_stored_as_one_tensor_and_restored(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, kind: type
 ) -> None:
     whole = make(tmp_path / "whole", 0)
@@ -354,7 +354,7 @@ def test_a_save_encodes_only_the_new_rows_of_a_log(monkeypatch: pytest.MonkeyPat
         assert _trainer_log.rows_of(log.stored(changed)) == changed
 
 
-def test_a_training_that_would_not_go_on_is_refused(run: Path, tmp_path: Path) -> None:
+def test_train_call_that_would_not_resume_is_refused(run: Path, tmp_path: Path) -> None:
     killed(run, tmp_path / "out", 4)
     keeper = CheckpointCallback(run)
     trainer = make(tmp_path / "out", 0, keeper)
@@ -372,7 +372,7 @@ def test_a_training_that_would_not_go_on_is_refused(run: Path, tmp_path: Path) -
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 2
 
 
-def test_a_node_that_sees_less_than_all_goes_on_from_what_all_have_decided(
+def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed(run, tmp_path / "out", 4)
@@ -392,7 +392,7 @@ def test_a_node_that_sees_less_than_all_goes_on_from_what_all_have_decided(
     keeper.ckpt.close()
 
 
-def test_a_training_that_begins_anew_by_itself_is_refused(run: Path, tmp_path: Path) -> None:
+def test_trainer_that_restarts_training_by_itself_is_refused(run: Path, tmp_path: Path) -> None:
     trainer = make(tmp_path / "out", 0, auto_find_batch_size=True)
     with pytest.raises(tierkeep.InvalidError, match="find the size first"):
         CheckpointCallback(run).newest(trainer)
@@ -433,7 +433,7 @@ class Wide(nn.Module):
         return (self.weight[:6] * x).sum() * 0, x
 
 
-def test_what_is_put_in_place_of_the_last_weights_is_not_saved(
+def test_weights_swapped_in_after_training_are_not_saved_as_the_last_step(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options: dict[str, Any] = {"optim": "sgd", "max_steps": 1, "eval_strategy": "no"}
@@ -475,9 +475,7 @@ class Fence(TrainerCallback):  # type: ignore[misc]
         assert self.waited == 2 * state.global_step + 1
 
 
-def test_a_step_that_the_scaler_leaves_out_waits_for_the_copy_too(
-    run: Path, tmp_path: Path
-) -> None:
+def test_step_skipped_by_the_grad_scaler_also_waits_for_the_copy(run: Path, tmp_path: Path) -> None:
     keeper = CheckpointCallback(run, every=100, capture="overlap")
     fence = Fence(keeper)
     trainer = make(tmp_path / "out", 0, keeper, fence, max_steps=2)
@@ -486,7 +484,7 @@ def test_a_step_that_the_scaler_leaves_out_waits_for_the_copy_too(
 
 
 @pytest.mark.parametrize("kind", ["DEEPSPEED", "FSDP"])
-def test_what_keeps_its_state_itself_is_refused(run: Path, kind: str) -> None:
+def test_backend_that_manages_its_own_state_is_rejected(run: Path, kind: str) -> None:
     accelerator = SimpleNamespace(distributed_type=DistributedType[kind], is_fsdp2=False)
     other: Any = SimpleNamespace(accelerator=accelerator)
     with pytest.raises(tierkeep.InvalidError, match=r"keeps its state itself|set fsdp_version=2"):
@@ -564,7 +562,7 @@ def said(out: str) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
-def test_two_ranks_go_on_and_the_first_saves_what_both_have(run: Path, kind: str) -> None:
+def test_two_ranks_resume_and_only_rank_0_saves_replicated_state(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 7, kind)]
     assert [code for code, *_ in results] == [-signal.SIGKILL] * 2, results
     whole = [said(out) for _, out, _ in results]

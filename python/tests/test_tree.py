@@ -138,24 +138,24 @@ TREES = st.recursive(LEAVES, containers, max_leaves=12)
 @settings(max_examples=400, deadline=None)
 @given(TREES)
 @example({frozenset({None}), frozenset({b"\x05\x83", 3})})
-def test_what_was_encoded_decodes_to_the_same_value_and_type(value: Any) -> None:
+def test_encoding_round_trips_values_and_types(value: Any) -> None:
     assert same(again(value), value)
 
 
 @settings(max_examples=200, deadline=None)
 @given(TREES)
-def test_what_was_encoded_is_json_that_any_reader_takes(value: Any) -> None:
+def test_encoded_state_is_standard_json(value: Any) -> None:
     text = encode_tree(value)
     assert same(decode(json.dumps(json.loads(text))), value)
 
 
-def test_the_order_of_an_ordered_dict_is_its_own() -> None:
+def test_ordered_dict_keeps_its_order() -> None:
     moved = collections.OrderedDict([("a", 1), ("b", 2), ("c", 3)])
     moved.move_to_end("a")
     assert list(again(moved)) == ["b", "c", "a"]
 
 
-def test_ints_of_any_size() -> None:
+def test_ints_of_any_size_round_trip() -> None:
     edges = [s * (1 << n) + d for n in (53, 63, 64, 128) for d in (-1, 0, 1) for s in (1, -1)]
     # More digits than Python writes in decimal, and than anybody could in decimal in time.
     long = (1 << 9_000_000) - 12345
@@ -163,7 +163,7 @@ def test_ints_of_any_size() -> None:
     assert same(again(state), state)
 
 
-def test_a_key_that_is_nan() -> None:
+def test_nan_dict_key_round_trips() -> None:
     ((key, value),) = again({math.nan: 1}).items()
     assert math.isnan(key)
     assert value == 1
@@ -207,7 +207,7 @@ def test_an_unknown_enum_becomes_its_name() -> None:
     assert got == {_types.UnknownEnum("elsewhere:Colour", "RED"): 1}
 
 
-def test_a_type_is_used_only_if_it_is_what_the_checkpoint_says() -> None:
+def test_class_is_used_only_if_it_matches_the_saved_kind() -> None:
     assert type(renamed(Point(1, 2), "test_tree:Point", "subprocess:Popen")).__name__ == "Popen"
     got = renamed(Settings(1), "test_tree:Settings", "subprocess:Popen")
     assert type(got) is types.SimpleNamespace
@@ -216,14 +216,14 @@ def test_a_type_is_used_only_if_it_is_what_the_checkpoint_says() -> None:
     assert got == types.SimpleNamespace(rate=1, name="adam")
 
 
-def test_nothing_is_imported_for_a_checkpoint() -> None:
+def test_loading_a_checkpoint_imports_no_modules() -> None:
     assert "this" not in sys.modules
     renamed(Point(1, 2), "test_tree:Point", "this:Point")
     renamed(Colour.RED, "test_tree:Colour", "this:Colour")
     assert "this" not in sys.modules
 
 
-def test_no_code_of_the_class_runs() -> None:
+def test_loading_runs_no_code_of_a_saved_class() -> None:
     @dataclasses.dataclass
     class Loud:
         x: int
@@ -244,7 +244,7 @@ def test_no_code_of_the_class_runs() -> None:
         del globals()["Loud"]
 
 
-def test_a_factory_that_is_not_pythons_own_is_not_called() -> None:
+def test_custom_defaultdict_factory_is_not_called() -> None:
     got = renamed(collections.defaultdict(list, {1: 2}), "builtins:list", "subprocess:Popen")
     assert type(got) is collections.defaultdict
     assert got.default_factory is None
@@ -255,7 +255,7 @@ class Custom:
         self.x = x
 
 
-def test_a_pickle_is_made_and_opened_only_by_name() -> None:
+def test_pickle_is_used_only_for_explicitly_allowed_types() -> None:
     name = "test_tree:Custom"
     text = encode_tree({"c": Custom(5)}, {name})
     assert decode(text, (name,))["c"].x == 5
@@ -315,7 +315,7 @@ UNSTORABLE: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("what", UNSTORABLE)
-def test_what_cannot_be_stored_is_an_error_that_names_its_path(what: str) -> None:
+def test_unsupported_value_raises_an_error_with_its_path(what: str) -> None:
     value, hint = UNSTORABLE[what]
     with pytest.raises(tierkeep.InvalidError) as caught:
         encode_tree({"outer": [0, {"a.b/c": value}]})
@@ -336,7 +336,7 @@ def test_a_dataclass_with_more_than_its_fields_cannot_be_stored() -> None:
         encode_tree(more)
 
 
-def test_an_exception_in_state_dict_learns_where_it_was() -> None:
+def test_exception_in_state_dict_gets_the_path_of_the_object() -> None:
     class Fails:
         def state_dict(self) -> Any:
             raise KeyError("inner")
@@ -348,13 +348,13 @@ def test_an_exception_in_state_dict_learns_where_it_was() -> None:
     assert caught.value.__notes__ == ["(while saving a/b)"]
 
 
-def test_forty_levels_can_be_stored() -> None:
+def test_forty_nesting_levels_can_be_stored() -> None:
     assert again(nested(39)) == nested(39)
     with pytest.raises(tierkeep.InvalidError, match="deeper than 40"):
         encode_tree(nested(40))
 
 
-def test_values_that_hold_one_another_twice_are_refused_in_time() -> None:
+def test_exponentially_nested_shared_values_are_rejected_quickly() -> None:
     bomb: Any = []
     for _ in range(35):
         bomb = [bomb, bomb]
@@ -363,7 +363,7 @@ def test_values_that_hold_one_another_twice_are_refused_in_time() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "{}", '{"x": 1}', "[" * 500, '{"dict": [[1]]}'])
-def test_a_tree_that_is_not_one_is_damage(text: str) -> None:
+def test_malformed_state_tree_is_reported_as_corrupt(text: str) -> None:
     with pytest.raises(tierkeep.CorruptError):
         decode_tree(text)
 
@@ -380,6 +380,6 @@ def test_a_tree_that_is_not_one_is_damage(text: str) -> None:
         '{"tensor": {"lib": "torch", "name": "x"}}',
     ],
 )
-def test_a_tree_that_makes_no_sense_is_refused(text: str) -> None:
+def test_inconsistent_state_tree_is_rejected(text: str) -> None:
     with pytest.raises(tierkeep.InvalidError):
         decode(text)

@@ -93,13 +93,13 @@ def test_restore_refuses_a_step_or_a_path_as_its_state(run):
 
 
 @pytest.mark.parametrize("name", [*NUMBERS, "ranks", "timeouts_s"])
-def test_wrong_number_names_its_argument(run, name):
+def test_invalid_number_error_names_its_argument(run, name):
     for wrong in (-1, "many", [0.5]):
         with pytest.raises((TypeError, tierkeep.InvalidError), match=rf"^{name}\b"):
             tierkeep.Checkpointer(f"file://{run}", disk=run.parent / "disk", **{name: wrong})
 
 
-def test_negative_step_is_named(run):
+def test_negative_step_is_named_in_the_error(run):
     with tierkeep.Checkpointer(run) as ckpt:
         for call in (ckpt.pin, ckpt.unpin, lambda step: ckpt.restore(STATE, step=step)):
             with pytest.raises(tierkeep.InvalidError, match="step = -1"):

@@ -46,7 +46,7 @@ WRAPPERS = [plain, compiled, compiled_inside, Parallel, lambda m: Parallel(compi
 
 @pytest.mark.parametrize("after", WRAPPERS)
 @pytest.mark.parametrize("before", WRAPPERS)
-def test_wrappers_may_differ(
+def test_model_wrappers_may_differ_between_save_and_restore(
     run: Path, before: Callable[[nn.Module], nn.Module], after: Callable[[nn.Module], nn.Module]
 ) -> None:
     saved, live = layers(), layers()
@@ -57,14 +57,12 @@ def test_wrappers_may_differ(
     assert fingerprint([*live.parameters()]) == fingerprint([*saved.parameters()])
 
 
-def test_names_that_would_be_one_stay_as_they_are() -> None:
+def test_wrapper_prefixes_are_kept_if_stripping_them_would_collide() -> None:
     rows = [("a._orig_mod.w", 1), ("a.w", 2)]
     assert _wrappers.aligned(rows, ["a.w", "b"]) == rows
 
 
-def test_floats_are_cast_where_that_is_asked_for(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_floats_are_cast_on_request(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     saved = {"m": layers(), "w": torch.randn(5, 3).t(), "n": torch.ones(2, dtype=torch.int32)}
     save(run, saved)
 
@@ -89,7 +87,7 @@ def test_floats_are_cast_where_that_is_asked_for(
 
 
 @pytest.mark.filterwarnings("ignore")  # torch moves these to a package of their own.
-def test_a_model_that_trains_for_quantization_resumes(run):
+def test_quantization_aware_training_resumes(run):
     def made():
         model = torch.nn.Sequential(torch.nn.Linear(4, 3))
         model.qconfig = torch.ao.quantization.get_default_qat_qconfig()

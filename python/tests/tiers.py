@@ -16,7 +16,7 @@ TIME_LIMITS = {"default": 240, "system": 600, "long": 3600}
 #: These need root, or a program or server that the default tier does not install.
 SYSTEM_FILES = {
     "test_amazon", "test_chart", "test_chart_node", "test_chart_pods", "test_chart_upgrade",
-    "test_lab", "test_node", "test_node_goes", "test_node_notices", "test_object", "test_page",
+    "test_lab", "test_node", "test_node_removal", "test_node_notices", "test_object", "test_page",
     "test_page_states", "test_panels", "test_kube",
     "test_shared_folder", "test_slurm", "test_tenants", "test_job_agents", "test_setups",
     "test_network_folders",

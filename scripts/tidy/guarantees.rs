@@ -8,7 +8,10 @@ use crate::{read, root, sources};
 /// anywhere else is of the first kind.
 const KINDS: [(&str, &[&str]); 6] = [
     ("unit", &[]),
-    ("exhaustive", &["core/tests/crash.rs", "core/tests/flips.rs", "core/tests/peers/killed.rs"]),
+    (
+        "exhaustive",
+        &["core/tests/crash.rs", "core/tests/bit_flips.rs", "core/tests/peers/killed.rs"],
+    ),
     ("kills", &["core/tests/kill/", "core/tests/object/kills.rs", "python/tests/test_lab.py"]),
     ("model", &["core/tests/model/", "python/tests/test_model.py"]),
     ("simulation", &["core/tests/sim/"]),
@@ -16,7 +19,7 @@ const KINDS: [(&str, &[&str]); 6] = [
 ];
 
 #[test]
-fn every_guarantee_is_a_test() {
+fn every_documented_guarantee_names_an_existing_test() {
     let page = root().join("core/GUARANTEES.md");
     let files: Vec<(PathBuf, String)> =
         ["core/tests", "core/src", "node-agent/tests", "python/tests"]

@@ -34,7 +34,7 @@ const ABOVE_ALL: [&str; 3] = ["lib", "released", "testing"];
 type Module = Vec<String>;
 
 #[test]
-fn folders_import_only_what_stands_below_them() {
+fn modules_import_only_from_lower_layers() {
     let graph = Graph::of(&root().join("core/src"));
     let mut faults = Vec::new();
     for (from, to) in graph.edges() {
@@ -58,7 +58,7 @@ fn folders_import_only_what_stands_below_them() {
 }
 
 #[test]
-fn imports_of_files_have_no_circles() {
+fn files_have_no_import_cycles() {
     let graph = Graph::of(&root().join("core/src"));
     let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
     graph.imports.keys().for_each(|module| *sizes.entry(&module[0]).or_default() += 1);

@@ -21,7 +21,7 @@ const BANNED: [&str; 5] = [
 ];
 
 #[test]
-fn sources_are_tidy() {
+fn source_files_meet_size_and_style_limits() {
     let mut faults = Vec::new();
     for path in sources(&root(), &["rs", "py", "pyi"]) {
         let text = read(&path);

@@ -23,7 +23,7 @@ const RETIRED: [(&str, &str); 14] = [
 const KEYWORDS: [&str; 8] = ["fn", "struct", "enum", "trait", "type", "mod", "const", "static"];
 
 #[test]
-fn no_name_has_a_retired_word() {
+fn identifiers_use_no_retired_words() {
     let mut faults = Vec::new();
     let folders = ["core/src", "node-agent/src", "python/src"];
     for path in folders.iter().flat_map(|folder| sources(&root().join(folder), &["rs"])) {

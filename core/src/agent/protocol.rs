@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_arrives_whole_with_its_descriptors_whatever_its_length() {
+    fn message_of_any_length_arrives_intact_with_its_file_descriptors() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let file = tempfile::tempfile().unwrap();
         for bytes in [0, 1, 5_000, 3 << 20] {
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_and_bytes_that_are_no_message_are_refused() {
+    fn wrong_lengths_and_malformed_messages_are_rejected() {
         let refused = |bytes: &[u8]| {
             let (mut ours, theirs) = UnixStream::pair().unwrap();
             ours.write_all(bytes).unwrap();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_that_nobody_asked_for_do_not_pile_up() {
+    fn unexpected_file_descriptors_are_not_leaked() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let file = File::open("/dev/null").unwrap();
         for byte in [9_u8, 0, 0, 0, 1, 2] {

@@ -572,7 +572,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_step_that_a_recorded_rollback_left_behind_is_never_in_the_lineage_again() {
+    fn rolled_back_step_never_returns_to_the_run_history() {
         let all = attempts(vec![record(1, None, false), record(2, Some((1, 30)), true)], vec![]);
         let lineage = all.lineage(&[key(1, 30), key(1, 60)]);
         assert!(lineage.contains(&key(1, 30)) && lineage.contains(&key(1, 10)));
@@ -580,7 +580,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_attempt_without_a_complete_checkpoint_leaves_the_lineage_as_it_was() {
+    fn restart_without_a_complete_checkpoint_leaves_the_run_history_unchanged() {
         let all = attempts(vec![record(1, None, false), record(2, Some((1, 30)), false)], vec![]);
         assert!(all.lineage(&[key(1, 60)]).contains(&key(1, 60)));
         let lineage = all.lineage(&[key(1, 60), key(2, 31)]);
@@ -590,7 +590,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_fresh_start_abandons_everything() {
+    fn fresh_start_abandons_all_earlier_checkpoints() {
         let all = attempts(vec![record(1, None, false), record(2, None, true)], vec![]);
         assert!(!all.lineage(&[key(1, 60)]).contains(&key(1, 60)));
     }

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_nodes_may_be_missing_as_there_are_copies() {
+    fn number_of_tolerated_missing_nodes_equals_the_replica_count() {
         let nodes = |names: &str| names.split(' ').map(String::from).collect::<BTreeSet<_>>();
         let roster = Roster::new(3, nodes("a b c d"), 1);
         assert!(roster.missing(&nodes("a b c d e")).is_empty());

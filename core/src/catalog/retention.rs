@@ -405,7 +405,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_must_stay_stays_and_what_may_go_goes(
+        fn retention_keeps_required_checkpoints_and_deletes_the_rest(
             first in prop::collection::vec(one(), 20),
             second in prop::collection::vec(one(), 10),
             keep_last in 1_usize..5,

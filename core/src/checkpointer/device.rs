@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_copy_is_waited_for_however_often_somebody_interrupts() {
+    fn dropping_a_device_copy_waits_for_it_despite_interrupts() {
         let interrupted = || Err(Error::Skipped { step: Step(1), why: "interrupted".into() });
         let mut copying = Copying(vec![Ok(())]);
         copying.0.extend((0..100).map(|_| interrupted()));

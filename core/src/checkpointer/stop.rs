@@ -223,7 +223,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
         #[test]
-        fn ranks_less_than_a_period_apart_stop_after_the_same_step(
+        fn ranks_less_than_one_save_interval_apart_stop_at_the_same_step(
             every in 1_u64..5,
             stride in 1_u64..8,
             asked in prop::collection::vec((0_usize..3, 0_u64..40), 1..4),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_proposal_holds_and_is_at_least_two_due_steps_ahead() {
+    fn first_proposed_stop_step_wins_and_is_at_least_two_saves_ahead() {
         let dir = tempfile::tempdir().unwrap();
         let mut ranks = [Rank::new(dir.path()), Rank::new(dir.path())];
         for step in 1..=10 {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_that_learns_too_late_stops_at_once_and_tells_both_steps() {
+    fn rank_past_the_agreed_stop_step_stops_at_once_and_logs_both_steps() {
         let dir = tempfile::tempdir().unwrap();
         let mut ranks = [Rank::new(dir.path()), Rank::new(dir.path())];
         (1..=57).for_each(|step| assert!(!ranks[0].ask(step, 10, false)));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_does_not_answer_is_told_once_and_asked_again() {
+    fn unavailable_directory_is_logged_once_and_retried() {
         let dir = tempfile::tempdir().unwrap();
         let shared = dir.path().join("run");
         std::fs::File::create(&shared).unwrap();
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_is_not_forgotten_with_old_steps_and_not_known_to_another_attempt() {
+    fn stop_request_survives_cleanup_of_old_steps_but_not_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut rank = Rank::new(dir.path());
         assert!(!rank.ask(1, 1, true));
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_that_says_nothing_is_told_as_damage() {
+    fn empty_stop_record_is_reported_as_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let mut rank = Rank::new(dir.path());
         let decisions = dir.path().join("_decisions").join(attempt(1).dir());

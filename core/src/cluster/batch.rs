@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_come_while_one_is_on_its_way_go_in_one_message() {
+    fn requests_are_batched_while_another_is_in_flight() {
         let (batcher, sizes) = (Batcher::default(), Mutex::new(Vec::new()));
         let (begun, may_end) = (Barrier::new(2), Barrier::new(2));
         let note = |asks: Vec<Ask>| {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_panics_holds_up_no_other() {
+    fn panicking_thread_does_not_block_other_requests() {
         let batcher = Batcher::default();
         let panics = std::panic::AssertUnwindSafe(|| {
             batcher.ask(decide("x"), Company::NONE, |_| panic!("a test of a panic"))

@@ -550,7 +550,7 @@ mod tests {
     use crate::ids::Id;
 
     #[test]
-    fn a_ranks_own_words_are_those_of_its_last_try_and_go_with_the_step() {
+    fn rank_report_is_replaced_on_retry_and_deleted_with_its_step() {
         let dir = tempfile::tempdir().unwrap();
         let attempt = AttemptRef { number: 1, id: Id([1; 16]) };
         let all = Decisions::new(dir.path(), &attempt, false);

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_share_a_directory_do_not_fill_the_memory() {
+    fn listing_a_directory_shared_by_many_nodes_uses_bounded_memory() {
         let nodes: Vec<String> = (0..60).map(|n| format!("node-{n}")).collect();
         let (found, silent) = take_of(&nodes, |_, ask| match ask {
             Ask::TakeInventory(_) => {
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn half_an_answer_is_not_taken_for_the_next_nodes() {
+    fn partial_reply_is_not_attributed_to_the_next_node() {
         let (found, silent) = take(|node, _| {
             let second = if node == "a" { "no set of ranks" } else { "1" };
             let tiers = vec![report(1, if node == "a" { "0" } else { "1" }), report(2, second)];

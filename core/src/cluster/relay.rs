@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_answers_for_itself_whatever_its_relay_is() {
+    fn relayed_query_returns_one_reply_per_node_even_if_a_relay_fails() {
         let nodes: Vec<String> = (0..400).map(|node| format!("{node}")).collect();
         let (_, answers) = ask(&nodes);
         assert_eq!(answers.len(), nodes.len());
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn one_agent_asks_few_of_many() {
+    fn agent_contacts_few_nodes_directly_in_a_large_cluster() {
         // None of these is lost or older.
         let good = (1..).filter(|node| node % 50 != 0 && node % 3 != 0).take(10_000);
         let nodes: Vec<String> = good.map(|node| node.to_string()).collect();

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_serves_few_others_and_the_tree_is_shallow() {
+    fn fetch_tree_is_shallow_and_each_node_serves_few_others() {
         let mut nodes = Vec::new();
         let mut depth_and_children =
             BTreeMap::from(["a", "b"].map(|name| (name.to_owned(), (0, 0))));

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_that_is_asked_for_wrongly_is_refused_by_name_and_keeps_its_secrets() {
+    fn invalid_bucket_setting_is_rejected_without_leaking_secrets() {
         let bucket = || Bucket::new("s3://bucket/root/run/", 10).expect("a bucket");
         bucket().check(10).expect("the defaults fit");
         for (wrong, word) in [

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_directory_on_the_kubelets_disk_leaves_room() {
+    fn free_space_is_reserved_only_on_the_kubelet_disk() {
         let dir = tempfile::tempdir().unwrap();
         let beside = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         assert!(shares_disk(dir.path(), beside.path()));

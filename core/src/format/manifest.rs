@@ -548,7 +548,7 @@ mod tests {
     use crate::format::chunk::CHUNK_BYTES;
 
     #[test]
-    fn a_manifest_with_ranges_says_that_a_reader_must_know_them() {
+    fn manifest_with_rank_ranges_declares_a_required_feature() {
         let id = Id([7; 16]);
         let attempt = AttemptRef { number: 1, id };
         for (world, has_ranges) in [(4096, false), (4097, true)] {
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn checksums_of_chunks_add_up_to_the_wholes_however_many_there_are() {
+    fn any_number_of_chunk_checksums_combine_to_the_payload_checksum() {
         let bytes: Vec<u8> = (0..4096 * 200 + 77_u32).map(|at| (at * 31 / 7) as u8).collect();
         for len in [0, 1, 4096, 4097, 4096 * 3, 4096 * 65, 4096 * 66 + 1, 4096 * 200 + 77] {
             let chunks: Vec<u32> = bytes[..len].chunks(4096).map(crc32fast::hash).collect();

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn short_sets_are_lists_as_ever_and_long_ones_take_a_few_bytes() {
+    fn small_rank_sets_are_stored_as_lists_and_large_ones_as_ranges() {
         assert_eq!(json(vec![0, 1, 2, 8]), r#"{"savers":[0,1,2,8],"groups":[[0,1,2,8]]}"#);
         assert_eq!(json((0..80_000).collect()), r#"{"savers":"0-79999","groups":["0-79999"]}"#);
         let but_one = (0..6000).filter(|rank| *rank != 8).collect();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_set_of_ranks_is_refused_before_it_takes_memory() {
+    fn invalid_rank_set_is_rejected_before_allocating() {
         for text in [
             "",
             "-",
@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(
+        fn rank_sets_round_trip(
             ranks in prop::collection::btree_set(0_u32..9000, 1..6000),
             far in proptest::option::of(Just(u32::MAX)),
         ) {

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_seal_made_open_accepts_and_with_any_one_bit_flipped_refuses() {
+    fn checksummed_record_round_trips_and_rejects_any_flipped_bit() {
         let text = seal(br#"{"format":1,"word":"hello"}"#);
         let read: Plain = open(&text, "x").unwrap();
         assert_eq!(read, Plain { format: 1, word: "hello".into() });
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_and_an_unknown_required_feature_are_errors_of_their_own() {
+    fn newer_format_and_unknown_required_feature_have_distinct_errors() {
         let newer = seal(br#"{"format":2,"word":"x"}"#);
         assert_eq!(
             open::<Plain>(&newer, "a/b.json").unwrap_err().to_string(),

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_among_the_best_if_fewer_than_keep_best_are_as_good() {
+    fn keep_best_retains_a_step_unless_enough_others_are_as_good() {
         for (mode, sign) in [(Mode::Min, 1.0), (Mode::Max, -1.0)] {
             let (kept, best) =
                 (KeptSteps::default(), KeepBest { count: 2, metric: "m".into(), mode });

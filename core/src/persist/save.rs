@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_save_that_waits_is_not_forgotten_for_newer_ones_that_are_decided() {
+    fn pending_save_stays_tracked_when_newer_saves_finish() {
         let mut saves: BTreeMap<u64, Save> = BTreeMap::new();
         for step in 0..100 {
             let save = Save::new(step);

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_one_rank_has_comes_from_it() {
+    fn merging_ranks_includes_values_that_only_one_rank_has() {
         let stage = |layer: &str| {
             let path = format!("model/{layer}");
             let model = Value::Object(Box::new(dict(&[(layer, tensor(&path, None))])));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_the_lowest_ranks_and_reported() {
+    fn merging_ranks_takes_differing_values_from_the_lowest_rank_and_reports_them() {
         let state = |rank: i64| {
             let losses = (0..=rank).map(Value::Int).collect();
             let seen = Value::Tuple(vec![Value::Int(7), Value::Int(rank)]);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn tensors_of_another_shape_or_cut_elsewhere_differ() {
+    fn tensors_with_different_shapes_or_sharding_count_as_different() {
         let state = |a: Option<&[u64]>, b: Option<&[u64]>| {
             let name = |name: &str, whole: Option<&[u64]>| match whole {
                 Some(_) => tensor(&format!("{name}#"), whole),
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_another_optimizer_is_no_parameter_of_this_one() {
+    fn parameter_indices_of_different_optimizers_are_not_merged() {
         let optimizer = |count: i64| {
             let number = |i: i64| (Value::Int(i), Value::Int(10 * count + i));
             let params = Value::List((0..count).map(Value::Int).collect());
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_in_a_list_are_filled() {
+    fn merging_ranks_fills_gaps_in_a_list() {
         let gap = || Value::NamedTuple { type_name: GAP.into(), fields: vec![] };
         let item = |i: i64| tensor(&i.to_string(), None);
         let all = gathered(&[

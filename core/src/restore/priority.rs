@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_waits_until_the_trainer_has_read_or_the_limit_has_passed() {
+    fn background_copy_waits_for_the_restore_or_a_timeout() {
         let (clock, limit) = (Paused::default(), Duration::from_secs(1));
         let (quick, dead) = (Resuming::new(&clock, true), Resuming::new(&clock, true));
         assert!(quick.delays(&clock, limit) && quick.end());
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_waits_for_restores_but_not_for_ever() {
+    fn background_writer_waits_a_bounded_time_for_restores() {
         let (restores, clock, limit) =
             (Restores::default(), Paused::default(), Duration::from_secs(1));
         let writer = restores.giving_way(4 * limit);

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_tried_where_the_destination_will_be_and_left_as_it_was() {
+    fn disk_probe_tests_the_destination_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let found = disk(&dir.path().join("not/there/yet")).unwrap();
         assert_eq!(found.tried_in, dir.path());
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_tried_within_its_budget() {
+    fn memory_probe_stays_within_the_budget() {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let found = ram(dir.path(), Some(1 << 30)).unwrap();
         assert_eq!(found.filesystem.name, "tmpfs");

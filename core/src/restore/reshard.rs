@@ -260,7 +260,7 @@ mod tests {
     proptest! {
         /// Any mesh restores onto any other, with empty boxes and with boxes that several ranks have.
         #[test]
-        fn every_element_that_is_wanted_comes_once(
+        fn resharding_reads_every_requested_element_once(
             (shape, from, to) in tensors(), twice in any::<bool>(), turn in 0_usize..9,
         ) {
             let mut saved = mesh(&shape, &from);
@@ -281,7 +281,7 @@ mod tests {
         }
 
         #[test]
-        fn what_nobody_saved_is_named((shape, from, _) in tensors(), gone in 0_usize..64) {
+        fn resharding_reports_regions_that_no_rank_saved((shape, from, _) in tensors(), gone in 0_usize..64) {
             let mut saved = mesh(&shape, &from);
             let gone = saved.remove(gone % saved.len());
             let whole = Region::whole(&shape);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_that_has_it_is_taken() {
+    fn resharding_reads_from_the_first_shard_that_has_the_region() {
         let whole = region(&[(0, 8)]);
         let saved = [region(&[(4, 4)]), region(&[(0, 8)]), region(&[(0, 4)])];
         let parts = cover(&whole, &saved).unwrap();

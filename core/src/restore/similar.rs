@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_path_finds_the_run_that_was_meant() {
+    fn mistyped_path_suggests_the_similar_run() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         for run in ["ckpt/gpt", "ckpt/llama-7b", "ckpt/Größe"] {

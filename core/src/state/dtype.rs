@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_in_the_order_of_the_enum() {
+    fn dtype_table_is_in_enum_order() {
         for (i, (dtype, name, _)) in ALL.iter().enumerate() {
             assert_eq!(*dtype as usize, i);
             assert_eq!(Dtype::parse(name), Some(*dtype));

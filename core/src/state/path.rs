@@ -166,17 +166,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_joined_splits_into_the_same_keys(keys in keys()) {
+        fn joined_path_splits_into_the_original_keys(keys in keys()) {
             prop_assert_eq!(split(&join(&keys)), Some(keys));
         }
 
         #[test]
-        fn two_paths_never_share_a_name(a in keys(), b in keys()) {
+        fn different_key_paths_never_get_the_same_tensor_name(a in keys(), b in keys()) {
             prop_assert_eq!(join(&a) == join(&b), a == b);
         }
 
         #[test]
-        fn what_splits_is_joined_to_the_same_name(
+        fn splitting_and_rejoining_a_path_gives_the_same_name(
             name in prop_oneof!["[-~/#0-2srva]{0,6}", "[-~0-2sv]{0,3}", any::<String>()]
         ) {
             if let Some(keys) = split(&name) {
@@ -188,7 +188,7 @@ mod tests {
     /// The test above draws names at random. This one tries all names of up to four of the characters
     /// that matter.
     #[test]
-    fn every_short_name_has_one_spelling() {
+    fn every_short_path_has_exactly_one_encoding() {
         let mut names = vec![String::new()];
         for from in 0..4 {
             for name in names.clone().iter().filter(|n| n.len() == from) {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_as_the_table_says() {
+    fn encoded_paths_match_the_expected_examples() {
         let name = |keys: &[Key]| join(keys);
         let str = |text: &str| Key::Str(text.into());
         assert_eq!(name(&[]), "~r");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_join_does_not_make_does_not_split() {
+    fn malformed_path_fails_to_split() {
         for name in
             ["", "/", "a//b", "a/~r", "~", "~3", "a#0", "007", "-0", "00", "~sa", "__metadata__"]
         {

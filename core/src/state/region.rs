@@ -217,7 +217,7 @@ mod tests {
     /// All boxes of all tensors with up to 3 dimensions of up to 3 elements, compared with a plain count
     /// over the elements.
     #[test]
-    fn every_byte_of_every_small_box_is_in_its_place() {
+    fn small_tensor_regions_map_to_the_correct_byte_offsets() {
         let mut boxes = 0;
         for bytes in [1_u64, 4] {
             for code in 0..64_u64 {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_box_is_refused() {
+    fn invalid_tensor_region_is_rejected() {
         let new = |bits, global: &[u64], offset: &[u64], shape: &[u64]| {
             Runs::new(bits, global, &region(offset, shape))
         };
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_boxes_are_one_for_each_place() {
+    fn tensor_regions_at_different_offsets_get_different_names() {
         assert_eq!(box_name("model/w", &[0, 1024]), "model/w#0.1024");
         assert_eq!(box_name("scale", &[]), "scale#0");
         assert_eq!(name_of_all("model/w"), "model/w#");
@@ -327,7 +327,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_common_and_what_is_left_cover_a_box_once(
+        fn intersection_and_remainder_cover_a_region_exactly_once(
             (a, b) in (0_usize..4).prop_flat_map(|dims| (any_region(dims), any_region(dims))),
         ) {
             let inside = |at: &Vec<u64>| elements(&b).contains(at);

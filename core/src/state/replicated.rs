@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_matches_counts_and_a_group_of_one_is_nobodys() {
+    fn first_matching_replication_rule_wins_and_single_rank_groups_are_ignored() {
         let rules = [rule("rng", &[]), rule("model/*", &[0, 2]), rule("*", &[0, 1, 2])];
         let names = ["rng/torch", "model/a", "optim/b", "rngs"];
         let specs: Vec<_> = names.iter().map(|name| spec(name, 4)).collect();
@@ -141,7 +141,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranks_choose_the_same_and_carry_the_same_to_within_one_tensor(
+        fn ranks_agree_on_a_balanced_assignment_of_replicated_tensors(
             sizes in prop::collection::vec(0_u64..1000, 0..60), world in 2_u32..17, turn in 0_usize..60,
         ) {
             let rules = [rule("*", &(0..world).collect::<Vec<_>>())];

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_cut_short_while_it_is_read_is_damaged() {
+    fn file_truncated_during_a_read_is_reported_as_corrupt() {
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
         let path = dir.path().join("slot");
         let file = create_staged(&path).expect("create");

@@ -550,7 +550,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_leaves_the_room_that_a_node_needs() {
+    fn checkpoint_write_leaves_the_reserved_disk_space_free() {
         let dir = tempfile::tempdir().unwrap();
         let free = free_bytes(dir.path()).unwrap();
         let leaving = |bytes| DiskTier::reader(dir.path()).leaving(bytes);
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn buffers_of_many_payloads_take_no_more_memory_than_those_of_few() {
+    fn write_buffer_memory_does_not_grow_with_the_number_of_files() {
         for payloads in 1..=32 {
             let each = buffer_bytes(payloads);
             assert!(each.is_multiple_of(4096), "{payloads}: {each}");

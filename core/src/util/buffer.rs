@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_has_zeros_and_a_large_one_begins_at_a_huge_page() {
+    fn buffers_are_zeroed_and_large_ones_are_huge_page_aligned() {
         for len in [0, 1, HUGE_PAGE - ALIGN, HUGE_PAGE, 2 * HUGE_PAGE + 1] {
             let mut buffer = AlignedBuf::new(1);
             buffer.ensure(len);

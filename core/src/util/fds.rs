@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_through_a_passed_descriptor_is_in_the_file() {
+    fn writes_through_a_passed_file_descriptor_reach_the_file() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let file = tempfile::tempfile_in("/dev/shm").unwrap();
         assert_eq!(send(&ours, b"here", &[file.as_fd()]).unwrap(), 4);

@@ -404,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_tells_this_process_from_a_later_one_of_the_same_number() {
+    fn process_token_differs_when_a_pid_is_reused() {
         let words = [writer_suffix(), writer_suffix()];
         assert_ne!(words[0], words[1]);
         let name = |word: &str| format!("rank-000001-01020304.safetensors.{word}.part");
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_made_beside_somebody_who_removes_empty_ones() {
+    fn creating_directories_tolerates_concurrent_removal_of_empty_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (step, attempt) = (dir.path().join("1"), dir.path().join("1/2"));
         let done = std::sync::atomic::AtomicBool::new(false);
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_remove_at_once_is_removed() {
+    fn concurrent_removals_of_one_directory_succeed() {
         let dir = tempfile::tempdir().unwrap();
         let step = dir.path().join("1");
         let done = std::sync::atomic::AtomicBool::new(false);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_dead_processes_left_long_ago_is_swept() {
+    fn cleanup_removes_only_old_temporary_files_of_dead_processes() {
         let dir = tempfile::tempdir().unwrap();
         let staged = |word: &str| {
             let path = dir.path().join(STAGING).join(format!("record.{word}.part"));

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_writers_that_look_and_rename_one_gets_the_name() {
+    fn only_one_of_several_racing_renames_gets_the_name() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("name");
         let rename = |number: u32| {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_named_by_its_place_and_kind() {
+    fn mount_is_described_by_its_path_and_file_system_type() {
         assert!(mount_of(Path::new("/proc/self/no such file")).starts_with("/proc (proc"));
         assert_eq!(unescaped(br"/my\040drive\134x"), b"/my drive\\x");
     }

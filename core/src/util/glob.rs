@@ -68,7 +68,7 @@ mod tests {
     use super::{covers, matches};
 
     #[test]
-    fn a_star_is_anything_and_a_question_mark_one() {
+    fn star_matches_any_string_and_question_mark_one_character() {
         for (pattern, name) in [
             ("*", ""),
             ("*", "a/b"),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_covers_what_lies_below_a_place_that_it_matches() {
+    fn pattern_covers_all_paths_below_a_match() {
         for pattern in ["model", "model/*", "*", "mod??", "model/0", "*/weight", "model/0/weight"] {
             assert!(covers(pattern, "model/0/weight"), "{pattern}");
         }

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_lock_is_the_next_owners_whatever_becomes_of_the_value() {
+    fn dropping_a_released_lock_does_not_affect_the_next_owner() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let first = Ownership::take(&path, "it", Duration::ZERO, &SystemClock).unwrap();

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_done_once_several_at_a_time_and_told_in_order() {
+    fn parallel_map_runs_each_item_once_and_returns_results_in_order() {
         // Four calls wait for each other: one after the other, they would never end.
         let meeting = Barrier::new(4);
         let all: Vec<u32> = (0..40).collect();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn after_one_that_fails_no_other_is_begun() {
+    fn parallel_map_starts_no_item_after_a_failure() {
         let all: Vec<usize> = (0..100).collect();
         let begun = AtomicUsize::new(0);
         let failed = try_parallel_map(1, &all, |one| {

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shard_of_a_host_gets_the_threads_of_eight_ranks() {
+    fn single_rank_per_host_gets_as_many_threads_as_eight_ranks() {
         assert_eq!([0, 100, 256, 1200].map(|gib| scaled(4, gib << 30)), [4, 4, 16, 32]);
     }
 

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_a_file_while_it_is_probed_ends_nobody() {
+    fn opening_a_file_during_a_lease_probe_does_not_kill_the_process() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let file = File::options().create_new(true).read(true).write(true).open(&path).unwrap();

@@ -77,7 +77,7 @@ mod tests {
     const TEXT: &str = "# für alle\nnode = \"größe-1\"  # größer\n";
 
     #[test]
-    fn a_file_is_read_as_windows_saves_it() {
+    fn text_file_with_a_windows_encoding_is_read() {
         let units: Vec<u16> = TEXT.encode_utf16().collect();
         let le: Vec<u8> = units.iter().flat_map(|unit| unit.to_le_bytes()).collect();
         let be: Vec<u8> = units.iter().flat_map(|unit| unit.to_be_bytes()).collect();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_of_a_code_page_may_stand_in_comments_and_are_named_elsewhere() {
+    fn non_utf8_characters_are_allowed_in_comments_and_reported_elsewhere() {
         let good = b"# f\xFCr alle\r\n; f\xFCr\na = 'x # y' # gr\xF6\xDFer\n";
         let text = decode(good).unwrap();
         assert!(text.contains("a = 'x # y' # gr\u{FFFD}"), "{text}");

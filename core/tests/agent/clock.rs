@@ -47,7 +47,7 @@ fn shim(dir: &Path) -> [(&'static str, String); 2] {
 }
 
 #[test]
-fn a_wall_clock_that_jumps_by_years_changes_labels_and_nothing_else() {
+fn wall_clock_jump_affects_only_timestamps() {
     let places = Places::new();
     let shimmed = shim(places.destination().parent().unwrap());
     let jump = |seconds: i64| std::fs::write(&shimmed[1].1, seconds.to_string()).unwrap();

@@ -77,7 +77,7 @@ fn an_agent_does_not_start_on_less_memory_than_its_budget() {
 /// The pages of a killed agent's slots stay charged to its group: what counts are the files.
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_restarted_agent_keeps_to_its_budget_whoever_is_charged_for_the_old_pages() {
+fn restarted_agent_counts_existing_shared_memory_against_its_budget() {
     let places = Places::new();
     let [first, second] = ["first", "second"].map(|name| Group::new(name, 400 * MIB));
     let agent = agent_in(&first, places.ram(), 300);

@@ -4,10 +4,10 @@
 //! Trainers and agents that are killed are this test binary run again.
 
 mod clock;
-mod liars;
+mod invalid_requests;
 mod memory;
-mod outlives;
+mod restarts;
+mod round_trip;
 mod runs;
-mod through;
 mod users;
 pub mod world;

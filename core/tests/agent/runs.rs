@@ -59,7 +59,7 @@ fn an_idle_run_gives_its_memory_back_after_its_checkpoint_is_durable_and_not_bef
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn what_a_full_disk_refused_is_carried_again_by_a_drain_and_after_its_trainer() {
+fn write_that_failed_on_a_full_disk_is_retried_on_drain_and_trainer_exit() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -106,7 +106,7 @@ fn what_a_full_disk_refused_is_carried_again_by_a_drain_and_after_its_trainer() 
 }
 
 #[test]
-fn what_a_dead_trainer_left_is_carried_on_though_the_next_one_dies_before_it_begins() {
+fn checkpoint_of_a_dead_trainer_reaches_disk_even_if_its_successor_dies_early() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -130,7 +130,7 @@ fn what_a_dead_trainer_left_is_carried_on_though_the_next_one_dies_before_it_beg
 }
 
 #[test]
-fn what_is_not_due_when_its_trainer_closes_goes_to_disk_in_time() {
+fn unscheduled_last_step_reaches_disk_after_the_trainer_closes() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -143,7 +143,7 @@ fn what_is_not_due_when_its_trainer_closes_goes_to_disk_in_time() {
 }
 
 #[test]
-fn everybody_who_looks_at_the_ranks_at_the_same_time_sees_them() {
+fn concurrent_status_requests_all_see_the_ranks() {
     let places = Places::new();
     let hosted = Hosted::new(settings(places.ram()));
     let mut actor = saved_one_that_is_not_due(&places.destination(), &places);
@@ -180,7 +180,7 @@ fn a_small_run_does_not_wait_behind_a_large_one() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn a_full_tmpfs_refuses_no_trainer_and_its_saves_say_why() {
+fn full_tmpfs_lets_trainers_connect_and_fails_saves_with_the_reason() {
     let places = Places::new();
     let at = places.destination().with_file_name("shm");
     let mount = Mount::new(&at, "size=64m");

@@ -97,7 +97,7 @@ fn agent_for_all(places: &Places, idle: Duration) -> (Hosted, [PathBuf; 2]) {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn what_a_user_puts_in_the_place_of_slots_leads_the_agent_to_no_other_users_files() {
+fn replacing_ram_files_gives_no_access_to_files_of_other_users() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     let (_hosted, [first, second]) = agent_for_all(&places, Duration::from_millis(1500));
@@ -132,7 +132,7 @@ fn what_a_user_puts_in_the_place_of_slots_leads_the_agent_to_no_other_users_file
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn what_one_user_leaves_lying_keeps_no_other_waiting() {
+fn leftover_files_of_one_user_do_not_block_other_users() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     let make = |path: &Path| {
@@ -168,7 +168,7 @@ fn what_one_user_leaves_lying_keeps_no_other_waiting() {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn an_agent_of_one_user_serves_that_user_alone() {
+fn single_user_agent_rejects_other_users() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let places = Places::new();
     open_to_all(places.ram());
@@ -181,7 +181,7 @@ fn an_agent_of_one_user_serves_that_user_alone() {
 }
 
 #[test]
-fn a_run_has_no_more_than_its_quota_and_its_training_goes_on() {
+fn run_is_limited_to_its_quota_and_training_continues() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.run_bytes_max = Some(60_000);

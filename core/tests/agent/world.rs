@@ -99,7 +99,12 @@ impl Actor {
         more: &[(&str, String)],
         uid: Option<u32>,
     ) -> Self {
-        command.args(["agent::world::a_part", "--exact", "--nocapture", "--test-threads=1"]);
+        command.args([
+            "agent::world::subprocess_entry_point_for_agent_tests",
+            "--exact",
+            "--nocapture",
+            "--test-threads=1",
+        ]);
         command.env("TIERKEEP_TEST_PART", part).env("TIERKEEP_TEST_PLACE", place);
         command.envs(more.iter().map(|(name, value)| (*name, value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -201,7 +206,7 @@ fn say(line: &str) {
 }
 
 #[test]
-fn a_part() {
+fn subprocess_entry_point_for_agent_tests() {
     let Some(part) = std::env::var_os("TIERKEEP_TEST_PART") else { return };
     let place = PathBuf::from(std::env::var_os("TIERKEEP_TEST_PLACE").unwrap());
     match part.to_str().unwrap() {

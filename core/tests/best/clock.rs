@@ -48,7 +48,7 @@ fn evaluate(ckpt: &Checkpointer, step: u64) {
 }
 
 #[test]
-fn the_clock_leaves_out_no_pinned_step_and_no_best_step_whose_metric_came_late() {
+fn timed_uploads_skip_no_pinned_step_and_no_late_best_step() {
     let Some(_time) = simulated_time() else { return };
     let keep = |ckpt: &Checkpointer, step| match (ckpt.config().rank, step) {
         (1, 2) => ckpt.pin(step, true).unwrap(),
@@ -59,7 +59,7 @@ fn the_clock_leaves_out_no_pinned_step_and_no_best_step_whose_metric_came_late()
 }
 
 #[test]
-fn the_leader_uploads_a_late_best_step_for_ranks_that_have_closed() {
+fn rank_0_uploads_a_late_best_step_for_ranks_that_have_closed() {
     let Some(_time) = simulated_time() else { return };
     let evaluate_last = |ckpt: &Checkpointer, step| {
         if ckpt.config().leads() && step == 6 {
@@ -71,7 +71,7 @@ fn the_leader_uploads_a_late_best_step_for_ranks_that_have_closed() {
 }
 
 #[test]
-fn the_clock_leaves_out_no_multiple_of_object_keep_every_unless_that_is_1() {
+fn timed_uploads_respect_object_keep_every_above_1() {
     let Some(_time) = simulated_time() else { return };
     for (every, steps) in [(2, &[2, 4, 6][..]), (1, &[1])] {
         let set = |bucket: &mut Bucket| (bucket.every, bucket.keep_every) = (every, Some(every));

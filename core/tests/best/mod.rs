@@ -107,7 +107,7 @@ fn keeping_best(places: &Places, count: usize, mode: Mode) -> Config {
 }
 
 #[test]
-fn the_best_checkpoints_stay_beside_the_newest() {
+fn best_checkpoints_are_kept_in_addition_to_the_newest() {
     let places = Places::new();
     let ckpt = Checkpointer::open(keeping_best(&places, 2, Mode::Min)).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();
@@ -152,7 +152,7 @@ fn metrics_and_tags_that_come_after_a_save_are_kept_and_decide_what_is_best() {
 }
 
 #[test]
-fn metrics_of_a_step_that_a_silent_tier_may_have_are_kept() {
+fn metrics_are_kept_while_storage_that_may_hold_their_step_is_unreachable() {
     let places = Places::new();
     let silent = Arc::new(AtomicBool::new(false));
     let mut config = places.config();
@@ -184,7 +184,7 @@ fn metrics_of_a_step_that_a_silent_tier_may_have_are_kept() {
 }
 
 #[test]
-fn a_second_save_of_a_step_with_other_weights_is_told_as_an_error() {
+fn saving_a_step_again_with_different_weights_is_reported_as_an_error() {
     let places = Places::new();
     let ckpt = places.open();
     ckpt.begin(&StartOptions::default()).unwrap();
@@ -215,7 +215,7 @@ fn a_second_save_of_a_step_with_other_weights_is_told_as_an_error() {
 }
 
 #[test]
-fn weights_with_nan_or_infinity_never_push_out_the_last_ones_without() {
+fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     let places = Places::new();
     let mut config = places.config();
     config.keep_last = 1;
@@ -254,7 +254,7 @@ fn weights_with_nan_or_infinity_never_push_out_the_last_ones_without() {
 }
 
 #[test]
-fn weights_that_do_not_change_any_more_are_told_once() {
+fn unchanged_weights_are_reported_once() {
     let places = Places::new();
     let ckpt = Checkpointer::open(places.config()).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();
@@ -274,7 +274,7 @@ fn weights_that_do_not_change_any_more_are_told_once() {
 }
 
 #[test]
-fn a_save_with_tags_and_a_second_save_of_a_skipped_step_wait_for_a_slot() {
+fn tagged_or_repeated_save_waits_for_a_free_buffer_instead_of_skipping() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let gate = Gate::default();

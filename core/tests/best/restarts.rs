@@ -84,7 +84,7 @@ fn steps_after_a_kill(
 }
 
 #[test]
-fn a_kept_step_reaches_its_tier_after_the_job_was_killed() {
+fn retained_step_reaches_storage_after_the_job_is_killed() {
     let Some(_time) = simulated_time() else { return };
     for tiers in ["disk", "disk and bucket", "bucket"] {
         for (why, ranks) in
@@ -112,7 +112,7 @@ fn a_kept_step_reaches_its_tier_after_the_job_was_killed() {
 }
 
 #[test]
-fn a_start_does_not_wait_for_a_bucket_that_hangs_when_it_is_asked_for_pins() {
+fn startup_does_not_wait_for_pins_from_a_hanging_bucket() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let config = || Config { bucket: Some(bucket(&places)), ..places.config_of(0, 1) };

@@ -150,7 +150,7 @@ fn keep_best(config: &mut Config, every: u64) {
 }
 
 #[test]
-fn a_slow_tier_gets_every_step_that_stays_for_ever() {
+fn slow_storage_receives_every_permanently_kept_step() {
     for job in Job::of_each_kind() {
         let found = job.run(|config| keep_every(config, 4), |ckpt| train(ckpt, 1..=22));
         assert_eq!(found, (vec![4, 8, 12, 16, 20, 22], vec![]));
@@ -158,7 +158,7 @@ fn a_slow_tier_gets_every_step_that_stays_for_ever() {
 }
 
 #[test]
-fn a_slow_tier_gets_the_best_step_whatever_its_schedule_is() {
+fn slow_storage_receives_the_best_step_regardless_of_its_schedule() {
     for every in [1, 5] {
         for job in Job::of_each_kind() {
             let train = |ckpt: &Checkpointer| (1..=20).for_each(|s| save(ckpt, s, &loss(ckpt, s)));
@@ -168,7 +168,7 @@ fn a_slow_tier_gets_the_best_step_whatever_its_schedule_is() {
 }
 
 #[test]
-fn a_best_step_whose_metric_comes_after_its_save_stays_or_is_told() {
+fn best_step_with_a_late_metric_is_kept_or_its_loss_is_reported() {
     let evaluate_later = |ckpt: &Checkpointer| {
         train(ckpt, 1..=7);
         save(ckpt, 7, &loss(ckpt, 7));
@@ -188,7 +188,7 @@ fn a_best_step_whose_metric_comes_after_its_save_stays_or_is_told() {
 }
 
 #[test]
-fn a_slow_tier_gets_a_step_that_is_pinned_after_its_save() {
+fn slow_storage_receives_a_step_pinned_after_its_save() {
     let pin = |ckpt: &Checkpointer| {
         train(ckpt, 1..=7);
         if ckpt.config().rank == ckpt.config().world - 1 {
@@ -218,7 +218,7 @@ fn the_disk_gets_the_last_step_before_any_rank_has_nan() {
 }
 
 #[test]
-fn a_busy_trainer_skips_no_step_that_stays_for_ever() {
+fn busy_trainer_never_skips_a_permanently_kept_step() {
     let skipping = |ckpt: &Checkpointer| {
         for step in 1..=12 {
             let weights = Weights::of(step as f32);
@@ -233,7 +233,7 @@ fn a_busy_trainer_skips_no_step_that_stays_for_ever() {
 }
 
 #[test]
-fn steps_that_stay_for_ever_do_not_wait_for_the_buckets_clock() {
+fn permanently_kept_steps_are_uploaded_regardless_of_the_upload_interval() {
     let by_clock = |config: &mut Config| {
         keep_every(config, 4);
         config.bucket.as_mut().unwrap().every_minutes = Some(60);
@@ -244,7 +244,7 @@ fn steps_that_stay_for_ever_do_not_wait_for_the_buckets_clock() {
 }
 
 #[test]
-fn a_tier_that_hangs_costs_a_kept_step_and_no_save() {
+fn hanging_storage_misses_a_retained_step_but_blocks_no_save() {
     for tiers in [Tiers::Disk, Tiers::Bucket] {
         let job = Job::new(tiers, 1);
         job.hangs.store(true, Ordering::SeqCst);
@@ -262,7 +262,7 @@ fn a_tier_that_hangs_costs_a_kept_step_and_no_save() {
 }
 
 #[test]
-fn a_bucket_that_hangs_keeps_few_steps_waiting_on_disk_and_names_the_others() {
+fn hanging_bucket_limits_the_upload_queue_and_reports_dropped_steps() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, told) = job.run(
@@ -282,7 +282,7 @@ fn a_bucket_that_hangs_keeps_few_steps_waiting_on_disk_and_names_the_others() {
 }
 
 #[test]
-fn all_ranks_close_after_the_last_step_that_was_due_for_the_bucket_lost_its_slot() {
+fn all_ranks_can_close_after_the_last_step_to_upload_was_evicted_from_ram() {
     let Some(_time) = simulated_time() else { return };
     let job = Job::new(Tiers::Bucket, 3);
     job.hangs.store(true, Ordering::SeqCst);
@@ -301,7 +301,7 @@ fn all_ranks_close_after_the_last_step_that_was_due_for_the_bucket_lost_its_slot
 }
 
 #[test]
-fn the_step_that_a_job_stops_with_goes_to_the_bucket_before_kept_ones() {
+fn final_step_is_uploaded_before_older_retained_steps() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, told) = job.run(

@@ -3,10 +3,10 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // Each test uses its part.
 
 pub mod gate;
-pub mod lives;
+pub mod invariants;
 pub mod mount;
 pub mod time;
-pub mod whole;
+pub mod trials;
 
 use std::{
     collections::HashMap,

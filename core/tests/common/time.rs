@@ -28,7 +28,7 @@ impl Drop for SimulatedTime {
 /// it returns `Some`. In the parent it panics if the child failed, and otherwise returns `None`.
 pub fn simulated_time() -> Option<SimulatedTime> {
     let test = std::thread::current().name().unwrap().to_owned();
-    let seed = super::lives::seed();
+    let seed = super::trials::seed();
     if std::env::var_os(CHILD).is_some() {
         // This seeds the names of temporary directories from the real clock. From the simulated one,
         // all tests would get the same names.

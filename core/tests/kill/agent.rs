@@ -12,7 +12,7 @@ use std::{
 
 use tierkeep::agent::server::AgentServer;
 
-use crate::common::{lives::Random, settings};
+use crate::common::{settings, trials::Random};
 
 /// An agent's whole life, until it is killed or told to end.
 pub fn serve(ram: &Path) -> ! {
@@ -71,7 +71,7 @@ pub struct Agent {
 impl Agent {
     fn start(&mut self) {
         let child = Command::new(std::env::current_exe().expect("self"))
-            .args(["kill::a_rank_of_the_job", "--exact", "--nocapture"])
+            .args(["kill::subprocess_entry_point_for_kill_tests", "--exact", "--nocapture"])
             .env("TIERKEEP_TEST_AGENT", &self.ram)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

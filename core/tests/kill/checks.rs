@@ -7,8 +7,9 @@ use tierkeep::{Error, ids::Rank, restore::reader::Reader};
 
 use crate::{
     common::{
-        Places, SMALL, files, read_whole,
-        whole::{everything_is_whole, newest},
+        Places, SMALL, files,
+        invariants::{everything_is_whole, newest},
+        read_whole,
     },
     kill::{WORLD, draw::Settings},
 };

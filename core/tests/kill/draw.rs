@@ -6,7 +6,7 @@ use std::time::Duration;
 use tierkeep::{config::Config, state::replicated::Rule};
 
 use crate::{
-    common::{ALIKE, lives::Random},
+    common::{ALIKE, trials::Random},
     kill::WORLD,
 };
 

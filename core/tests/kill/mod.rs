@@ -20,9 +20,8 @@ use std::{
 };
 
 use crate::common::{
-    Places, SMALL, events, files,
-    lives::{Random, forget, number, said, seed},
-    resume,
+    Places, SMALL, events, files, resume,
+    trials::{Random, forget, number, said, seed},
 };
 use agent::{Agent, Agents};
 use checks::{Promised, Said};
@@ -36,7 +35,7 @@ const RUN_TRIALS_MAX: u64 = 25;
 const SKIPPED: &str = ": skipped: ";
 
 #[test]
-fn a_rank_of_the_job() {
+fn subprocess_entry_point_for_kill_tests() {
     if let Some(ram) = std::env::var_os("TIERKEEP_TEST_AGENT") {
         agent::serve(Path::new(&ram));
     }
@@ -46,7 +45,7 @@ fn a_rank_of_the_job() {
 }
 
 #[test]
-fn sigkill_at_any_moment_costs_no_complete_checkpoint() {
+fn sigkill_at_any_moment_loses_no_complete_checkpoint() {
     let trials = number("TIERKEEP_KILL_TRIALS").unwrap_or(20);
     let seed = seed();
     println!("{trials} trials, TIERKEEP_TEST_SEED={seed}");
@@ -66,7 +65,7 @@ fn sigkill_at_any_moment_costs_no_complete_checkpoint() {
 /// Its trainers go on meanwhile, and the next agent takes their ranks over. Each trial ends with the
 /// trainers' deaths as well. `TIERKEEP_AGENT_KILLS` says how often (default 15).
 #[test]
-fn sigkill_of_the_agent_at_any_moment_costs_no_checkpoint_and_stops_no_training() {
+fn sigkill_of_the_agent_loses_no_checkpoint_and_does_not_stop_training() {
     let kills = number("TIERKEEP_AGENT_KILLS").unwrap_or(15);
     let seed = seed();
     println!("{kills} kills of agents, TIERKEEP_TEST_SEED={seed}");
@@ -288,7 +287,7 @@ fn start(place: &Path, ram: &Path, rank: u32, trial: &Trial, hosted: bool) -> Ch
         command.env("TIERKEEP_TEST_HOSTED", "1");
     }
     command
-        .args(["kill::a_rank_of_the_job", "--exact", "--nocapture"])
+        .args(["kill::subprocess_entry_point_for_kill_tests", "--exact", "--nocapture"])
         .env("TIERKEEP_TEST_TRAINER", place)
         .env("TIERKEEP_TEST_RAM", ram)
         .env("TIERKEEP_TEST_RANK", rank.to_string())

@@ -12,7 +12,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, SMALL, config, events, lives::say, resume},
+    common::{Model, SMALL, config, events, resume, trials::say},
     kill::{WORLD, draw::rules},
 };
 

@@ -111,7 +111,7 @@ fn play(first: Settings, actions: &[Action]) {
 }
 
 #[test]
-fn a_job_of_other_ranks_that_closes_without_a_save_leaves_the_step_in_ram() {
+fn resized_job_that_closes_without_saving_keeps_the_step_in_ram() {
     let with = |ranks| Settings { ranks, disk_every: 3, keep_last: 1, keep_every: None };
     let restart = |end, ranks| Action::Restart(end, with(ranks), None);
     play(with(3), &[Action::Save(1), restart(End::Kill, 1), restart(End::Close, 3)]);
@@ -121,7 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_time: 30_000, ..ProptestConfig::with_cases(cases()) })]
 
     #[test]
-    fn any_history_of_a_run_ends_as_the_plain_model_says(
+    fn random_operation_sequences_match_the_reference_model(
         first in settings(),
         actions in vec(action(), 1..30),
     ) {

@@ -37,7 +37,7 @@ use crate::{common, model::cases};
 fn explore(test: impl Fn() + Clone + Send + Sync + 'static) {
     let (count, mut config) = (5 * cases() as usize, shuttle::Config::new());
     config.stack_size = 1 << 20;
-    let seed = common::lives::seed();
+    let seed = common::trials::seed();
     let random = shuttle::scheduler::RandomScheduler::new_from_seed(seed, count);
     shuttle::Runner::new(random, config.clone()).run(test.clone());
     shuttle::Runner::new(shuttle::scheduler::PctScheduler::new_from_seed(seed, 3, count), config)
@@ -118,7 +118,7 @@ fn watched(dir: &std::path::Path, key: &CheckpointKey) -> Arc<dyn Tier> {
 }
 
 #[test]
-fn in_any_schedule_ranks_seal_a_step_once_all_shards_are_there() {
+fn step_is_committed_once_all_shards_exist_in_any_thread_interleaving() {
     let shards = shards();
     explore(move || {
         let (dir, key) = (common::ram(), shards[0].manifest.identity.key());
@@ -135,7 +135,7 @@ fn in_any_schedule_ranks_seal_a_step_once_all_shards_are_there() {
 }
 
 #[test]
-fn in_any_schedule_a_late_seal_does_not_outlive_the_deletion_of_its_step() {
+fn late_commit_never_revives_a_deleted_step_in_any_thread_interleaving() {
     let shards = shards();
     explore(move || {
         let (dir, key) = (common::ram(), shards[0].manifest.identity.key());
@@ -155,7 +155,7 @@ fn in_any_schedule_a_late_seal_does_not_outlive_the_deletion_of_its_step() {
 // -- slots -----------------------------------------------------------------------------------------------
 
 #[test]
-fn in_any_schedule_a_slot_has_one_writer_and_a_needed_step_keeps_its_slot() {
+fn ram_buffer_has_one_writer_and_is_kept_while_needed_in_any_interleaving() {
     const NEEDED: Step = Step(1);
     explore(|| {
         let dir = common::ram();

@@ -26,7 +26,7 @@ use tierkeep::{
 
 use crate::{
     common::{Places, SMALL, close, files, flip, gate::broken, read_whole, resume, wait},
-    object::cascade::save,
+    object::jobs::save,
 };
 
 /// A run whose bucket is a directory.
@@ -75,7 +75,7 @@ fn reads(tier: Arc<dyn Tier>) -> usize {
 }
 
 #[test]
-fn hundreds_of_starts_leave_few_records_and_the_same_lineage() {
+fn hundreds_of_restarts_leave_few_records_and_preserve_the_history() {
     let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
     let ckpt = Checkpointer::open(config(&places, bucket.path())).unwrap();
     (1..=2).for_each(|step| upload(&ckpt, step));
@@ -109,7 +109,7 @@ fn hundreds_of_starts_leave_few_records_and_the_same_lineage() {
 }
 
 #[test]
-fn a_tier_that_is_silent_while_records_are_pruned_loses_nothing() {
+fn pruning_records_while_storage_is_unreachable_loses_nothing() {
     let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
     let config = Config { keep_last: 1, ..config(&places, bucket.path()) };
     for step in 1..=2 {
@@ -153,7 +153,7 @@ fn before_a_summary(ckpt: &Checkpointer) {
 }
 
 #[test]
-fn a_reader_goes_on_when_records_are_pruned_after_its_listing() {
+fn reader_tolerates_records_pruned_after_it_listed_them() {
     let places = Places::new();
     let (ckpt, done) = (places.open(), AtomicBool::new(false));
     before_a_summary(&ckpt);
@@ -175,7 +175,7 @@ fn a_reader_goes_on_when_records_are_pruned_after_its_listing() {
 }
 
 #[test]
-fn a_tier_without_two_good_copies_of_the_summary_keeps_its_records() {
+fn restart_records_are_not_pruned_without_two_good_copies_of_their_summary() {
     let places = Places::new();
     let damage = |tier| -> Arc<dyn Tier> {
         let run = places.destination();

@@ -14,7 +14,7 @@ use tierkeep::{
 use crate::{
     common::{Places, SMALL, close, resume},
     object::{
-        cascade::{reaches, save, start, steps},
+        jobs::{reaches, save, start, steps},
         open,
         proxy::{Fate, Proxy, Request},
         servers::{self, Place},
@@ -41,7 +41,7 @@ fn refusing() -> Proxy {
 }
 
 #[test]
-fn a_store_that_ignores_conditions_is_found_out_and_the_writers_look() {
+fn store_that_ignores_conditional_writes_falls_back_to_existence_checks() {
     let proxy = ignoring();
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
@@ -55,7 +55,7 @@ fn a_store_that_ignores_conditions_is_found_out_and_the_writers_look() {
 }
 
 #[test]
-fn a_store_that_refuses_conditions_is_found_out_and_the_writers_look() {
+fn store_that_rejects_conditional_writes_falls_back_to_existence_checks() {
     let proxy = refusing();
     let place = servers::s3_at(proxy.port);
     assert!(!open(&place).decides_who_was_first().expect("an answer"));
@@ -63,7 +63,7 @@ fn a_store_that_refuses_conditions_is_found_out_and_the_writers_look() {
 }
 
 #[test]
-fn a_store_that_is_said_not_to_know_conditions_is_asked_for_none() {
+fn conditional_writes_are_not_sent_if_disabled() {
     let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
     let mut place = servers::s3_at(proxy.port);
     assert!(open(&place).decides_who_was_first().expect("an answer"));
@@ -77,7 +77,7 @@ fn a_store_that_is_said_not_to_know_conditions_is_asked_for_none() {
 }
 
 #[test]
-fn a_store_that_is_away_while_it_is_asked_is_asked_again_and_not_taken_for_one_that_cannot() {
+fn probe_for_conditional_writes_is_retried_after_an_outage() {
     let away = Arc::new(AtomicBool::new(true));
     let told = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
@@ -97,7 +97,7 @@ fn a_store_that_is_away_while_it_is_asked_is_asked_again_and_not_taken_for_one_t
 }
 
 #[test]
-fn a_job_trains_behind_a_store_without_conditions_and_another_goes_on_from_there() {
+fn job_saves_and_resumes_on_a_store_without_conditional_writes() {
     let proxy = ignoring();
     let place = servers::s3_at(proxy.port);
     let (first, second) = (Places::new(), Places::new());
@@ -115,7 +115,7 @@ fn a_job_trains_behind_a_store_without_conditions_and_another_goes_on_from_there
 }
 
 #[test]
-fn of_two_starts_that_took_one_attempt_the_one_whose_record_went_seals_nothing() {
+fn loser_of_two_racing_job_starts_commits_nothing() {
     let (places, place, other) = (Places::new(), servers::s3(), servers::s3());
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");

@@ -120,7 +120,7 @@ fn sorted(passed: &Mutex<Vec<u32>>) -> Vec<u32> {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn an_agents_own_keys_are_read_as_the_agent_whomever_its_thread_serves() {
+fn agent_reads_its_credentials_as_its_own_user_while_serving_another() {
     const NOBODY: u32 = 65534;
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let home = Home::new();
@@ -165,7 +165,7 @@ fn keys_and_region_and_endpoint_come_from_a_profile() {
 }
 
 #[test]
-fn credentials_that_end_in_the_middle_of_an_upload_are_read_again_and_no_part_is_sent_twice() {
+fn credentials_expiring_mid_upload_are_refreshed_without_resending_parts() {
     let home = Home::new();
     home.keys(KEY);
     let files = home.clone();
@@ -182,7 +182,7 @@ fn credentials_that_end_in_the_middle_of_an_upload_are_read_again_and_no_part_is
 }
 
 #[test]
-fn credentials_that_end_between_small_requests_are_read_again() {
+fn credentials_expiring_between_requests_are_refreshed() {
     let home = Home::new();
     home.keys(KEY);
     let turn = Arc::new(AtomicUsize::new(0));
@@ -218,7 +218,7 @@ fn credentials_that_end_between_small_requests_are_read_again() {
 }
 
 #[test]
-fn a_command_that_says_credentials_is_run_again_when_they_end_and_once_for_all_requests() {
+fn credential_process_is_rerun_once_on_expiry() {
     let home = Home::new();
     home.by_process();
     home.say(KEY);
@@ -236,7 +236,7 @@ fn a_command_that_says_credentials_is_run_again_when_they_end_and_once_for_all_r
 }
 
 #[test]
-fn credentials_of_a_machines_identity_service_are_asked_for_again_when_they_end() {
+fn instance_metadata_credentials_are_refreshed_on_expiry() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let port = listener.local_addr().expect("address").port();
     let current = Arc::new(Mutex::new(KEY));
@@ -270,7 +270,7 @@ fn credentials_of_a_machines_identity_service_are_asked_for_again_when_they_end(
 }
 
 #[test]
-fn credentials_that_are_refused_twice_are_one_sentence_and_what_was_sent_stays() {
+fn twice_rejected_credentials_give_one_error_and_keep_uploaded_parts() {
     let home = Home::new();
     home.keys(KEY);
     let (proxy, passed) = ending(KEY.0, 2, || {});
@@ -288,7 +288,7 @@ fn credentials_that_are_refused_twice_are_one_sentence_and_what_was_sent_stays()
 }
 
 #[test]
-fn a_refusal_of_credentials_that_are_good_after_all_costs_one_more_request() {
+fn spurious_credential_rejection_is_retried_once() {
     let codes = ["InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch"];
     for code in codes {
         let proxy = survives(code, first(Request::is_part, Fate::Refused(403, code)));
@@ -299,7 +299,7 @@ fn a_refusal_of_credentials_that_are_good_after_all_costs_one_more_request() {
 }
 
 #[test]
-fn options_that_nobody_knows_are_refused_beside_those_of_profiles() {
+fn unknown_options_are_rejected_when_a_profile_is_used() {
     let options = Options::from([("aws_profil".into(), "x".into())]);
     let e = ObjectTier::open(&"s3://b/run".parse().expect("address"), &options);
     let e = e.map(drop).expect_err("a slip of the pen");

@@ -76,7 +76,7 @@ fn a_link_that_damages_every_upload_gives_an_error_and_no_object() {
 
 /// fake-gcs-server compares nothing, so the proxy refuses as Google does.
 #[test]
-fn google_gets_the_crc32c_of_an_upload_and_the_bytes_again_if_it_differs() {
+fn gcs_upload_sends_crc32c_and_is_repeated_on_mismatch() {
     let (proxy, tier) = behind(servers::gcs(), RECORD, Fate::Refused(400, "BadDigest"), 1);
     tier.create(RECORD, BYTES).map(drop).expect("create");
     let e3069283 = "x-goog-hash: crc32c=4waSgw==";

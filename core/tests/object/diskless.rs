@@ -13,7 +13,7 @@ use tierkeep::{
 use crate::{
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
     object::{
-        cascade::{save, steps, until},
+        jobs::{save, steps, until},
         servers::{self, Place},
     },
 };
@@ -35,7 +35,7 @@ pub(crate) fn start(places: &Places, place: &Place) -> Checkpointer {
 }
 
 #[test]
-fn a_job_without_a_disk_goes_on_from_ram_and_where_that_is_gone_from_the_bucket() {
+fn diskless_job_resumes_from_ram_or_else_from_the_bucket() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = start(&places, &place);
     assert_eq!(resume(&ckpt, &SIZES).expect("resume"), 0);
@@ -104,7 +104,7 @@ fn train(
 }
 
 #[test]
-fn ranks_without_a_disk_are_not_held_up_by_a_slow_bucket_which_gets_fewer_whole_checkpoints() {
+fn slow_bucket_gets_fewer_checkpoints_and_does_not_block_diskless_ranks() {
     let (places, place) = (Places::new(), servers::s3());
     let saves = train(&places, &place, Some(200_000), 1..=30);
     let there: Vec<u64> = saves.iter().filter(|s| s.progress().object).map(Save::step).collect();

@@ -21,7 +21,7 @@ use tierkeep::{
 use crate::{
     common::{Places, SMALL, close, events, resume, wait},
     object::{
-        cascade::{reaches, save, start, steps, until},
+        jobs::{reaches, save, start, steps, until},
         open,
         proxy::{Fate, Proxy, Request},
         servers::{self, Place},
@@ -51,7 +51,7 @@ fn is_listing(request: &Request) -> bool {
 }
 
 #[test]
-fn a_part_that_stalls_is_sent_on_another_connection() {
+fn stalled_upload_part_is_resent_on_another_connection() {
     let stall = Fate::Late(Duration::from_secs(10));
     let proxy = Proxy::start(servers::s3_port(), first(Request::is_part, stall));
     let place = servers::s3_at(proxy.port);
@@ -62,7 +62,7 @@ fn a_part_that_stalls_is_sent_on_another_connection() {
 }
 
 #[test]
-fn an_answer_that_stalls_is_asked_for_again() {
+fn stalled_response_is_retried() {
     let is_get: fn(&Request) -> bool = |request| request.method == "GET" && !is_listing(request);
     let stall = Fate::Late(Duration::from_secs(10));
     let (read, listing) = (first(is_get, stall), first(is_listing, stall));
@@ -83,7 +83,7 @@ fn an_answer_that_stalls_is_asked_for_again() {
 }
 
 #[test]
-fn a_listing_and_a_record_that_break_off_are_asked_for_again_and_never_shorter() {
+fn interrupted_listings_and_reads_are_retried_and_never_truncated() {
     let proxy = Proxy::start(servers::s3_port(), {
         let cut = each(2, Fate::AnswerCut);
         move |request| if request.method == "GET" { cut(request) } else { Fate::Passes }
@@ -101,7 +101,7 @@ fn a_listing_and_a_record_that_break_off_are_asked_for_again_and_never_shorter()
 }
 
 #[test]
-fn a_storm_of_refusals_and_resets_costs_time_alone() {
+fn burst_of_rejections_and_connection_resets_only_delays_uploads() {
     for fate in [Fate::Refused(503, "SlowDown"), Fate::Refused(429, "TooManyRequests"), Fate::Reset]
     {
         let times = if fate == Fate::Reset { 1 } else { 3 };
@@ -114,14 +114,14 @@ fn a_storm_of_refusals_and_resets_costs_time_alone() {
 }
 
 #[test]
-fn a_bucket_that_is_busy_at_each_first_request_keeps_the_contract() {
+fn bucket_that_throttles_every_first_request_passes_the_storage_contract() {
     let proxy = Proxy::start(servers::s3_port(), each(1, Fate::Refused(503, "SlowDown")));
     let place = servers::s3_at(proxy.port);
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
 }
 
 #[test]
-fn a_bucket_that_takes_nothing_any_more_holds_nothing_up_is_told_once_and_catches_up() {
+fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     let is_closed = Arc::new(AtomicBool::new(false));
     let told = is_closed.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {

@@ -28,7 +28,7 @@ use watch::{Deed, End, Phase, Watch};
 use crate::{
     common::{
         Places, files,
-        lives::{Random, forget, number, said, seed},
+        trials::{Random, forget, number, said, seed},
     },
     object::servers::{self, Place},
 };
@@ -36,7 +36,7 @@ use crate::{
 const RUN_TRIALS_MAX: u64 = 12;
 
 #[test]
-fn a_rank_of_the_job() {
+fn subprocess_entry_point_for_kill_tests() {
     if let Ok(keep_last) = std::env::var("TIERKEEP_TEST_COLLECTOR") {
         trainer::collect(&keep_last);
     }
@@ -46,7 +46,7 @@ fn a_rank_of_the_job() {
 }
 
 #[test]
-fn sigkill_at_any_moment_costs_no_checkpoint_in_the_bucket_and_leaves_no_parts() {
+fn sigkill_loses_no_bucket_checkpoint_and_leaks_no_upload_parts() {
     let kills = number("TIERKEEP_OBJECT_KILLS").unwrap_or(12);
     let seed = seed();
     println!("{kills} kills with a bucket, TIERKEEP_TEST_SEED={seed}");
@@ -243,7 +243,11 @@ impl Run {
         let log = std::fs::File::create(self.place.join(output)).expect("output");
         let mut command = Command::new(std::env::current_exe().expect("self"));
         command
-            .args(["object::kills::a_rank_of_the_job", "--exact", "--nocapture"])
+            .args([
+                "object::kills::subprocess_entry_point_for_kill_tests",
+                "--exact",
+                "--nocapture",
+            ])
             .env("TIERKEEP_TEST_URL", &self.bucket.url)
             .env("TIERKEEP_TEST_PORT", self.watch.proxy.port.to_string())
             .stdout(Stdio::from(log.try_clone().expect("output")))

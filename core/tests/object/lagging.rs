@@ -16,7 +16,7 @@ use tierkeep::{
 use crate::{
     common::{Places, SMALL, close, events, resume},
     object::{
-        cascade::{config, reaches, save, start, steps},
+        jobs::{config, reaches, save, start, steps},
         open,
         proxy::{Fate, Proxy, Request},
         servers::{self, Place},
@@ -132,7 +132,7 @@ fn lagging(fresh: usize) -> (Arc<Lag>, Proxy) {
 }
 
 #[test]
-fn a_listing_that_lags_delays_a_seal_and_loses_nothing() {
+fn stale_bucket_listing_delays_the_commit_and_loses_nothing() {
     let (lag, proxy) = lagging(4);
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     let ckpt = start(&places, &place);
@@ -149,7 +149,7 @@ fn a_listing_that_lags_delays_a_seal_and_loses_nothing() {
 }
 
 #[test]
-fn retention_does_not_take_a_seal_that_is_not_listed_yet_for_none() {
+fn retention_respects_a_commit_missing_from_a_stale_listing() {
     let (lag, proxy) = lagging(0);
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     lag.never.lock().expect("lock").extend(["00000000000000000002/", "CHECKPOINT.json"]);
@@ -174,7 +174,7 @@ fn retention_does_not_take_a_seal_that_is_not_listed_yet_for_none() {
 }
 
 #[test]
-fn a_shard_that_is_sealed_and_not_listed_yet_is_resumed_from_and_not_marked_as_lost() {
+fn resume_finds_a_committed_shard_missing_from_a_stale_listing() {
     let (lag, proxy) = lagging(0);
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     let ckpt = start(&places, &place);
@@ -197,7 +197,7 @@ fn a_shard_that_is_sealed_and_not_listed_yet_is_resumed_from_and_not_marked_as_l
 }
 
 #[test]
-fn an_attempt_that_is_not_listed_yet_fences_the_one_before() {
+fn new_job_start_fences_the_old_one_despite_a_stale_listing() {
     let (lag, proxy) = lagging(0);
     let place = servers::s3_at(proxy.port);
     let (old, new) = (Places::new(), Places::new());

@@ -1,16 +1,16 @@
 //! The object tier against real servers, and against a proxy between it and them.
 
 mod attempts;
-mod cascade;
-mod characters;
 mod conditional;
 mod credentials;
 mod damage;
 mod diskless;
 mod faults;
+mod jobs;
 mod kills;
 mod lagging;
 mod packed;
+mod providers;
 mod proxy;
 mod requests;
 mod runs;
@@ -32,14 +32,14 @@ fn open(place: &Place) -> ObjectTier {
 }
 
 #[test]
-fn a_bucket_that_speaks_s3_keeps_the_contract() {
+fn s3_bucket_passes_the_storage_contract() {
     let place = servers::s3();
     open(&place).check().expect("the bucket is there");
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
 }
 
 #[test]
-fn a_directory_by_its_url_keeps_the_contract() {
+fn file_url_passes_the_storage_contract() {
     let dir = tempfile::tempdir().expect("tempdir");
     let url = format!("file://{}/root/run", dir.path().display());
     let open = || tierkeep::tier::object::open(&url, &Options::new()).expect("open");
@@ -51,7 +51,7 @@ fn a_directory_by_its_url_keeps_the_contract() {
 }
 
 #[test]
-fn a_bucket_that_speaks_googles_protocol_keeps_the_contract() {
+fn gcs_bucket_passes_the_storage_contract() {
     let place = servers::gcs();
     open(&place).check().expect("the bucket is there");
     assert!(!open(&place).decides_who_was_first().expect("an answer"), "this server can do it");
@@ -62,7 +62,7 @@ fn a_bucket_that_speaks_googles_protocol_keeps_the_contract() {
 
 #[test]
 #[ignore = "make test-system: needs Azurite"]
-fn a_container_that_speaks_azures_protocol_keeps_the_contract() {
+fn azure_container_passes_the_storage_contract() {
     let place = servers::azure();
     open(&place).check().expect("the container is there");
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);

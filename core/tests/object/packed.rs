@@ -130,7 +130,7 @@ fn packed_file(place: &Place) -> (ObjectTier, String, u64) {
 }
 
 #[test]
-fn what_is_compressed_in_a_bucket_comes_back_bit_for_bit_everywhere() {
+fn compressed_bucket_checkpoint_restores_bit_for_bit() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = start(&places, &place);
     assert!(ckpt.begin(&Default::default()).expect("begin").is_none());
@@ -176,7 +176,7 @@ fn what_is_compressed_in_a_bucket_comes_back_bit_for_bit_everywhere() {
 }
 
 #[test]
-fn damage_to_a_compressed_payload_is_found_by_its_chunk_and_another_copy_is_used() {
+fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = start(&places, &place);
     assert!(ckpt.begin(&Default::default()).expect("begin").is_none());

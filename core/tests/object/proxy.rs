@@ -226,7 +226,7 @@ impl Proxy {
 }
 
 #[test]
-fn an_upload_is_completed_as_minio_does_it() {
+fn test_proxy_completes_uploads_like_minio() {
     let request = |method: &str, target: &str, head: &str| Request {
         method: method.into(),
         target: target.into(),

@@ -21,7 +21,7 @@ use tierkeep::{
 use crate::{
     common::{Places, SMALL, close, resume, wait},
     object::{
-        cascade::{config, save, steps, until},
+        jobs::{config, save, steps, until},
         open,
         proxy::{Fate, Proxy},
         servers::{self, Place},
@@ -67,7 +67,7 @@ fn resume_and_save(place: &Place, step: u64) -> [Vec<(Op, String)>; 2] {
 }
 
 #[test]
-fn only_the_leader_lists_the_bucket_and_touches_seals() {
+fn only_rank_0_lists_the_bucket_and_accesses_commit_records() {
     let place = servers::s3();
     resume_and_save(&place, 1);
     for (calls, most) in resume_and_save(&place, 2).iter().zip([5, 3]) {
@@ -80,7 +80,7 @@ fn only_the_leader_lists_the_bucket_and_touches_seals() {
 }
 
 #[test]
-fn a_rank_that_asks_by_name_sees_the_tombstone() {
+fn rank_that_looks_up_a_step_directly_sees_its_deletion_marker() {
     let (places, place) = (Places::new(), servers::s3());
     resume_and_save(&place, 1);
     let [leader, late] = [0, 1].map(|rank| {
@@ -95,7 +95,7 @@ fn a_rank_that_asks_by_name_sees_the_tombstone() {
 }
 
 #[test]
-fn a_parent_that_leaves_the_bucket_while_the_leader_records_it_is_uploaded_again() {
+fn resumed_step_deleted_from_the_bucket_during_startup_is_uploaded_again() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = hooked(config(&places, &place), |_| ());
     wait(&save(&ckpt, &SMALL, 1), Level::Object);
@@ -129,7 +129,7 @@ impl Barrier {
 }
 
 #[test]
-fn no_upload_waits_for_a_deletion_and_a_clean_close_does() {
+fn clean_close_waits_for_deletions_but_uploads_do_not() {
     let (places, place) = (Places::new(), servers::s3());
     let deletion = Arc::new(Barrier::default());
     let held = deletion.clone();
@@ -147,7 +147,7 @@ fn no_upload_waits_for_a_deletion_and_a_clean_close_does() {
 }
 
 #[test]
-fn a_collection_does_not_abort_an_upload_that_began_after_it() {
+fn gc_does_not_abort_an_upload_that_started_after_it() {
     let (sweep, upload) = (Arc::new(Barrier::default()), Arc::new(Barrier::default()));
     let aborted = Arc::new(Mutex::new(Vec::new()));
     let shared = (sweep.clone(), upload.clone(), aborted.clone());

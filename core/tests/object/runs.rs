@@ -95,7 +95,7 @@ fn a_run_goes_to_a_bucket_and_comes_back_bit_for_bit() {
 }
 
 #[test]
-fn what_else_lies_under_the_prefix_is_left_alone() {
+fn unrelated_objects_under_the_prefix_are_untouched() {
     let (_places, place) = backed_up();
     let tier = open(&place);
     for name in [
@@ -129,7 +129,7 @@ fn what_else_lies_under_the_prefix_is_left_alone() {
 }
 
 #[test]
-fn a_seal_in_a_bucket_whose_shard_is_gone_or_damaged_is_passed_over_by_name() {
+fn bucket_checkpoint_with_a_missing_or_damaged_shard_is_skipped_and_reported() {
     let (_places, place) = backed_up();
     let tier = open(&place);
     let key = |step: u64| {
@@ -161,7 +161,7 @@ fn a_seal_in_a_bucket_whose_shard_is_gone_or_damaged_is_passed_over_by_name() {
 }
 
 #[test]
-fn a_run_in_a_bucket_has_any_name_that_a_directory_has() {
+fn any_directory_name_is_a_valid_run_name_in_a_bucket() {
     let (places, _place) = backed_up();
     let from = Reader::open(&places.destination(), Some(places.ram())).expect("open");
     let key = from.steps().expect("steps").pop().expect("a step").key;

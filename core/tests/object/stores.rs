@@ -25,7 +25,7 @@ fn lists_uploads(request: &Request) -> bool {
 }
 
 #[test]
-fn a_store_without_checksums_of_whole_objects_compares_those_of_parts() {
+fn store_without_full_object_checksums_verifies_part_checksums() {
     // Cloudflare R2 refuses the type at the beginning.
     let proxy = survives("R2", |request| {
         let of_whole = has(request, "x-amz-checksum-type: full_object");
@@ -54,7 +54,7 @@ fn a_store_without_checksums_of_whole_objects_compares_those_of_parts() {
 }
 
 #[test]
-fn a_store_that_refuses_the_newer_checksums_compares_the_oldest() {
+fn store_that_rejects_newer_checksums_falls_back_to_md5() {
     let plan = |request: &Request| match has(request, "x-amz-checksum") {
         true => Fate::Refused(400, "InvalidArgument"),
         false => Fate::Passes,
@@ -116,7 +116,7 @@ fn a_store_that_ignores_the_newer_checksums_keeps_no_damaged_byte() {
 }
 
 #[test]
-fn rights_to_list_and_abort_uploads_are_not_needed() {
+fn permissions_to_list_and_abort_uploads_are_optional() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
         let aborts = request.method == "DELETE" && request.target.contains("uploadId=");
         match lists_uploads(request) || aborts {
@@ -132,7 +132,7 @@ fn rights_to_list_and_abort_uploads_are_not_needed() {
 }
 
 #[test]
-fn a_conflict_is_no_object() {
+fn conflict_response_is_not_mistaken_for_an_existing_object() {
     // Amazon answers so to one of two requests at the same moment, and asks for another try.
     let creates = |request: &Request| request.is_conditional() && request.target.contains("seal");
     let conflict = Fate::Refused(409, "ConditionalRequestConflict");
@@ -157,7 +157,7 @@ fn uploads_of_other_programs_are_left_alone() {
 }
 
 #[test]
-fn an_upload_that_somebody_ended_is_begun_again() {
+fn externally_aborted_upload_is_restarted() {
     let ended = first(Request::is_part, Fate::Refused(404, "NoSuchUpload"));
     let proxy = Proxy::start(servers::s3_port(), ended);
     let tier = open(&servers::s3_at(proxy.port));
@@ -168,7 +168,7 @@ fn an_upload_that_somebody_ended_is_begun_again() {
 }
 
 #[test]
-fn encryption_that_is_asked_for_holds_for_payloads() {
+fn requested_encryption_applies_to_tensor_files() {
     // The server encrypts nothing, so it must not see the header. Without a signature nobody misses it.
     let proxy = Proxy::rewriting(servers::s3_port(), |request| {
         request.strip(&["x-amz-server-side-encryption"]);
@@ -190,7 +190,7 @@ fn encryption_that_is_asked_for_holds_for_payloads() {
 }
 
 #[test]
-fn an_open_bucket_is_read_without_a_signature() {
+fn public_bucket_is_read_with_unsigned_requests() {
     let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
     let mut place = servers::s3_at(proxy.port);
     open(&place).put(NAME, &Few).map(drop).expect("put");
@@ -207,7 +207,7 @@ fn an_open_bucket_is_read_without_a_signature() {
 }
 
 #[test]
-fn a_store_with_a_host_for_each_bucket_is_found_by_it() {
+fn virtual_hosted_bucket_addressing_works() {
     let dir = tempfile::tempdir().expect("tempdir");
     let config = dir.path().join("config");
     let profile = "[default]\nregion = x\ns3 =\n  addressing_style = virtual\n";
@@ -225,7 +225,7 @@ fn a_store_with_a_host_for_each_bucket_is_found_by_it() {
 
 #[test]
 #[ignore = "make test-system: needs MinIO and Garage"]
-fn minio_keeps_the_contract_and_takes_up_a_dead_process_upload() {
+fn minio_passes_the_storage_contract_and_resumes_an_interrupted_upload() {
     let place = servers::minio();
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
     // It lists unfinished uploads only by their whole name.
@@ -235,7 +235,7 @@ fn minio_keeps_the_contract_and_takes_up_a_dead_process_upload() {
 
 #[test]
 #[ignore = "make test-system: needs MinIO and Garage"]
-fn minio_takes_payloads_over_tls_and_encrypts_them() {
+fn minio_accepts_encrypted_uploads_over_tls() {
     let key = ("aws_sse_customer_key_base64", "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=");
     let ways = [
         vec![],
@@ -270,7 +270,7 @@ fn whole_or_error(source: &dyn Source) -> Result<()> {
 
 #[test]
 #[ignore = "make test-system: needs MinIO and Garage"]
-fn a_bucket_that_keeps_old_versions_is_found() {
+fn bucket_versioning_is_detected() {
     let mut place = servers::minio();
     let port = servers::port_of(&place);
     place.url = place.url.replace("s3://bucket/", "s3://versioned/");
@@ -307,7 +307,7 @@ fn many_files_are_deleted_with_one_request() {
 }
 
 #[test]
-fn an_upload_that_nobody_can_find_again_is_ended_when_it_fails() {
+fn failed_upload_is_aborted_if_it_cannot_be_resumed() {
     let proxy = Proxy::start(servers::s3_port(), |request| match lists_uploads(request) {
         true => Fate::Refused(403, "AccessDenied"),
         false => Fate::Passes,
@@ -350,7 +350,7 @@ impl Payload for Counted {
 }
 
 #[test]
-fn a_slowed_down_upload_has_few_connections() {
+fn throttled_upload_uses_few_connections() {
     let connections = |rate| {
         let counted = Counted { held: Held::new(13), rate, threads: Mutex::default() };
         open(&servers::s3()).put(NAME, &counted).map(drop).expect("put");
@@ -364,7 +364,7 @@ fn a_slowed_down_upload_has_few_connections() {
 
 #[test]
 #[ignore = "make test-system: needs MinIO and Garage"]
-fn garage_takes_up_a_dead_process_upload_and_its_writers_look() {
+fn garage_store_resumes_uploads_and_works_without_conditional_writes() {
     let place = servers::garage();
     goes_on(&place, 1);
     // The whole contract holds too, in a minute and a half, because each `create` waits for other writers.

@@ -104,7 +104,7 @@ pub(crate) fn first(such: Such, fate: Fate) -> impl Fn(&Request) -> Fate {
 }
 
 #[test]
-fn an_upload_survives_what_happens_to_one_of_its_requests() {
+fn upload_survives_a_fault_in_any_one_request() {
     let kinds: [(&str, Such); 3] = [
         ("part", Request::is_part),
         ("begin", Request::is_begin),
@@ -132,7 +132,7 @@ fn a_bit_that_flips_on_the_way_to_a_bucket_is_sent_again() {
 }
 
 #[test]
-fn a_bucket_that_is_busy_now_and_then_gets_everything() {
+fn upload_completes_despite_intermittent_throttling() {
     let count = AtomicUsize::new(0);
     survives("every third request", move |_| match count.fetch_add(1, Ordering::Relaxed) % 6 {
         2 => Fate::Refused(503, "SlowDown"),
@@ -142,7 +142,7 @@ fn a_bucket_that_is_busy_now_and_then_gets_everything() {
 }
 
 #[test]
-fn a_dead_process_upload_is_taken_up_where_it_ended() {
+fn upload_of_a_dead_process_is_resumed() {
     let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
@@ -162,7 +162,7 @@ fn a_dead_process_upload_is_taken_up_where_it_ended() {
 }
 
 #[test]
-fn parts_of_other_bytes_are_never_completed() {
+fn upload_never_reuses_parts_with_different_content() {
     let place = servers::s3();
     let tier = open(&place);
     let dies = Held { breaks_at: 40 << 20, ..Held::new(3) };
@@ -174,7 +174,7 @@ fn parts_of_other_bytes_are_never_completed() {
 }
 
 #[test]
-fn a_body_that_breaks_off_while_it_is_read_is_read_again() {
+fn interrupted_download_is_retried() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
         match request.method == "GET" && request.number % 2 == 1 {
             true => Fate::AnswerCut,
@@ -195,7 +195,7 @@ fn a_body_that_breaks_off_while_it_is_read_is_read_again() {
 }
 
 #[test]
-fn a_server_that_is_away_is_an_error_and_not_a_hang() {
+fn unreachable_server_gives_an_error_instead_of_hanging() {
     let place = servers::s3_at(1); // Nobody listens there.
     let e = open(&place).put(NAME, &Held::new(6)).map(drop).expect_err("nobody is there");
     assert_eq!(e.kind(), tierkeep::ErrorKind::Unavailable, "{}", e.chain());

@@ -8,7 +8,7 @@ use tierkeep_test_os::disk::{self, Health};
 use crate::{
     common::{self, Model, SIZES, time::simulated_time},
     peers::{
-        late::{ALL, accept_older, begin, cut_power, disconnect, leader},
+        late_nodes::{ALL, accept_older, begin, cut_power, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -35,7 +35,7 @@ fn start(world: &World, nodes: &[&str]) -> Job {
 }
 
 #[test]
-fn saves_reach_other_nodes_while_the_leaders_disk_is_read_only() {
+fn saves_reach_other_nodes_while_the_disk_of_rank_0_is_read_only() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(&NODES);
     let broken = break_disk(&world, "a", Health::ReadOnly);
@@ -116,7 +116,7 @@ fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
 }
 
 #[test]
-fn accept_older_fails_on_a_broken_disk_only_if_it_goes_back() {
+fn accept_older_fails_on_a_broken_disk_only_if_it_needs_a_rollback() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     for (node, step) in [("a", 1), ("b", 2)] {
@@ -134,7 +134,7 @@ fn accept_older_fails_on_a_broken_disk_only_if_it_goes_back() {
 }
 
 #[test]
-fn a_disk_that_works_again_gets_the_records_before_the_next_checkpoint() {
+fn recovered_disk_gets_the_run_metadata_before_the_next_checkpoint() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(&["a"]);
     drop(job);
@@ -199,7 +199,7 @@ fn the_deletion_of_a_run_that_started_on_a_broken_disk_is_noticed() {
 }
 
 #[test]
-fn a_run_that_its_disk_has_never_taken_does_not_count_as_deleted() {
+fn run_that_never_reached_its_disk_does_not_count_as_deleted() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     break_disk(&world, "a", Health::ReadOnly);

@@ -50,7 +50,7 @@ fn came_from_bucket(job: &Job) -> Vec<usize> {
 }
 
 #[test]
-fn a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_another_number_of_nodes() {
+fn job_resumes_from_the_bucket_on_a_different_node_count_after_cluster_loss() {
     let Some(_time) = simulated_time() else { return };
     let (world, bucket) = world(&["a", "b", "c", "d"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
@@ -74,7 +74,7 @@ fn a_cluster_that_is_lost_whole_goes_on_from_the_bucket_on_another_number_of_nod
 }
 
 #[test]
-fn what_ranks_share_is_read_from_the_bucket_by_one_of_them() {
+fn data_shared_by_ranks_is_downloaded_from_the_bucket_once() {
     let Some(_time) = simulated_time() else { return };
     let (world, _bucket) = world(&["a", "b", "c"]);
     let savers = |mut config: Config| {
@@ -113,7 +113,7 @@ fn what_ranks_share_is_read_from_the_bucket_by_one_of_them() {
 
 /// The leader needs tensors that other ranks have stored, and those ranks wait for the leader.
 #[test]
-fn a_job_with_replicated_tensors_goes_on_from_the_bucket_after_all_nodes_are_lost() {
+fn replicated_tensors_resume_from_the_bucket_after_all_nodes_are_lost() {
     let (world, _bucket) = world(&["a", "b", "c"]);
     // Every rank has the tensors of rank 0, and stores one of them.
     let sizes = [40_000; 3];
@@ -178,7 +178,7 @@ fn an_agent_that_is_upgraded_in_the_middle_of_an_upload_finishes_it() {
 }
 
 #[test]
-fn a_trainer_that_leaves_before_its_checkpoint_is_in_the_bucket_loses_nothing() {
+fn upload_completes_after_the_trainer_exits() {
     let (world, bucket) = world(&["a"]);
     *world.bucket_rate.lock().unwrap() = Some(4 << 20);
     let ckpt = world.open("a", 0);
@@ -190,7 +190,7 @@ fn a_trainer_that_leaves_before_its_checkpoint_is_in_the_bucket_loses_nothing() 
 }
 
 #[test]
-fn a_rank_that_nobody_trains_gives_its_memory_back_while_the_bucket_has_not_all() {
+fn idle_rank_frees_its_memory_before_the_upload_completes() {
     let (world, bucket) = world(&[]);
     *world.idle.lock().unwrap() = Some(Duration::ZERO);
     world.begin("a");
@@ -207,7 +207,7 @@ fn a_rank_that_nobody_trains_gives_its_memory_back_while_the_bucket_has_not_all(
 }
 
 #[test]
-fn a_shard_that_is_damaged_where_only_the_bucket_has_it_is_an_error_once_and_then_passed_over() {
+fn shard_with_only_a_corrupt_bucket_copy_fails_once_and_is_then_skipped() {
     let (world, bucket) = world(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -235,7 +235,7 @@ fn a_shard_that_is_damaged_where_only_the_bucket_has_it_is_an_error_once_and_the
 }
 
 #[test]
-fn damage_on_a_nodes_disk_is_mended_from_the_bucket() {
+fn corruption_on_a_node_disk_is_repaired_from_the_bucket() {
     let (world, _bucket) = world(&["a"]);
     let ckpt = world.open("a", 0);
     assert_eq!(common::resume(&ckpt, &SIZES).unwrap(), 0);
@@ -257,7 +257,7 @@ fn damage_on_a_nodes_disk_is_mended_from_the_bucket() {
 }
 
 #[test]
-fn every_node_prunes_old_attempt_records() {
+fn every_node_prunes_old_restart_records() {
     let (world, _bucket) = world(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b", "c"], 3, 1);
     assert_eq!(job.resume(), 0);

@@ -7,7 +7,7 @@ use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 use crate::{
     common::time::simulated_time,
     peers::{
-        late::{ALL, begin, disconnect, leader},
+        late_nodes::{ALL, begin, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -47,7 +47,7 @@ fn replaced(step: u64) -> Arc<World> {
 }
 
 #[test]
-fn higher_steps_of_a_job_that_was_replaced_are_not_abandoned_without_a_choice() {
+fn newer_steps_of_a_replaced_job_are_not_abandoned_without_user_choice() {
     let Some(_time) = simulated_time() else { return };
     for (step, attempt) in [(9, 1), (3, 2)] {
         let world = replaced(3);
@@ -58,13 +58,13 @@ fn higher_steps_of_a_job_that_was_replaced_are_not_abandoned_without_a_choice() 
 }
 
 #[test]
-fn a_replacement_that_has_got_as_far_resumes() {
+fn replacement_job_resumes_once_it_has_caught_up_with_the_old_job() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(Job::start(&replaced(9), &["a"], 1, 1).resume(), 9);
 }
 
 #[test]
-fn starts_on_a_node_that_was_cut_off_do_not_stop_the_live_job() {
+fn restarts_on_a_partitioned_node_do_not_stop_the_live_job() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     drop(train(&world, "a", 0, 2));
@@ -81,7 +81,7 @@ fn starts_on_a_node_that_was_cut_off_do_not_stop_the_live_job() {
 }
 
 #[test]
-fn a_fork_is_found_although_no_node_has_the_rival_record() {
+fn diverged_history_is_detected_without_the_start_record_of_the_other_job() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     drop(train(&world, "a", 0, 2));

@@ -50,7 +50,7 @@ fn a_job_with_the_path_of_a_deleted_run_starts_at_step_0_and_then_resumes_its_ow
 }
 
 #[test]
-fn the_step_of_a_deleted_run_can_be_restored_by_name() {
+fn step_of_a_deleted_run_can_be_restored_if_requested_explicitly() {
     let Some(_time) = simulated_time() else { return };
     let world = deleted(&["a"]);
     let mut how = StartOptions::default();

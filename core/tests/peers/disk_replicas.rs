@@ -154,7 +154,7 @@ fn disk_steps_survive_a_power_cut_and_the_loss_of_any_node() {
 }
 
 #[test]
-fn kept_steps_survive_the_loss_of_the_leaders_disk_and_the_next_retention() {
+fn retained_steps_survive_losing_the_disk_of_rank_0_and_the_next_cleanup() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 0, keep_some);
@@ -180,7 +180,7 @@ fn kept_steps_survive_the_loss_of_the_leaders_disk_and_the_next_retention() {
 }
 
 #[test]
-fn the_best_step_stays_while_a_node_with_its_only_copy_of_a_shard_is_away() {
+fn best_step_is_kept_while_the_only_node_with_one_of_its_shards_is_down() {
     let Some(_time) = simulated_time() else { return };
     for (away, rank) in [("a", 1), ("b", 0)] {
         let world = World::new(&NODES);
@@ -199,7 +199,7 @@ fn the_best_step_stays_while_a_node_with_its_only_copy_of_a_shard_is_away() {
 }
 
 #[test]
-fn a_holder_without_ranks_follows_retention_also_after_an_absence() {
+fn replica_only_node_applies_retention_even_after_downtime() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &["a"], 0, keep_some);
@@ -263,7 +263,7 @@ fn a_pin_reaches_the_nodes_that_the_job_has_left() {
 }
 
 #[test]
-fn each_kept_step_that_a_full_disk_costs_is_named() {
+fn each_retained_step_lost_to_a_full_disk_is_reported() {
     let Some(_time) = simulated_time() else { return };
     let (world, mut full) = (World::new(&NODES), Shares::default());
     full.run_disk_bytes_max = Some(1);
@@ -375,7 +375,7 @@ fn a_shard_gets_its_disk_replica_although_most_nodes_refuse() {
 }
 
 #[test]
-fn a_node_that_was_away_keeps_its_steps_while_the_nodes_with_newer_ones_are_gone() {
+fn returning_node_keeps_its_steps_while_nodes_with_newer_ones_are_down() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = start(&world, &["a"], 0, |config| config.keep_last = 1);
@@ -403,7 +403,7 @@ fn a_step_without_a_replica_in_ram_is_fetched_from_the_senders_disk() {
 }
 
 #[test]
-fn a_step_gets_its_disk_replica_although_the_holder_has_no_room_in_ram() {
+fn disk_replica_is_written_even_if_the_receiving_node_has_no_free_ram() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     world.begin_with("b", Some(1));
@@ -415,7 +415,7 @@ fn a_step_gets_its_disk_replica_although_the_holder_has_no_room_in_ram() {
 }
 
 #[test]
-fn a_holder_that_hangs_delays_no_save() {
+fn hanging_replica_node_delays_no_save() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));
@@ -430,7 +430,7 @@ fn a_holder_that_hangs_delays_no_save() {
 }
 
 #[test]
-fn one_line_says_why_a_run_has_no_disk_replicas() {
+fn reason_for_missing_disk_replicas_is_logged_once() {
     let Some(_time) = simulated_time() else { return };
     let bucket = tempfile::tempdir().unwrap();
     for why in ["is False", "has a bucket", "has no room", "is too old"] {
@@ -458,7 +458,7 @@ fn one_line_says_why_a_run_has_no_disk_replicas() {
 }
 
 #[test]
-fn replicas_leave_the_room_that_a_nodes_own_steps_need() {
+fn disk_replicas_leave_space_for_local_checkpoints() {
     let Some(_time) = simulated_time() else { return };
     let (nodes, mut shares) = (["a", "b"], Shares::default());
     shares.run_disk_bytes_max = Some(23 << 20); // Five shards.

@@ -66,7 +66,7 @@ fn restart_on_other_nodes(world: &World, level: Level, change: impl Fn(&mut Conf
 }
 
 #[test]
-fn any_placement_restarts_within_the_documented_budget() {
+fn job_restarts_within_the_memory_budget_for_any_rank_placement() {
     let world = cluster(&["a", "b", "c", "d"], 40);
     restart_on_other_nodes(&world, Level::Peer, |_| ());
     world.lose("b");
@@ -76,13 +76,13 @@ fn any_placement_restarts_within_the_documented_budget() {
 }
 
 #[test]
-fn any_placement_restarts_without_replicas() {
+fn job_without_replicas_restarts_for_any_rank_placement() {
     let world = cluster(&["a", "b", "c", "d"], 20);
     restart_on_other_nodes(&world, Level::Ram, |config| config.replicas = Some(0));
 }
 
 #[test]
-fn any_placement_restarts_with_parity() {
+fn job_with_parity_restarts_for_any_rank_placement() {
     // A shard of one chunk is not divided, so a parity is as large as a shard.
     let world = cluster(&["a", "b", "c", "d"], 40);
     restart_on_other_nodes(&world, Level::Peer, |config| {
@@ -91,7 +91,7 @@ fn any_placement_restarts_with_parity() {
 }
 
 #[test]
-fn a_job_goes_on_with_fewer_ranks_within_the_documented_budget() {
+fn job_resumes_with_fewer_ranks_within_the_memory_budget() {
     let world = cluster(&["a", "b", "c"], 40);
     let job = start(&world, "run", &["a", "b", "c"], |_| ());
     resume_and_train(&job, 0, Level::Peer);
@@ -113,7 +113,7 @@ fn a_job_goes_on_with_fewer_ranks_within_the_documented_budget() {
 }
 
 #[test]
-fn a_crashed_job_gives_way_and_keeps_its_newest_step() {
+fn crashed_job_is_evicted_from_ram_without_losing_its_newest_step() {
     let world = cluster(&["a", "b"], 40);
     for name in ["monday", "tuesday"] {
         resume_and_train(&start(&world, name, &["a", "b"], |_| ()), 0, Level::Peer);
@@ -122,7 +122,7 @@ fn a_crashed_job_gives_way_and_keeps_its_newest_step() {
 }
 
 #[test]
-fn a_node_without_the_leader_frees_the_slots_of_a_crashed_job() {
+fn node_without_rank_0_frees_the_memory_of_a_crashed_job() {
     let world = World::new(&["a"]);
     world.begin_with("b", Some(5 * SHARD as u64 / 2));
     let no_replicas = |config: &mut Config| config.replicas = Some(0);
@@ -141,7 +141,7 @@ fn refusal_on_b(world: &World) -> String {
 }
 
 #[test]
-fn the_last_copy_of_a_step_stays_and_the_refusal_names_it() {
+fn last_copy_of_a_step_is_not_evicted_and_the_error_names_it() {
     let world = cluster(&["a", "b"], 20);
     let job = start(&world, "run", &["a"], |_| ());
     resume_and_train(&job, 0, Level::Peer);
@@ -155,7 +155,7 @@ fn the_last_copy_of_a_step_stays_and_the_refusal_names_it() {
 }
 
 #[test]
-fn the_replicas_of_a_live_job_do_not_give_way() {
+fn replicas_of_a_live_job_are_not_evicted() {
     let world = cluster(&["a", "b"], 20);
     let job = start(&world, "run", &["a"], |config| config.disk_every = 1);
     resume_and_train(&job, 0, Level::Peer);
@@ -165,7 +165,7 @@ fn the_replicas_of_a_live_job_do_not_give_way() {
 }
 
 #[test]
-fn a_deleted_run_gives_way_although_a_late_write_has_created_its_directory_again() {
+fn deleted_run_is_evicted_even_if_a_late_write_recreated_its_directory() {
     let world = cluster(&["a", "b"], 40);
     let job = start(&world, "run", &["a", "b"], |config| config.disk_every = 1);
     resume_and_train(&job, 0, Level::Peer);
@@ -180,7 +180,7 @@ fn a_deleted_run_gives_way_although_a_late_write_has_created_its_directory_again
 }
 
 #[test]
-fn a_rank_is_recovered_when_the_agent_of_its_leader_comes_back_later() {
+fn rank_is_recovered_when_the_agent_of_rank_0_returns_later() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     resume_and_train(&start(&world, "run", &["a", "b"], |_| ()), 0, Level::Peer);
@@ -193,7 +193,7 @@ fn a_rank_is_recovered_when_the_agent_of_its_leader_comes_back_later() {
 }
 
 #[test]
-fn a_replica_leaves_room_for_the_second_slot_of_the_nodes_own_rank() {
+fn replicas_leave_memory_for_both_buffers_of_the_local_rank() {
     let world = cluster(&["a", "b"], 30);
     let own = start(&world, "own", &["b"], |config| config.replicas = Some(0));
     let other = start(&world, "other", &["a"], |config| config.peer_wait = Duration::from_secs(1));

@@ -98,7 +98,7 @@ fn assert_kept(world: &World, nodes: &[&str]) {
 }
 
 #[test]
-fn replicas_of_a_closed_job_are_freed_after_idle() {
+fn replicas_of_a_closed_job_are_freed_after_the_idle_timeout() {
     let world = idle_at_once(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     until_freed(&world, &TWO);
@@ -120,7 +120,7 @@ fn replicas_of_a_crashed_job_are_freed_after_its_newest_step_is_on_disk() {
 }
 
 #[test]
-fn the_next_job_gets_the_memory_before_idle_has_passed() {
+fn next_job_gets_the_memory_before_the_idle_timeout() {
     let world = World::new(&[]);
     TWO.iter().for_each(|node| world.begin_with(node, Some(ONE_JOB)));
     for name in ["monday", "tuesday", "wednesday"] {
@@ -231,7 +231,7 @@ fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
 }
 
 #[test]
-fn the_disk_of_a_node_that_is_being_drained_does_not_count() {
+fn disk_copy_on_a_draining_node_does_not_allow_freeing_replicas() {
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.leave("a");
@@ -242,7 +242,7 @@ fn the_disk_of_a_node_that_is_being_drained_does_not_count() {
 }
 
 #[test]
-fn the_disk_of_an_older_agent_counts() {
+fn disk_copy_on_an_older_agent_version_allows_freeing_replicas() {
     let world = idle_at_once(&TWO);
     world.older.lock().unwrap().insert("a".into());
     finish(&world, start(&world, &["a"], |_| ()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::peers::{
-    late::{ALL, begin, cut_power, disconnect, leader},
+    late_nodes::{ALL, begin, cut_power, disconnect, leader},
     world::{Job, World},
 };
 
@@ -51,7 +51,7 @@ fn go_on(world: &World, node: &str, how: &StartOptions, from: Option<u64>, step:
 }
 
 #[test]
-fn the_history_with_more_restarts_does_not_win() {
+fn diverged_history_is_not_chosen_for_having_more_restarts() {
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };
     let cases: [(&[u64], _); 4] = [(&[], Some(4)), (&[], Some(5)), (&[], None), (&[3], Some(5))];
     for (first, choice) in cases {
@@ -68,7 +68,7 @@ fn the_history_with_more_restarts_does_not_win() {
 }
 
 #[test]
-fn a_history_without_a_step_gives_way_however_often_it_started() {
+fn diverged_history_without_checkpoints_is_never_chosen() {
     let world = forked(&[&[], &[]]);
     go_on(&world, "c", &StartOptions::default(), Some(5), 6);
     go_on(&world, "c", &rollback(5), Some(5), 7);

@@ -10,14 +10,14 @@ use crate::{
     common::{self, SIZES},
     peers::{
         PATIENCE,
-        full::manifest_of,
+        full_ram::manifest_of,
         parity::start_with,
         world::{Job, World},
     },
 };
 
 #[test]
-fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
+fn shard_corrupt_on_all_other_nodes_fails_one_restart_and_loses_one_step() {
     let world = World::new(&["a", "b"]);
     let job = super::resumed::start(&world, &["a"], "copies"); // No step goes to disk.
     assert_eq!(job.resume(), 0);
@@ -36,7 +36,7 @@ fn a_shard_that_is_damaged_on_all_other_nodes_costs_one_start_and_one_step() {
 }
 
 #[test]
-fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
+fn nodes_skipped_by_one_restart_do_not_delay_the_next() {
     let world = World::new(&["a", "b", "c", "d", "e"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
@@ -50,7 +50,7 @@ fn nodes_that_one_start_did_without_do_not_hold_up_the_next() {
 }
 
 #[test]
-fn a_fetch_of_an_ended_start_leaves_the_slots_to_the_next_one() {
+fn stale_fetch_does_not_take_ram_buffers_from_the_restarted_job() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -102,7 +102,7 @@ fn wait_for_replicas(world: &World, job: &Job, step: u64) {
 }
 
 #[test]
-fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() {
+fn job_does_not_restart_from_scratch_while_a_missing_node_has_a_saved_step() {
     let world = World::without_disk_replicas(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -120,7 +120,7 @@ fn no_job_starts_over_by_itself_while_a_missing_node_has_an_acknowledged_step() 
 }
 
 #[test]
-fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
+fn stale_release_request_frees_no_replica_of_the_restarted_job() {
     let world = World::new(&["a", "b"]);
     for step in [1, 2] {
         let job = Job::start(&world, &["a"], 1, 1);
@@ -136,7 +136,7 @@ fn a_late_release_of_an_older_start_frees_no_replica_of_the_next_one() {
 }
 
 #[test]
-fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
+fn stale_replica_offer_takes_no_ram_buffer_of_the_restarted_job() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -164,7 +164,7 @@ fn a_late_offer_of_an_older_start_takes_no_slot_of_the_next_one() {
 }
 
 #[test]
-fn a_job_saves_on_after_its_leader_has_rebooted_and_restored_from_disk() {
+fn job_keeps_saving_after_rank_0_reboots_and_restores_from_disk() {
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&["a", "b", "c"]);
         let start = || {

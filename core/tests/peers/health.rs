@@ -53,7 +53,7 @@ fn reboot(world: &Arc<World>, node: &str, recorded: &str) {
 }
 
 #[test]
-fn a_drain_on_a_node_without_the_leader_writes_the_newest_step() {
+fn draining_a_node_without_rank_0_writes_the_newest_step() {
     let world = World::new(&NODES);
     let job = start(&world, 1, 10);
     job.train([10], Level::Disk);
@@ -66,7 +66,7 @@ fn a_drain_on_a_node_without_the_leader_writes_the_newest_step() {
 }
 
 #[test]
-fn a_run_without_a_job_is_shown_after_a_reboot_with_its_upload_and_its_lost_node() {
+fn status_shows_upload_and_lost_node_of_an_idle_run_after_a_reboot() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, 0, 1);
@@ -81,7 +81,7 @@ fn a_run_without_a_job_is_shown_after_a_reboot_with_its_upload_and_its_lost_node
 }
 
 #[test]
-fn a_seal_counts_for_nothing_once_a_shard_is_lost() {
+fn status_does_not_count_a_committed_step_with_a_lost_shard() {
     let world = World::without_disk_replicas(&NODES);
     let job = start(&world, 1, 1);
     job.train([1, 2, 3], Level::Disk);
@@ -94,7 +94,7 @@ fn a_seal_counts_for_nothing_once_a_shard_is_lost() {
 }
 
 #[test]
-fn a_truncated_shard_is_not_counted() {
+fn status_does_not_count_a_truncated_shard() {
     let world = World::new(&NODES);
     let job = start(&world, 0, 1);
     job.train([1, 2], Level::Disk);

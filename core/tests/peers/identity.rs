@@ -10,7 +10,7 @@ use tierkeep::{
 use crate::{
     common::time::simulated_time,
     peers::{
-        late::{ALL, cut_power},
+        late_nodes::{ALL, cut_power},
         world::{Job, World},
     },
 };
@@ -58,7 +58,7 @@ pub(super) fn logged(ckpt: &Checkpointer, kind: &str) -> Vec<String> {
 }
 
 #[test]
-fn another_job_is_refused_on_all_other_nodes_and_a_restart_is_not() {
+fn different_job_on_new_nodes_is_refused_but_a_restart_is_allowed() {
     let Some(_time) = simulated_time() else { return };
     let world = trained("slurm:one");
     for _ in 0..2 {
@@ -74,7 +74,7 @@ fn another_job_is_refused_on_all_other_nodes_and_a_restart_is_not() {
 }
 
 #[test]
-fn a_restart_under_another_name_on_its_own_node_keeps_the_name_of_the_run() {
+fn restart_under_a_new_job_name_on_the_same_node_keeps_the_recorded_name() {
     let Some(_time) = simulated_time() else { return };
     let world = trained("slurm:one");
     for (name, step) in [("", 2), ("slurm:bash", 3)] {
@@ -87,7 +87,7 @@ fn a_restart_under_another_name_on_its_own_node_keeps_the_name_of_the_run() {
 }
 
 #[test]
-fn given_names_must_be_equal_on_any_node() {
+fn explicit_job_name_must_match_on_any_node() {
     let Some(_time) = simulated_time() else { return };
     let world = trained("one");
     assert_refused(&world, "a", "two", &["job \"one\"", "job \"two\""]);
@@ -97,7 +97,7 @@ fn given_names_must_be_equal_on_any_node() {
 }
 
 #[test]
-fn a_run_in_a_bucket_resumes_under_any_derived_name() {
+fn run_in_a_bucket_resumes_under_any_auto_detected_job_name() {
     let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
@@ -122,7 +122,7 @@ fn a_run_without_a_name_resumes_on_other_nodes_with_a_warning() {
 }
 
 #[test]
-fn a_job_whose_path_another_job_has_taken_gets_an_error_and_then_its_own_step() {
+fn job_whose_path_was_taken_by_another_fails_once_and_then_resumes_its_own_step() {
     let Some(_time) = simulated_time() else { return };
     for (other, steps) in [("slurm:two", &[5][..]), ("", &[5]), ("slurm:two", &[])] {
         let world = trained("slurm:one");
@@ -139,7 +139,7 @@ fn a_job_whose_path_another_job_has_taken_gets_an_error_and_then_its_own_step() 
 }
 
 #[test]
-fn a_rank_does_not_join_the_leader_of_another_job() {
+fn rank_does_not_join_rank_0_of_another_job() {
     let Some(_time) = simulated_time() else { return };
     for (first, second) in [("one", "two"), ("slurm:sweep[1]", "slurm:sweep[2]")] {
         let (world, how) = (World::new(&ALL), StartOptions::default());

@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[test]
-fn every_nodes_disk_gets_the_best_step_and_those_that_stay_for_ever() {
+fn every_node_writes_the_best_and_permanently_kept_steps_to_disk() {
     let nodes = ["a", "b", "c"];
     let (world, start) = (World::new(&nodes), Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {

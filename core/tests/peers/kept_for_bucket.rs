@@ -6,7 +6,7 @@ use crate::{
 };
 
 #[test]
-fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_bucket() {
+fn new_replica_does_not_evict_a_retained_step_awaiting_upload() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
     run.crash(&world, &["a"]);
@@ -15,7 +15,7 @@ fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_bucket() {
 }
 
 #[test]
-fn a_kept_step_that_fewer_ranks_resume_from_stays_until_the_bucket_has_it() {
+fn retained_step_resumed_on_fewer_ranks_stays_until_it_is_uploaded() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
     run.crash(&world, &["a", "b"]);

@@ -53,7 +53,7 @@ fn restart_from(step: u64, world: &World, nodes: &[&str], replicas: u32) {
 }
 
 #[test]
-fn a_kept_step_goes_to_disk_before_a_restore_gets_its_memory() {
+fn retained_step_is_written_to_disk_before_a_restore_reuses_its_memory() {
     let Some(_time) = simulated_time() else { return };
     // If it is slow, the shard leaves RAM while its rank is about to read it there.
     for slow_step in [None, Some(KEPT)] {
@@ -65,7 +65,7 @@ fn a_kept_step_goes_to_disk_before_a_restore_gets_its_memory() {
 }
 
 #[test]
-fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_disk() {
+fn new_replica_does_not_evict_a_retained_step_awaiting_its_disk_write() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     crash(&world, &["a"]);
@@ -74,7 +74,7 @@ fn a_new_replica_does_not_replace_a_kept_step_that_waits_for_the_disk() {
 }
 
 #[test]
-fn a_rank_that_no_longer_saves_does_not_free_its_shard_of_a_kept_step() {
+fn rank_that_stops_saving_keeps_its_shard_of_a_retained_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     crash(&world, &["a", "b"]);
@@ -92,7 +92,7 @@ fn a_rank_that_no_longer_saves_does_not_free_its_shard_of_a_kept_step() {
 }
 
 #[test]
-fn a_rank_that_returns_to_its_node_does_not_fetch_over_a_kept_step() {
+fn fetch_by_a_returning_rank_does_not_overwrite_a_retained_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     crash(&world, &["a", "b"]);

@@ -25,7 +25,7 @@ fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_sender_that_is_lost_after_any_chunk_leaves_nothing_that_counts() {
+fn sender_lost_mid_transfer_leaves_no_partial_replica() {
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -49,7 +49,7 @@ fn a_sender_that_is_lost_after_any_chunk_leaves_nothing_that_counts() {
 }
 
 #[test]
-fn a_holder_that_is_lost_after_any_chunk_is_replaced_by_another_node() {
+fn receiver_lost_mid_transfer_is_replaced_by_another_node() {
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -70,7 +70,7 @@ fn a_holder_that_is_lost_after_any_chunk_is_replaced_by_another_node() {
 }
 
 #[test]
-fn a_fetch_goes_on_from_the_other_holder_whenever_one_is_lost() {
+fn fetch_continues_from_another_replica_if_one_node_is_lost() {
     for chunks in 0..=CHUNKS {
         let world = World::new(&["a", "b", "c"]);
         let mut model = Model::new(0, &SIZES);
@@ -90,7 +90,7 @@ fn a_fetch_goes_on_from_the_other_holder_whenever_one_is_lost() {
 }
 
 #[test]
-fn a_leader_decides_again_whatever_the_last_answer_of_a_node_that_goes_away_was() {
+fn resume_step_is_chosen_again_if_a_node_fails_during_the_choice() {
     // Until it answers all that it is asked, and stays.
     let mut answers = 0;
     loop {
@@ -114,7 +114,7 @@ fn a_leader_decides_again_whatever_the_last_answer_of_a_node_that_goes_away_was(
 }
 
 #[test]
-fn a_node_that_answers_nothing_but_names_ends_a_decision_by_name() {
+fn node_that_lists_files_but_cannot_serve_them_is_named_in_the_resume_error() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SMALL);
     let ckpt = world.open("a", 1);

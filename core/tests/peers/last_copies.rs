@@ -74,7 +74,7 @@ pub(super) fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Leve
 }
 
 #[test]
-fn a_kept_step_that_no_disk_takes_stays_and_the_refusal_names_it() {
+fn retained_step_that_no_disk_accepts_stays_in_ram_and_the_error_names_it() {
     let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 20);
     crash(&world, &["a", "b"]);
@@ -93,7 +93,7 @@ fn a_kept_step_that_no_disk_takes_stays_and_the_refusal_names_it() {
 }
 
 #[test]
-fn a_save_waits_until_the_bucket_has_the_kept_step_whose_memory_it_needs() {
+fn save_waits_for_the_upload_of_a_retained_step_before_reusing_its_memory() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (cluster(&["a", "b"], 30), BucketOnly::new());
     run.crash(&world, &["a", "b"]);
@@ -102,7 +102,7 @@ fn a_save_waits_until_the_bucket_has_the_kept_step_whose_memory_it_needs() {
 }
 
 #[test]
-fn a_resumed_step_survives_the_loss_of_a_node_after_its_replicas_gave_way() {
+fn resumed_step_survives_a_node_loss_after_its_replicas_were_evicted() {
     let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b", "c", "d"], 40);
     world.no_disk_replicas.store(true, std::sync::atomic::Ordering::Relaxed);

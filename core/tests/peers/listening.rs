@@ -14,7 +14,7 @@ use crate::{
 /// The agents of ten thousand nodes listen to the leader's at the same time. A thread for each would leave
 /// none for other requests.
 #[test]
-fn who_listens_for_decisions_hears_of_the_next_one_and_holds_no_thread() {
+fn long_poll_returns_the_next_update_without_holding_a_thread() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     let save = |step| {

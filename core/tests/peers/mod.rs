@@ -1,52 +1,52 @@
 //! Shards on other nodes.
 
-mod again;
 mod backlog;
 mod broken_disk;
 mod bucket;
+mod counters;
 mod cut_off;
 mod deleted;
 mod disk_replicas;
+mod draining;
 mod eviction;
 mod expiry;
-mod failing;
+mod failed_records;
+mod failed_replicas;
 mod forks;
 mod found_by_seeds;
-mod full;
-mod one_slot;
-mod only_ram;
-mod parity;
-mod priority;
-mod heal;
+mod full_ram;
 mod health;
 mod identity;
-mod next_start;
-mod no_agent;
-mod off_schedule;
-mod older;
-mod pins;
-mod pointers;
-mod prefetch;
-mod racks;
-mod reading;
-mod refused;
-mod removal;
-mod resumed;
-mod shrinking;
-mod start_over;
-mod silent;
-mod slot_wait;
-mod slow_links;
 mod kept;
 mod kept_for_bucket;
 mod kept_in_ram;
 mod killed;
 mod last_copies;
-mod late;
-mod leaving;
+mod late_nodes;
 mod listening;
 mod logged_once;
-mod told;
+mod lost_nodes;
+mod mixed_versions;
+mod next_start;
+mod no_agent;
+mod off_schedule;
+mod one_slot;
+mod only_ram;
+mod parity;
+mod pins;
+mod pointers;
+mod prefetch;
+mod priority;
+mod racks;
+mod reading;
+mod rejoining;
+mod removal;
+mod repair;
+mod resumed;
+mod shrinking;
+mod slot_wait;
+mod slow_links;
+mod start_over;
 mod two_jobs;
 mod world;
 
@@ -67,7 +67,7 @@ fn train(ckpt: &Checkpointer, model: &mut Model, step: u64) -> tierkeep::persist
 }
 
 #[test]
-fn a_rank_whose_node_is_lost_goes_on_elsewhere_from_the_newest_step_that_was_on_a_peer() {
+fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -99,7 +99,7 @@ fn a_rank_whose_node_is_lost_goes_on_elsewhere_from_the_newest_step_that_was_on_
 }
 
 #[test]
-fn a_job_over_four_nodes_loses_one_and_loses_nothing() {
+fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
     let world = World::new(&["a", "b", "c", "d"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 8, 1);
     assert_eq!(job.resume(), 0);
@@ -156,7 +156,7 @@ fn a_bit_that_flips_on_the_wire_is_found_and_sent_or_fetched_again() {
 }
 
 #[test]
-fn a_bit_that_flips_in_one_holders_ram_is_fetched_from_another() {
+fn replica_with_a_flipped_bit_is_fetched_from_another_node() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
@@ -189,7 +189,7 @@ fn a_bit_that_flips_in_one_holders_ram_is_fetched_from_another() {
 }
 
 #[test]
-fn too_few_nodes_are_named_after_the_deadline_and_none_at_once() {
+fn too_few_replica_nodes_fail_after_the_timeout_and_none_fail_at_once() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
@@ -213,7 +213,7 @@ fn too_few_nodes_are_named_after_the_deadline_and_none_at_once() {
 }
 
 #[test]
-fn what_a_newer_agent_asks_is_refused_in_words_and_what_it_adds_is_not_in_the_way() {
+fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored() {
     use prost::Message as _;
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
@@ -243,7 +243,7 @@ fn what_a_newer_agent_asks_is_refused_in_words_and_what_it_adds_is_not_in_the_wa
 }
 
 #[test]
-fn what_a_liar_offers_is_refused() {
+fn invalid_replica_offer_is_rejected() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -329,7 +329,7 @@ fn what_a_liar_offers_is_refused() {
 }
 
 #[test]
-fn a_rank_that_does_not_save_has_the_shard_of_one_that_does_from_another_node() {
+fn non_saving_rank_fetches_the_saved_shard_from_another_node() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let start = |nodes: [&str; 2]| {
@@ -352,7 +352,7 @@ fn a_rank_that_does_not_save_has_the_shard_of_one_that_does_from_another_node() 
 }
 
 #[test]
-fn ranks_that_change_places_have_their_copies_where_they_were_before() {
+fn ranks_that_swap_nodes_replicate_to_their_previous_nodes() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

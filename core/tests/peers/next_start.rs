@@ -12,7 +12,7 @@ use crate::{
     common::{self, SIZES, read_whole},
     peers::{
         PATIENCE,
-        silent::halves,
+        lost_nodes::halves,
         world::{Job, World, has_manifest},
     },
 };
@@ -39,7 +39,7 @@ fn lose_memory(world: &Arc<World>, node: &str) {
 }
 
 #[test]
-fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
+fn saves_continue_after_the_node_of_rank_0_loses_its_ram() {
     for replicas in [1, 2] {
         let (world, job) = trained(replicas, Level::Peer);
         job.train([4], Level::Disk);
@@ -52,7 +52,7 @@ fn saves_go_on_after_the_leaders_node_has_lost_its_memory() {
 }
 
 #[test]
-fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
+fn all_ranks_resume_from_an_older_step_with_accept_older() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(2, url.clone(), Level::Object), (3, None, Level::Peer)] {
@@ -78,7 +78,7 @@ fn all_ranks_start_from_an_older_step_where_that_is_accepted() {
 }
 
 #[test]
-fn a_rank_is_free_for_the_next_start_while_its_agent_looks_for_a_lost_leader() {
+fn rank_can_restart_while_its_agent_searches_for_a_lost_rank_0() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = trained(1, Level::Peer);
     world.lose("a");
@@ -120,7 +120,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
 }
 
 #[test]
-fn a_step_that_is_saved_again_follows_the_step_before_which_no_node_has_alone() {
+fn overwritten_step_follows_the_previous_step_even_if_that_spans_several_nodes() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);

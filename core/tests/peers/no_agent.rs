@@ -8,7 +8,7 @@ use crate::{
     common::time::simulated_time,
     peers::{
         eviction::{resume_and_train, start},
-        late::{ALL, accept_older, begin, cut_power},
+        late_nodes::{ALL, accept_older, begin, cut_power},
         world::{Job, World},
     },
 };
@@ -33,7 +33,7 @@ fn without_agent(world: &World, node: &str) -> (Config, Arc<tempfile::TempDir>) 
 }
 
 #[test]
-fn a_start_without_an_agent_does_not_go_back_behind_an_attempt_on_other_nodes() {
+fn restart_without_an_agent_does_not_discard_progress_made_on_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     for replicas in [0, 1] {
         let (config, _disk) = moved(&["a", "b"], replicas);
@@ -47,14 +47,14 @@ fn a_start_without_an_agent_does_not_go_back_behind_an_attempt_on_other_nodes() 
 }
 
 #[test]
-fn a_start_without_an_agent_resumes_if_the_last_attempt_ran_on_this_node() {
+fn restart_without_an_agent_resumes_if_the_job_last_ran_on_this_node() {
     let Some(_time) = simulated_time() else { return };
     let (config, _disk) = moved(&["a", "b", "a"], 1);
     assert_eq!(begin(config, &StartOptions::default()).unwrap(), Some(3));
 }
 
 #[test]
-fn a_start_without_an_agent_does_not_go_back_behind_a_pointer() {
+fn restart_without_an_agent_fails_if_the_run_is_recorded_as_moved() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     for (step, node) in [(0, "a"), (1, "b")] {
@@ -70,7 +70,7 @@ fn a_start_without_an_agent_does_not_go_back_behind_a_pointer() {
 }
 
 #[test]
-fn a_start_without_an_agent_does_not_start_over_while_other_nodes_have_replicas() {
+fn restart_without_an_agent_does_not_start_over_while_other_nodes_have_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);

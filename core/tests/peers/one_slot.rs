@@ -94,7 +94,7 @@ fn the_documented_ram_is_enough_and_less_is_reported_before_the_first_save() {
 
 /// A test in `tier::object` compares the chart's number with the agent's buffers.
 #[test]
-fn the_unit_and_the_docs_have_the_memory_limit_of_the_chart() {
+fn systemd_unit_and_docs_match_the_memory_limit_of_the_helm_chart() {
     let read = |file| {
         std::fs::read_to_string(format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap()
     };
@@ -107,7 +107,7 @@ fn the_unit_and_the_docs_have_the_memory_limit_of_the_chart() {
 }
 
 #[test]
-fn with_one_slot_a_node_is_lost_after_some_ranks_have_overwritten_the_last_step() {
+fn job_with_one_ram_buffer_survives_a_node_loss_in_the_middle_of_a_save() {
     let Some(_time) = simulated_time() else { return };
     for lost in ["a", "b"] {
         let world = cluster(&NODES[..2], 2);
@@ -125,7 +125,7 @@ fn with_one_slot_a_node_is_lost_after_some_ranks_have_overwritten_the_last_step(
 }
 
 #[test]
-fn a_holder_overwrites_its_replica_only_if_its_disk_has_it() {
+fn replica_in_ram_is_overwritten_only_after_it_is_on_disk() {
     let Some(_time) = simulated_time() else { return };
     for has_disk in [true, false] {
         let world = cluster(&NODES[..2], 1);
@@ -145,7 +145,7 @@ fn a_holder_overwrites_its_replica_only_if_its_disk_has_it() {
 }
 
 #[test]
-fn the_only_slot_is_not_overwritten_while_the_disk_refuses_its_step() {
+fn only_ram_copy_is_not_overwritten_while_its_disk_write_fails() {
     let Some(_time) = simulated_time() else { return };
     let (places, is_full) = (Places::new(), Arc::new(AtomicBool::new(true)));
     let start = |step| {

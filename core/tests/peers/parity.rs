@@ -76,7 +76,7 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
 }
 
 #[test]
-fn a_node_of_a_group_of_eight_holds_a_seventh_of_its_state_for_each_step() {
+fn parity_in_a_group_of_eight_uses_a_seventh_of_the_state_size_per_node() {
     const STATE: usize = 7 * (4 << 20) - 4096;
     let nodes = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let world = World::new(&nodes);
@@ -97,7 +97,7 @@ fn a_node_of_a_group_of_eight_holds_a_seventh_of_its_state_for_each_step() {
 }
 
 #[test]
-fn a_chunk_that_rots_in_its_only_copy_comes_from_parity() {
+fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);
@@ -124,7 +124,7 @@ fn damaged_parity_gives_an_error_and_no_wrong_bit() {
 }
 
 #[test]
-fn a_job_that_cannot_have_parity_has_whole_copies_and_says_why() {
+fn job_that_cannot_use_parity_falls_back_to_replicas_and_logs_why() {
     for (nodes, why) in
         [(&NODES[..2], "ranks on 3 nodes or more"), (&NODES[..], "agents are too old")]
     {
@@ -139,7 +139,7 @@ fn a_job_that_cannot_have_parity_has_whole_copies_and_says_why() {
 }
 
 #[test]
-fn a_wrong_setting_is_refused_by_name() {
+fn invalid_redundancy_setting_is_named_in_the_error() {
     let check = |text: &str, replicas| {
         Config { redundancy: text.parse()?, replicas, ..Config::new("/runs/gpt".as_ref())? }.check()
     };
@@ -185,12 +185,12 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), error_says: &str, nex
 }
 
 #[test]
-fn a_save_that_waits_when_a_node_is_lost_takes_no_last_copy() {
+fn waiting_save_does_not_overwrite_the_last_copy_after_a_node_loss() {
     saves_wait_and_step_1_stays(|_| {}, "node d of this job is gone", "e");
 }
 
 #[test]
-fn a_save_that_waits_when_a_node_reboots_takes_no_last_copy() {
+fn waiting_save_does_not_overwrite_the_last_copy_after_a_node_reboot() {
     saves_wait_and_step_1_stays(
         |world| world.begin("d"),
         "node d of this job has lost its RAM",

@@ -7,7 +7,7 @@ use tierkeep::persist::save::Level;
 use crate::{
     common::time::simulated_time,
     peers::{
-        late::NODES,
+        late_nodes::NODES,
         world::{Job, World},
     },
 };

@@ -8,7 +8,7 @@ use crate::{
     common::{self, time::simulated_time},
     peers::{
         identity::logged,
-        late::{ALL, assert_needs_fresh, begin, cut_power, disconnect, leader},
+        late_nodes::{ALL, assert_needs_fresh, begin, cut_power, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -26,7 +26,7 @@ fn train(world: &Arc<World>) {
 }
 
 #[test]
-fn the_next_start_deletes_the_pointers_of_a_deleted_run() {
+fn next_job_start_deletes_the_location_records_of_a_deleted_run() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     train(&world);
@@ -52,7 +52,7 @@ fn an_empty_disk_after_a_power_cut_is_not_taken_for_a_deleted_run() {
 }
 
 #[test]
-fn an_agent_that_sees_the_deletion_of_a_run_deletes_its_pointers() {
+fn agent_deletes_the_location_records_of_a_deleted_run() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&[]);
     *world.idle.lock().unwrap() = Some(Duration::from_secs(30));
@@ -65,7 +65,7 @@ fn an_agent_that_sees_the_deletion_of_a_run_deletes_its_pointers() {
 }
 
 #[test]
-fn the_nodes_that_a_job_has_moved_to_are_named_while_they_are_away() {
+fn error_names_the_unreachable_nodes_that_the_job_moved_to() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     for (nodes, step) in [(["a", "b"], 0), (["c", "spare"], 1)] {

@@ -24,7 +24,7 @@ fn lost() -> std::sync::Arc<World> {
 }
 
 #[test]
-fn a_hint_brings_a_shard_before_its_rank_comes() {
+fn prefetch_fetches_a_shard_before_its_rank_starts() {
     let world = lost();
     let a = world.machine("a");
     let came = a.host.prefetch(&a.destination(), None, &[0, 1], WITHIN).unwrap();
@@ -43,7 +43,7 @@ fn a_hint_brings_a_shard_before_its_rank_comes() {
 }
 
 #[test]
-fn what_a_hint_brought_is_checked_like_anything_else() {
+fn prefetched_shard_is_verified_on_restore() {
     let world = lost();
     let a = world.machine("a");
     a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();
@@ -67,7 +67,7 @@ fn what_a_hint_brought_is_checked_like_anything_else() {
 }
 
 #[test]
-fn a_hint_for_what_is_nowhere_or_here_says_so() {
+fn prefetch_reports_a_missing_or_already_local_shard() {
     let world = World::new(&["a", "b"]);
     let a = world.machine("a");
     let nothing = a.host.prefetch(&a.destination(), None, &[0], WITHIN).unwrap();

@@ -18,7 +18,7 @@ use tierkeep::{
 use crate::{
     common::{self, time::simulated_time},
     peers::{
-        late::{NODES, disconnect, trained},
+        late_nodes::{NODES, disconnect, trained},
         world::{Job, World},
     },
 };
@@ -34,7 +34,7 @@ pub(super) fn open(world: &World, node: &str) -> Reader {
 }
 
 #[test]
-fn a_copy_from_older_agents_survives_the_loss_of_a_node_in_the_middle() {
+fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
     let (world, to) = (trained(1), tempfile::tempdir().unwrap());
     world.older.lock().unwrap().extend(NODES.map(String::from));
     world.begin("z");
@@ -46,7 +46,7 @@ fn a_copy_from_older_agents_survives_the_loss_of_a_node_in_the_middle() {
 }
 
 #[test]
-fn an_older_step_is_read_only_by_name_and_survives_gc_while_the_newest_needs_a_missing_node() {
+fn while_a_node_is_missing_an_older_step_survives_gc_and_is_read_only_on_request() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     for (step, nodes) in [(1, ["a", "b"]), (2, ["a", "c"])] {
@@ -67,7 +67,7 @@ fn an_older_step_is_read_only_by_name_and_survives_gc_while_the_newest_needs_a_m
 }
 
 #[test]
-fn a_reader_on_one_node_says_how_to_get_the_shards_of_the_others() {
+fn single_node_reader_explains_how_to_get_shards_from_other_nodes() {
     let world = trained(1);
     let (copy, no_ram) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut wish = StartOptions::default().wish;

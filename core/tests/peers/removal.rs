@@ -7,7 +7,7 @@ use tierkeep::{Result, persist::save::Level, restore::copy::copy_out};
 use crate::{
     common::time::simulated_time,
     peers::{
-        late::disconnect,
+        late_nodes::disconnect,
         reading::{access, open},
         resumed::{resume, settle, start, train},
         world::World,
@@ -85,7 +85,7 @@ fn a_removal_spares_a_new_run_and_a_restored_backup() {
 }
 
 #[test]
-fn nothing_is_removed_under_an_older_agent_or_by_its_ram_directory() {
+fn rm_refuses_with_an_older_agent_or_a_ram_directory_path() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     let ram_dir = world.config("a", 0, 3, 1).ram_dir();

@@ -141,7 +141,7 @@ fn a_job_of_fewer_ranks_that_closes_without_a_save_leaves_the_step_on_disk() {
 }
 
 #[test]
-fn the_shards_of_a_rank_that_is_gone_get_disk_replicas_before_the_job_has_closed() {
+fn shards_of_a_removed_rank_get_disk_replicas_before_the_job_closes() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = resumed_without_a_node("copies");
     job.each(common::close);
@@ -156,7 +156,7 @@ fn the_shards_of_a_rank_that_is_gone_get_disk_replicas_before_the_job_has_closed
 }
 
 #[test]
-fn the_replicas_of_a_rank_that_is_gone_are_freed_when_a_newer_step_has_its_own() {
+fn replicas_of_a_removed_rank_are_freed_once_a_newer_step_is_replicated() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = resumed_without_a_node("copies");
     settle();
@@ -167,7 +167,7 @@ fn the_replicas_of_a_rank_that_is_gone_are_freed_when_a_newer_step_has_its_own()
 }
 
 #[test]
-fn a_step_is_protected_after_a_resume_on_more_ranks_or_on_one() {
+fn step_is_replicated_after_a_resume_on_more_ranks_or_on_one_rank() {
     let Some(_time) = simulated_time() else { return };
     for (redundancy, nodes) in [
         ("copies", &["a", "b", "d", "e"][..]),

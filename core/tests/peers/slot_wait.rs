@@ -34,13 +34,13 @@ fn save_behind_slow_replica(change: impl Fn(&mut Config)) -> Vec<bool> {
 
 #[test]
 #[ignore = "make test-system: simulates 12 minutes"]
-fn progress_of_any_rank_extends_the_default_slot_wait() {
+fn progress_of_any_rank_extends_the_default_wait_for_a_ram_buffer() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(save_behind_slow_replica(|_| ()), [true; 2]);
 }
 
 #[test]
-fn progress_does_not_extend_a_slot_wait_that_was_set() {
+fn progress_does_not_extend_an_explicit_timeout_for_a_ram_buffer() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(
         save_behind_slow_replica(|config| config.limit_slot_wait(Duration::from_secs(60))),
@@ -49,7 +49,7 @@ fn progress_does_not_extend_a_slot_wait_that_was_set() {
 }
 
 #[test]
-fn a_rank_that_waits_behind_a_moving_copy_is_no_straggler() {
+fn rank_waiting_for_a_progressing_copy_is_not_a_straggler() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     let job = start_with(&world, &["a", "b"], 2, |config| {

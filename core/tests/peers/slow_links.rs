@@ -41,7 +41,7 @@ fn save(job: &Job) -> Vec<tierkeep::Result<bool>> {
 }
 
 #[test]
-fn slow_replicas_count_and_all_ranks_fetch_them_at_the_same_time() {
+fn slow_replica_transfers_succeed_and_all_ranks_fetch_concurrently() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     slow_down(&world, &["b"]);
@@ -147,7 +147,7 @@ fn a_node_that_has_fetched_a_shard_passes_it_on() {
 }
 
 #[test]
-fn the_holder_sends_a_shard_if_passing_it_on_fails() {
+fn shard_is_fetched_from_its_source_if_forwarding_fails() {
     let Some(_time) = simulated_time() else { return };
     let sent = copies_sent_by_the_holder(|world, new| {
         while world.fetched.load(Ordering::Relaxed) <= 4 * CHUNKS {

@@ -13,7 +13,7 @@ use tierkeep::{
 use crate::{
     common::{self, Model, SIZES, time::simulated_time, wait},
     peers::{
-        late::{
+        late_nodes::{
             ALL, NODES, accept_older, assert_needs_fresh, begin, cut_power, disconnect, leader,
             trained,
         },
@@ -47,7 +47,7 @@ fn saved_once(nodes: &[&str], replicas: u32) -> Arc<World> {
 }
 
 #[test]
-fn a_job_on_spares_does_not_start_over_while_all_its_nodes_are_away() {
+fn job_on_spare_nodes_does_not_start_over_while_its_old_nodes_are_down() {
     for nodes in [&NODES[..1], &NODES[..]] {
         let world = saved_once(nodes, 0);
         disconnect(&world, nodes);
@@ -62,7 +62,7 @@ fn a_job_on_spares_does_not_start_over_while_all_its_nodes_are_away() {
 }
 
 #[test]
-fn a_fresh_start_on_spares_still_counts_when_the_nodes_return() {
+fn fresh_start_on_spare_nodes_stays_valid_when_the_old_nodes_return() {
     let world = saved_once(&["a"], 0);
     disconnect(&world, &["a"]);
     let ckpt = Checkpointer::open(leader(&world, "spare", 1, 0)).unwrap();
@@ -88,7 +88,7 @@ fn two_histories() -> Arc<World> {
 }
 
 #[test]
-fn two_histories_are_refused_until_one_is_chosen() {
+fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
     for (choice, ranks) in [(Some(2), 3), (Some(1), 1), (None, 2)] {
         let world = two_histories();
         for (node, how) in [("a", StartOptions::default()), ("spare", accept_older())] {
@@ -112,7 +112,7 @@ fn two_histories_are_refused_until_one_is_chosen() {
 }
 
 #[test]
-fn two_histories_of_one_run_are_refused() {
+fn diverged_histories_of_one_run_block_a_resume() {
     let world = saved_once(&["a"], 0);
     for (node, other, step) in [("b", "c", 3), ("c", "b", 4)] {
         // Each side fetches step 2, and then trains where the other cannot see it.
@@ -131,7 +131,7 @@ fn two_histories_of_one_run_are_refused() {
 }
 
 #[test]
-fn a_step_whose_only_mark_is_on_the_missing_node_is_waited_for() {
+fn resume_waits_for_the_only_node_that_recorded_a_step_as_complete() {
     let world = saved_once(&NODES, 0);
     for node in ["b", "c", "spare"] {
         let root = world.machine(node).destination();
@@ -147,7 +147,7 @@ fn a_step_whose_only_mark_is_on_the_missing_node_is_waited_for() {
 }
 
 #[test]
-fn with_parity_a_late_node_after_a_power_cut_stops_the_start() {
+fn with_parity_a_missing_node_after_a_power_cut_blocks_the_resume() {
     let world = World::without_disk_replicas(&ALL);
     let job = start_with(&world, &NODES, 3, |config| config.disk_every = 1);
     assert_eq!(job.resume(), 0);
@@ -161,7 +161,7 @@ fn with_parity_a_late_node_after_a_power_cut_stops_the_start() {
 }
 
 #[test]
-fn all_ranks_raise_the_error_of_the_leader() {
+fn all_ranks_raise_the_startup_error_of_rank_0() {
     let world = trained(0);
     world.lose("c");
     let job = Job::start_within(&world, &["a", "b", "spare"], 3, 0, Duration::from_millis(500));
@@ -171,7 +171,7 @@ fn all_ranks_raise_the_error_of_the_leader() {
 }
 
 #[test]
-fn a_rank_does_not_compare_itself_with_a_dead_start() {
+fn rank_ignores_a_dead_earlier_start_of_the_job() {
     let world = trained(0);
     // This leader fails, but only after the dead start's agent has lost its trainer.
     let mut how = StartOptions::default();
@@ -190,21 +190,21 @@ fn a_rank_does_not_compare_itself_with_a_dead_start() {
 }
 
 #[test]
-fn an_idle_node_that_does_not_answer_stops_no_new_run() {
+fn unresponsive_idle_node_does_not_block_a_new_run() {
     let world = World::without_disk_replicas(&ALL);
     world.hanging.lock().unwrap().insert("spare".into());
     assert_eq!(begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap(), None);
 }
 
 #[test]
-fn a_node_that_has_the_run_and_does_not_answer_stops_the_start() {
+fn unresponsive_node_that_has_the_run_blocks_the_resume() {
     let world = saved_once(&["a"], 0);
     world.hanging.lock().unwrap().insert("a".into());
     assert_needs_fresh(&leader(&world, "b", 1, 0), "a (needed for step 2 ");
 }
 
 #[test]
-fn a_node_that_is_lost_right_after_a_seal_costs_no_step() {
+fn node_loss_right_after_a_commit_loses_no_step() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     // A run with a bucket has no disk replicas, for which the seal would wait anyway.

@@ -48,7 +48,7 @@ fn cut_off(world: &World, node: &str) {
 }
 
 #[test]
-fn a_second_job_is_refused_on_every_rank_and_the_first_goes_on() {
+fn second_job_is_refused_on_every_rank_and_the_first_continues() {
     let Some(_time) = simulated_time() else { return };
     // The last job meets the replicas of its own ranks on its nodes.
     let placements = [
@@ -73,7 +73,7 @@ fn a_second_job_is_refused_on_every_rank_and_the_first_goes_on() {
 }
 
 #[test]
-fn of_two_jobs_that_start_at_the_same_moment_one_runs() {
+fn only_one_of_two_simultaneously_started_jobs_runs() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     // Both leaders wait for this node, so each asks while the other has recorded nothing.
@@ -90,7 +90,7 @@ fn of_two_jobs_that_start_at_the_same_moment_one_runs() {
 }
 
 #[test]
-fn a_restart_on_another_node_does_not_wait_for_a_leader_without_a_trainer() {
+fn restart_on_another_node_does_not_wait_for_an_agent_whose_trainer_is_dead() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     drop(trained(&world, &["a"]));
@@ -100,7 +100,7 @@ fn a_restart_on_another_node_does_not_wait_for_a_leader_without_a_trainer() {
 }
 
 #[test]
-fn a_restart_waits_for_a_leader_that_is_exiting() {
+fn restart_waits_for_the_old_rank_0_to_exit() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let (old, new) = (trained(&world, &["a"]), open(&world, &["c"], None));
@@ -114,7 +114,7 @@ fn a_restart_waits_for_a_leader_that_is_exiting() {
 }
 
 #[test]
-fn a_job_that_was_replaced_while_it_was_cut_off_is_stopped_when_it_is_back() {
+fn job_replaced_during_a_partition_is_stopped_when_it_reconnects() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let old = trained(&world, &["a"]);

@@ -35,7 +35,7 @@ use tierkeep_test_os::{self as os, dice};
 static HEAP: os::heap::Counting = os::heap::Counting;
 
 #[test]
-fn whatever_happens_a_job_goes_on_from_what_was_acknowledged() {
+fn job_resumes_from_an_acknowledged_step_under_random_faults() {
     seeds::check(24, usize::MAX, trial::run);
     if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
         // These have found faults that no other test covers.
@@ -113,7 +113,7 @@ fn a_run_directory_that_a_write_creates_survives_a_power_loss() {
 
 /// An oracle that forgives everything would find nothing either.
 #[test]
-fn the_oracle_allows_no_start_at_step_0_after_a_power_cut_and_a_dead_node() {
+fn simulation_forbids_starting_over_after_a_power_cut_and_a_dead_node() {
     use oracle::{Nodes, Oracle, Permission};
     for disk_replicas in [0, 1] {
         let (mut oracle, nobody) = (Oracle::new(1, disk_replicas), Nodes::new());

@@ -331,7 +331,7 @@ fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
 }
 
 #[test]
-fn the_leader_decides_from_what_all_nodes_hold() {
+fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let count = nodes_max();
     let ranks = u32::try_from(count * crate::thousand::ranks_a_node()).unwrap();
     let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
@@ -354,7 +354,7 @@ fn the_leader_decides_from_what_all_nodes_hold() {
 }
 
 #[test]
-fn a_placement_of_all_ranks() {
+fn replica_placement_scales_to_a_large_cluster() {
     let count = nodes_max();
     // Eight nodes a rack.
     let domains = |index: usize| vec![format!("r{}", index / 8), name(index)];

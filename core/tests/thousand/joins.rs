@@ -22,7 +22,7 @@ fn begin(world: &World, node: &str, rank: u32, start: Id) -> Checkpointer {
 }
 
 #[test]
-fn a_rank_that_joins_costs_the_leaders_agent_little() {
+fn joining_rank_puts_little_load_on_the_agent_of_rank_0() {
     let at = names(2);
     let world = World::new(&at, Duration::ZERO);
     for attempts in [1, 50] {

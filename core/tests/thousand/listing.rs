@@ -12,7 +12,7 @@ use super::{
 };
 
 #[test]
-fn ls_reads_no_manifest_for_each_node() {
+fn ls_does_not_read_one_manifest_per_node() {
     let nodes = std::env::var("TIERKEEP_SIM_NODES").map_or(24, |count| count.parse().unwrap());
     let (at, ranks) = (names(nodes), u32::try_from(nodes).unwrap());
     let world = World::new(&at, Duration::ZERO);

@@ -124,7 +124,7 @@ const A_MOVE: u64 = 1 + 9 + 2;
 const SLACK: u64 = 60;
 
 #[test]
-fn messages_are_in_proportion_to_the_nodes() {
+fn message_count_grows_linearly_with_the_node_count() {
     let Some(_time) = simulated_time() else { return };
     let (half, whole) = (Life::of(nodes_max() / 2), Life::of(nodes_max()));
     let counts = |life: &Life| {
@@ -155,7 +155,7 @@ fn messages_are_in_proportion_to_the_nodes() {
 const OF_EIGHT_RANKS: u64 = 8 * 7 + 6;
 
 #[test]
-fn ranks_of_a_node_share_their_messages() {
+fn ranks_on_one_node_batch_their_messages() {
     let Some(_time) = simulated_time() else { return };
     let at = names(8);
     let world = World::new(&at, Duration::from_millis(5));

@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn gossip_that_ends_by_itself_starts_again_and_the_others_are_found() {
+    async fn gossip_restarts_after_a_crash_and_rediscovers_the_other_agents() {
         // All tasks of this test run on its thread.
         let log = tempfile::NamedTempFile::new().unwrap();
         let logger = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_any_length_come_back_in_any_order_of_their_parts() {
+    fn fragmented_messages_are_reassembled_in_any_order() {
         let key = Key::new(b"key");
         let mut unpacking = Unpacking::new(key.clone());
         for (n, len) in (0..).zip([0, 1, PART_BYTES, 5 * PART_BYTES, 200_000]) {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_made_with_the_key_changes_nothing() {
+    fn packets_without_the_cluster_key_are_ignored() {
         let (key, other) = (Key::new(b"key"), Key::new(b"another key"));
         let mut unpacking = Unpacking::new(key.clone());
         for len in 0..2 * PACKET_BYTES_MAX {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_the_key_and_lies_about_parts_is_refused() {
+    fn authenticated_packet_with_invalid_fragment_numbers_is_rejected() {
         let key = Key::new(b"key");
         let sealed = |message: u64, part: u8, parts: u8, bytes: &[u8]| {
             let mut d = vec![GOSSIP as u8];

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_come_from_two_looks_by_the_agents_clock() {
+    fn top_computes_rates_from_two_samples_using_the_agent_clock() {
         let first = seen(1000, 1 << 20, 0);
         assert!(text(&first, None).contains("; to RAM -, to disk -\n"), "{}", text(&first, None));
         let second = seen(1500, 3 << 20, 512 << 10);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_has_its_columns_where_some_rank_has_one() {
+    fn top_shows_bucket_columns_only_if_a_rank_has_a_bucket() {
         let mut now = seen(1000, 0, 0);
         assert!(!text(&now, None).contains("BUCKET"));
         let mut before = now.clone();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_shows_the_whole_reason_of_a_trouble() {
+    fn top_shows_the_full_error_on_a_narrow_terminal() {
         let mut now = seen(1000, 0, 0);
         let why = "could not write step 1000, rank 0 to the disk tier: No space left on device";
         now.ranks[0].trouble = Some(why.into());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_owner_begins_anew() {
+    fn top_resets_rates_when_a_rank_gets_a_new_process() {
         // The agent was restarted, or has taken the rank again.
         for old in [seen(9000, 0, 0), seen(500, 2, 0)] {
             assert!(text(&seen(1000, 1, 0), Some(&old)).contains("to RAM -"));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_stays_within_the_terminal() {
+    fn top_output_fits_the_terminal() {
         let mut out = Vec::new();
         frame(&mut out, "x".repeat(100_000).as_bytes(), true).unwrap();
         let longest = out.iter().filter(|b| **b == b'x').count();

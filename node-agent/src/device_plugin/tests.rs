@@ -76,7 +76,7 @@ fn offer(args: &cli::DevicePlugin) -> Offer {
 }
 
 #[tokio::test]
-async fn a_pod_gets_the_agents_socket_and_a_kubelet_that_begins_anew_is_told_again() {
+async fn device_plugin_mounts_the_socket_and_reregisters_after_a_kubelet_restart() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();

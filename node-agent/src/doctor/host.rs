@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_out_that_removes_the_slots_is_told_unless_the_user_is_exempt() {
+    fn doctor_warns_if_logout_deletes_shared_memory_unless_the_user_is_exempt() {
         let shm = Path::new("/dev/shm/tierkeep-1000");
         let systemd = ("/run/systemd/system/x", "");
         let passwd = ("/etc/passwd", "root:x:0:0::/:/bin/sh\nada:x:1000:1000::/home/ada:/bin/sh\n");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn swap_is_summed() {
+    fn doctor_sums_all_swap_devices() {
         let table =
             "Filename\tType\tSize\tUsed\tPriority\n/a file 1048576 0 -2\n/b file 1024 0 -3\n";
         let (_root, swapping) = host(&[("/proc/swaps", table)], 0);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn kernels_are_told_by_what_they_lack() {
+    fn doctor_reports_missing_kernel_features() {
         for (release, level, word) in [
             ("5.10.0-28-amd64", Level::Note, "POPULATE_WRITE"),
             ("6.1.0\n", Level::Note, "which pages"),
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_told() {
+    fn doctor_detects_a_container() {
         let shm = Path::new("/dev/shm/tierkeep");
         let (_root, mut container) = host(&[("/.dockerenv", "")], 0);
         assert!(container.container(shm).unwrap().fix.unwrap().contains("--ipc=host"));
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_memory_outlives_the_pod_that_has_it_mounted() {
+    fn doctor_recognizes_host_memory_mounted_into_a_pod() {
         let own = "25 1 0:23 / /dev/shm rw - tmpfs shm rw\n";
         let hosts = "30 25 0:9 /tierkeep /dev/shm/tierkeep rw,relatime - tmpfs tmpfs rw\n";
         let shm = Path::new("/dev/shm/tierkeep");
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_confines_a_process_is_told() {
+    fn doctor_reports_process_confinement() {
         let (_root, free) = host(&[("/proc/self/status", "Seccomp:\t0\n")], 9177);
         assert!(free.confinement().is_empty());
         let (_root, confined) = host(

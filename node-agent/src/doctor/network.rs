@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_is_taken_is_an_error_and_who_answers_is_counted() {
+    fn doctor_reports_a_port_in_use_and_counts_reachable_agents() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = taken.local_addr().unwrap();
         let found = port(at);

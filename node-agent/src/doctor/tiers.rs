@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_too_small_is_an_error_with_the_sum() {
+    fn doctor_reports_too_little_memory_with_the_required_size() {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let good = memory(dir.path(), None, Some(1 << 20));
         assert!(good.iter().all(|f| f.level == Level::Ok), "{good:?}");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_on_a_disk_is_no_memory_and_one_in_memory_no_disk() {
+    fn doctor_detects_a_ram_directory_on_disk_and_a_disk_directory_in_ram() {
         let disk_dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let found = memory(disk_dir.path(), None, None);
         assert_eq!(found[0].level, Level::Warning, "{:?}", said(&found));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_pass() {
+    fn doctor_checks_file_descriptor_passing() {
         assert_eq!(descriptors().level, Level::Ok);
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_goes_and_a_single_key_is_as_it_was() {
+    fn export_strips_the_prefix_and_keeps_a_single_key_unchanged() {
         let name = |path, prefix| name_in_file(path, Some(prefix));
         assert_eq!(name_in_file("model/w", None).as_deref(), Some("model/w"));
         assert_eq!(name("model/w", "").as_deref(), Some("model/w"));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_wrappers_put_into_names_goes() {
+    fn export_strips_wrapper_prefixes_from_tensor_names() {
         let saved = ["model/_orig_mod.a.w", "model/_orig_mod.b._checkpoint_wrapped_module.w", "x"];
         assert_eq!(bare(&saved), ["model/a.w", "model/b.w", "x"]);
         let saved =
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_sounds_like_a_wrapper_stays() {
+    fn export_keeps_names_that_only_resemble_wrapper_prefixes() {
         for saved in [
             // An averaged model, a module with the name `module` among others, and words that only end like a
             // wrapper.

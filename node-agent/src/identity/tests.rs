@@ -79,7 +79,7 @@ fn why(identity: &Identity, token: &str) -> String {
 }
 
 #[test]
-fn a_token_says_whose_a_trainer_is_and_nothing_else_does() {
+fn only_the_token_determines_the_namespace_of_a_trainer() {
     let signer = Signer::new("k1");
     let cluster = Cluster::new(&[&signer]);
     let identity = cluster.identity();
@@ -123,7 +123,7 @@ fn a_token_says_whose_a_trainer_is_and_nothing_else_does() {
 }
 
 #[test]
-fn what_the_cluster_has_not_signed_is_nobodys() {
+fn token_not_signed_by_the_cluster_is_rejected() {
     let (signer, other) = (Signer::new("k1"), Signer::new("k1"));
     let cluster = Cluster::new(&[&signer]);
     let identity = cluster.identity();
@@ -152,7 +152,7 @@ fn what_the_cluster_has_not_signed_is_nobodys() {
 }
 
 #[test]
-fn a_cluster_that_changes_its_keys_is_asked_again_and_one_that_is_away_is_not_needed() {
+fn signing_keys_are_refetched_on_rotation_and_cached_during_an_outage() {
     let (first, second) = (Signer::new("k1"), Signer::new("k2"));
     let cluster = Cluster::new(&[&first]);
     let keys = || {

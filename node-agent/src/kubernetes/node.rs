@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_to_go_away_says_so() {
+    fn node_marked_for_removal_is_detected() {
         let taint = |key: &str| json!({"taints": [{"key": key, "effect": "NoSchedule"}]});
         for spec in [
             json!({}),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_where_its_labels_say() {
+    fn node_topology_is_read_from_its_labels() {
         let pairs = [
             ("zone", "topology.kubernetes.io/zone"),
             ("rack", "example.com/rack"),

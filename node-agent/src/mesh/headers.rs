@@ -162,7 +162,7 @@ mod tests {
     const TICKET: Ticket = [0xa5; 16];
 
     #[test]
-    fn what_is_written_is_read() {
+    fn http_headers_round_trip() {
         for (method, length) in [(Method::Get, 0), (Method::Put, 4 << 20)] {
             let head = request(method, &TICKET, 7, length);
             let read = Request { method, chunk: Some((TICKET, 7)), length, last: false };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_cut_anywhere_is_refused() {
+    fn truncated_http_header_is_rejected() {
         let (asked, answered) = (request(Method::Put, &TICKET, 7, 9), answer(404, 5));
         for cut in 0..asked.len() {
             assert!(Request::parse(&asked.as_bytes()[..cut]).is_err(), "{cut}");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_read_in_two_ways_is_refused() {
+    fn ambiguous_http_header_is_rejected() {
         let path = "/chunks/00000000000000000000000000000000/1";
         for bad in [
             "content-length: 5\r\ncontent-length: 5\r\n",
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_no_chunk_leads_nowhere() {
+    fn url_path_that_names_no_chunk_is_rejected() {
         for path in [
             "/",
             "/chunks/",

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_that_nobody_names_are_left_out() {
+    fn unset_topology_levels_are_omitted() {
         let member = |name: &str, labels: &[(&str, &str)]| Member {
             name: name.into(),
             life: 1,

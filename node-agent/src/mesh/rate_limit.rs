@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_at_the_rate_and_a_pause_saves_nothing_up() {
+    fn rate_limit_holds_and_idle_time_allows_no_burst() {
         let second = Duration::from_secs;
         let pace = Pace::new(Some(1000));
         let turns: Vec<_> = (0..4).map(|_| pace.turn(500, second(1))).collect();

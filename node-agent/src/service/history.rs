@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_what_all_ranks_have_and_a_copy_the_mean_of_those_since() {
+    fn history_records_the_step_common_to_all_ranks_and_the_mean_copy_time() {
         let mut history = History::default();
         let ms = 1_000_000;
         history.add(
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_is_forgotten_and_there_is_a_bound() {
+    fn status_history_is_bounded_and_drops_old_samples() {
         let mut history = History::default();
         let step = u64::try_from(EVERY.as_millis()).unwrap();
         history.add(step, &look(vec![rank("/gone", 0, Some(1), 1, 1)]));

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_tokens_is_checked_before_anybody_is_served() {
+    fn token_settings_are_validated_at_startup() {
         assert!(read(&[], &["s3://models"]).unwrap().is_none());
         let tokens = read(&[("identity", "kubernetes")], &["s3://models/{namespace}/"]).unwrap();
         assert_eq!(words(tokens.as_ref())[2].1, "https://kubernetes.default.svc/openid/v1/jwks");

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_waits_only_for_what_can_still_be_saved() {
+    fn agent_shutdown_waits_only_for_steps_that_can_still_be_saved() {
         let rank = RankView { in_ram: Some(7), on_disk: Some(5), ..RankView::default() };
         let says = |rank: &RankView, has_peers| waits_for(rank, has_peers).unwrap_or_default();
         assert!(says(&rank, false).contains("step 7 is on disk"));

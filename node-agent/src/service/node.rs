@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_a_node_is_checked_before_anybody_is_served() {
+    fn node_settings_are_validated_at_startup() {
         assert!(read(&[]).unwrap().is_none());
         let on = ("node_watch", "kubernetes");
         let name = ("node", "gpu-1");

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_held_while_it_has_what_no_bucket_has() {
+    fn node_removal_is_blocked_while_a_checkpoint_is_not_uploaded() {
         let mut hold = Hold::new(minutes(15));
         hold.update(&[rank(None, None)], minutes(0));
         assert_eq!(hold.wants(minutes(0)), None, "nobody knows");
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_that_keeps_up_with_a_training_changes_nothing() {
+    fn node_annotation_does_not_flap_while_uploads_keep_up_with_training() {
         let mut hold = Hold::new(minutes(15));
         hold.is_asked = Some(false);
         let trains = |ram, bucket| RankView { pid: Some(7), ..rank(Some(ram), Some(bucket)) };
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_held_for_so_long_from_the_last_move_on() {
+    fn node_removal_block_expires_after_the_last_progress() {
         let mut hold = Hold::new(minutes(15));
         for minute in 0..60 {
             hold.update(&[rank(Some(minute), None)], minutes(minute));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_refuses_is_asked_now_and_then_and_told_of_once() {
+    fn failing_api_server_is_retried_periodically_and_logged_once() {
         let mut hold = Hold::new(minutes(15));
         hold.was_answered(true, minutes(0));
         hold.update(&[rank(Some(1), None)], minutes(1));
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_without_memory_is_none_to_wait_for_unless_it_is_on_its_way() {
+    fn drain_ignores_a_rank_without_ram_unless_it_is_uploading() {
         let mut rests = rank(None, Some(3));
         (rests.slot_bytes, rests.on_disk) = (0, Some(4));
         assert!(!is_exposed(&rests), "its job ended, and nobody carries it");

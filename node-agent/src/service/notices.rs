@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_checked_before_anybody_is_served() {
+    fn preemption_notice_sources_are_validated_at_startup() {
         let read = |text| settings(Some(&Given::of(text))).map(|sources| words(&sources));
         assert_eq!(read("").unwrap(), "none");
         assert_eq!(read("gcp, /run/ends").unwrap(), format!("gcp={METADATA},/run/ends"));

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_is_told_of_the_others() {
+    fn agent_reads_its_peer_settings() {
         let all = with(&[
             ("gossip", "[::]:9178"),
             ("advertise", "10.0.0.17"),
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_key() {
+    fn invalid_peer_setting_is_reported_with_its_key() {
         let base = [("gossip", "10.0.0.1:9178"), ("cluster_key", "KEY")];
         let refused = |key: &str, value: &str| {
             let mut all = base.to_vec();

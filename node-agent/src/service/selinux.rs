@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_keeps_its_user_and_loses_the_categories_of_one_pod() {
+    fn selinux_label_keeps_its_user_and_drops_pod_categories() {
         let old = "system_u:object_r:container_runtime_tmpfs_t:s0:c12,c345";
         let new = "system_u:object_r:container_file_t:s0\0";
         assert_eq!(with_type(old, "container_file_t").as_deref(), Some(new));
@@ -84,7 +84,7 @@ mod tests {
 
     /// Without SELinux only root may set these labels, and they mean nothing.
     #[test]
-    fn a_directory_and_what_is_in_it_get_the_type_and_files_outside_do_not() {
+    fn selinux_relabeling_affects_only_the_directory_and_its_contents() {
         let dir = tempfile::tempdir().unwrap();
         let (inside, outside) = (dir.path().join("run"), dir.path().join("outside"));
         fs::create_dir_all(inside.join("step-1")).unwrap();

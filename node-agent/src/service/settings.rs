@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_counts_over_a_file_and_a_mistake_names_key_and_place() {
+    fn flag_overrides_the_config_file_and_errors_name_key_and_source() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         let write = |text: &str| {

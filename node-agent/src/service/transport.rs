@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_connections_as_are_asked_for_and_thousands_where_nothing_is_said() {
+    fn connection_limit_is_configurable_and_defaults_to_thousands() {
         let max = |text: Option<&str>| {
             let given = text.map(Given::of);
             connections_max(&|_| given.as_ref()).map_err(|failure| format!("{failure:?}"))
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_is_asked_for_by_name() {
+    fn unencrypted_transport_must_be_requested_explicitly() {
         let plain = with(&[("insecure", "true"), ("peer_rate", "1GiB"), ("peer_connections", "2")]);
         let plain = plain.unwrap();
         assert!(plain.tls.is_none());

@@ -13,7 +13,7 @@ use tierkeep::{
 };
 
 use crate::mesh::{
-    bad::run_whose_copy_is_on_b,
+    faulty_peers::run_whose_copy_is_on_b,
     offering::file_in,
     process::{Process, wait_for},
     world::{PATIENCE, bytes, resumes, save},
@@ -61,7 +61,7 @@ fn has_nothing_of(node: &Process, step: u64) {
 }
 
 #[test]
-fn a_holder_killed_in_the_middle_is_replaced_and_holds_nothing_half_when_it_is_back() {
+fn receiver_killed_mid_transfer_is_replaced_and_keeps_no_partial_replica() {
     let disk = tempfile::tempdir().unwrap();
     let run = run_whose_copy_is_on_b(disk.path());
     let [mut a, mut b, c] = Process::start_all(disk.path(), ["a", "b", "c"]);
@@ -84,7 +84,7 @@ fn a_holder_killed_in_the_middle_is_replaced_and_holds_nothing_half_when_it_is_b
 }
 
 #[test]
-fn a_sender_killed_in_the_middle_sends_again_when_it_is_back_and_nothing_half_is_resumed_from() {
+fn sender_killed_mid_transfer_resends_and_no_partial_replica_is_restored() {
     let disk = tempfile::tempdir().unwrap();
     let run = run_whose_copy_is_on_b(disk.path());
     let [mut a, b, c] = Process::start_all(disk.path(), ["a", "b", "c"]);

@@ -1,14 +1,14 @@
 //! Agents that carry shards to each other over real sockets of this machine: with certificates and
 //! without, and what strangers, bad peers and sudden ends do to them.
 
-mod bad;
-mod cut;
+mod faulty_peers;
 mod killed;
 mod moved;
 mod offering;
 mod process;
-mod strangers;
-mod told;
+mod status;
+mod truncation;
+mod unauthenticated;
 mod wire;
 mod world;
 
@@ -54,7 +54,7 @@ impl Authority {
 }
 
 #[test]
-fn a_shard_goes_to_another_agent_and_comes_back_under_certificates() {
+fn shard_round_trips_between_agents_over_tls() {
     let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
     let tls = |name: &str| {
         let place = dir.path().join(name);
@@ -80,7 +80,7 @@ fn a_shard_goes_to_another_agent_and_comes_back_under_certificates() {
 }
 
 #[test]
-fn a_certificate_of_another_cluster_or_none_opens_nothing() {
+fn missing_or_foreign_certificate_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let signed = |authority: &Authority, name: &str, subject: &str| {
         let place = dir.path().join(name);

@@ -9,7 +9,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use crate::mesh::world::{Agent, PATIENCE};
 
 #[test]
-fn a_question_on_its_way_to_an_agent_that_begins_anew_elsewhere_is_asked_there() {
+fn request_in_flight_follows_an_agent_that_restarts_at_a_new_address() {
     let a = Agent::start("a", &[], None);
     // Its first life lets connections in and says nothing, as an address that nobody has any more.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

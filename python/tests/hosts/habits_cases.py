@@ -51,7 +51,7 @@ def fit(run, epochs, *, compiled=False, tunes=False, **options):
     return fingerprint([param.detach() for param in model.parameters()])
 
 
-def test_lightning_compiles_a_layer_from_the_second_start_on(run):
+def test_lightning_resumes_with_a_layer_compiled_only_after_the_restart(run):
     fit(run, 1)
     assert fit(run, 2, compiled=True) == fit(None, 2)
 
@@ -62,7 +62,7 @@ def test_lightning_saves_only_the_head_of_a_frozen_base(run):
     assert fit(run, 2, trainable_only=True) == fit(None, 2)
 
 
-def test_lightnings_tuner_looks_for_a_learning_rate_at_each_start(run):
+def test_lightning_resumes_with_the_learning_rate_finder_at_each_start(run):
     fit(run, 1, tunes=True)
     assert tierkeep.latest_step(run) == 4
     assert fit(run, 2, tunes=True) == fit(None, 2, tunes=True)
@@ -86,7 +86,7 @@ def test_dcp_saves_the_last_step_again_after_the_loop(run, dies):
     assert tierkeep.load(run, 10)["w"].tolist() == [1.0 if dies else 2.0]
 
 
-def test_accelerate_gets_its_groups_in_another_order_and_checkpoints_activations(run):
+def test_accelerate_resumes_with_reordered_groups_and_activation_checkpointing(run):
     from accelerate import Accelerator
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
@@ -113,7 +113,7 @@ def test_accelerate_gets_its_groups_in_another_order_and_checkpoints_activations
     assert train(run / "stopped", 6, changed=True) == train(run / "whole", 6, changed=False)
 
 
-def test_fsdp2_saves_only_the_head_and_goes_on_with_fewer_ranks(run):
+def test_fsdp2_saves_only_the_head_and_resumes_with_fewer_ranks(run):
     job(__file__, run, "save", world=2)
     assert sorted(tierkeep.load(run)["model"]) == ["1.bias", "1.weight"]
     job(__file__, run, "load", world=1)

@@ -49,7 +49,7 @@ def state(step):
 
 
 @pytest.mark.parametrize("begins_patched", [True, False])
-def test_a_run_goes_on_and_keeps_what_maxtext_keeps(run, begins_patched):
+def test_maxtext_run_resumes_and_follows_its_retention(run, begins_patched):
     with manager(run, maxtext(patched=begins_patched)) as first:
         for step in range(3):
             first.save_checkpointables_async(step, {"items": state(step)})

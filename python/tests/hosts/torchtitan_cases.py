@@ -20,7 +20,7 @@ def train(folder, *arguments, world=2, code=0):
 @pytest.mark.parametrize(
     ("parallel", "mode"), [("fsdp", "async"), ("tensor", "disabled"), ("pipeline", "async")]
 )
-def test_a_killed_job_goes_on_as_with_torchs_own_files(run, tmp_path, parallel, mode):
+def test_killed_torchtitan_job_resumes_as_with_native_checkpoints(run, tmp_path, parallel, mode):
     how = ("--parallel", parallel, "--async-mode", mode)
     whole, _ = train(tmp_path / "files", *how)
     train(f"tierkeep://{run}", *how, "--kill-at", "9", code=-signal.SIGKILL)
@@ -35,7 +35,7 @@ def test_a_killed_job_goes_on_as_with_torchs_own_files(run, tmp_path, parallel, 
     assert all(name.startswith("layer") for name in tierkeep.load(run, 12))  # The model only.
 
 
-def test_a_seed_checkpoint_of_one_rank_starts_a_pipeline(run, tmp_path):
+def test_single_rank_seed_checkpoint_initializes_a_pipeline_parallel_job(run, tmp_path):
     whole, _ = train(tmp_path / "files", "--parallel", "pipeline", "--seed", "5")
     train(f"tierkeep://{run}", "--create-seed-checkpoint", "--seed", "5", world=1)
     assert tierkeep.latest_step(run) == 0

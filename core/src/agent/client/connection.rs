@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_long_request_counts_its_time_from_the_last_progress() {
+    fn progress_extends_the_timeout_only_for_long_requests() {
         let clock = Arc::new(Fast::default());
         let connection =
             AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_request_waits_shorter_for_an_agent_that_is_gone() {
+    fn long_request_times_out_sooner_if_the_agent_is_gone() {
         let clock = Arc::new(Fast::default());
         let dial =
             AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());

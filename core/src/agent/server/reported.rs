@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_saves_that_an_agent_follows_have_a_limit_whatever_a_trainer_claims() {
+    fn agent_tracks_a_bounded_number_of_saves_per_trainer() {
         let mut reported = ReportedSaves::default();
         let signal = Arc::new(Notifier::default());
         (0..5000).for_each(|step| drop(reported.follow(step, signal.clone())));

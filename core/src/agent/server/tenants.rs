@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_belongs_to_the_namespace_that_its_place_names() {
+    fn run_belongs_to_the_namespace_in_its_path() {
         let places = ["s3://models/{namespace}/".into(), "gs://all/team-{namespace}-x/ckpt".into()];
         let of =
             |run: &str| namespace_of(Path::new("/disk"), &places, Path::new(run)).map(String::from);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_would_be_another_directory_is_no_tenants() {
+    fn tenant_name_with_path_traversal_is_rejected() {
         for bad in ["", ".", "..", ".a", "a/b", "A", "a\0", "-a", "a b", "ä"] {
             Tenant::new(bad, "trainer").expect_err(bad);
             Tenant::new("team-a", bad).expect_err(bad);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_tenant_names_is_in_a_directory_of_its_own() {
+    fn tenant_paths_resolve_inside_the_tenant_directory() {
         for (named, real) in [
             ("/runs/gpt", "/disk/team-a/trainer/runs/gpt"),
             ("//runs/./gpt/", "/disk/team-a/trainer/runs/gpt"),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenants_bucket_is_its_namespaces_and_reached_as_the_agent_was_told() {
+    fn tenant_uses_its_namespace_bucket_with_the_agent_settings() {
         let places = ["s3://models/{namespace}/".to_owned(), "file:///mnt/{namespace}".to_owned()];
         for good in ["s3://models/team-a/gpt", "file:///mnt/team-a/x/gpt"] {
             tenancy().own(&tenant(), &places, &open(good)).expect(good);

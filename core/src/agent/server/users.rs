@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agents_credentials_go_where_it_was_told_and_by_no_word_of_another_user() {
+    fn other_users_cannot_redirect_the_agent_credentials() {
         let settings = Settings {
             socket: "/nowhere/agent.sock".into(),
             ram_root: format!("/nowhere/tierkeep-{UID}").into(),

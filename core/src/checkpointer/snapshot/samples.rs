@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_during_the_copy_is_found_even_if_it_was_taken_back() {
+    fn write_during_the_copy_is_detected_even_if_reverted() {
         let mut tensor = std::array::from_fn(|i| i as u8);
         let samples = sampled(&mut tensor);
         let copied = payload(&tensor);

@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_that_an_agent_of_the_last_release_recorded_count() {
+    fn rank_reports_written_by_the_previous_release_are_accepted() {
         let dir = tempfile::tempdir().expect("tempdir");
         let older = LocalDecisions::new(LocalDecisions::dir(dir.path(), &ATTEMPT));
         older.record("held-7-1", "whole").expect("record");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_decision_reaches_listeners_with_the_next_change() {
+    fn listeners_learn_of_a_deleted_record_with_the_next_change() {
         let dir = tempfile::tempdir().expect("tempdir");
         let decisions = sole(dir.path());
         let heard_after = |since| {
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_an_earlier_session_made_late_is_listed_once_it_is_made_again() {
+    fn late_report_from_an_old_session_is_listed_only_after_it_is_resent() {
         let dir = tempfile::tempdir().expect("tempdir");
         let [before, now] = [(); 2].map(|()| sole(dir.path()));
         assert!(now.names("inbucket-").expect("names").is_empty());

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_agent_has_all_reports_but_one_that_was_cut_off() {
+    fn restarted_agent_recovers_all_reports_except_a_truncated_one() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = ["disk", "ram"].map(|name| dir.path().join(name));
         let reports = Reports::new(dirs.clone());

@@ -124,7 +124,7 @@ mod tests {
     use crate::ids::Id;
 
     #[test]
-    fn checked_shards_survive_the_way_to_another_node() {
+    fn shard_check_results_round_trip_through_the_wire_format() {
         let facts = |replicated: &str| ShardFacts {
             run_id: Id([1; 16]),
             attempt: AttemptRef { number: 7, id: Id([2; 16]) },
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_makes_no_sense_is_refused() {
+    fn malformed_inventory_reply_is_rejected() {
         assert_eq!(numbers("").unwrap(), [0_u32; 0]);
         for text in ["x", "3-1", "0-99999999"] {
             assert!(numbers(text).is_err(), "{text}");

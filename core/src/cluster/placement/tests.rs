@@ -19,7 +19,7 @@ fn by_name(nodes: &[Node], shards: &[Shard], copies: usize) -> BTreeMap<String, 
 }
 
 #[test]
-fn every_count_of_nodes_from_2_to_512_is_balanced_to_within_one_shard() {
+fn replica_placement_is_balanced_within_one_shard_for_2_to_512_nodes() {
     for count in 2..=512 {
         let (nodes, shards) = cluster(count, count, 1);
         let placed = place(&nodes, &shards, 1);
@@ -40,7 +40,7 @@ fn every_count_of_nodes_from_2_to_512_is_balanced_to_within_one_shard() {
 }
 
 #[test]
-fn nodes_hold_each_others_shards() {
+fn nodes_hold_replicas_for_each_other() {
     for copies in 1..=3 {
         let size = copies + 1;
         let (nodes, shards) = cluster(size * 500, 40, 8);
@@ -58,7 +58,7 @@ fn nodes_hold_each_others_shards() {
 
 /// With one partner a node, only both nodes of a pair are fatal.
 #[test]
-fn a_hundred_of_ten_thousand_nodes_may_go_at_once() {
+fn placement_tolerates_losing_a_hundred_of_ten_thousand_nodes() {
     let (nodes, shards) = cluster(10_000, 250, 1);
     let placed = place(&nodes, &shards, 1);
     let survives = |round: u32| {
@@ -78,7 +78,7 @@ fn a_hundred_of_ten_thousand_nodes_may_go_at_once() {
 }
 
 #[test]
-fn copies_are_in_other_domains_while_there_are_any() {
+fn replicas_go_to_other_failure_domains_if_possible() {
     for (count, racks) in [(4, 2), (12, 3), (30, 5), (100, 7), (9, 4)] {
         let (nodes, shards) = cluster(count, racks, 2);
         let placed = place(&nodes, &shards, 2);
@@ -99,7 +99,7 @@ fn copies_are_in_other_domains_while_there_are_any() {
 }
 
 #[test]
-fn what_cannot_be_had_is_said() {
+fn placement_reports_guarantees_that_it_cannot_meet() {
     let (mut nodes, shards) = cluster(4, 4, 1);
     assert_eq!(place(&nodes[..1], &shards[..1], 1).lacks, [Lack::Copies { shard: 0, has: 0 }]);
     assert_eq!(place(&nodes[..2], &shards[..1], 2).lacks[0], Lack::Copies { shard: 0, has: 1 });
@@ -126,7 +126,7 @@ fn what_cannot_be_had_is_said() {
 }
 
 #[test]
-fn the_order_in_which_they_are_named_changes_nothing() {
+fn placement_does_not_depend_on_node_order() {
     let (nodes, shards) = cluster(23, 5, 3);
     let wanted = by_name(&nodes, &shards, 2);
     let turned: Vec<Node> = nodes.iter().rev().cloned().collect();
@@ -137,7 +137,7 @@ fn the_order_in_which_they_are_named_changes_nothing() {
 }
 
 #[test]
-fn a_node_that_leaves_or_joins_moves_little_beside_its_own_load() {
+fn node_leaving_or_joining_moves_few_other_replicas() {
     for (count, racks, each) in [(16, 16, 8), (64, 8, 8), (128, 128, 1), (33, 33, 4)] {
         let (nodes, shards) = cluster(count, racks, each);
         let before = by_name(&nodes, &shards, 1);
@@ -164,7 +164,7 @@ fn a_node_that_leaves_or_joins_moves_little_beside_its_own_load() {
 }
 
 #[test]
-fn the_hash_is_part_of_the_protocol() {
+fn placement_hash_is_stable_across_releases() {
     let node = Node { name: "node-0".into(), domains: vec![] };
     assert_eq!(position(&node), 2_147_889_344_157_549_554);
 }

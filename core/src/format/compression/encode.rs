@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn noise_is_not_promising_and_a_few_zeros_in_it_are() {
+    fn random_data_is_judged_incompressible_unless_it_has_some_zeros() {
         let mut state = 1_u64;
         let mut noise = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

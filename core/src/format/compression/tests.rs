@@ -87,7 +87,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_compressed_comes_back((chunk, parts) in chunk()) {
+    fn compression_round_trips((chunk, parts) in chunk()) {
         let mut used = Scratch::new().unwrap();
         let first = compress(&weights(5000, 2, 3), &[float(10_000, 2)], &mut used);
         prop_assert!(first.is_some());
@@ -106,7 +106,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_is_an_error_or_other_bytes(
+    fn decompressing_corrupt_data_does_not_panic(
         (chunk, parts) in chunk(),
         at in any::<prop::sample::Index>(),
         flip in 1_u8..,
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_damage(
+    fn decompressing_garbage_reports_corruption(
         mut bytes in prop::collection::vec(any::<u8>(), 0..300),
         version in any::<bool>(),
         kind in 0_u8..8,
@@ -143,7 +143,7 @@ proptest! {
 }
 
 #[test]
-fn floats_save_what_their_exponents_take() {
+fn floats_compress_by_the_redundancy_of_their_exponents() {
     for (width, ratio) in [(2, 0.70), (4, 0.86)] {
         let chunk = weights((4 << 20) / width, width, 7);
         let stored = packed(&chunk, &[float(chunk.len(), width)]).unwrap();
@@ -153,7 +153,7 @@ fn floats_save_what_their_exponents_take() {
 }
 
 #[test]
-fn noise_stays_as_it_is() {
+fn random_data_is_stored_uncompressed() {
     let chunk = noise(1 << 20, 5);
     for width in [1, 2, 4, 8] {
         for float in [false, true] {
@@ -165,14 +165,14 @@ fn noise_stays_as_it_is() {
 }
 
 #[test]
-fn small_tensors_of_a_kind_are_one_run() {
+fn small_tensors_of_one_dtype_are_compressed_together() {
     let chunk = weights(100_000, 2, 9);
     let many = vec![float(200, 2); 1000];
     assert_eq!(packed(&chunk, &many), packed(&chunk, &[float(200_000, 2)]));
 }
 
 #[test]
-fn a_frame_that_claims_much_takes_no_memory() {
+fn frame_with_a_huge_declared_size_allocates_no_memory() {
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap();
     let mut stored = vec![VERSION, 0];
     stored.extend_from_slice(&((SEGMENT as u32).to_le_bytes()));
@@ -183,7 +183,7 @@ fn a_frame_that_claims_much_takes_no_memory() {
 }
 
 #[test]
-fn damage_says_what_is_wrong() {
+fn decompression_error_describes_the_corruption() {
     let why = |stored: &[u8], len| unpacked(stored, len).unwrap_err().to_string();
     assert_eq!(
         why(&[2], 1),
@@ -202,7 +202,7 @@ fn tensor(dtype: &str, at: [u64; 2]) -> TensorEntry {
 }
 
 #[test]
-fn parts_follow_the_tensors_into_each_chunk() {
+fn chunks_are_split_for_compression_at_tensor_boundaries() {
     let tensors = [
         tensor("I64", [100, 116]),
         tensor("F32", [116, 116]),

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_head_ends_at_the_tree_and_not_at_a_metric_of_that_name() {
+    fn metric_named_tree_does_not_end_the_manifest_header() {
         let head =
             Head::of(br#"{"meta":{"metrics":{"a":1.0,"tree":2.0}},"non_finite":["w"],"tree":!"#);
         assert_eq!(head.meta.metrics, [("a".into(), 1.0), ("tree".into(), 2.0)].into());

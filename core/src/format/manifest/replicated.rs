@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_contradicts_itself_or_its_payload_is_refused() {
+    fn inconsistent_table_of_replicated_tensors_is_rejected() {
         assert_eq!(table().check(&identity(0), &[stored("a", 2)]), Ok(()));
         let bad = |spoil: &dyn Fn(&mut Replicated)| {
             let mut table = table();

@@ -119,7 +119,7 @@ mod tests {
     };
 
     #[test]
-    fn a_checksum_is_that_of_the_payload_bytes_in_the_phase_of_the_copy() {
+    fn tensor_checksum_covers_the_bytes_at_the_time_of_the_copy() {
         let flat = pattern(2 * UNIT_BYTES + 5, 1);
         let (rows, columns) = (1000, 600);
         let matrix = pattern(rows * columns * 4, 2);

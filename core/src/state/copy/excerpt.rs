@@ -120,7 +120,7 @@ mod tests {
         /// Copies the payload in pieces of any size, into a target that is contiguous or has its
         /// dimensions in reverse order.
         #[test]
-        fn a_box_gets_its_elements_and_nothing_else(
+        fn copying_a_tensor_region_writes_only_its_elements(
             (shape, region) in cuts(), step in 1_usize..40, turned in any::<bool>(),
         ) {
             let source = payload(&shape);

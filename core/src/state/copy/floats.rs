@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_add_up_to_the_whole_however_it_is_cut() {
+    fn float_statistics_do_not_depend_on_how_the_data_is_split() {
         let bytes = crate::testing::contract::pattern(4096, 7);
         for at in [0, 2, 6, 8, 14] {
             let whole = numbers(Float::BF16, &bytes, at);

@@ -161,7 +161,7 @@ impl State {
 }
 
 #[test]
-fn chunk_checksums_are_those_of_the_payload_bytes_and_combine_to_the_checksum_of_the_whole() {
+fn chunk_checksums_match_the_data_and_combine_to_the_payload_checksum() {
     for seed in 0..300 {
         let mut state = State::random(seed, true);
         let plan = state.plan(true, |_| false);
@@ -180,7 +180,7 @@ fn chunk_checksums_are_those_of_the_payload_bytes_and_combine_to_the_checksum_of
 }
 
 #[test]
-fn two_phases_give_the_same_slot_and_checksums_as_one() {
+fn two_phase_copy_gives_the_same_bytes_and_checksums_as_one_phase() {
     for seed in 0..200 {
         let mut state = State::random(seed, true);
         let plan = state.plan(true, |_| false);
@@ -214,7 +214,7 @@ fn two_phases_give_the_same_slot_and_checksums_as_one() {
 }
 
 #[test]
-fn any_number_of_threads_gives_the_same_slot_and_checksums() {
+fn copied_bytes_and_checksums_do_not_depend_on_the_thread_count() {
     for seed in 0..60 {
         let mut state = State::random(seed, true);
         let plan = state.plan(true, |_| false);
@@ -228,7 +228,7 @@ fn any_number_of_threads_gives_the_same_slot_and_checksums() {
 }
 
 #[test]
-fn restoring_gives_back_what_was_captured_and_touches_no_other_byte() {
+fn restore_returns_the_captured_bytes_and_writes_nothing_else() {
     for seed in 0..300 {
         let mut state = State::random(seed, false);
         let (slot, crcs) = (state.payload.clone(), state.crcs());
@@ -250,7 +250,7 @@ fn restoring_gives_back_what_was_captured_and_touches_no_other_byte() {
 }
 
 #[test]
-fn a_damaged_chunk_is_reported_exactly_it() {
+fn only_the_damaged_chunk_is_reported() {
     for seed in 0..200 {
         let mut state = State::random(seed, false);
         let (mut slot, crcs) = (state.payload.clone(), state.crcs());
@@ -272,7 +272,7 @@ fn a_damaged_chunk_is_reported_exactly_it() {
 }
 
 #[test]
-fn a_chunk_without_a_wanted_byte_is_not_read() {
+fn chunk_without_requested_bytes_is_not_read() {
     let mut wanted = [0_u8; 10];
     let skip = |offset, len| Piece { offset, len, memory: Memory::Skip, now: false, tag: None };
     let memory = Memory::Bytes(Address::new(wanted.as_mut_ptr()));
@@ -332,7 +332,7 @@ fn a_damaged_chunk_in_a_buffer_never_reaches_a_tensor() {
 }
 
 #[test]
-fn a_chunk_that_is_read_piece_by_piece_is_checked_whole() {
+fn chunk_read_in_pieces_is_fully_verified() {
     for seed in 0..200 {
         let mut state = State::random(seed, false);
         let (payload, crcs) = (state.payload.clone(), state.crcs());
@@ -379,7 +379,7 @@ fn a_panic_on_a_copying_thread_reaches_the_caller() {
 }
 
 #[test]
-fn long_pieces_go_past_the_cache_and_are_the_same() {
+fn large_copies_that_bypass_the_cpu_cache_are_exact() {
     // Odd starts, odd lengths, and chunk borders inside pieces exercise the heads and tails of the
     // streaming loop.
     let lens = [STREAM_BYTES_MIN * 3 + 13, 777, STREAM_BYTES_MIN * 50 + 4_099];
@@ -421,7 +421,7 @@ fn long_pieces_go_past_the_cache_and_are_the_same() {
 }
 
 #[test]
-fn a_plan_with_a_hole_is_refused() {
+fn copy_plan_with_a_gap_is_rejected() {
     let piece = |offset, len| Piece { offset, len, memory: Memory::InPlace, now: false, tag: None };
     assert!(Plan::new(vec![], 0, 1).unwrap().is_empty());
     assert!(Plan::new(vec![piece(0, 0), piece(0, 3), piece(3, 0)], 3, 2).is_ok());
@@ -446,7 +446,7 @@ fn a_plan_with_a_hole_is_refused() {
 
 #[test]
 #[should_panic(expected = "a tensor whose elements share memory cannot be restored into")]
-fn an_expanded_tensor_is_not_restored_into() {
+fn restore_into_an_expanded_tensor_is_rejected() {
     let mut memory = [0_u8; 4];
     let start = Address::new(memory.as_mut_ptr());
     let tensor = Strided::new(start, 4, &[3], &[0]).unwrap();
@@ -458,7 +458,7 @@ fn an_expanded_tensor_is_not_restored_into() {
 }
 
 #[test]
-fn few_bytes_take_one_thread_and_many_take_half_of_the_cores() {
+fn small_copies_use_one_thread_and_large_ones_half_of_the_cores() {
     assert_eq!(threads_among(0, 64), 1);
     assert_eq!(threads_among(7 << 20, 64), 1);
     assert_eq!(threads_among(8 << 20, 64), 2);
@@ -470,7 +470,7 @@ fn few_bytes_take_one_thread_and_many_take_half_of_the_cores() {
 }
 
 #[test]
-fn large_copies_take_the_cores_of_the_rank() {
+fn large_copies_use_all_cores_available_to_the_rank() {
     assert_eq!([1, 4, 8].map(|ranks| super::threads_of_rank(1 << 40, 96, ranks)), [32, 24, 12]);
     assert_eq!(super::threads_of_rank(1 << 30, 96, 1), THREADS_MAX);
 }

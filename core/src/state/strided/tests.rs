@@ -79,7 +79,7 @@ fn gathered(tensor: &Strided, at: usize, n: usize) -> Vec<u8> {
 }
 
 #[test]
-fn any_byte_range_of_any_geometry_is_what_the_naive_loop_over_its_elements_gives() {
+fn strided_copy_of_any_byte_range_matches_a_naive_loop() {
     let mut chance = Chance(0x7165_726b);
     for case in 0..2_000 {
         let expand = chance.below(4) == 0;
@@ -122,7 +122,7 @@ fn scattering_is_the_inverse_of_gathering_and_touches_nothing_between_the_elemen
 }
 
 #[test]
-fn a_transpose_larger_than_a_tile_is_right_in_any_range() {
+fn large_transposed_tensor_is_copied_correctly_in_any_range() {
     let (rows, columns) = (150, 210);
     let memory: Vec<u8> = (0..rows * columns * 4).map(|i| (i * 31 + i / 251) as u8).collect();
     let start = Address::read_only(memory.as_ptr());
@@ -142,7 +142,7 @@ fn a_transpose_larger_than_a_tile_is_right_in_any_range() {
 }
 
 #[test]
-fn a_geometry_that_overflows_or_whose_elements_share_memory_is_found_when_it_is_built() {
+fn overflowing_or_overlapping_strides_are_detected_at_construction() {
     let nowhere = Address::new(ptr::null_mut());
     let new = |itemsize, shape: &[usize], strides: &[isize]| {
         Strided::new(nowhere, itemsize, shape, strides)
@@ -171,7 +171,7 @@ fn a_geometry_that_overflows_or_whose_elements_share_memory_is_found_when_it_is_
 }
 
 #[test]
-fn what_is_contiguous_is_one_run() {
+fn contiguous_tensor_is_copied_as_one_range() {
     let start = Address::new(ptr::without_provenance_mut(64));
     let new = |shape: &[usize], strides: &[isize]| Strided::new(start, 4, shape, strides).unwrap();
     assert_eq!(new(&[], &[]).contiguous(), Some(start));

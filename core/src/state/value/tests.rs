@@ -159,7 +159,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_encoded_decodes_to_the_same_value(value in value()) {
+    fn value_encoding_round_trips(value in value()) {
         let json = encode(&value);
         prop_assert_eq!(&Value::decode(&json), &Ok(value.clone()));
         // Both ways to encode give the same JSON. It is canonical: parsing and printing it changes no
@@ -171,7 +171,7 @@ proptest! {
     }
 
     #[test]
-    fn no_json_makes_decode_panic(json in garbage()) {
+    fn decoding_arbitrary_json_never_panics(json in garbage()) {
         if let Ok(value) = Value::decode(&json) {
             // If decode accepts the JSON, encoding the value again gives the same value.
             prop_assert_eq!(Value::decode(&encode(&value)), Ok(value));
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn every_tensor_is_found_at_its_place(value in value()) {
+    fn every_tensor_is_found_at_its_path(value in value()) {
         let mut renamed = value.clone();
         let mut count = 0;
         renamed.for_each_tensor_mut(|tensor| {
@@ -273,7 +273,7 @@ fn a_value_deeper_than_the_limit_is_refused() {
 }
 
 #[test]
-fn at_the_limit_the_json_can_be_parsed_with_the_manifest_around_it() {
+fn manifest_with_a_value_at_the_depth_limit_can_be_parsed() {
     for wrap in wrappers() {
         let value = nested(wrap, VALUE_DEPTH_MAX);
         let mut text = serde_json::to_string(&value).unwrap();
@@ -294,7 +294,7 @@ fn at_the_limit_the_json_can_be_parsed_with_the_manifest_around_it() {
 }
 
 #[test]
-fn a_hundred_thousand_arrays_are_an_error_and_not_a_stack_overflow() {
+fn deeply_nested_arrays_give_an_error_instead_of_a_stack_overflow() {
     let text = "[".repeat(100_000) + &"]".repeat(100_000);
     assert!(serde_json::from_str::<Value>(&text).is_err());
     let json = (0..100_000).fold(Json::Null, |json, _| Json::Array(vec![json]));
@@ -308,7 +308,7 @@ fn a_hundred_thousand_arrays_are_an_error_and_not_a_stack_overflow() {
 }
 
 #[test]
-fn no_tensor_lies_in_a_key_or_in_a_set() {
+fn tensors_in_dict_keys_or_sets_are_rejected() {
     let t = || Value::Tuple(vec![tensor("t")]);
     for value in [
         Value::Set(vec![t()]),
@@ -338,7 +338,7 @@ fn no_tensor_lies_in_a_key_or_in_a_set() {
 }
 
 #[test]
-fn json_is_as_a_person_reads_it() {
+fn values_are_encoded_as_readable_json() {
     let entries = || vec![(str("a"), Value::Int(1)), (Value::Int(2), Value::None)];
     let items = || vec![Value::Int(1), str("a")];
     let fields = || vec![("x".into(), Value::Int(1))];
@@ -419,7 +419,7 @@ fn json_is_as_a_person_reads_it() {
 }
 
 #[test]
-fn errors_say_where_and_what() {
+fn encoding_errors_name_the_path_and_the_problem() {
     for (json, message) in [
         (
             json!({"dict": [["a", {"tuple": [1, {"tensr": 1}]}]]}),
@@ -467,7 +467,7 @@ fn errors_say_where_and_what() {
 }
 
 #[test]
-fn ints_and_strs_have_one_form() {
+fn ints_and_strings_have_one_canonical_encoding() {
     assert_eq!(Value::int("-9223372036854775808"), Some(Value::Int(i64::MIN)));
     assert_eq!(Value::int("9223372036854775807"), Some(Value::Int(i64::MAX)));
     assert_eq!(Value::int("0"), Some(Value::Int(0)));
@@ -507,14 +507,14 @@ fn ints_and_strs_have_one_form() {
 }
 
 #[test]
-fn an_int_of_millions_of_digits_is_a_value_like_any_other() {
+fn int_with_millions_of_digits_round_trips() {
     // Parsing as many decimal digits would take minutes.
     let big = Value::int(&format!("-0x{}", "9".repeat(20_000_000))).unwrap();
     assert_eq!(Value::decode(&encode(&big)), Ok(big));
 }
 
 #[test]
-fn what_is_too_long_for_a_manifest_is_refused_by_name() {
+fn value_too_long_for_the_manifest_is_rejected_with_its_path() {
     let size = usize::try_from(VALUE_BYTES_MAX / 2 + 1).unwrap();
     let state = |leaf| Value::Dict(vec![(str("a"), Value::List(vec![Value::None, leaf]))]);
     // Zeros that are never accessed take no memory, and an error comes before any of them is written.
@@ -538,7 +538,7 @@ fn what_is_too_long_for_a_manifest_is_refused_by_name() {
 }
 
 #[test]
-fn keys_and_places_are_as_a_person_names_them() {
+fn keys_and_paths_are_displayed_readably() {
     let key = |value: Value| value.as_key().unwrap();
     assert_eq!(key(str("a")), Key::Str("a".into()));
     assert_eq!(key(Value::Int(-3)), Key::Index(-3));

@@ -548,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_who_share_a_root_share_its_lock() {
+    fn users_of_one_ram_directory_share_its_lock() {
         for (root_mode, lock_mode) in [(0o1777, 0o666), (0o700, 0o600)] {
             let root = tempfile::tempdir().unwrap();
             fs::set_permissions(root.path(), fs::Permissions::from_mode(root_mode)).unwrap();

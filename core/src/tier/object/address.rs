@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_a_bucket_and_a_path_and_nothing_else() {
+    fn bucket_url_accepts_only_a_bucket_and_a_path() {
         for (text, bucket, prefix) in
             [("s3://b/a/run", "b", "a/run"), ("gs://b", "b", ""), ("az://c/run/", "c", "run")]
         {

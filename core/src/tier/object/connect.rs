@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_option_is_refused_by_name() {
+    fn unknown_storage_option_is_named_in_the_error() {
         let address: Address = "s3://b/run".parse().expect("address");
         let options = Options::from([("aws_endpont".into(), "http://x".into())]);
         let e = address.connect(&options).map(drop).expect_err("a slip of the pen");

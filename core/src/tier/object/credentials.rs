@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_command_says_is_used_until_shortly_before_it_ends() {
+    fn credential_process_output_is_cached_until_shortly_before_expiry() {
         let now = SystemClock.monotonic();
         let far = until("2999-01-01T00:00:00+00:00").expect("a date").expect("an end");
         assert!(far > now + Duration::from_secs(1 << 30));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_are_refused_one_asks_anew() {
+    fn concurrent_rejected_requests_refresh_credentials_once() {
         let asked = Arc::new(Mutex::new(0));
         let count = asked.clone();
         let credentials = Credentials::new(move || {

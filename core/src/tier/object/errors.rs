@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_right_that_is_missing() {
+    fn access_denied_error_names_the_missing_permission() {
         let refusal = Refusal { code: "AccessDenied".into(), message: String::new() };
         for (url, doing, right) in [
             ("s3://b/run", "write b/run/x", "allow s3:PutObject there"),

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workloads_own_token_becomes_one_of_its_service_account() {
+    fn workload_token_is_exchanged_for_a_service_account_token() {
         hands();
         let dir = tempfile::tempdir().expect("directory");
         let token = dir.path().join("token");
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_googles_reason_and_no_token() {
+    fn failed_token_exchange_reports_the_reason_without_the_token() {
         hands();
         let dir = tempfile::tempdir().expect("directory");
         let (url, asked) = server(vec![
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused_at_the_start() {
+    fn unsupported_federation_config_is_rejected_at_startup() {
         hands();
         let dir = tempfile::tempdir().expect("directory");
         let refused = |url: &str, source: &str, more: &str| {

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_completion_of_an_upload_may_be_silent_for_longer_than_other_requests() {
+    fn completing_an_upload_has_a_longer_timeout_than_other_requests() {
         hands();
         let stalled = Duration::from_millis(10);
         let connector = Connector { authorities: None, stalled, checksum: None };
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_take_long_if_it_makes_progress_and_ends_if_it_does_not() {
+    fn request_times_out_only_if_it_stops_making_progress() {
         let (answer, took) = send(Duration::from_millis(200), LEN);
         assert_eq!(answer, Ok(201));
         assert!(took > STALLED, "the server was not slow: {took:?}");

@@ -55,7 +55,7 @@ mod tests {
     };
 
     #[test]
-    fn one_bucket_that_does_not_answer_leaves_room_for_others() {
+    fn unresponsive_bucket_leaves_upload_memory_for_other_buckets() {
         let soon = |bucket, bytes| {
             wait_within(Duration::from_millis(200), room_to_upload(bucket, bytes)).is_some()
         };
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chart_knows_how_much_memory_an_agent_takes() {
+    fn helm_chart_matches_the_memory_use_of_the_agent() {
         let path =
             concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/tierkeep/templates/_helpers.tpl");
         let chart = std::fs::read_to_string(path).expect("the chart");

@@ -362,7 +362,7 @@ aws_access_key_id = K
     }
 
     #[test]
-    fn a_profile_is_of_both_files_and_says_keys_region_and_endpoint() {
+    fn aws_profile_merges_keys_region_and_endpoint_from_both_files() {
         let default = profile(None).expect("default");
         assert_eq!(default.region().expect("region"), "eu-north-1");
         assert_eq!(default.endpoint(), None);
@@ -385,7 +385,7 @@ aws_access_key_id = K
     }
 
     #[test]
-    fn what_a_profile_lacks_is_said_by_name_and_without_its_secrets() {
+    fn incomplete_profile_error_names_the_missing_key_without_secrets() {
         for (name, words) in [
             ("nobody", ["no profile \"nobody\"", "AWS_PROFILE"]),
             ("role", ["assumes a role", "export-credentials --profile role"]),
@@ -401,7 +401,7 @@ aws_access_key_id = K
     }
 
     #[test]
-    fn files_are_read_as_windows_saves_them() {
+    fn aws_files_with_windows_encodings_are_read() {
         let (_dir, options) = files();
         let config = &options["aws_config_file"];
         let save = |bytes: &[u8]| {
@@ -421,7 +421,7 @@ aws_access_key_id = K
     }
 
     #[test]
-    fn an_option_comes_before_the_environment_and_a_file_that_was_named_has_to_be_there() {
+    fn option_overrides_the_environment_and_an_explicit_file_must_exist() {
         let (_dir, mut options) = files();
         options.insert("aws_profile".into(), "other".into());
         let env = |var: &str| (var == "AWS_PROFILE").then(|| "lab".to_owned());

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_on_is_read_ahead_for_and_each_range_is_asked_for_once() {
+    fn sequential_reads_are_prefetched_and_each_range_is_requested_once() {
         let (ahead, list) = (Ahead::new(100 * CHUNK - 5, 16), Mutex::default());
         let was_ahead: Vec<bool> = (0..100).map(|i| asked(&ahead, i * CHUNK, &list)).collect();
         assert!(!was_ahead[0] && was_ahead[1..].iter().all(|ahead| *ahead), "{was_ahead:?}");
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_that_take_chunks_a_little_out_of_order_read_on() {
+    fn slightly_out_of_order_reads_still_count_as_sequential() {
         let (ahead, list) = (Ahead::new(64 * CHUNK, 8), Mutex::default());
         for i in 0..16_u64 {
             for j in [1, 0, 3, 2] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn who_jumps_about_asks_for_nothing_else() {
+    fn random_access_triggers_no_readahead() {
         let (ahead, list) = (Ahead::new(100 * CHUNK, 16), Mutex::default());
         for chunk in [50, 10, 70, 30, 90] {
             assert!(!asked(&ahead, chunk * CHUNK, &list));

@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_the_network_pass_and_refusals_stay() {
+    fn network_errors_are_transient_and_rejections_are_permanent() {
         let said = "Error performing PUT http://x in 60.1s, after 2 retries, max_retries: 6, \
                     retry_timeout: 60s - ";
         let failure = |text: &str| {

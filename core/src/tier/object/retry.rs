@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_that_ended_are_told_from_a_lack_of_rights() {
+    fn expired_credentials_are_distinguished_from_missing_permissions() {
         let generic = |text: &str| Error::Generic { store: "S3", source: text.into() };
         let said = |code: &str| {
             generic(&format!("Error performing GET x: 400 Bad Request: <Error><Code>{code}</Code>"))

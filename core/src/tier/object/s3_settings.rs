@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_containers_token_that_is_text_is_read_from_memory() {
+    fn inline_container_auth_token_is_read_from_memory() {
         let builder = with_container_token(AmazonS3Builder::new(), "secret");
         let path = builder.get_config_value(&Key::ContainerAuthorizationTokenFile).expect("a file");
         assert_eq!(std::fs::read_to_string(path).expect("open"), "secret");

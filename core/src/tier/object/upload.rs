@@ -508,7 +508,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_whole_chunks_and_there_are_never_too_many() {
+    fn upload_parts_align_to_chunks_and_stay_within_the_part_limit() {
         for len in [1, PART_BYTES, PART_BYTES + 1, 1 << 30, 156 << 30, 1 << 40, 40 << 40] {
             let part = part_bytes(len, PART_BYTES);
             assert!(

@@ -13,8 +13,9 @@ use tierkeep::{
 use super::draw::Model;
 use crate::{
     common::{
-        Places, read_whole,
-        whole::{everything_is_whole, newest},
+        Places,
+        invariants::{everything_is_whole, newest},
+        read_whole,
     },
     object::{open, servers::Place},
 };

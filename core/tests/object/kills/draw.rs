@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::watch::{Aim, Deed, End};
-use crate::common::lives::Random;
+use crate::common::trials::Random;
 
 const MIB: u64 = 1 << 20;
 

@@ -16,7 +16,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, config, events, lives::say, read_whole},
+    common::{Model, config, events, read_whole, trials::say},
     object::servers::{Place, s3_place},
 };
 

@@ -225,7 +225,7 @@ impl Crowd {
 
 #[test]
 #[ignore = "measures for a minute, and needs TIERKEEP_COMMAND"]
-fn one_agent_among_stand_ins() {
+fn real_agent_runs_among_thousands_of_simulated_agents() {
     let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(10_000, |n| n.parse().unwrap());
     assert!(count - count / 100 > GOSSIP_MAX, "so few agents use gossip");
     let mut crowd = Crowd::new(count - 1);

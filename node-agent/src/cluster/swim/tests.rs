@@ -189,7 +189,7 @@ fn settled(count: usize) -> Net {
 }
 
 #[test]
-fn a_large_cluster_knows_its_agents() {
+fn agents_of_a_large_cluster_discover_each_other() {
     let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(70, |n| n.parse().unwrap());
     let mut net = if count <= 1000 { started(count) } else { settled(count) };
 
@@ -229,7 +229,7 @@ fn a_large_cluster_knows_its_agents() {
 }
 
 #[test]
-fn what_an_agent_says_of_itself_reaches_the_others() {
+fn agent_metadata_reaches_the_other_agents() {
     let mut net = Net::default();
     for _ in 0..20 {
         let at = net.start("test");
@@ -257,7 +257,7 @@ fn what_an_agent_says_of_itself_reaches_the_others() {
 }
 
 #[test]
-fn other_clusters_and_noise_change_nothing() {
+fn packets_from_other_clusters_and_garbage_are_ignored() {
     let mut net = Net::default();
     for cluster in ["one", "one", "other", "other"] {
         let at = net.start(cluster);
@@ -307,7 +307,7 @@ fn declare_dead(swim: &mut Swim, count: usize) {
 }
 
 #[test]
-fn an_agent_joins_ten_thousand_with_few_answers_though_one_is_lost() {
+fn agent_joins_ten_thousand_nodes_with_few_replies_despite_a_lost_one() {
     let (mut new, mut seed) = joining(10_000);
     answers(&mut new, &mut seed, 3);
     new.packets();
@@ -318,7 +318,7 @@ fn an_agent_joins_ten_thousand_with_few_answers_though_one_is_lost() {
 }
 
 #[test]
-fn an_agent_joins_where_most_are_dead_and_learns_only_the_living() {
+fn agent_joining_a_mostly_dead_cluster_learns_only_the_live_members() {
     let (mut new, mut seed) = joining(5_000);
     declare_dead(&mut seed, 4_600);
     answers(&mut new, &mut seed, 1000);
@@ -328,7 +328,7 @@ fn an_agent_joins_where_most_are_dead_and_learns_only_the_living() {
 }
 
 #[test]
-fn an_agent_that_knows_of_more_deaths_than_others_does_not_keep_asking() {
+fn agent_that_knows_of_more_dead_members_does_not_resync_repeatedly() {
     let (mut new, mut seed) = joining(3_000);
     answers(&mut new, &mut seed, 1000);
     declare_dead(&mut new, 100);
@@ -338,7 +338,7 @@ fn an_agent_that_knows_of_more_deaths_than_others_does_not_keep_asking() {
 }
 
 #[test]
-fn an_agent_that_has_missed_more_than_an_answer_tells_asks_again_soon() {
+fn agent_resyncs_soon_if_one_reply_cannot_hold_all_missed_updates() {
     let (mut new, mut seed) = joining(3_000);
     answers(&mut new, &mut seed, 1000);
     declare_dead(&mut seed, 60);
@@ -351,7 +351,7 @@ fn an_agent_that_has_missed_more_than_an_answer_tells_asks_again_soon() {
 }
 
 #[test]
-fn a_few_that_come_and_go_are_unrest_only_in_a_small_cluster() {
+fn few_membership_changes_count_as_churn_only_in_a_small_cluster() {
     let joined = |count| {
         let changes = (0..count).map(|at| Change::Joined(Arc::new(agent(at))));
         Difference::apply(&mut Live::new(), changes)

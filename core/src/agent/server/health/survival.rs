@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn each_loss_leaves_the_newest_step_whose_shards_all_outlast_it() {
+    fn status_reports_the_newest_step_that_survives_each_kind_of_failure() {
         let tiers = ["/ /", "/ab /ab", "/a /b", "ab/a ab/", "a/ ab/", "a/ /"];
         assert_eq!(claims(&tiers, Some(1), false), [5, 4, 3, 2, 1]);
         assert_eq!(claims(&tiers, Some(6), false), [6; 5]);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn parity_covers_one_node_and_no_power_cut() {
+    fn parity_protects_against_one_lost_node_but_not_a_power_cut() {
         assert_eq!(claims(&["a/a/bc b/b/ac c/c/ab"], None, false), [1, 1, 1, 0, 0]);
         assert_eq!(claims(&["ab/a ab/b //ab"], None, false), [1, 0, 0, 0, 0], "c is lost");
         assert_eq!(claims(&["ab/ ab/ a//ab"], None, false), [1, 0, 0, 0, 0], "rebuilt on a");

@@ -4,7 +4,7 @@ use super::*;
 use crate::{ids::Step, tier::memory::MemoryTier};
 
 #[test]
-fn a_shard_that_is_fetched_again_takes_the_place_of_the_first_one() {
+fn refetched_shard_replaces_the_first_copy() {
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory on tmpfs");
     let budget = Budget::open(dir.path(), Some(1 << 30)).expect("a budget");
     let tier = Arc::new(MemoryTier::open(dir.path(), budget.clone()).expect("a tier"));

@@ -37,7 +37,7 @@ fn number(page: &str, name: &str) -> f64 {
 }
 
 #[test]
-fn an_agent_tells_of_its_copies_and_of_what_it_holds_for_others() {
+fn agent_reports_sent_and_held_replicas() {
     let disk = tempfile::tempdir().unwrap();
     let a = Agent::start("a", &[], None);
     let b = Agent::start("b", &[a.at], None);

@@ -70,7 +70,7 @@ pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
 }
 
 #[test]
-fn a_start_after_a_power_cut_names_the_late_node_and_abandons_nothing() {
+fn restart_after_a_power_cut_reports_the_missing_node_and_abandons_nothing() {
     for replicas in [0, 1] {
         let world = trained(replicas);
         cut_power(&world);
@@ -84,7 +84,7 @@ fn a_start_after_a_power_cut_names_the_late_node_and_abandons_nothing() {
 }
 
 #[test]
-fn a_start_resumes_when_the_late_node_arrives() {
+fn job_resumes_when_the_missing_node_returns() {
     let world = trained(1);
     cut_power(&world);
     disconnect(&world, &["c"]);
@@ -102,7 +102,7 @@ fn a_start_resumes_when_the_late_node_arrives() {
 }
 
 #[test]
-fn without_replicas_one_missing_node_stops_the_start_unless_it_is_fresh() {
+fn without_replicas_a_missing_node_blocks_a_resume_but_not_a_fresh_start() {
     let world = trained(0);
     world.lose("a");
     let config = leader(&world, "spare", 3, 0);
@@ -113,7 +113,7 @@ fn without_replicas_one_missing_node_stops_the_start_unless_it_is_fresh() {
 }
 
 #[test]
-fn more_missing_nodes_than_replicas_give_the_same_advice() {
+fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
     let world = trained(1);
     cut_power(&world);
     disconnect(&world, &["b", "c"]);
@@ -124,7 +124,7 @@ fn more_missing_nodes_than_replicas_give_the_same_advice() {
 }
 
 #[test]
-fn an_older_step_in_the_bucket_takes_accept_older_once() {
+fn resuming_an_older_step_from_the_bucket_needs_accept_older_only_once() {
     let (world, bucket) = (World::without_disk_replicas(&ALL), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
@@ -149,7 +149,7 @@ fn an_older_step_in_the_bucket_takes_accept_older_once() {
 }
 
 #[test]
-fn a_run_without_a_roster_names_the_ranks() {
+fn error_names_missing_ranks_if_the_run_has_no_node_list() {
     let world = trained(0);
     cut_power(&world);
     for node in ALL {
@@ -161,7 +161,7 @@ fn a_run_without_a_roster_names_the_ranks() {
 }
 
 #[test]
-fn a_node_that_returns_with_an_empty_disk_does_not_restart_the_run() {
+fn node_returning_with_an_empty_disk_does_not_reset_the_run_to_step_0() {
     let world = trained(0);
     world.lose("c");
     world.begin("c");
@@ -169,7 +169,7 @@ fn a_node_that_returns_with_an_empty_disk_does_not_restart_the_run() {
 }
 
 #[test]
-fn a_job_that_starts_before_its_agent_does_not_restart_the_run() {
+fn job_starting_before_its_agent_does_not_reset_the_run_to_step_0() {
     let world = trained(1);
     cut_power(&world);
     let config = Config { agent: None, replicas: None, ..leader(&world, "a", 1, 0) };
@@ -195,7 +195,7 @@ fn ranks_that_do_not_save_know_of_the_step_on_the_missing_node() {
 }
 
 #[test]
-fn a_lost_node_with_replicas_stops_the_start_only_if_a_sealed_step_has_none() {
+fn lost_node_blocks_a_resume_only_if_a_committed_step_has_no_replica() {
     for lag in 0..=1 {
         let world = World::new(&ALL);
         let job = Job::start(&world, &NODES, 3, 1);
@@ -222,7 +222,7 @@ fn a_lost_node_with_replicas_stops_the_start_only_if_a_sealed_step_has_none() {
 }
 
 #[test]
-fn a_late_node_does_not_join_a_leader_that_took_the_run_for_a_new_one() {
+fn late_node_does_not_join_a_job_that_wrongly_started_from_scratch() {
     let world = trained(1);
     cut_power(&world);
     world.lose("spare");

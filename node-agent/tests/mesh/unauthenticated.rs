@@ -64,7 +64,7 @@ fn answers_a_new_peer(agent: &Agent, name: &str, run: &Path) {
 }
 
 #[test]
-fn strangers_at_the_port_keep_nobody_from_it() {
+fn unauthenticated_connections_do_not_block_the_agent_port() {
     let a = Agent::start("a", &[], None);
     let b = Agent::start("b", &[a.at], None);
     b.sees(&["a", "b"]);
@@ -97,7 +97,7 @@ fn strangers_at_the_port_keep_nobody_from_it() {
 }
 
 #[test]
-fn strangers_that_say_half_a_greeting_keep_nobody_from_the_port() {
+fn incomplete_handshakes_do_not_block_the_agent_port() {
     let a = Agent::start("a", &[], None);
     let dir = tempfile::tempdir().unwrap();
     let count = strangers(CONNECTIONS_MAX + 100);
@@ -114,7 +114,7 @@ fn strangers_that_say_half_a_greeting_keep_nobody_from_the_port() {
 }
 
 #[test]
-fn words_that_mean_nothing_are_answered_as_such_and_end() {
+fn malformed_request_gets_an_error_and_the_connection_closes() {
     let a = Agent::start("a", &[], None);
     let b = Agent::start("b", &[a.at], None);
     b.sees(&["a", "b"]);

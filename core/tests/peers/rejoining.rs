@@ -19,7 +19,7 @@ fn unnamed(world: &World, rank: u32, node: &str) -> Checkpointer {
 }
 
 #[test]
-fn a_rank_that_its_dead_starts_leader_refuses_waits_for_the_next_one_on_another_node() {
+fn rank_rejected_by_a_stale_rank_0_waits_for_the_new_one_on_another_node() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let first = Job {
@@ -45,7 +45,7 @@ fn a_rank_that_its_dead_starts_leader_refuses_waits_for_the_next_one_on_another_
 }
 
 #[test]
-fn what_was_sealed_while_an_agent_was_away_stays_on_its_nodes_disk() {
+fn step_committed_while_an_agent_was_down_stays_on_its_disk() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let start = Some(Id::random().unwrap());
@@ -77,7 +77,7 @@ fn what_was_sealed_while_an_agent_was_away_stays_on_its_nodes_disk() {
 }
 
 #[test]
-fn training_goes_on_where_there_are_too_few_nodes_for_its_copies() {
+fn training_continues_with_too_few_nodes_for_its_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let config = Config {

@@ -70,7 +70,7 @@ def test_a_run_in_a_directory_named_tilde_is_still_found(home: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["lr=0.1,bs=32", "my run", "2026-12-18T10:00", "größe", "run[1] {a}", "50% #2?"]
 )
-def test_a_run_has_any_name_that_a_directory_has(ram: Path, tmp_path: Path, name: str) -> None:
+def test_any_directory_name_is_a_valid_run_name(ram: Path, tmp_path: Path, name: str) -> None:
     save(tmp_path / name, 3)
     assert tierkeep.load(tmp_path / name)["n"] == 1
     path = str(tmp_path / name)
@@ -78,7 +78,7 @@ def test_a_run_has_any_name_that_a_directory_has(ram: Path, tmp_path: Path, name
     command("verify", path)
 
 
-def test_sizes_are_written_as_people_write_them(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sizes_accept_human_readable_units(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[tuple[int | float | str, int]] = [
         ("2GiB", 2 << 30),
         ("500MB", 500_000_000),
@@ -101,7 +101,7 @@ def test_sizes_are_written_as_people_write_them(run: Path, monkeypatch: pytest.M
         tierkeep.Checkpointer(run, agent=False)
 
 
-def test_a_limit_of_a_bucket_is_a_size(ram: Path, tmp_path: Path) -> None:
+def test_bucket_bandwidth_limit_accepts_size_units(ram: Path, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/bucket/run"
     limit: Any = "100MB"
     with tierkeep.Checkpointer(
@@ -119,7 +119,7 @@ def test_a_limit_of_a_bucket_is_a_size(ram: Path, tmp_path: Path) -> None:
         ("ckpt/seed2", None),
     ],
 )
-def test_a_mistyped_path_names_the_run_that_was_meant(
+def test_mistyped_path_error_suggests_the_similar_run(
     ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, typed: str, line: str | None
 ) -> None:
     for run in ("gpt", "seed1"):
@@ -132,7 +132,7 @@ def test_a_mistyped_path_names_the_run_that_was_meant(
     assert said == ([f"{tmp_path}/{line.format(tmp_path, begins)}"] if line else [])
 
 
-def test_a_step_that_was_copied_alone_is_read_exported_and_resumed_from(
+def test_step_copied_out_of_its_run_can_be_read_exported_and_resumed(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with tierkeep.Checkpointer(run, keep_last=5, agent=False) as ckpt:
@@ -156,7 +156,7 @@ def test_a_step_that_was_copied_alone_is_read_exported_and_resumed_from(
     assert not caplog.records
 
 
-def test_a_relative_path_stays_where_it_was_when_the_script_goes_elsewhere(
+def test_relative_run_path_is_unaffected_by_chdir(
     ram: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "data").mkdir()
@@ -172,7 +172,7 @@ def test_a_relative_path_stays_where_it_was_when_the_script_goes_elsewhere(
     assert list((tmp_path / "data").iterdir()) == []
 
 
-def test_a_link_to_nowhere_is_named_with_its_target(ram: Path, tmp_path: Path) -> None:
+def test_dangling_symlink_is_reported_with_its_target(ram: Path, tmp_path: Path) -> None:
     (tmp_path / "gpt").symlink_to(tmp_path / "scratch" / "gpt")
     with pytest.raises(
         tierkeep.UnavailableError, match=r"is a link to .*scratch/gpt, which does not"
@@ -180,7 +180,7 @@ def test_a_link_to_nowhere_is_named_with_its_target(ram: Path, tmp_path: Path) -
         save(tmp_path / "gpt", 1)
 
 
-def test_a_run_whose_directory_was_emptied_tells_from_where_it_goes_on(
+def test_run_with_an_emptied_directory_logs_where_it_resumes_from(
     ram: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = tmp_path / "gpt"

@@ -14,7 +14,7 @@ fn rank_at(world: &World, node: &str) -> RankView {
 }
 
 #[test]
-fn what_goes_between_nodes_is_counted_on_both_sides() {
+fn transfers_between_nodes_are_counted_on_both_sides() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);

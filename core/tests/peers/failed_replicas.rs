@@ -74,7 +74,7 @@ fn is_on_disk(world: &World, node: &str, step: u64) -> bool {
 }
 
 #[test]
-fn the_last_step_with_replicas_outlives_its_slot_and_keep_last() {
+fn last_replicated_step_survives_buffer_reuse_and_keep_last() {
     let Some(_time) = simulated_time() else { return };
     // With 2, the schedule leaves step 3 out.
     for disk_every in [1, 2] {
@@ -85,7 +85,7 @@ fn the_last_step_with_replicas_outlives_its_slot_and_keep_last() {
 }
 
 #[test]
-fn the_last_step_with_replicas_outlives_a_close() {
+fn last_replicated_step_survives_close() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = protected(2);
     train_grown(&job, [4]);
@@ -94,7 +94,7 @@ fn the_last_step_with_replicas_outlives_a_close() {
 }
 
 #[test]
-fn the_last_step_with_replicas_outlives_restarts_of_the_job_and_of_an_agent() {
+fn last_replicated_step_survives_job_and_agent_restarts() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = protected(1);
     train_grown(&job, 4..=6);
@@ -109,7 +109,7 @@ fn the_last_step_with_replicas_outlives_restarts_of_the_job_and_of_an_agent() {
 }
 
 #[test]
-fn retention_deletes_that_step_when_a_newer_one_has_replicas() {
+fn last_replicated_step_is_deleted_once_a_newer_one_has_replicas() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = protected(2);
     train_grown(&job, 4..=6);
@@ -120,7 +120,7 @@ fn retention_deletes_that_step_when_a_newer_one_has_replicas() {
 }
 
 #[test]
-fn a_save_takes_no_slot_of_that_step_while_the_disk_refuses_it() {
+fn save_does_not_overwrite_the_last_replicated_step_while_the_disk_fails() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = protected(1000);
     let in_the_way = world.machine("b").destination().join(format!("{:020}", 3));
@@ -135,7 +135,7 @@ fn a_save_takes_no_slot_of_that_step_while_the_disk_refuses_it() {
 }
 
 #[test]
-fn disk_replicas_protect_newer_steps_while_the_holder_has_no_ram_for_them() {
+fn disk_replicas_protect_newer_steps_while_the_replica_node_has_no_free_ram() {
     let Some(_time) = simulated_time() else { return };
     let (world, job) = protected_in(World::new(&["a"]), 1);
     train_grown(&job, [4]);

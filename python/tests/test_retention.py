@@ -24,21 +24,23 @@ def train(ckpt, total, metrics=lambda step: None):
         ckpt.step(step, {"n": step}, metrics=metrics(step))
 
 
-def test_steps_that_stay_for_ever_do_not_wait_for_the_clock(run):
+def test_permanently_kept_steps_are_saved_regardless_of_the_time_interval(run):
     with tierkeep.Checkpointer(run, every=10, every_minutes=60, keep_every=100) as ckpt:
         train(ckpt, 350)
     assert durable(run) == [100, 200, 300]
 
 
 @pytest.mark.parametrize(("keep_every", "told"), [(100, 1), (90, 0), (1, 0)])
-def test_a_keep_every_that_the_saves_miss_is_told_at_the_first_step(run, caplog, keep_every, told):
+def test_keep_every_that_misses_the_save_interval_warns_at_the_first_step(
+    run, caplog, keep_every, told
+):
     with tierkeep.Checkpointer(run, every=30, keep_every=keep_every) as ckpt:
         train(ckpt, 2)
         assert caplog.text.count("keeps only the multiples of") == told
 
 
 @pytest.mark.parametrize(("evaluates_every", "told"), [(7, 1), (10, 0), (1, 0)])
-def test_an_evaluation_between_two_saves_is_told_once(run, caplog, evaluates_every, told):
+def test_metric_for_an_unsaved_step_warns_once(run, caplog, evaluates_every, told):
     with tierkeep.Checkpointer(run, every=5, **BEST) as ckpt:
         train(ckpt, 30, lambda step: {"val loss": None if step % evaluates_every else 1.0})
     assert caplog.text.count("keep_best cannot keep it") == told
@@ -59,7 +61,7 @@ def test_a_save_after_the_loop_reaches_every_tier(run, caplog, tiers, total):
     assert not caplog.messages
 
 
-def test_a_last_step_that_is_only_in_memory_is_told_with_a_command_that_keeps_it(run, caplog):
+def test_last_step_only_in_ram_warns_with_a_command_to_persist_it(run, caplog):
     run = run.with_name("my run")
     with tierkeep.Checkpointer(run, every=10, disk_every=100) as ckpt:
         train(ckpt, 130)
@@ -69,7 +71,7 @@ def test_a_last_step_that_is_only_in_memory_is_told_with_a_command_that_keeps_it
     assert durable(run) == [100, 130]
 
 
-def test_slots_on_disk_do_not_take_the_last_step_with_them(run):
+def test_last_step_survives_cleanup_of_disk_backed_buffers(run):
     (run / "_memory").mkdir(parents=True)  # As a start with too small a /dev/shm leaves it.
     with tierkeep.Checkpointer(run, every=10, disk_every=100) as ckpt:
         train(ckpt, 130)
@@ -77,14 +79,14 @@ def test_slots_on_disk_do_not_take_the_last_step_with_them(run):
     assert durable(run) == [100, 130]
 
 
-def test_the_gc_that_a_full_disk_suggests_keeps_what_should_stay(run):
+def test_gc_command_suggested_on_a_full_disk_keeps_retained_steps(run):
     with tierkeep.Checkpointer(run, keep_last=5, keep_every=4, **BEST) as ckpt:
         train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
     subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._saver._keeping.gc_flags())], check=True)
     assert durable(run) == [3, 4, 8, 10]
 
 
-def test_the_way_back_from_nan_works_and_is_the_only_warning(run, caplog):
+def test_nan_weights_give_one_warning_whose_rollback_advice_works(run, caplog):
     with tierkeep.Checkpointer(run, disk_every=10) as ckpt:
         for step in range(1, 41):
             ckpt.step(step, {"w": np.full(4, float(step) if step < 18 else np.nan)})
@@ -94,7 +96,7 @@ def test_the_way_back_from_nan_works_and_is_the_only_warning(run, caplog):
         assert ckpt.restore({"w": np.zeros(4)}, step=17, rollback=True).state["w"][0] == 17
 
 
-def test_a_save_after_the_loop_goes_to_a_slow_bucket_after_the_steps_that_stay(run, caplog):
+def test_final_save_reaches_a_slow_bucket_after_the_retained_steps(run, caplog):
     how = {"object_keep_every": 2, "object_keep_last": 1, "object_bytes_per_second_max": "4MiB"}
     with tierkeep.Checkpointer(f"file://{run}", disk=run.with_name("nvme"), **how) as ckpt:
         for step in range(1, 11):
@@ -104,14 +106,14 @@ def test_a_save_after_the_loop_goes_to_a_slow_bucket_after_the_steps_that_stay(r
     assert not caplog.messages
 
 
-def test_a_script_can_wait_until_the_bucket_has_a_best_step_off_its_schedule(run, caplog):
+def test_script_can_wait_for_the_unscheduled_upload_of_a_best_step(run, caplog):
     with tierkeep.Checkpointer(f"file://{run}", object_every=10, **BEST) as ckpt:
         ckpt.save(3, {"n": 3}, metrics={"val loss": 1}).wait("object", 60)
         assert durable(f"file://{run}") == [3]
     assert not caplog.messages
 
 
-def test_an_agent_takes_a_save_after_the_loop_to_a_bucket_without_a_disk(run, agent):
+def test_agent_uploads_the_final_save_of_a_diskless_job(run, agent):
     with tierkeep.Checkpointer(f"file://{run}", object_every=10) as ckpt:
         train(ckpt, 3)
         ckpt.save(3, {"n": 3})
@@ -122,7 +124,7 @@ def test_an_agent_takes_a_save_after_the_loop_to_a_bucket_without_a_disk(run, ag
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_a_loss_with_its_graph_is_a_metric_without_a_warning(run):
+def test_loss_that_requires_grad_is_accepted_as_a_metric_without_warning(run):
     loss = torch.tensor(0.25, requires_grad=True) * 2
     torch.set_warn_always(True)
     try:

@@ -56,7 +56,7 @@ fn put_in_two(ticket: &str, offering: &Offering, index: usize, between: impl FnO
 }
 
 #[test]
-fn a_slot_that_is_cut_short_while_a_chunk_arrives_costs_that_transfer_and_not_the_agent() {
+fn ram_file_truncated_mid_chunk_fails_the_transfer_without_crashing_the_agent() {
     let offering = Offering::new(7);
     for len in [0, 4096, (4 << 20) + 5000, 6 << 20] {
         let ticket = offering.offer();
@@ -69,7 +69,7 @@ fn a_slot_that_is_cut_short_while_a_chunk_arrives_costs_that_transfer_and_not_th
 }
 
 #[test]
-fn a_slot_that_is_cut_short_between_chunks_is_never_held_and_the_shard_arrives_in_another() {
+fn ram_file_truncated_between_chunks_is_discarded_and_the_shard_is_resent() {
     let offering = Offering::new(9);
     let ticket = offering.offer();
     let chunks = offering.chunks();

@@ -67,7 +67,7 @@ fn each_flip(path: &Path, mut check: impl FnMut(u64)) {
 }
 
 #[test]
-fn one_flipped_bit_of_a_lone_checkpoint_is_never_restored() {
+fn flipped_bit_in_the_only_checkpoint_is_never_restored() {
     let places = Places::new();
     let ckpt = places.open();
     common::resume(&ckpt, &TENSORS).unwrap();

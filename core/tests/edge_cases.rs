@@ -28,7 +28,7 @@ use tierkeep::{
 };
 
 #[test]
-fn followers_report_what_was_sealed() {
+fn nonzero_ranks_report_committed_steps() {
     let p = Places::new();
     let mk = |r| {
         let mut c = p.config_of(r, 2);
@@ -74,7 +74,7 @@ fn followers_report_what_was_sealed() {
 }
 
 #[test]
-fn a_forks_child_unmaps_nothing() {
+fn forked_child_does_not_unmap_checkpoint_memory() {
     let p = Places::new();
     let c = p.open();
     resume(&c, &SIZES).unwrap();
@@ -125,7 +125,7 @@ fn a_forks_child_unmaps_nothing() {
 }
 
 #[test]
-fn closing_now_waits_for_no_stuck_disk() {
+fn immediate_close_does_not_wait_for_a_stuck_disk() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
@@ -203,16 +203,16 @@ fn run7(ms0: u64, ms1: u64, pub1: u64) {
     assert!(wrong.is_empty() && g.is_empty());
 }
 #[test]
-fn followers_report_what_was_sealed_though_the_leader_is_slower() {
+fn nonzero_ranks_report_committed_steps_even_if_rank_0_is_slower() {
     run7(30, 0, 0);
 }
 #[test]
-fn a_step_is_carried_by_its_rank_though_it_is_chosen_at_once() {
+fn rank_writes_a_step_that_is_selected_for_disk_immediately_after_the_save() {
     run7(0, 0, 40);
 }
 
 #[test]
-fn a_handle_that_is_taken_over_stops_before_its_slots_are_used() {
+fn replaced_checkpointer_stops_before_its_buffers_are_reused() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
@@ -242,7 +242,7 @@ fn a_handle_that_is_taken_over_stops_before_its_slots_are_used() {
 
 /// The new attempt carries it on: nothing failed.
 #[test]
-fn a_write_that_ends_with_its_attempt_is_no_failed_save() {
+fn write_cancelled_by_a_restart_is_not_counted_as_a_failed_save() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let gate = Gate::default();
@@ -266,7 +266,7 @@ fn a_write_that_ends_with_its_attempt_is_no_failed_save() {
 }
 
 #[test]
-fn what_was_given_up_leaves_the_disk() {
+fn files_of_an_abandoned_save_are_removed_from_disk() {
     let p = Places::new();
     let full = |call: Call<'_>| match (call.kind, call.op) {
         (TierKind::Disk, Op::Put) => {
@@ -301,7 +301,7 @@ fn what_was_given_up_leaves_the_disk() {
 }
 
 #[test]
-fn a_step_that_some_ranks_saved_is_told() {
+fn step_saved_by_only_some_ranks_is_reported() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let two: Vec<Checkpointer> = (0..2)
@@ -335,11 +335,11 @@ fn a_step_that_some_ranks_saved_is_told() {
 }
 
 #[test]
-fn a_step_is_carried_by_its_rank_though_all_are_slow() {
+fn step_reaches_disk_even_if_all_ranks_are_slow() {
     run7(30, 0, 60);
 }
 #[test]
-fn a_tier_that_does_not_answer_marks_nothing_bad() {
+fn unreachable_storage_does_not_mark_a_checkpoint_as_corrupt() {
     let p = Places::new();
     let c = p.open();
     resume(&c, &SMALL).unwrap();
@@ -388,7 +388,7 @@ fn one_whose_ram_may_be_full(p: &Places) -> (Checkpointer, Checkpointer, Arc<Ato
 }
 
 #[test]
-fn a_save_that_failed_on_one_rank_costs_those_that_skip_no_later_one() {
+fn failed_save_on_one_rank_does_not_make_other_ranks_skip_later_saves() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let (well, ill, full) = one_whose_ram_may_be_full(&p);
@@ -416,7 +416,7 @@ fn a_save_that_failed_on_one_rank_costs_those_that_skip_no_later_one() {
 }
 
 #[test]
-fn a_rank_whose_save_failed_tells_the_others_when_it_ends() {
+fn rank_with_a_failed_save_notifies_the_others_on_close() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let (well, ill, full) = one_whose_ram_may_be_full(&p);
@@ -432,7 +432,7 @@ fn a_rank_whose_save_failed_tells_the_others_when_it_ends() {
 }
 
 #[test]
-fn slots_of_a_larger_state_are_used_for_a_smaller_one() {
+fn ram_buffers_of_a_larger_state_are_reused_for_a_smaller_one() {
     let places = Places::new();
     let large = [300_000, 13, 0];
     let ckpt = places.open();
@@ -450,7 +450,7 @@ fn slots_of_a_larger_state_are_used_for_a_smaller_one() {
 }
 
 #[test]
-fn a_rollback_to_what_is_deleted_at_that_moment_abandons_nothing() {
+fn rollback_to_a_concurrently_deleted_step_abandons_no_checkpoint() {
     for dies in [false, true] {
         rolls_back_beside_a_collector(dies);
     }
@@ -504,7 +504,7 @@ fn rolls_back_beside_a_collector(dies: bool) {
 }
 
 #[test]
-fn short_slot_wait_still_gives_up_a_step_that_a_rank_lacks() {
+fn step_missing_on_one_rank_is_abandoned_even_with_a_short_buffer_timeout() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let ranks = [0, 1].map(|rank| {

@@ -97,7 +97,7 @@ fn verify_finds_a_flipped_bit_anywhere_in_any_file() {
 }
 
 #[test]
-fn verify_names_what_is_gone_and_what_does_not_belong() {
+fn verify_reports_missing_and_unexpected_files() {
     let place = two_ranks();
     place.wipe_ram();
     let manifest = place.file(&["00030/", "rank-000001.json"]);
@@ -122,7 +122,7 @@ fn verify_names_what_is_gone_and_what_does_not_belong() {
 }
 
 #[test]
-fn a_copy_that_a_live_job_retired_while_it_was_read_is_not_damage() {
+fn verify_does_not_report_a_concurrently_deleted_copy_as_corrupt() {
     let place = two_ranks();
     // The slot is being filled anew, and its manifest goes while its bytes are read.
     flip(&find(place.ram(), &["00030/", "rank-000001-", ".safetensors"]), 4 << 20);
@@ -158,7 +158,7 @@ fn a_copy_that_a_live_job_retired_while_it_was_read_is_not_damage() {
 }
 
 #[test]
-fn a_stray_file_with_the_name_of_a_step_hides_nothing() {
+fn stray_file_named_like_a_step_hides_no_checkpoint() {
     let place = two_ranks();
     std::fs::File::create(place.run().join("00000000000000000040")).unwrap();
     std::fs::File::create(place.run().join("00000000000000000030/00000009-00000000")).unwrap();
@@ -168,7 +168,7 @@ fn a_stray_file_with_the_name_of_a_step_hides_nothing() {
 }
 
 #[test]
-fn verify_clears_the_marks_of_a_step_that_is_good() {
+fn verify_clears_the_corruption_marks_of_a_good_step() {
     let place = two_ranks();
     std::fs::create_dir(place.run().join("bad")).unwrap();
     let mark = place.run().join("bad/30-1-1.json");
@@ -233,7 +233,7 @@ fn restore_copies_a_checkpoint_that_a_job_can_resume_from() {
 }
 
 #[test]
-fn restore_takes_the_good_copy_and_refuses_other_peoples_places() {
+fn restore_uses_the_good_copy_and_refuses_a_destination_with_other_data() {
     let place = two_ranks();
     flip(&place.file(&["00030/", "rank-000000-", ".safetensors"]), 4 << 20);
     let to = place.root().join("copy");
@@ -259,7 +259,7 @@ fn restore_takes_the_good_copy_and_refuses_other_peoples_places() {
 }
 
 #[test]
-fn restore_onto_its_own_run_brings_ram_to_disk() {
+fn restore_into_the_same_run_writes_the_ram_checkpoint_to_disk() {
     let place = two_ranks();
     std::fs::remove_dir_all(place.run().join("00000000000000000030")).unwrap();
     let run = place.run();
@@ -302,7 +302,7 @@ fn pin_keeps_a_step_from_gc() {
 }
 
 #[test]
-fn gc_leaves_abandoned_branches_until_asked_and_then_takes_only_them() {
+fn gc_deletes_rolled_back_checkpoints_only_on_request() {
     let place = two_ranks();
     place.train(2, &[11, 12], &rollback_to(10), model);
     place.wipe_ram();

@@ -12,7 +12,7 @@ fn two_ranks() -> Place {
 }
 
 #[test]
-fn ls_shows_what_is_where_and_marks_what_a_resume_takes() {
+fn ls_shows_checkpoint_locations_and_marks_the_resume_step() {
     let place = two_ranks();
     let ran = place.on("ls", &[]).ok();
     let lines: Vec<&str> = ran.out.lines().collect();
@@ -40,7 +40,7 @@ fn ls_shows_what_is_where_and_marks_what_a_resume_takes() {
 }
 
 #[test]
-fn a_ram_directory_can_be_given_and_disk_is_not_needed() {
+fn commands_accept_a_ram_directory_without_a_disk() {
     let place = two_ranks();
     let ram = std::fs::read_dir(place.ram()).unwrap().flatten();
     let ram = ram.map(|e| e.path()).find(|p| p.is_dir()).unwrap();
@@ -76,7 +76,7 @@ fn inspect_shows_tensors_values_and_tiers() {
 }
 
 #[test]
-fn wrong_places_are_said_in_words() {
+fn wrong_paths_give_readable_errors() {
     let place = two_ranks();
     let missing = place.root().join("nothing");
     place.tierkeep(&["ls", missing.to_str().unwrap()]).fails(3, "nothing").hints("<root>/<run>");
@@ -97,7 +97,7 @@ fn wrong_places_are_said_in_words() {
 }
 
 #[test]
-fn a_step_on_an_abandoned_branch_is_found_with_the_flag_of_the_hint() {
+fn rolled_back_step_is_found_with_the_flag_that_the_error_suggests() {
     let place = two_ranks();
     let wish = ResumeRequest { step: Some(Step(10)), ..ResumeRequest::default() };
     place.train(2, &[11], &StartOptions { wish, rollback: true, ..StartOptions::default() }, model);
@@ -108,7 +108,7 @@ fn a_step_on_an_abandoned_branch_is_found_with_the_flag_of_the_hint() {
 }
 
 #[test]
-fn no_rights_are_said_in_words() {
+fn missing_permissions_give_a_readable_error() {
     use std::os::unix::fs::PermissionsExt;
     let place = two_ranks();
     let set = |mode| {
@@ -126,7 +126,7 @@ fn no_rights_are_said_in_words() {
 }
 
 #[test]
-fn a_manifest_that_is_cut_short_garbage_or_newer_breaks_its_step_and_no_other() {
+fn truncated_garbage_or_newer_manifest_breaks_only_its_step() {
     let place = two_ranks();
     place.wipe_ram();
     let at = |step: &str, rank: &str| place.file(&[step, rank, ".json"]);
@@ -151,7 +151,7 @@ fn a_manifest_that_is_cut_short_garbage_or_newer_breaks_its_step_and_no_other() 
 }
 
 #[test]
-fn a_damaged_attempt_record_is_named_and_hides_nothing() {
+fn damaged_restart_record_is_reported_and_hides_no_checkpoint() {
     let place = two_ranks();
     place.wipe_ram();
     flip(&place.file(&["attempts", "00000001.json"]), 200);
@@ -162,7 +162,7 @@ fn a_damaged_attempt_record_is_named_and_hides_nothing() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn closed_output_pipe_is_not_an_error() {
     let place = two_ranks();
     let mut child = Command::new(env!("CARGO_BIN_EXE_tierkeep"))
         .args(["inspect".as_ref(), place.run().as_os_str(), "--json".as_ref()])
@@ -178,7 +178,7 @@ fn a_reader_that_goes_away_is_no_error() {
 }
 
 #[test]
-fn the_doctor_tries_and_leaves_nothing() {
+fn doctor_runs_its_checks_and_leaves_no_files() {
     let place = Place::new();
     let ran = place.on("doctor", &["--need", "1MiB"]).ok();
     ran.says("ok       disk");

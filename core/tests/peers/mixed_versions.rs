@@ -35,14 +35,14 @@ fn agents_of_two_releases_resume_one_job() {
 }
 
 #[test]
-fn the_leader_reads_the_manifests_that_an_agent_cannot_check() {
+fn rank_0_reads_the_manifests_that_an_older_agent_cannot_check() {
     let world = World::new(&NODES);
     world.cannot_check.lock().unwrap().extend(["c", "d"].map(String::from));
     loses_a_node(&world);
 }
 
 #[test]
-fn a_step_of_more_ranks_does_not_count_as_copied_if_an_older_agent_has_reported_it() {
+fn step_of_a_larger_job_reported_by_an_older_agent_is_not_assumed_replicated() {
     let Some(_time) = simulated_time() else { return };
     for redundancy in ["copies", "xor:8"] {
         let world = World::without_disk_replicas(&NODES);

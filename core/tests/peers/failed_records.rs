@@ -8,13 +8,13 @@ use crate::{
     peers::{
         forks::{forked, rollback},
         identity::logged,
-        late::{begin, leader},
+        late_nodes::{begin, leader},
         world::World,
     },
 };
 
 #[test]
-fn a_choice_that_cannot_be_recorded_leaves_both_histories_and_logs_no_start() {
+fn failure_to_record_the_chosen_history_keeps_both_histories() {
     let Some(_time) = simulated_time() else { return };
     let world = forked(&[&[3]]);
     disk::set_health(disk::add_common(world.machine("spare").disk.path()), Health::ReadOnly);
@@ -30,7 +30,7 @@ fn a_choice_that_cannot_be_recorded_leaves_both_histories_and_logs_no_start() {
 }
 
 #[test]
-fn a_start_fails_if_it_cannot_note_where_its_records_are() {
+fn startup_fails_if_the_location_of_run_metadata_cannot_be_recorded() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     std::fs::create_dir_all(world.config("a", 0, 1, 1).ram_dir().join("_disk")).unwrap();

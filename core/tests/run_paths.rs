@@ -31,7 +31,7 @@ fn steps(destination: &Path, ram: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn a_run_has_any_name_that_people_and_sweeps_give_a_directory() {
+fn any_directory_name_is_a_valid_run_name() {
     let places = Places::new();
     let longest = "lr=0.1,".repeat(33) + "seed=1";
     for name in [
@@ -58,7 +58,7 @@ fn a_run_has_any_name_that_people_and_sweeps_give_a_directory() {
 }
 
 #[test]
-fn what_was_deleted_since_it_was_found_is_not_there_and_not_damaged() {
+fn concurrently_deleted_checkpoint_is_reported_as_missing_instead_of_corrupt() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &SMALL).unwrap();
@@ -87,7 +87,7 @@ fn fill(dir: &Path, with_files: bool) {
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn gc_frees_room_where_nothing_can_be_created_any_more() {
+fn gc_frees_space_on_a_completely_full_disk() {
     for (options, with_files) in [("size=8m", false), ("size=64m,nr_inodes=120", true)] {
         let places = Places::new();
         let mount = Mount::new(&places.destination().join("disk"), options);
@@ -133,7 +133,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_step_that_was_copied_alone_is_read_and_resumed_from() {
+fn step_directory_copied_out_of_its_run_can_be_read_and_resumed() {
     let places = Places::new();
     let mut config = places.config();
     config.keep_last = 10;
@@ -228,7 +228,7 @@ impl Drop for Rclone {
 
 #[test]
 #[ignore = "make test-system: needs root and rclone"]
-fn on_a_mount_without_links_a_name_is_given_once() {
+fn file_creation_is_exclusive_on_a_mount_without_links() {
     let mount = Rclone::new("writes");
     let open = || DiskTier::open(&mount.at().join("run")).unwrap();
     for name in ["a/first", "a/second", "a/third"] {
@@ -244,7 +244,7 @@ fn on_a_mount_without_links_a_name_is_given_once() {
 
 #[test]
 #[ignore = "make test-system: needs root and rclone"]
-fn a_run_lies_on_a_mount_without_links_with_or_without_a_cache() {
+fn run_works_on_a_mount_without_links_with_or_without_caching() {
     for cache in ["writes", "off"] {
         let mount = Rclone::new(cache);
         let places = Places::new();

@@ -56,22 +56,22 @@ fn goes_elsewhere(manner: Manner) {
 }
 
 #[test]
-fn a_peer_that_takes_chunks_and_never_answers_is_given_up() {
+fn transfer_to_a_peer_that_never_replies_is_abandoned() {
     goes_elsewhere(Manner::Silent);
 }
 
 #[test]
-fn a_peer_that_takes_one_byte_a_second_is_given_up() {
+fn transfer_to_an_extremely_slow_peer_is_abandoned() {
     goes_elsewhere(Manner::Trickling);
 }
 
 #[test]
-fn a_peer_that_closes_in_the_middle_is_given_up() {
+fn transfer_to_a_peer_that_disconnects_is_abandoned() {
     goes_elsewhere(Manner::Closing);
 }
 
 #[test]
-fn chunks_in_any_order_and_twice_are_one_shard() {
+fn reordered_and_duplicate_chunks_assemble_into_one_shard() {
     let offering = Offering::new(5);
     let ticket = offering.offer();
     let chunks = offering.chunks();

@@ -90,7 +90,9 @@ WITH_DICTS = ("dict", *KNOWN, "loader")
 
 
 @pytest.mark.parametrize("saved", KINDS)
-def test_another_kind_fits_or_is_named_before_anything_is_changed(run: Path, saved: str) -> None:
+def test_value_whose_type_changed_is_restored_or_rejected_before_any_change(
+    run: Path, saved: str
+) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"first": torch.ones(4), "x": KINDS[saved]()}).wait("disk")
         for live, make in KINDS.items():
@@ -115,7 +117,7 @@ def test_another_kind_fits_or_is_named_before_anything_is_changed(run: Path, sav
                         assert isinstance(state["x"], torch.Tensor)
 
 
-def test_random_numbers_of_more_devices_than_there_are_are_left_out(
+def test_rng_states_of_missing_devices_are_skipped(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = tierkeep.Rng()
@@ -131,7 +133,7 @@ def test_random_numbers_of_more_devices_than_there_are_are_left_out(
 
 
 @pytest.mark.parametrize("resizes", [True, False])
-def test_a_module_that_loads_by_itself_may_resize_an_empty_buffer(run, resizes):
+def test_module_with_a_custom_loader_may_resize_an_empty_buffer(run, resizes):
     class History(torch.nn.Module):
         def __init__(self, length):
             super().__init__()

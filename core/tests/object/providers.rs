@@ -8,8 +8,8 @@ use tierkeep::{persist::save::Level, tier::Tier};
 use crate::{
     common::{Places, close, resume, wait},
     object::{
-        cascade::{save, steps},
         diskless::start,
+        jobs::{save, steps},
         open,
         proxy::{Fate, Proxy, Request},
         servers::{self, Place, port_of},
@@ -58,13 +58,13 @@ fn character(name: &str, plan: impl Fn(&Request) -> Fate + Send + Sync + 'static
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_minio() {
+fn job_saves_and_resumes_on_minio() {
     // The proxy refuses each completion without the parts' checksums.
     character("MinIO", |_| Fate::Passes);
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_cloudflare_r2() {
+fn job_saves_and_resumes_on_cloudflare_r2() {
     character("R2", |request| match has(request, "x-amz-checksum-type: full_object") {
         true => Fate::Refused(501, "NotImplemented"),
         false => Fate::Passes,
@@ -72,7 +72,7 @@ fn a_training_has_its_checkpoints_on_cloudflare_r2() {
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_a_store_without_the_newer_checksums() {
+fn job_saves_and_resumes_on_a_store_without_newer_checksums() {
     character("B2 before 2025", |request| match has(request, "x-amz-checksum") {
         true => Fate::Refused(400, "InvalidArgument"),
         false => Fate::Passes,
@@ -80,13 +80,13 @@ fn a_training_has_its_checkpoints_on_a_store_without_the_newer_checksums() {
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_ceph() {
+fn job_saves_and_resumes_on_ceph() {
     let (proxy, place) = ignoring_checksums(|_| Fate::Passes);
     trains("Ceph 19", &proxy, &place);
 }
 
 #[test]
-fn a_training_has_its_checkpoints_with_tight_rights() {
+fn job_saves_and_resumes_with_minimal_bucket_permissions() {
     character("tight rights", |request| {
         let lists = request.method == "GET" && request.target.contains("uploads=");
         let aborts = request.method == "DELETE" && request.target.contains("uploadId=");
@@ -100,7 +100,7 @@ fn a_training_has_its_checkpoints_with_tight_rights() {
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_amazon_on_a_bad_day() {
+fn job_saves_and_resumes_on_s3_with_transient_errors() {
     let count = AtomicUsize::new(0);
     character("Amazon", move |request| {
         let number = count.fetch_add(1, Ordering::Relaxed);
@@ -114,7 +114,7 @@ fn a_training_has_its_checkpoints_on_amazon_on_a_bad_day() {
 }
 
 #[test]
-fn a_training_has_its_checkpoints_on_a_store_with_a_host_for_each_bucket() {
+fn job_saves_and_resumes_with_virtual_hosted_buckets() {
     // As CoreWeave's. The proxy is one for HTTP, so it sees the host.
     let proxy = Proxy::rewriting(servers::s3_port(), |request| {
         match request.target.strip_prefix("http://bucket.store.invalid/") {
@@ -140,7 +140,7 @@ fn a_training_has_its_checkpoints_on_a_store_with_a_host_for_each_bucket() {
 /// What is deleted there stays as an old version.
 #[test]
 #[ignore = "make test-system: needs MinIO and Garage"]
-fn a_training_has_its_checkpoints_in_a_bucket_with_an_object_lock() {
+fn job_saves_and_resumes_in_a_bucket_with_object_lock() {
     let mut place = servers::minio();
     let port = port_of(&place);
     servers::make_locked_bucket(port, "locked");

@@ -47,7 +47,7 @@ fn saves(trainer: &Checkpointer, step: u64) {
 }
 
 #[test]
-fn an_upgrade_carries_nothing_and_a_host_that_goes_away_everything() {
+fn agent_flushes_ram_to_disk_on_host_shutdown_but_not_on_upgrade() {
     let place = Place::new();
     let seal = |step: u64| {
         let listed = std::fs::read_dir(place.run().join(format!("{step:020}")));

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn what_is_saved_through_an_agent_comes_back_through_it_and_without_it() {
+fn checkpoint_saved_through_an_agent_restores_with_or_without_it() {
     let places = Places::new();
     let hosted = Hosted::new(settings(places.ram()));
     let ckpt = Checkpointer::open(far(&places.destination(), places.ram(), 0, 1)).unwrap();
@@ -51,7 +51,7 @@ fn what_is_saved_through_an_agent_comes_back_through_it_and_without_it() {
 }
 
 #[test]
-fn a_damaged_copy_is_mended_by_the_agent() {
+fn agent_repairs_a_damaged_copy() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let open = || Checkpointer::open(far(&places.destination(), places.ram(), 0, 1)).unwrap();

@@ -24,7 +24,7 @@ const TWO_SHARDS: u64 = 10 << 20;
 const LARGE: [usize; 2] = [11 << 20, 13];
 
 #[test]
-fn a_holder_without_room_says_the_sum_and_drops_nothing_it_is_to_keep() {
+fn full_replica_node_reports_the_needed_size_and_keeps_existing_replicas() {
     let world = World::new(&["a"]);
     world.begin_with("b", Some(TWO_SHARDS));
     let mut config = world.config("a", 0, 1, 1);
@@ -84,7 +84,7 @@ pub(crate) fn manifest_of(machine: &Machine, step: u64) -> (wire::Key, Vec<u8>) 
 }
 
 #[test]
-fn a_copy_for_a_lost_node_takes_no_place_of_what_is_held() {
+fn replica_repair_does_not_evict_existing_replicas() {
     let world = World::new(&["a", "b"]);
     let ckpt = world.open("a", 1);
     ckpt.begin(&StartOptions::default()).unwrap();

@@ -68,7 +68,7 @@ pub(crate) fn until(what: &str, mut so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_job_goes_on_from_the_bucket_where_everything_else_is_lost() {
+fn job_resumes_from_the_bucket_if_all_other_copies_are_lost() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = start(&places, &place);
     resume(&ckpt, &SIZES).expect("resume");
@@ -107,7 +107,7 @@ fn a_job_goes_on_from_the_bucket_where_everything_else_is_lost() {
 }
 
 #[test]
-fn a_job_that_goes_on_from_shards_in_the_bucket_that_nobody_sealed_seals_them_there() {
+fn resume_commits_complete_but_uncommitted_shards_in_the_bucket() {
     let (places, place) = (Places::new(), servers::s3());
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");
@@ -129,7 +129,7 @@ fn a_job_that_goes_on_from_shards_in_the_bucket_that_nobody_sealed_seals_them_th
 }
 
 #[test]
-fn every_rank_sends_its_shard_and_one_seals() {
+fn every_rank_uploads_its_shard_and_one_rank_commits() {
     let (places, place) = (Places::new(), servers::s3());
     let world = 3;
     let of = |rank: u32| {
@@ -162,7 +162,7 @@ fn every_rank_sends_its_shard_and_one_seals() {
 }
 
 #[test]
-fn a_bucket_that_is_away_holds_nothing_up_and_catches_up() {
+fn bucket_outage_does_not_block_training_and_uploads_catch_up() {
     let away = Arc::new(AtomicBool::new(false));
     let told = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |_| match told.load(Ordering::Relaxed) {
@@ -200,7 +200,7 @@ fn a_bucket_that_is_away_holds_nothing_up_and_catches_up() {
 }
 
 #[test]
-fn a_step_on_its_way_to_the_bucket_gets_there_though_its_slot_is_used_again() {
+fn upload_completes_although_its_ram_buffer_is_reused() {
     let away = Arc::new(AtomicBool::new(true));
     let told = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
@@ -224,7 +224,7 @@ fn a_step_on_its_way_to_the_bucket_gets_there_though_its_slot_is_used_again() {
 }
 
 #[test]
-fn a_job_that_closes_has_collected_in_the_bucket() {
+fn close_finishes_garbage_collection_in_the_bucket() {
     let proxy = Proxy::start(servers::s3_port(), |request| match &*request.method {
         "POST" => Fate::Late(Duration::from_millis(400)), // A deletion.
         _ => Fate::Passes,
@@ -244,7 +244,7 @@ fn a_job_that_closes_has_collected_in_the_bucket() {
 }
 
 #[test]
-fn a_cluster_that_was_given_up_seals_nothing_in_the_bucket_any_more() {
+fn superseded_job_cannot_commit_to_the_bucket() {
     let place = servers::s3();
     let (old, new) = (Places::new(), Places::new());
     let late = start(&old, &place);
@@ -287,7 +287,7 @@ fn a_bucket_that_cannot_be_used_is_an_error_at_the_start() {
 }
 
 #[test]
-fn what_is_not_due_for_the_bucket_does_not_go_there() {
+fn steps_outside_the_upload_schedule_are_not_uploaded() {
     let (places, place) = (Places::new(), servers::s3());
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").every = 3;
@@ -310,7 +310,7 @@ fn what_is_not_due_for_the_bucket_does_not_go_there() {
 }
 
 #[test]
-fn what_is_deleted_in_a_bucket_is_gone_at_once_and_its_bytes_after_a_while() {
+fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
     let (places, place) = (Places::new(), servers::s3());
     let mut config = config(&places, &place);
     let bucket = config.bucket.as_mut().expect("bucket");
@@ -347,7 +347,7 @@ fn what_is_deleted_in_a_bucket_is_gone_at_once_and_its_bytes_after_a_while() {
 }
 
 #[test]
-fn what_rots_in_a_bucket_is_told_before_anybody_needs_it() {
+fn background_scrub_reports_corruption_in_the_bucket() {
     let (places, place) = (Places::new(), servers::s3());
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").scrub = Some(Duration::from_millis(200));
@@ -372,7 +372,7 @@ fn what_rots_in_a_bucket_is_told_before_anybody_needs_it() {
 }
 
 #[test]
-fn where_the_clock_says_when_one_goes_and_what_the_job_stops_with() {
+fn timed_uploads_follow_the_interval_and_include_the_final_step() {
     let (places, place) = (Places::new(), servers::s3());
     let mut config = config(&places, &place);
     config.bucket.as_mut().expect("bucket").every_minutes = Some(60);
@@ -399,7 +399,7 @@ fn where_the_clock_says_when_one_goes_and_what_the_job_stops_with() {
 }
 
 #[test]
-fn what_a_dead_process_began_to_send_is_ended_by_the_next_job_and_by_gc() {
+fn next_job_and_gc_abort_uploads_of_a_dead_process() {
     let (places, place) = (Places::new(), servers::s3());
     let tier = open(&place);
     let dies = |step: u64| {
@@ -432,7 +432,7 @@ fn what_a_dead_process_began_to_send_is_ended_by_the_next_job_and_by_gc() {
 }
 
 #[test]
-fn a_collector_in_the_bucket_leaves_alone_what_a_job_has_just_begun() {
+fn bucket_gc_spares_uploads_that_have_just_started() {
     let held = Arc::new(AtomicBool::new(false));
     let told = held.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {

@@ -143,7 +143,9 @@ def doomed(tmp_path: Path, ram: Path) -> Iterator[Doomed]:
 
 
 @pytest.mark.parametrize("order", ORDERS, ids=lambda order: order.__name__)
-def test_the_last_step_outlives_its_node(doomed: Doomed, order: Callable[[Doomed], None]) -> None:
+def test_last_step_survives_the_removal_of_its_node(
+    doomed: Doomed, order: Callable[[Doomed], None]
+) -> None:
     order(doomed)
     shutil.rmtree(doomed.disk)
     shutil.rmtree(doomed.node.ram)

@@ -129,7 +129,7 @@ fn is_well(places: &Places) {
 }
 
 #[test]
-fn what_is_no_message_ends_that_connection_alone() {
+fn malformed_message_closes_only_its_own_connection() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[255; 64], &[0; 4], &[3, 0, 0, 0, 255, 255, 255]]
@@ -144,7 +144,7 @@ fn what_is_no_message_ends_that_connection_alone() {
 }
 
 #[test]
-fn another_protocol_and_an_unknown_question_are_answered_with_a_sentence() {
+fn unknown_protocol_or_request_gets_a_readable_error() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let refusal = |oldest, newest| {
@@ -172,7 +172,7 @@ fn another_protocol_and_an_unknown_question_are_answered_with_a_sentence() {
 }
 
 #[test]
-fn settings_that_cannot_be_are_refused_by_name() {
+fn invalid_settings_are_named_in_the_error() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -199,7 +199,7 @@ fn settings_that_cannot_be_are_refused_by_name() {
 }
 
 #[test]
-fn slots_lengths_and_names_that_lie_are_refused() {
+fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -244,7 +244,7 @@ fn slots_lengths_and_names_that_lie_are_refused() {
 
 /// It comes late where the agent went away meanwhile, and the slot is in hand again.
 #[test]
-fn a_slot_is_given_back_for_the_step_that_it_was_in_hand_for() {
+fn release_request_for_another_step_does_not_free_a_ram_buffer() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -263,7 +263,7 @@ fn a_slot_is_given_back_for_the_step_that_it_was_in_hand_for() {
 }
 
 #[test]
-fn a_slot_that_its_trainer_cuts_short_costs_that_step_and_not_the_agent() {
+fn truncated_ram_buffer_fails_the_step_without_crashing_the_agent() {
     let places = Places::new();
     let hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -300,7 +300,7 @@ fn a_slot_that_its_trainer_cuts_short_costs_that_step_and_not_the_agent() {
 }
 
 #[test]
-fn a_client_may_hang_up_anywhere() {
+fn agent_tolerates_a_client_disconnect_at_any_point() {
     let places = Places::new();
     let hosted = Hosted::new(settings(places.ram()));
     let destination = places.destination();
@@ -336,7 +336,7 @@ fn a_client_may_hang_up_anywhere() {
 }
 
 #[test]
-fn who_asks_too_much_at_once_is_told() {
+fn client_with_too_many_concurrent_requests_gets_an_error() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -365,7 +365,7 @@ fn who_asks_too_much_at_once_is_told() {
 }
 
 #[test]
-fn who_greets_and_asks_for_no_rank_is_let_go() {
+fn client_that_never_opens_a_rank_is_disconnected() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());

@@ -46,7 +46,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [row.getMessage() for row in caplog.records if row.levelno >= logging.WARNING]
 
 
-def test_steps_that_begin_again_with_each_epoch_are_told_once(
+def test_step_numbers_that_reset_each_epoch_warn_once(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = job()
@@ -61,7 +61,7 @@ def test_steps_that_begin_again_with_each_epoch_are_told_once(
     assert "step 1 after step 4" in told[0]
 
 
-def test_a_copy_of_an_optimizers_state_is_told_apart_from_the_optimizer(
+def test_optimizer_state_copy_is_distinguished_from_the_optimizer(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = job()
@@ -86,7 +86,7 @@ def test_a_copy_of_an_optimizers_state_is_told_apart_from_the_optimizer(
     assert len(new.state) == 2
 
 
-def test_a_checkpoint_that_does_not_fit_is_named_with_the_way_out(run: Path) -> None:
+def test_checkpoint_mismatch_error_suggests_a_fix(run: Path) -> None:
     saved(run)
     state = {**job(), "head": torch.zeros(3)}
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
@@ -100,7 +100,7 @@ def test_a_checkpoint_that_does_not_fit_is_named_with_the_way_out(run: Path) -> 
         assert ckpt.restore(state, strict=False).step == 1
 
 
-def test_a_checkpointer_is_not_copied_and_a_step_is_an_int(run: Path) -> None:
+def test_checkpointer_cannot_be_copied_and_step_must_be_an_int(run: Path) -> None:
     ckpt = tierkeep.Checkpointer(run, **CLOSED)
     for spread in (copy.deepcopy, pickle.dumps):
         with pytest.raises(TypeError, match="make one in each process"):
@@ -123,7 +123,7 @@ def test_moments_of_adam_are_refused_by_sgd(run: Path) -> None:
         ckpt.restore(state)
 
 
-def test_who_goes_on_from_weights_with_nan_is_told_the_way_back(
+def test_resume_from_nan_weights_explains_how_to_roll_back(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = saved(run, steps=2)
@@ -142,7 +142,7 @@ def test_who_goes_on_from_weights_with_nan_is_told_the_way_back(
         assert ckpt.restore(job(), step=2, rollback=True).step == 2
 
 
-def test_what_fresh_has_given_up_can_be_taken_back(
+def test_checkpoints_abandoned_by_a_fresh_start_can_be_recovered(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved(run, steps=2)
@@ -156,7 +156,7 @@ def test_what_fresh_has_given_up_can_be_taken_back(
         assert ckpt.restore(job(), step=2, attempt=1, rollback=True).step == 2
 
 
-def test_an_older_step_is_looked_at_before_anything_is_abandoned(run: Path) -> None:
+def test_rollback_validates_the_older_step_before_abandoning_newer_ones(run: Path) -> None:
     saved(run, steps=2)
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="reads an older step"):
@@ -164,9 +164,7 @@ def test_an_older_step_is_looked_at_before_anything_is_abandoned(run: Path) -> N
         assert ckpt.restore(job(), step=1, read_only=True).step == 1
 
 
-def test_a_metric_that_comes_after_its_step_has_gone_is_told(
-    run: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_metric_for_a_deleted_step_warns(run: Path, caplog: pytest.LogCaptureFixture) -> None:
     state = job()
     with tierkeep.Checkpointer(run, agent=False, keep_last=1) as ckpt:
         ckpt.restore(state)
@@ -180,7 +178,7 @@ def test_a_metric_that_comes_after_its_step_has_gone_is_told(
     assert "step 1" in told[0]
 
 
-def test_a_larger_vocabulary_takes_the_rows_that_were_saved(
+def test_larger_vocabulary_is_restored_with_the_saved_rows(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def model(words: int) -> nn.Module:
@@ -215,7 +213,7 @@ def test_floats_are_cast_when_asked_for(run: Path, caplog: pytest.LogCaptureFixt
     assert any("tensors to the dtype of the state" in text for text in warnings(caplog))
 
 
-def test_what_the_script_has_got_since_stays(run: Path) -> None:
+def test_entries_added_to_the_script_since_the_save_are_kept(run: Path) -> None:
     def state(**more: Any) -> dict[str, Any]:
         return {"x": torch.zeros(1), "seen": {"a": 0, "b": 0}, **more}
 
@@ -232,7 +230,7 @@ def test_what_the_script_has_got_since_stays(run: Path) -> None:
     assert grown["best"] == 9.0 and grown["seen"] == {"a": 0, "c": 5}
 
 
-def test_what_strict_false_leaves_alone_is_told(
+def test_keys_skipped_by_strict_false_are_reported(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved(run)
@@ -263,7 +261,7 @@ def test_moments_are_cast_with_their_weights(
         assert moments["exp_avg"].dtype == dtype and moments["step"].item() == (dtype == after) + 1
 
 
-def test_load_names_the_newer_step_that_it_passed_over(
+def test_load_reports_a_newer_step_that_it_skipped(
     run: Path, ram: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved(run, steps=2)
@@ -277,7 +275,7 @@ def test_load_names_the_newer_step_that_it_passed_over(
     assert told.startswith("load read step 1 and skipped step 2")
 
 
-def test_the_last_step_reaches_disk_though_nobody_closes(run: Path) -> None:
+def test_last_step_reaches_disk_without_close(run: Path) -> None:
     def train() -> None:
         ckpt = tierkeep.Checkpointer(run, **CLOSED)
         state = {"x": torch.zeros(3_000_000)}
@@ -294,7 +292,7 @@ def test_the_last_step_reaches_disk_though_nobody_closes(run: Path) -> None:
     assert len(list(run.glob("*3/*/CHECKPOINT.json"))) == 1
 
 
-def test_gradients_that_no_step_has_used_are_missed(
+def test_save_between_backward_and_optimizer_step_warns_about_gradients(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def trained(name: str, *, late: bool, to_none: bool = True) -> list[str]:
@@ -319,7 +317,7 @@ def test_gradients_that_no_step_has_used_are_missed(
     assert "step 3 was saved between a backward pass and optimizer.step()" in told
 
 
-def test_a_copy_of_an_optimizers_state_is_told_at_the_first_save(
+def test_stale_optimizer_state_copy_warns_at_the_first_save(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     objects = job()
@@ -378,7 +376,7 @@ def test_a_lazy_model_resumes_with_its_optimizer(run: Path) -> None:
     assert torch.equal(first["model"][0].weight, again["model"][0].weight)
 
 
-def test_a_group_that_was_added_in_the_loop_is_named(
+def test_parameter_group_added_during_training_is_named_in_the_error(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def frozen() -> dict[str, Any]:
@@ -416,7 +414,7 @@ def test_a_group_that_was_added_in_the_loop_is_named(
     assert any("2 names that only the state has" in text for text in warnings(caplog))
 
 
-def test_another_dtype_is_refused_with_the_way_out(run: Path) -> None:
+def test_dtype_mismatch_error_suggests_a_fix(run: Path) -> None:
     saved(run)
     state = job()
     state["model"].bfloat16()
@@ -427,7 +425,7 @@ def test_another_dtype_is_refused_with_the_way_out(run: Path) -> None:
         ckpt.restore(state)
 
 
-def test_an_array_that_grows_is_no_sign_of_weights_that_do_not_train(
+def test_growing_array_does_not_trigger_the_unchanged_weights_warning(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = job()
@@ -449,13 +447,13 @@ def test_an_array_that_grows_is_no_sign_of_weights_that_do_not_train(
         ({"disk_every": 2.5}, "disk_every = 2.5: 'float' object"),
     ],
 )
-def test_a_value_of_a_wrong_type_is_told_by_its_name(
+def test_argument_of_a_wrong_type_is_named_in_the_error(
     run: Path, given: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(TypeError, match=re.escape(said)):
         tierkeep.Checkpointer(run, **given)
 
 
-def test_a_bucket_with_one_slash_is_no_folder() -> None:
+def test_bucket_url_with_one_slash_is_not_treated_as_a_folder() -> None:
     with pytest.raises(tierkeep.errors.InvalidError, match=r"needs two slashes: s3://"):
         tierkeep.Checkpointer("s3:/bucket/gpt")

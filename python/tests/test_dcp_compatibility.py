@@ -45,14 +45,14 @@ def load(path: Path, state: dict[str, Any], planner: Any = None) -> dict[str, An
 
 
 @pytest.mark.parametrize("kind", [StorageReader, StorageWriter])
-def test_a_storage_is_asked_by_the_name_of_a_checkpoint(kind: Any, run: Path) -> None:
+def test_dcp_storage_validates_checkpoint_ids(kind: Any, run: Path) -> None:
     for ours in (run, str(run / "step-3"), "tierkeep://ckpt/run", "s3://bucket/run", "gs://b/r"):
         assert kind.validate_checkpoint_id(ours), ours
     for other in ("abc://abc.abc", "hf://model", "", "/"):
         assert not kind.validate_checkpoint_id(other), other
 
 
-def test_who_reads_a_save_knows_it_by_the_name_that_its_writer_has(run: Path) -> None:
+def test_reader_and_writer_report_the_same_save_id(run: Path) -> None:
     writer, names = StorageWriter(run), []
     for _ in range(2):
         told = dcp.save({"w": torch.ones(3)}, storage_writer=writer)
@@ -70,7 +70,7 @@ def test_who_reads_a_save_knows_it_by_the_name_that_its_writer_has(run: Path) ->
     assert names[0] != names[1]
 
 
-def test_a_part_is_loaded_where_the_planner_allows_it(run: Path) -> None:
+def test_partial_load_works_if_the_planner_allows_it(run: Path) -> None:
     saved = nn.Linear(2, 2)
     save(run, {"module": saved})
     found = nn.Linear(2, 2)
@@ -102,7 +102,7 @@ class Losses:
         assert int(state["step"]) == len(self.losses)
 
 
-def test_values_with_a_state_of_their_own_are_loaded_in_place(run: Path) -> None:
+def test_stateful_objects_are_loaded_in_place(run: Path) -> None:
     save(run, {"losses": Losses([0.5, 0.25]), "plain": {"a": [1, 2]}, "empty": {}})
     found = {"losses": Losses([]), "plain": {"a": [0]}, "empty": {}}
     kept = found["losses"]
@@ -113,7 +113,7 @@ def test_values_with_a_state_of_their_own_are_loaded_in_place(run: Path) -> None
     assert found["plain"] == {"a": [1, 2]}
 
 
-def test_what_users_of_torchs_storages_pass_is_taken(run: Path) -> None:
+def test_arguments_of_torch_storage_classes_are_accepted(run: Path) -> None:
     state = {"w": torch.ones(3)}
     # Its cache is pinned memory: not where there is no device.
     writer = StorageWriter(run, cache_staged_state_dict=True)
@@ -128,13 +128,13 @@ def test_what_users_of_torchs_storages_pass_is_taken(run: Path) -> None:
         assert found["w"].tolist() == [step] * 3
 
 
-def test_a_state_of_nothing_is_a_checkpoint(run: Path) -> None:
+def test_empty_state_is_a_valid_checkpoint(run: Path) -> None:
     save(run, {})
     assert load(run, {}) == {}
     assert StorageReader(run).read_metadata().state_dict_metadata == {}
 
 
-def test_all_of_it_is_loaded_without_a_state_to_load_into(run: Path) -> None:
+def test_full_checkpoint_loads_without_a_target_state(run: Path) -> None:
     """As torch's tool that makes one file of a checkpoint does."""
     saved = {"model": dict(nn.Linear(3, 2).state_dict()), "groups": [{"lr": 0.1}], "step": 3}
     save(run, saved)
@@ -236,6 +236,6 @@ RESHARDED = """
 """
 
 
-def test_tensors_come_back_in_other_cuts_of_every_kind(run: Path) -> None:
+def test_tensors_load_with_every_kind_of_different_sharding(run: Path) -> None:
     results = [ended(rank) for rank in start(2, RESHARDED, run)]
     assert all(code == 0 for code, *_ in results), results

@@ -71,7 +71,7 @@ fn lead(world: &World, node: &str, accept_older: bool) -> (tierkeep::Result<Opti
 }
 
 #[test]
-fn whoever_is_gone_a_job_goes_on_from_the_newest_step_if_all_its_shards_are_found() {
+fn job_resumes_from_the_newest_step_with_all_shards_whichever_nodes_are_lost() {
     let (world, job, half, other) = trained();
     other.iter().for_each(|node| world.lose(node));
     drop(job);
@@ -84,7 +84,7 @@ fn whoever_is_gone_a_job_goes_on_from_the_newest_step_if_all_its_shards_are_foun
 }
 
 #[test]
-fn what_was_in_ram_alone_on_nodes_that_are_gone_is_given_up_and_told() {
+fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
     let (world, job, half, other) = trained();
     // They are gone before their ranks have saved step 3.
     other.iter().for_each(|node| world.lose(node));
@@ -102,7 +102,7 @@ fn what_was_in_ram_alone_on_nodes_that_are_gone_is_given_up_and_told() {
 }
 
 #[test]
-fn nothing_older_is_taken_than_what_a_node_has_marked_as_being_on_others() {
+fn resume_never_picks_a_step_older_than_one_recorded_as_replicated() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());
     *world.bucket.lock().unwrap() = Some(url.clone());
@@ -126,7 +126,7 @@ fn nothing_older_is_taken_than_what_a_node_has_marked_as_being_on_others() {
 }
 
 #[test]
-fn a_side_that_misses_more_nodes_than_may_be_lost_decides_nothing() {
+fn partition_missing_too_many_nodes_does_not_choose_a_resume_step() {
     let world = World::new(&NODES);
     let job = Job::start(&world, &NODES, 4, 1);
     job.resume();
@@ -148,7 +148,7 @@ fn a_side_that_misses_more_nodes_than_may_be_lost_decides_nothing() {
 }
 
 #[test]
-fn a_node_that_most_live_nodes_do_not_answer_resumes_nothing_by_itself() {
+fn node_cut_off_from_most_live_nodes_does_not_resume_automatically() {
     let Some(_time) = common::time::simulated_time() else { return };
     let world = World::new(&NODES);
     let job = Job::start(&world, &["a"], 4, 1);

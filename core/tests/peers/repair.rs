@@ -34,7 +34,7 @@ fn wait_for_holders(world: &World, step: u64, count: usize) -> Vec<String> {
 }
 
 #[test]
-fn survivors_make_the_copies_of_a_lost_node_again_with_nobody_training() {
+fn replicas_of_a_lost_node_are_recreated_without_a_running_job() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let mut model = Model::new(0, &SIZES);
@@ -60,7 +60,7 @@ fn survivors_make_the_copies_of_a_lost_node_again_with_nobody_training() {
 }
 
 #[test]
-fn a_holder_that_is_lost_is_replaced_while_nobody_saves() {
+fn lost_replica_node_is_replaced_between_saves() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
@@ -74,7 +74,7 @@ fn a_holder_that_is_lost_is_replaced_while_nobody_saves() {
 }
 
 #[test]
-fn an_older_copy_goes_only_when_the_newer_one_is_confirmed() {
+fn older_replica_is_deleted_only_after_the_newer_one_is_confirmed() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
@@ -118,7 +118,7 @@ fn held_at(machine: &Machine) -> Vec<u32> {
 }
 
 #[test]
-fn a_holder_whose_agent_was_restarted_makes_copies_of_a_lost_node_again() {
+fn restarted_agent_recreates_the_replicas_of_a_lost_node() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
@@ -148,7 +148,7 @@ fn a_holder_whose_agent_was_restarted_makes_copies_of_a_lost_node_again() {
 }
 
 #[test]
-fn a_note_that_is_damaged_or_forged_heals_nobody_and_harms_nobody() {
+fn corrupt_or_forged_replica_record_is_ignored_by_repair() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 6, 1);

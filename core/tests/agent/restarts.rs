@@ -10,7 +10,7 @@ fn sealed(places: &Places) -> usize {
 }
 
 #[test]
-fn a_trainer_killed_after_staged_loses_nothing_and_its_agent_goes_on_to_disk() {
+fn agent_writes_the_checkpoint_to_disk_after_the_trainer_is_killed() {
     let places = Places::new();
     let _agent = agent(places.ram());
     let mut first = trainer(&places.destination(), places.ram(), 0, 1);
@@ -28,7 +28,7 @@ fn a_trainer_killed_after_staged_loses_nothing_and_its_agent_goes_on_to_disk() {
 }
 
 #[test]
-fn an_agent_goes_on_with_what_the_one_before_it_had_though_the_trainer_is_dead() {
+fn restarted_agent_finishes_the_saves_of_a_dead_trainer() {
     let places = Places::new();
     let first = agent(places.ram());
     let mut trainer = trainer(&places.destination(), places.ram(), 0, 1);
@@ -61,7 +61,7 @@ fn an_agent_goes_on_with_what_the_one_before_it_had_though_the_trainer_is_dead()
 }
 
 #[test]
-fn a_fork_that_keeps_the_socket_does_not_keep_the_rank() {
+fn forked_child_with_the_socket_does_not_keep_the_rank_locked() {
     let places = Places::new();
     let _agent = agent(places.ram());
     let mut first = trainer(&places.destination(), places.ram(), 0, 1);
@@ -79,7 +79,7 @@ fn a_fork_that_keeps_the_socket_does_not_keep_the_rank() {
 }
 
 #[test]
-fn a_second_trainer_of_a_live_one_is_refused_with_its_pid() {
+fn second_trainer_for_a_rank_is_refused_with_the_pid_of_the_first() {
     let places = Places::new();
     let _agent = agent(places.ram());
     let first = trainer(&places.destination(), places.ram(), 0, 1);
@@ -98,7 +98,7 @@ fn a_second_agent_of_one_directory_is_refused() {
 }
 
 #[test]
-fn a_trainer_whose_agent_is_killed_goes_on_with_the_next_one() {
+fn trainer_reconnects_after_its_agent_is_killed_and_restarted() {
     let places = Places::new();
     let first = agent(places.ram());
     let mut trainer = trainer(&places.destination(), places.ram(), 0, 1);
@@ -131,7 +131,7 @@ fn a_trainer_whose_agent_is_killed_goes_on_with_the_next_one() {
 }
 
 #[test]
-fn a_new_agent_does_not_warn_of_a_kept_step_that_the_old_one_has_sealed() {
+fn restarted_agent_does_not_warn_about_an_already_committed_step() {
     let places = Places::new();
     let first = agent(places.ram());
     // A lone rank records no decisions, so its new agent would seal the step again.
@@ -168,7 +168,7 @@ fn a_new_agent_does_not_warn_of_a_kept_step_that_the_old_one_has_sealed() {
 }
 
 #[test]
-fn an_agent_that_is_upgraded_while_it_writes_gives_nothing_up() {
+fn agent_upgrade_during_a_write_loses_no_checkpoint() {
     let places = Places::new();
     let first = Hosted::new(settings(places.ram()));
     let start = |rank| {

@@ -32,7 +32,7 @@ fn holder(world: &World, step: u64) -> String {
 }
 
 #[test]
-fn what_a_node_that_is_to_go_away_holds_is_held_elsewhere_and_nothing_new_goes_there() {
+fn draining_node_hands_off_its_replicas_and_receives_no_new_ones() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
@@ -55,7 +55,7 @@ fn what_a_node_that_is_to_go_away_holds_is_held_elsewhere_and_nothing_new_goes_t
 }
 
 #[test]
-fn a_node_that_is_to_go_away_holds_copies_where_there_is_no_other() {
+fn draining_node_holds_replicas_if_no_other_node_can() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     world.leave("b");
@@ -67,7 +67,7 @@ fn a_node_that_is_to_go_away_holds_copies_where_there_is_no_other() {
 }
 
 #[test]
-fn what_is_newest_goes_to_disk_and_bucket_before_its_turn_while_a_ranks_node_is_to_go_away() {
+fn newest_step_goes_to_disk_and_bucket_early_while_a_node_drains() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let bucket = tempfile::tempdir().unwrap();
@@ -114,7 +114,7 @@ fn what_is_newest_goes_to_disk_and_bucket_before_its_turn_while_a_ranks_node_is_
 }
 
 #[test]
-fn a_node_that_is_to_go_away_and_of_which_the_leader_never_hears_keeps_no_save_waiting() {
+fn draining_node_unknown_to_rank_0_does_not_block_saves() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let start = Id::random().unwrap();
