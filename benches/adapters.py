@@ -52,7 +52,7 @@ class Way:
     def __init__(self, model: Any, optimizer: Any, run: Path) -> None:
         self.model, self.optimizer, self.run = model, optimizer, run
         #: Seconds of a `Checkpointer` that is opened for each restore, where this one is.
-        self.anew: Pairs = []
+        self.fresh: Pairs = []
 
     def save(self, step: int) -> None:
         raise NotImplementedError
@@ -128,7 +128,7 @@ class Hosted(Way):
                 setattr(callback, name, hook)
             self.train(callback, step)
             pairs.append((sum(hook.took[0] for hook in hooks), back.took[0]))
-            self.anew.append((opened.took[0], back.took[0]))
+            self.fresh.append((opened.took[0], back.took[0]))
         return pairs
 
     def opened(self) -> Any:
@@ -391,7 +391,7 @@ class Transformers(Hosted):
             def forward(self, x: Any) -> Any:
                 return {"loss": next(self.gpt.parameters()).mean()}
 
-        told = TrainingArguments(
+        arguments = TrainingArguments(
             str(self.run.parent / "own"),
             max_steps=steps,
             use_cpu=True,
@@ -404,7 +404,7 @@ class Transformers(Hosted):
         scheduler = torch.optim.lr_scheduler.ConstantLR(self.optimizer, 1.0)
         trainer = Trainer(
             Model(self.model),
-            told,
+            arguments,
             train_dataset=[{"x": torch.zeros(1)}] * 10**4,
             optimizers=(self.optimizer, scheduler),
             callbacks=[callback],
@@ -447,7 +447,7 @@ def measured(name: str, rounds: int, run: Path, tiny: bool) -> Iterator[tuple[st
     restores = way.restores(memcpy, rounds + 1, rounds + 3)[1:]
     way.close()
     del kept
-    for what, pairs in (("save", saves), ("restore", restores), ("anew", way.anew[1:])):
+    for what, pairs in (("save", saves), ("restore", restores), ("anew", way.fresh[1:])):
         if not pairs:
             continue
         yield f"{what}/memcpy", statistics.median(a / b for a, b in pairs)

@@ -43,9 +43,9 @@ class Saver:
             text=True,
         )
         self.name = f"the rank on {node.name}"
-        self.begun = self._hear()
+        self.begun = self._receive()
 
-    def _hear(self) -> dict[str, Any]:
+    def _receive(self) -> dict[str, Any]:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         if not line:
@@ -57,13 +57,13 @@ class Saver:
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()
-        return self._hear()
+        return self._receive()
 
     def save(self) -> float:
         """Saves; seconds until the copies were there."""
-        said = self.try_save()
-        assert "error" not in said, said
-        return float(said["seconds"])
+        report = self.try_save()
+        assert "error" not in report, report
+        return float(report["seconds"])
 
 
 def cpu_seconds(pid: int) -> float:
@@ -137,7 +137,7 @@ class Death:
     """An agent that counts as dead, as another one's log tells it."""
 
     at: float
-    teller: str
+    reporter: str
     name: str
 
 
@@ -158,9 +158,9 @@ class Logs:
             with node.log.open("rb") as log:
                 log.seek(offset)
                 for line in log.read().decode(errors="replace").splitlines():
-                    if told := GONE.match(line):
-                        at = datetime.fromisoformat(told[1]).timestamp()
-                        found.append(Death(at, node.name, told[2]))
+                    if match := GONE.match(line):
+                        at = datetime.fromisoformat(match[1]).timestamp()
+                        found.append(Death(at, node.name, match[2]))
         return found
 
 
@@ -181,7 +181,7 @@ def machine() -> dict[str, Any]:
     }
 
 
-def say(text: str) -> None:
+def show(text: str) -> None:
     """What goes on, for whoever waits: figures go to stdout."""
     print(text, file=sys.stderr, flush=True)
 

@@ -65,10 +65,10 @@ def trained(folder: Path, width: int, steps: int) -> None:
 
 def by_zipnn(file: Path, width: int) -> dict[str, float]:
     dtype = {2: "bfloat16", 4: "float32"}[width]
-    whole = file.read_bytes()
+    content = file.read_bytes()
     made = {"bytes": 0, "compress_s": 0.0, "decompress_s": 0.0}
-    for at in range(0, len(whole), CHUNK_BYTES):
-        chunk = whole[at : at + CHUNK_BYTES]
+    for at in range(0, len(content), CHUNK_BYTES):
+        chunk = content[at : at + CHUNK_BYTES]
         codec = zipnn.ZipNN(input_format="byte", bytearray_dtype=dtype, threads=1)
         given = bytearray(chunk)  # It may change what it is given.
         begun = time.process_time()

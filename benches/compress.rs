@@ -17,13 +17,13 @@ const ZSTD_LEVELS: [i32; 2] = [1, 3];
 
 /// What one way made of the file.
 #[derive(Default)]
-struct Made {
+struct Measurement {
     bytes: usize,
     compress_s: f64,
     decompress_s: f64,
 }
 
-impl Made {
+impl Measurement {
     fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "bytes": self.bytes,
@@ -53,8 +53,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn codec(file: &[u8], width: usize, scratch: &mut Scratch) -> Result<Made, Box<dyn Error>> {
-    let mut made = Made::default();
+fn codec(file: &[u8], width: usize, scratch: &mut Scratch) -> Result<Measurement, Box<dyn Error>> {
+    let mut made = Measurement::default();
     let mut back = vec![1; CHUNK_BYTES as usize];
     let mut stored = Vec::with_capacity(CHUNK_BYTES as usize);
     for chunk in file.chunks(CHUNK_BYTES as usize) {
@@ -78,8 +78,8 @@ fn codec(file: &[u8], width: usize, scratch: &mut Scratch) -> Result<Made, Box<d
     Ok(made)
 }
 
-fn zstd_alone(file: &[u8], level: i32) -> Result<Made, Box<dyn Error>> {
-    let mut made = Made::default();
+fn zstd_alone(file: &[u8], level: i32) -> Result<Measurement, Box<dyn Error>> {
+    let mut made = Measurement::default();
     let mut compressor = zstd::bulk::Compressor::new(level)?;
     let mut decompressor = zstd::bulk::Decompressor::new()?;
     let mut back = vec![1; CHUNK_BYTES as usize];

@@ -17,7 +17,7 @@ import sys
 import time
 from typing import Any
 
-from between import Logs, begin, machine, say
+from between import Logs, begin, machine, show
 from lab import Lab, Node
 
 BAR_S = 3.0
@@ -43,11 +43,11 @@ def trial(lab: Lab, victim: Node, way: str) -> tuple[list[float], int]:
         time.sleep(0.05)
         for death in logs.deaths():
             if death.name == victim.name:
-                missed.setdefault(death.teller, death.at)
+                missed.setdefault(death.reporter, death.at)
     if way == "killed":
         victim.start_agent()
     else:
-        victim.mend()
+        victim.reconnect()
     lab.gathered(lab.nodes, within=PATIENCE_S)
     return sorted(at - began for at in missed.values()), len(logs.deaths()) - len(missed)
 
@@ -60,23 +60,23 @@ def main() -> int:
         "--settle", type=float, default=10.0, help="seconds before each trial (default: 10)"
     )
     parser.add_argument("--seed", type=int, default=1, help="of who goes (default: 1)")
-    wishes = parser.parse_args()
-    rng = random.Random(wishes.seed)
+    args = parser.parse_args()
+    rng = random.Random(args.seed)
     begin()
     found: dict[str, list[list[float]]] = {way: [] for way in WAYS}
     wrong = 0
-    with Lab(wishes.nodes) as lab:
+    with Lab(args.nodes) as lab:
         lab.start_agents()
-        for number in range(wishes.trials):
+        for number in range(args.trials):
             for way in WAYS:
                 quiet = Logs(lab.nodes)
-                time.sleep(wishes.settle)
+                time.sleep(args.settle)
                 wrong += len(quiet.deaths())
                 victim = rng.choice(lab.nodes)
                 seconds, others = trial(lab, victim, way)
                 found[way].append(seconds)
                 wrong += others
-                say(f"{number + 1} of {wishes.trials}: {victim.name}, {way}: {seconds[-1]:.2f} s")
+                show(f"{number + 1} of {args.trials}: {victim.name}, {way}: {seconds[-1]:.2f} s")
     result: dict[str, Any] = {
         way: {
             "first_misses_it_s": statistics.median(seconds[0] for seconds in trials),
@@ -87,7 +87,7 @@ def main() -> int:
     }
     slowest = max(figures["longest_s"] for figures in result.values())
     result |= {"false_deaths": wrong, "bar_s": BAR_S, "met": slowest <= BAR_S and wrong == 0}
-    print(json.dumps({"machine": machine(), "parameters": vars(wishes), **result}, indent=2))
+    print(json.dumps({"machine": machine(), "parameters": vars(args), **result}, indent=2))
     return 0
 
 

@@ -49,14 +49,14 @@ class Timed(CheckpointCallback):
 
 def save_seconds(rows: int) -> list[float]:
     with tempfile.TemporaryDirectory() as folder:
-        keeper = Timed(f"{folder}/run", rows)
+        callback = Timed(f"{folder}/run", rows)
         quiet = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no"}
         args = TrainingArguments(folder, max_steps=STEPS, logging_steps=1, use_cpu=True, **quiet)
         data = [{"x": torch.zeros(4)}] * 1000
-        trainer = Trainer(Model(4, 1), args, train_dataset=data, callbacks=[keeper])
+        trainer = Trainer(Model(4, 1), args, train_dataset=data, callbacks=[callback])
         trainer.remove_callback(PrinterCallback)
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-        return keeper.seconds[3:]  # The first saves make the slots.
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+        return callback.seconds[3:]  # The first saves make the slots.
 
 
 def main() -> None:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 
-def rank_of(wish: dict[str, Any], rank: int) -> None:
+def rank_of(options: dict[str, Any], rank: int) -> None:
     """One rank: a line of JSON for each save."""
     import torch
     import torch.distributed as dist
@@ -39,14 +39,14 @@ def rank_of(wish: dict[str, Any], rank: int) -> None:
 
     warnings.filterwarnings("ignore")
     torch.set_num_threads(1)
-    store = dist.TCPStore("127.0.0.1", wish["port"], wish["ranks"], is_master=rank == 0)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=wish["ranks"])
-    mesh = init_device_mesh("cpu", (wish["ranks"],))
+    store = dist.TCPStore("127.0.0.1", options["port"], options["ranks"], is_master=rank == 0)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=options["ranks"])
+    mesh = init_device_mesh("cpu", (options["ranks"],))
     state = {
         f"layers.{i}.weight": DTensor.from_local(torch.randn(32), mesh, [Shard(0)], run_check=False)
-        for i in range(wish["tensors"])
+        for i in range(options["tensors"])
     }
-    root = Path(wish["root"])
+    root = Path(options["root"])
     planned: list[float] = []
     wrapper = state_dict_saver._DistWrapper
     was = wrapper.reduce_scatter
@@ -71,7 +71,7 @@ def rank_of(wish: dict[str, Any], rank: int) -> None:
         ckpt.save(step, state).wait("disk", 120)
 
     ways: dict[str, Callable[[int], None]] = {"torch": torchs, "dcp": ours, "checkpointer": alone}
-    for step in range(1, wish["rounds"] + 2):
+    for step in range(1, options["rounds"] + 2):
         for name, save in ways.items():
             planned.clear()
             dist.barrier()
@@ -90,21 +90,21 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=8)
     parser.add_argument("--tensors", type=int, default=5000)
     parser.add_argument("--rounds", type=int, default=5)
-    wish = vars(parser.parse_args())
+    args = vars(parser.parse_args())
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        wish["port"] = probe.getsockname()[1]
-    wish["root"] = tempfile.mkdtemp(prefix="tierkeep-bench-")
+        args["port"] = probe.getsockname()[1]
+    args["root"] = tempfile.mkdtemp(prefix="tierkeep-bench-")
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
     ranks = [
         subprocess.Popen(
-            [sys.executable, __file__, "--rank", str(rank), json.dumps(wish)],
+            [sys.executable, __file__, "--rank", str(rank), json.dumps(args)],
             stdout=subprocess.PIPE, text=True, env=environment,
         )
-        for rank in range(wish["ranks"])
+        for rank in range(args["ranks"])
     ]  # fmt: skip
     lines = [json.loads(line) for rank in ranks for line in rank.communicate()[0].splitlines()]
-    shutil.rmtree(wish["root"], ignore_errors=True)
+    shutil.rmtree(args["root"], ignore_errors=True)
     if any(rank.returncode for rank in ranks):
         sys.exit("a rank failed")
 
@@ -118,7 +118,7 @@ def main() -> None:
     result = {way: {"save_s": round(median(way, "seconds"), 4)} for way in ways}
     result["torch"]["of_it_planning_s"] = round(median("torch", "planning"), 4)
     result["dcp"]["of_it_planning_s"] = round(median("dcp", "planning"), 4)
-    print(json.dumps({"ranks": wish["ranks"], "tensors": wish["tensors"], **result}, indent=2))
+    print(json.dumps({"ranks": args["ranks"], "tensors": args["tensors"], **result}, indent=2))
 
 
 if __name__ == "__main__":

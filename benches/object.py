@@ -83,7 +83,7 @@ def synced(file: Path, took: tuple[float, float]) -> tuple[float, float]:
     return took[0] + time.monotonic() - begun, took[1]
 
 
-class Far:
+class LatencyProxy:
     """A proxy as a distant server: answers are late, and a connection carries so much a second."""
 
     def __init__(self, upstream: int, seconds: float, rate: float) -> None:
@@ -244,7 +244,7 @@ def far(work: Path, options: dict[str, str], args: argparse.Namespace) -> dict[s
     One request gets a sixteenth of the bytes: MB/s are compared.
     """
     upstream = int(options["aws_endpoint"].rsplit(":", 1)[1])
-    proxy = Far(upstream, args.latency / 1000, args.far_mb * 1e6)
+    proxy = LatencyProxy(upstream, args.latency / 1000, args.far_mb * 1e6)
     seen: dict[str, Any] = {
         "latency_ms": args.latency,
         "mb_per_s_of_a_connection": args.far_mb,

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from between import Saver, bare_copy, begin, certificates, cpu_seconds, iperf, machine, say, turn
+from between import Saver, bare_copy, begin, certificates, cpu_seconds, iperf, machine, show, turn
 from lab import Lab
 
 GIB = 1 << 30
@@ -71,7 +71,7 @@ def replication(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
             bare.append(bare_copy(a, b, size, "replica"))
             for pair in turn(list(pairs.values()), round_):
                 pair.save()
-            say(f"replication: {round_ + 1} of {rounds} rounds")
+            show(f"replication: {round_ + 1} of {rounds} rounds")
     plain, tls = pairs["plain"], pairs["tls"]
     found: dict[str, Any] = {
         "iperf3": {
@@ -120,7 +120,7 @@ def restore(size: int, rounds: int, mbit: int | None) -> dict[str, Any]:
             seconds.append(saver.begun["seconds"])
             ratios.append(saver.begun["seconds"] / (size / rate))
             saver.save()
-            say(f"restore: {round_ + 1} of {rounds} rounds")
+            show(f"restore: {round_ + 1} of {rounds} rounds")
     return {
         "seconds": statistics.median(seconds),
         "seconds_over_iperf3": statistics.median(ratios),
@@ -147,14 +147,14 @@ def main() -> int:
     parser.add_argument("--mbit", type=int, help="speed of each link; default: as fast as it goes")
     measurements = {"replication": replication, "restore_of_a_lost_node": restore}
     parser.add_argument("--only", choices=measurements, help="leave the other one out")
-    wishes = parser.parse_args()
-    size = int(wishes.gib * GIB) // 8 * 8
+    args = parser.parse_args()
+    size = int(args.gib * GIB) // 8 * 8
     begin()
-    found: dict[str, Any] = {"machine": machine(), "parameters": vars(wishes)}
+    found: dict[str, Any] = {"machine": machine(), "parameters": vars(args)}
     for name, measure in measurements.items():
-        if wishes.only in (None, name):
-            found[name] = measure(size, wishes.rounds, wishes.mbit)
-            say(f"{name}: {json.dumps(found[name])}")
+        if args.only in (None, name):
+            found[name] = measure(size, args.rounds, args.mbit)
+            show(f"{name}: {json.dumps(found[name])}")
     print(json.dumps(found, indent=2))
     return 0
 

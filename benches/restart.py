@@ -137,15 +137,15 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--picture", help="where to draw the parts")
     parser.add_argument("--train", nargs=2, help=argparse.SUPPRESS)
-    wish = parser.parse_args()
-    if wish.train:
-        return train(*wish.train)
-    parts = measure(wish.rounds)
+    args = parser.parse_args()
+    if args.train:
+        return train(*args.train)
+    parts = measure(args.rounds)
     for name, seconds in parts.items():
         print(f"{name:40}{seconds * 1000:7.0f} ms")
     ours = sum(seconds for name, seconds in parts.items() if PARTS[name] and name != BYTES)
     print(f"tierkeep beyond the bytes: {ours * 1000:.0f} ms (bar: 100 ms)")
-    return draw(parts, wish.picture) if wish.picture else None
+    return draw(parts, args.picture) if args.picture else None
 
 
 if __name__ == "__main__":

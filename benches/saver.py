@@ -39,10 +39,10 @@ def main() -> None:
         begun = time.perf_counter()
         try:
             save.wait("peer", 120)
-            said = {"step": step, "seconds": time.perf_counter() - begun}
+            report = {"step": step, "seconds": time.perf_counter() - begun}
         except tierkeep.TierkeepError as e:
-            said = {"step": step, "error": f"{type(e).__name__}: {e}"}
-        print(json.dumps(said), flush=True)
+            report = {"step": step, "error": f"{type(e).__name__}: {e}"}
+        print(json.dumps(report), flush=True)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from between import Logs, Saver, begin, machine, say
+from between import Logs, Saver, begin, machine, show
 from lab import Lab
 
 MIB = 1 << 20
@@ -37,12 +37,12 @@ class Replication(threading.Thread):
     def run(self) -> None:
         while not self.over.is_set():
             try:
-                said = self.saver.try_save()
+                report = self.saver.try_save()
             except (RuntimeError, OSError) as e:  # It died: that is counted as well.
                 self.errors.append(str(e))
                 return
-            if "error" in said:
-                self.errors.append(said["error"])
+            if "error" in report:
+                self.errors.append(report["error"])
             else:
                 self.saves += 1
 
@@ -54,9 +54,9 @@ def cores_busy() -> tuple[float, float]:
     return sum(ticks) - ticks[3] - ticks[4], sum(ticks)
 
 
-def soak(lab: Lab, wishes: argparse.Namespace) -> dict[str, Any]:
+def soak(lab: Lab, args: argparse.Namespace) -> dict[str, Any]:
     """Loads the machine for so long, and counts who was missed."""
-    size = int(wishes.mib * MIB) // 8 * 8
+    size = int(args.mib * MIB) // 8 * 8
     over = threading.Event()
     savers = [Saver(lab, node, size, 1, f"of-{node.name}") for node in lab.nodes]
     replications = [Replication(saver, over) for saver in savers]
@@ -64,20 +64,20 @@ def soak(lab: Lab, wishes: argparse.Namespace) -> dict[str, Any]:
         saver.save()
     agents = {node.name: node.processes[0] for node in lab.nodes}
     logs = Logs(lab.nodes)
-    processes = round(wishes.load * (os.cpu_count() or 1))
+    processes = round(args.load * (os.cpu_count() or 1))
     for number in range(processes):
         lab.nodes[number % len(lab.nodes)].start("sh", "-c", "while :; do :; done")
     began, (busy, ticks) = time.time(), cores_busy()
     for replication in replications:
         replication.start()
-    while (left := began + wishes.minutes * 60 - time.time()) > 0:
+    while (left := began + args.minutes * 60 - time.time()) > 0:
         time.sleep(min(60, left))
         saves = sum(replication.saves for replication in replications)
         gone = len(logs.deaths())
-        say(f"{(time.time() - began) / 60:.1f} minutes: {saves} saves, {gone} false deaths")
+        show(f"{(time.time() - began) / 60:.1f} minutes: {saves} saves, {gone} false deaths")
     busy_, ticks_ = cores_busy()
     minutes = (time.time() - began) / 60
-    deaths = sorted((death.at - began, death.name, death.teller) for death in logs.deaths())
+    deaths = sorted((death.at - began, death.name, death.reporter) for death in logs.deaths())
     dead = [name for name, agent in agents.items() if agent.poll() is not None]
     over.set()
     for replication in replications:
@@ -106,12 +106,12 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, default=5, help="with an agent each (default: 5)")
     parser.add_argument("--mib", type=float, default=64.0, help="of each save (default: 64)")
     parser.add_argument("--load", type=float, default=2.0, help="processes a core (default: 2)")
-    wishes = parser.parse_args()
+    args = parser.parse_args()
     begin()
-    with Lab(wishes.nodes, ram_mib=max(512, int(16 * wishes.mib))) as lab:
+    with Lab(args.nodes, ram_mib=max(512, int(16 * args.mib))) as lab:
         lab.start_agents()
-        found = soak(lab, wishes)
-    print(json.dumps({"machine": machine(), "parameters": vars(wishes), **found}, indent=2))
+        found = soak(lab, args)
+    print(json.dumps({"machine": machine(), "parameters": vars(args), **found}, indent=2))
     return 0
 
 

@@ -21,7 +21,7 @@ import sys
 import time
 from typing import Any
 
-from between import HERE, begin, cpu_seconds, machine, say, turn
+from between import HERE, begin, cpu_seconds, machine, show, turn
 from lab import Lab
 
 MODES = ("none", "ram", "peer")
@@ -30,24 +30,24 @@ MODES = ("none", "ram", "peer")
 class Job:
     """A rank on each node."""
 
-    def __init__(self, lab: Lab, wishes: argparse.Namespace) -> None:
+    def __init__(self, lab: Lab, args: argparse.Namespace) -> None:
         self.agents = [node.processes[0] for node in lab.nodes]
         self.ranks = []
         for rank, node in enumerate(lab.nodes):
-            wish = {
+            spec = {
                 "rank": rank,
                 "world": len(lab.nodes),
                 "master": f"{lab.nodes[0].address}:20000",
                 "destination": f"{lab.here}/disk/run",
                 "agent": node.socket,
-                **vars(wishes),
+                **vars(args),
             }
-            command = [sys.executable, str(HERE / "training_rank.py"), json.dumps(wish)]
+            command = [sys.executable, str(HERE / "training_rank.py"), json.dumps(spec)]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             self.ranks.append(node.start(*command, **pipes))
-        self._hear()
+        self._receive()
 
-    def _hear(self) -> list[dict[str, Any]]:
+    def _receive(self) -> list[dict[str, Any]]:
         lines = [rank.stdout.readline() for rank in self.ranks]
         assert all(lines), "a rank died"
         return [dict(json.loads(line)) for line in lines]
@@ -55,36 +55,36 @@ class Job:
     def phase(self, mode: str, seconds: float, every_s: float) -> dict[str, Any]:
         """All ranks train in one of the ways; what rank 0 says of it, and the agents' cores."""
         began, before = time.monotonic(), sum(cpu_seconds(agent.pid) for agent in self.agents)
-        wish = json.dumps({"mode": mode, "seconds": seconds, "every_s": every_s})
+        request = json.dumps({"mode": mode, "seconds": seconds, "every_s": every_s})
         for rank in self.ranks:
-            rank.stdin.write(f"{wish}\n")
+            rank.stdin.write(f"{request}\n")
             rank.stdin.flush()
-        said = self._hear()[0]
+        samples = self._receive()[0]
         spent = sum(cpu_seconds(agent.pid) for agent in self.agents) - before
-        said["agents_cores"] = spent / (time.monotonic() - began)
-        return said
+        samples["agents_cores"] = spent / (time.monotonic() - began)
+        return samples
 
 
-def measure(job: Job, wishes: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
+def measure(job: Job, args: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
     """Phases of all modes, in turns."""
     # Slots are made at the first saves, here and there. Then it is known how often they come.
-    alone = wishes.mib * (1 << 20) * 8 * wishes.share / (wishes.mbit * 1e6)
+    alone = args.mib * (1 << 20) * 8 * args.share / (args.mbit * 1e6)
     job.phase("ram", 3 * alone, alone / 2)
     job.phase("peer", 4 * alone, 0)
-    every = job.phase("peer", max(wishes.seconds, 3 * alone), 0)["every_s"] or alone
+    every = job.phase("peer", max(args.seconds, 3 * alone), 0)["every_s"] or alone
     found: dict[str, list[dict[str, Any]]] = {mode: [] for mode in MODES}
-    for round_ in range(wishes.rounds):
+    for round_ in range(args.rounds):
         for mode in turn(MODES, round_):
-            found[mode].append(job.phase(mode, wishes.seconds, every))
-        every = statistics.median(said["every_s"] or every for said in found["peer"])
-        say(f"{round_ + 1} of {wishes.rounds} rounds")
+            found[mode].append(job.phase(mode, args.seconds, every))
+        every = statistics.median(samples["every_s"] or every for samples in found["peer"])
+        show(f"{round_ + 1} of {args.rounds} rounds")
     return found
 
 
 def figures(found: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
     """Medians of each mode, and of the losses of neighbours."""
     median = statistics.median
-    pace = {mode: [s["steps"] / s["seconds"] for s in said] for mode, said in found.items()}
+    pace = {mode: [s["steps"] / s["seconds"] for s in samples] for mode, samples in found.items()}
 
     def loss(of: str, beside: str) -> float:
         return 100 * (1 - median(a / b for a, b in zip(pace[of], pace[beside], strict=True)))
@@ -92,14 +92,16 @@ def figures(found: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
     modes = {
         mode: {
             "steps_per_s": median(pace[mode]),
-            "save_every_s": median(s["every_s"] or 0 for s in said) or None,
-            "saves": sum(s["saves"] for s in said),
-            "failed": sum(s["failed"] for s in said),
-            "stalled_percent": median(100 * s["stall_s"] / s["seconds"] for s in said),
-            "rank0_sends_mbit_per_s": median(s["sent_bytes"] * 8e-6 / s["seconds"] for s in said),
-            "agents_cores": median(s["agents_cores"] for s in said),
+            "save_every_s": median(s["every_s"] or 0 for s in samples) or None,
+            "saves": sum(s["saves"] for s in samples),
+            "failed": sum(s["failed"] for s in samples),
+            "stalled_percent": median(100 * s["stall_s"] / s["seconds"] for s in samples),
+            "rank0_sends_mbit_per_s": median(
+                s["sent_bytes"] * 8e-6 / s["seconds"] for s in samples
+            ),
+            "agents_cores": median(s["agents_cores"] for s in samples),
         }
-        for mode, said in found.items()
+        for mode, samples in found.items()
     }
     return {
         "loss_percent": {
@@ -129,16 +131,16 @@ def main() -> int:
     add("--matmuls", 2, "of 512 x 512 in each step")
     add("--reduce-mib", 1.0, "summed over the ranks in each step")
     add("--device-ms", 20.0, "each step waits as for a device")
-    wishes = parser.parse_args()
-    rate = int(wishes.mbit * 1e6 / 8 / wishes.share)
+    args = parser.parse_args()
+    rate = int(args.mbit * 1e6 / 8 / args.share)
     begin()
-    with Lab(2, ram_mib=max(512, 16 * wishes.mib)) as lab:
-        lab.limit(wishes.mbit)
+    with Lab(2, ram_mib=max(512, 16 * args.mib)) as lab:
+        lab.limit(args.mbit)
         lab.start_agents(peer_rate=str(rate))
-        found = measure(Job(lab, wishes), wishes)
+        found = measure(Job(lab, args), args)
     where = machine()
-    threads = f"2 ranks of {wishes.threads} threads on {where['cores']} cores"
-    parameters = {**vars(wishes), "peer_rate_bytes_per_s": rate, "training_threads": threads}
+    threads = f"2 ranks of {args.threads} threads on {where['cores']} cores"
+    parameters = {**vars(args), "peer_rate_bytes_per_s": rate, "training_threads": threads}
     print(json.dumps({"machine": where, "parameters": parameters, **figures(found)}, indent=2))
     return 0
 

@@ -35,18 +35,18 @@ def sent_bytes() -> int:
 class Trainer:
     """What a rank trains, and where it saves to."""
 
-    def __init__(self, wish: dict[str, Any]) -> None:
-        self.wish = wish
-        self.world = wish["world"]
-        self.leads = wish["rank"] == 0
-        self.state = {"w": torch.arange(wish["mib"] * MIB // 4, dtype=torch.float32)}
-        self.bucket = torch.zeros(max(2, int(wish["reduce_mib"] * MIB) // 4))
+    def __init__(self, options: dict[str, Any]) -> None:
+        self.options = options
+        self.world = options["world"]
+        self.leads = options["rank"] == 0
+        self.state = {"w": torch.arange(options["mib"] * MIB // 4, dtype=torch.float32)}
+        self.bucket = torch.zeros(max(2, int(options["reduce_mib"] * MIB) // 4))
         self.block = torch.randn(512, 512)
         # As many copies as the name says; both keep nothing on disk.
         self.checkpointers = {
             mode: tierkeep.Checkpointer(
-                f"{wish['destination']}-{mode}",
-                agent=wish["agent"],
+                f"{options['destination']}-{mode}",
+                agent=options["agent"],
                 replicas=replicas,
                 slots=3,
                 disk_every=10**9,
@@ -59,13 +59,13 @@ class Trainer:
 
     def train(self, ends: bool, ready: bool) -> tuple[bool, bool]:
         """One step; whether all end now, and whether all can save."""
-        for _ in range(self.wish["matmuls"]):
+        for _ in range(self.options["matmuls"]):
             self.block @ self.block
         self.bucket.zero_()
         self.bucket[END], self.bucket[READY] = float(ends), float(ready)
         dist.all_reduce(self.bucket)
-        if self.wish["device_ms"]:
-            time.sleep(self.wish["device_ms"] / 1e3)
+        if self.options["device_ms"]:
+            time.sleep(self.options["device_ms"] / 1e3)
         self.state["w"][: len(self.bucket)] += self.bucket
         self.step += 1
         return bool(self.bucket[END] > 0), bool(self.bucket[READY] >= self.world)
@@ -118,17 +118,17 @@ class Trainer:
 
 
 def main() -> None:
-    wish = json.loads(sys.argv[1])
+    options = json.loads(sys.argv[1])
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
-    torch.set_num_threads(wish["threads"])
+    torch.set_num_threads(options["threads"])
     dist.init_process_group(
         "gloo",
-        init_method=f"tcp://{wish['master']}",
-        rank=wish["rank"],
-        world_size=wish["world"],
+        init_method=f"tcp://{options['master']}",
+        rank=options["rank"],
+        world_size=options["world"],
         timeout=datetime.timedelta(seconds=300),
     )
-    trainer = Trainer(wish)
+    trainer = Trainer(options)
     print(json.dumps({"ready": True}), flush=True)
     for line in sys.stdin:
         print(json.dumps(trainer.phase(**json.loads(line))), flush=True)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from between import begin, cpu_seconds, machine, say, turn
+from between import begin, cpu_seconds, machine, show, turn
 
 import tierkeep
 
@@ -38,10 +38,10 @@ MIB = 1 << 20
 class Trainer:
     """One rank, and where it saves to."""
 
-    def __init__(self, work: Path, ram: Path, options: dict[str, str], wishes: Any) -> None:
-        self.wishes = wishes
-        torch.set_num_threads(wishes.threads)
-        self.state = {"w": torch.arange(wishes.mib * MIB // 4, dtype=torch.float32)}
+    def __init__(self, work: Path, ram: Path, options: dict[str, str], args: Any) -> None:
+        self.args = args
+        torch.set_num_threads(args.threads)
+        self.state = {"w": torch.arange(args.mib * MIB // 4, dtype=torch.float32)}
         self.block = torch.randn(512, 512)
         more: dict[str, Any] = {"agent": False, "ram_dir": ram, "slots": 3}
         self.checkpointers = {
@@ -49,7 +49,7 @@ class Trainer:
             "object": tierkeep.Checkpointer(
                 f"s3://{servers.BUCKET}/uploading/run",
                 storage_options=options,
-                object_bytes_per_second_max=int(wishes.limit_mb * 1e6),
+                object_bytes_per_second_max=int(args.limit_mb * 1e6),
                 **more,
             ),
         }
@@ -59,9 +59,9 @@ class Trainer:
 
     def train(self) -> None:
         """One step."""
-        for _ in range(self.wishes.matmuls):
+        for _ in range(self.args.matmuls):
             self.block @ self.block
-        time.sleep(self.wishes.device_ms / 1e3)
+        time.sleep(self.args.device_ms / 1e3)
         self.state["w"][:MIB] += 1
         self.step += 1
 
@@ -98,21 +98,21 @@ class Trainer:
         }
 
 
-def measure(trainer: Trainer, server: int, wishes: Any) -> dict[str, Any]:
+def measure(trainer: Trainer, server: int, args: Any) -> dict[str, Any]:
     """Phases of all modes, in turns; medians, and of the losses of neighbours."""
-    alone = wishes.mib * MIB / (wishes.limit_mb * 1e6)
+    alone = args.mib * MIB / (args.limit_mb * 1e6)
     trainer.phase("ram", 3, 0.5)
-    every = trainer.phase("object", max(wishes.seconds, 4 * alone), 0)["every_s"] or alone
+    every = trainer.phase("object", max(args.seconds, 4 * alone), 0)["every_s"] or alone
     found: dict[str, list[dict[str, Any]]] = {mode: [] for mode in MODES}
-    for round_ in range(wishes.rounds):
+    for round_ in range(args.rounds):
         for mode in turn(MODES, round_):
             began, before = time.monotonic(), cpu_seconds(server)
-            said = trainer.phase(mode, wishes.seconds, every)
-            said["server_cores"] = (cpu_seconds(server) - before) / (time.monotonic() - began)
-            found[mode].append(said)
-        say(f"{round_ + 1} of {wishes.rounds} rounds")
+            samples = trainer.phase(mode, args.seconds, every)
+            samples["server_cores"] = (cpu_seconds(server) - before) / (time.monotonic() - began)
+            found[mode].append(samples)
+        show(f"{round_ + 1} of {args.rounds} rounds")
     median = statistics.median
-    pace = {mode: [s["steps"] / s["seconds"] for s in said] for mode, said in found.items()}
+    pace = {mode: [s["steps"] / s["seconds"] for s in samples] for mode, samples in found.items()}
 
     def loss(of: str, beside: str) -> float:
         both = zip(pace[of], pace[beside], strict=True)
@@ -121,13 +121,13 @@ def measure(trainer: Trainer, server: int, wishes: Any) -> dict[str, Any]:
     modes = {
         mode: {
             "steps_per_s": round(median(pace[mode]), 2),
-            "save_every_s": round(median(s["every_s"] or 0 for s in said), 2),
-            "saves": sum(s["saves"] for s in said),
-            "stalled_percent": round(median(100 * s["stall_s"] / s["seconds"] for s in said), 3),
-            "trainer_cores": round(median(s["cores"] for s in said), 3),
-            "server_cores": round(median(s["server_cores"] for s in said), 3),
+            "save_every_s": round(median(s["every_s"] or 0 for s in samples), 2),
+            "saves": sum(s["saves"] for s in samples),
+            "stalled_percent": round(median(100 * s["stall_s"] / s["seconds"] for s in samples), 3),
+            "trainer_cores": round(median(s["cores"] for s in samples), 3),
+            "server_cores": round(median(s["server_cores"] for s in samples), 3),
         }
-        for mode, said in found.items()
+        for mode, samples in found.items()
     }
     return {
         "loss_percent": {
@@ -155,20 +155,20 @@ def main() -> int:
     add("--threads", 1, "that compute")
     add("--matmuls", 2, "of 512 x 512 in each step")
     add("--device-ms", 20.0, "each step waits as for a device")
-    wishes = parser.parse_args()
+    args = parser.parse_args()
     begin()
     work = Path(tempfile.mkdtemp(prefix="tierkeep-bench-"))
     ram = Path(tempfile.mkdtemp(prefix="tierkeep-bench-", dir="/dev/shm"))
     try:
         with servers.s3(work / "s3", volumes=30) as options:
-            trainer = Trainer(work, ram, options, wishes)
-            figures = measure(trainer, options.pid, wishes)
+            trainer = Trainer(work, ram, options, args)
+            figures = measure(trainer, options.pid, args)
             for ckpt in trainer.checkpointers.values():
                 ckpt.close()
     finally:
         shutil.rmtree(work, ignore_errors=True)
         shutil.rmtree(ram, ignore_errors=True)
-    print(json.dumps({"machine": machine(), "parameters": vars(wishes), **figures}, indent=2))
+    print(json.dumps({"machine": machine(), "parameters": vars(args), **figures}, indent=2))
     return 0
 
 

@@ -91,8 +91,13 @@ class Worker:
         result = self._into / "result.json"
         died = f"its process died or ran out of time: see {self._log.name}"
         result.write_text(json.dumps({"error": died}))
-        wish = {"trial": trial, "workload": workload, "folder": str(folder), "result": str(result)}
-        print(json.dumps(wish), file=self._process.stdin)
+        options = {
+            "trial": trial,
+            "workload": workload,
+            "folder": str(folder),
+            "result": str(result),
+        }
+        print(json.dumps(options), file=self._process.stdin)
         self._answer()
         shutil.rmtree(f"{self._ram}/ram", ignore_errors=True)
         found: dict[str, Any] = json.loads(result.read_text())
@@ -123,23 +128,23 @@ def machine() -> str:
     return f"{name[1] if name else platform.machine()}, {cores} cores, Linux {platform.release()}"
 
 
-def measure(wish: argparse.Namespace) -> Iterator[dict[str, Any]]:
+def measure(args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     with contextlib.ExitStack() as stack:
-        workers = {name: Worker(name, wish.into, stack) for name in wish.tools}
+        workers = {name: Worker(name, args.into, stack) for name in args.tools}
         for name, worker in workers.items():
             about = {"tool": name, "workload": "faults"}
-            with new_folder(wish.into) as folder:
+            with new_folder(args.into) as folder:
                 yield about | worker.trial("flipped", "faults", folder)
-            yield about | with_full_disk(worker, wish.into)
+            yield about | with_full_disk(worker, args.into)
         slow = set()
-        for number in range(wish.rounds):
-            with new_folder(wish.into) as folder:
+        for number in range(args.rounds):
+            with new_folder(args.into) as folder:
                 yield {"tool": "limits", "workload": "1 GB", **limits.measure(folder)}
-            for workload in wish.workloads:
-                for name in random.Random(number).sample(wish.tools, len(wish.tools)):
+            for workload in args.workloads:
+                for name in random.Random(number).sample(args.tools, len(args.tools)):
                     if (name, workload) in slow:
                         continue
-                    with new_folder(wish.into) as folder:
+                    with new_folder(args.into) as folder:
                         begun = time.monotonic()
                         found = workers[name].trial("timed", workload, folder)
                         for cache in () if "error" in found else ("cold", "hot"):
@@ -155,17 +160,17 @@ def main() -> None:
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=list(TOOLS))
     parser.add_argument("--workloads", nargs="*", choices=WORKLOADS, default=WORKLOADS)
     parser.add_argument("--into", type=Path, default=HERE.parents[1] / "build" / "peers")
-    wish = parser.parse_args()
-    wish.into = wish.into.resolve()
-    wish.into.mkdir(parents=True, exist_ok=True)
+    args = parser.parse_args()
+    args.into = args.into.resolve()
+    args.into.mkdir(parents=True, exist_ok=True)
     rows = []
-    with (wish.into / "trials.jsonl").open("w", buffering=1) as file:
-        for row in measure(wish):
+    with (args.into / "trials.jsonl").open("w", buffering=1) as file:
+        for row in measure(args):
             rows.append(row)
             print(json.dumps(row), file=file)
             print(f"{row['workload']}: {row['tool']} {row.get('error', '')}", file=sys.stderr)
-    print(report.write(rows, machine(), wish.into))
-    print(f"The tables, the picture and each tool's log are in {wish.into}", file=sys.stderr)
+    print(report.write(rows, machine(), args.into))
+    print(f"The tables, the picture and each tool's log are in {args.into}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -32,9 +32,9 @@ Result = dict[str, Any]
 TRIAL_SECONDS = 240
 
 
-def seconds_of(deed: Callable[[], object]) -> float:
+def seconds_of(operation: Callable[[], object]) -> float:
     begun = time.perf_counter()
-    deed()
+    operation()
     return time.perf_counter() - begun
 
 
@@ -177,14 +177,14 @@ def full(kind: type[Tool], workload: str, folder: Path) -> Result:
         workloads.train_to(state, 2)
         try:
             tool.save(2)()
-            told = "**says saved**"
+            verdict = "**says saved**"
         except TimeoutError:
-            told = "**silent**"
+            verdict = "**silent**"
         except BaseException:
-            told = "error"
+            verdict = "error"
         shutil.rmtree(os.environ["TIERKEEP_RAM_DIR"], ignore_errors=True)
         older = "" if outcome(tool, 1) == "right" else ", **loses the step before**"
-        return {"full": told + older}
+        return {"full": verdict + older}
 
 
 TRIALS = {
@@ -196,13 +196,15 @@ TRIALS = {
 }
 
 
-def run(kind: type[Tool], wish: dict[str, str]) -> None:
+def run(kind: type[Tool], options: dict[str, str]) -> None:
     """In a new process, whose group ends with it."""
     os.setpgid(0, 0)
     signal.alarm(TRIAL_SECONDS)
-    file = os.open(wish["result"], os.O_WRONLY)  # Now, because a tool may use up all descriptors.
+    file = os.open(
+        options["result"], os.O_WRONLY
+    )  # Now, because a tool may use up all descriptors.
     try:
-        result = TRIALS[wish["trial"]](kind, wish["workload"], Path(wish["folder"]))
+        result = TRIALS[options["trial"]](kind, options["workload"], Path(options["folder"]))
     except BaseException as error:
         traceback.print_exc()
         line = str(error).strip().rpartition("\n")[2]

@@ -36,10 +36,10 @@ def table() -> str:
     lines = ["| Value | Default | Description |", "|---|---|---|"]
     for path, default, what in rows(schema, values):
         if isinstance(default, list) and default:
-            told = "see [values.yaml](values.yaml)"
+            shown = "see [values.yaml](values.yaml)"
         else:
-            told = f"`{default if isinstance(default, str) and default else json.dumps(default)}`"
-        lines.append(f"| `{path}` | {told} | {what.replace('|', chr(92) + '|')} |")
+            shown = f"`{default if isinstance(default, str) and default else json.dumps(default)}`"
+        lines.append(f"| `{path}` | {shown} | {what.replace('|', chr(92) + '|')} |")
     return "\n".join(lines)
 
 

@@ -278,19 +278,19 @@ impl Error {
 }
 
 /// Adds the operation that failed to an [`io::Error`]:
-/// `file.sync_data().doing(|| format!("sync {path}"))?`.
+/// `file.sync_data().with_context(|| format!("sync  {path}"))?`.
 pub(crate) trait Context<T> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T>;
+    fn with_context(self, what: impl FnOnce() -> String) -> Result<T>;
     fn at(self, verb: &str, path: &std::path::Path) -> Result<T>;
 }
 
 impl<T, E: Into<io::Error>> Context<T> for std::result::Result<T, E> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T> {
+    fn with_context(self, what: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|source| Error::Io { what: what(), source: source.into() })
     }
 
     fn at(self, verb: &str, path: &std::path::Path) -> Result<T> {
-        self.doing(|| format!("{verb} {}", PathBuf::from(path).display()))
+        self.with_context(|| format!("{verb} {}", PathBuf::from(path).display()))
     }
 }
 

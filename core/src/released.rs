@@ -167,3 +167,67 @@ pub mod snapshot {
         };
     }
 }
+
+/// Released names of methods that were renamed.
+mod methods {
+    use crate::{
+        Result,
+        checkpointer::Checkpointer,
+        cluster::{
+            Chunks,
+            decisions::{Decisions, Lane},
+        },
+        state::region::Region,
+        util::events::{Event, EventLog},
+    };
+
+    impl Checkpointer {
+        #[deprecated(note = "use event_log")]
+        pub fn observer(&self) -> &EventLog {
+            self.event_log()
+        }
+    }
+
+    impl<'a> Chunks<'a> {
+        #[deprecated(note = "use with_progress")]
+        pub fn telling(self, on_chunk: &'a (dyn Fn(usize) + Sync)) -> Self {
+            self.with_progress(on_chunk)
+        }
+    }
+
+    impl Decisions {
+        #[deprecated(note = "use record_digest")]
+        pub fn say_alike(&self, step: u64, rank: u32, digest: &str) -> Result<()> {
+            self.record_digest(step, rank, digest)
+        }
+
+        #[deprecated(note = "use recorded_digest")]
+        pub fn said_alike(&self, step: u64, rank: u32) -> Result<Option<String>> {
+            self.recorded_digest(step, rank)
+        }
+
+        #[deprecated(note = "use skip_step")]
+        pub fn pass_over(&self, lane: Lane, step: u64) -> Result<bool> {
+            self.skip_step(lane, step)
+        }
+
+        #[deprecated(note = "use was_step_skipped")]
+        pub fn was_passed_over(&self, lane: Lane, step: u64) -> Result<bool> {
+            self.was_step_skipped(lane, step)
+        }
+    }
+
+    impl EventLog {
+        #[deprecated(note = "use report")]
+        pub fn tell(&self, event: Event) {
+            self.report(event);
+        }
+    }
+
+    impl Region {
+        #[deprecated(note = "use full")]
+        pub fn whole(shape: &[u64]) -> Self {
+            Self::full(shape)
+        }
+    }
+}

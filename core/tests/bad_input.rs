@@ -57,7 +57,7 @@ fn write(path: &Path, bytes: &[u8]) {
 fn truncated_empty_or_garbage_manifest_loses_only_its_step() {
     let good = std::fs::read(file_of(&two_steps(), 2, "rank-000000.json")).unwrap();
     let deep = [b"{\"checksum\":\"00000000\",".as_slice(), &[b'['; 100_000]].concat();
-    let lies: Vec<Vec<u8>> = vec![
+    let invalid: Vec<Vec<u8>> = vec![
         vec![],
         good[..good.len() / 2].to_vec(),
         good[..good.len() - 1].to_vec(),
@@ -66,12 +66,12 @@ fn truncated_empty_or_garbage_manifest_loses_only_its_step() {
         vec![0xFF; 4096],
         deep,
     ];
-    for lie in lies {
+    for lie in invalid {
         let places = two_steps();
         write(&file_of(&places, 2, "rank-000000.json"), &lie);
-        let (step, said) = resumed(&places);
+        let (step, logged) = resumed(&places);
         assert_eq!(step, 1, "{:?}...", &lie[..lie.len().min(40)]);
-        assert!(said.contains("rank-000000.json is damaged"), "{said}");
+        assert!(logged.contains("rank-000000.json is damaged"), "{logged}");
     }
 }
 
@@ -110,9 +110,9 @@ fn manifest_with_wrong_contents_is_reported_as_corrupt() {
     for (from, to, why) in cases {
         let places = two_steps();
         lie(&places, from, to);
-        let (step, said) = resumed(&places);
-        assert_eq!(step, 1, "{from} -> {to}: {said}");
-        assert!(said.contains(why), "{from} -> {to}: {said}");
+        let (step, logged) = resumed(&places);
+        assert_eq!(step, 1, "{from} -> {to}: {logged}");
+        assert!(logged.contains(why), "{from} -> {to}: {logged}");
     }
 }
 
@@ -151,18 +151,18 @@ fn chunks_of_another_size_are_read_verified_copied_and_resumed() {
         assert!(shard.verify().is_empty());
 
         // Blocks of any size, in any order.
-        let whole = std::fs::read(file_of(&places, 2, ".safetensors")).unwrap();
+        let original = std::fs::read(file_of(&places, 2, ".safetensors")).unwrap();
         let payload = shard.payload();
         let mut scratch = AlignedBuf::new(1);
         for block_bytes in [4096, 5 * 4096, 4 << 20, 64 << 20] {
-            for offset in (0..whole.len()).step_by(block_bytes).rev() {
-                let end = whole.len().min(offset + block_bytes);
+            for offset in (0..original.len()).step_by(block_bytes).rev() {
+                let end = original.len().min(offset + block_bytes);
                 let want = padded(end - offset);
                 let block = payload.block(offset as u64, want, &mut scratch).unwrap();
                 assert!(block.len() == want, "{chunk_bytes}, block {offset}+{block_bytes}");
                 let (bytes, rest) = block.split_at(end - offset);
                 assert!(
-                    bytes == &whole[offset..end],
+                    bytes == &original[offset..end],
                     "{chunk_bytes}, block {offset}+{block_bytes}"
                 );
                 assert!(rest.iter().all(|b| *b == 0));
@@ -201,9 +201,9 @@ fn overlapping_tensors_are_reported_as_corrupt() {
     let second = json["tensors"][1]["at"].to_string();
     let [begin, end]: [u64; 2] = serde_json::from_str(&second).unwrap();
     lie(&places, &second, &format!("[{},{}]", begin - 1, end - 1));
-    let (step, said) = resumed(&places);
+    let (step, logged) = resumed(&places);
     assert_eq!(step, 1);
-    assert!(said.contains("overlaps the tensor before it"), "{said}");
+    assert!(logged.contains("overlaps the tensor before it"), "{logged}");
 }
 
 #[test]
@@ -222,9 +222,12 @@ fn shard_from_another_run_or_job_start_is_reported_as_corrupt() {
     let theirs = file_of(&other, 2, "rank-000000.json");
     let ours = file_of(&places, 2, "rank-000000.json");
     write(&ours, &std::fs::read(theirs).unwrap());
-    let (step, said) = resumed(&places);
+    let (step, logged) = resumed(&places);
     assert_eq!(step, 1);
-    assert!(said.contains("it belongs to attempt") || said.contains("has changed since"), "{said}");
+    assert!(
+        logged.contains("it belongs to attempt") || logged.contains("has changed since"),
+        "{logged}"
+    );
 }
 
 #[test]
@@ -242,9 +245,9 @@ fn missing_or_truncated_tensor_file_loses_only_its_step() {
         if what == "directory" {
             std::fs::create_dir(&payload).unwrap();
         }
-        let (step, said) = resumed(&places);
-        assert_eq!(step, 1, "{what}: {said}");
-        assert!(said.contains("step 2 of attempt 1"), "{what}: {said}");
+        let (step, logged) = resumed(&places);
+        assert_eq!(step, 1, "{what}: {logged}");
+        assert!(logged.contains("step 2 of attempt 1"), "{what}: {logged}");
     }
 }
 
@@ -253,9 +256,12 @@ fn resume_with_another_world_size_succeeds_and_is_logged() {
     let places = two_steps();
     let ckpt = Checkpointer::open(places.config_of(0, 2)).unwrap();
     assert_eq!(resume(&ckpt, &SMALL).unwrap(), 2);
-    let told = common::events(&ckpt);
+    let logged = common::events(&ckpt);
     let text = "was saved by 1 ranks (rank 0), and this job saves from 2 (ranks 0, 1)";
-    assert!(told.iter().any(|e| e.starts_with("other_ranks: ") && e.contains(text)), "{told:?}");
+    assert!(
+        logged.iter().any(|e| e.starts_with("other_ranks: ") && e.contains(text)),
+        "{logged:?}"
+    );
 }
 
 #[test]
@@ -351,11 +357,11 @@ fn directory_without_permissions_fails_immediately() {
 fn missing_requested_step_is_named_in_the_error() {
     let places = two_steps();
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
-    let wish = ResumeRequest { step: Some(Step(9)), ..ResumeRequest::default() };
-    let error = reader.choose(&wish).unwrap_err();
+    let request = ResumeRequest { step: Some(Step(9)), ..ResumeRequest::default() };
+    let error = reader.choose(&request).unwrap_err();
     assert_eq!(error.to_string(), "step 9 (the run has steps 1, 2) was not found");
-    let wish = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let (key, ..) = reader.choose(&wish).unwrap();
+    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
+    let (key, ..) = reader.choose(&request).unwrap();
     let error = reader.shard(&key, Rank(7)).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -406,19 +412,19 @@ fn corrupt_requested_step_error_names_checkpoint_and_rank() {
 fn rolled_back_step_can_be_restored_by_its_attempt_number() {
     let places = two_steps();
     let ckpt = places.open();
-    let wish = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    ckpt.begin(&StartOptions { wish, rollback: true, ..StartOptions::default() }).unwrap();
+    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
+    ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
-    let mut wish = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let error = reader.choose(&wish).unwrap_err();
+    let mut request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
+    let error = reader.choose(&request).unwrap_err();
     assert_eq!(
         error.to_string(),
         "step 2 (attempt 1 has it, but a rollback or fresh=True abandoned it; \
          the run has step 1) was not found"
     );
     assert_eq!(error.hint(), Some(Hint::NameAttempt(1)));
-    wish.attempt = Some(1);
-    assert_eq!(reader.choose(&wish).unwrap().0.step, Step(2));
+    request.attempt = Some(1);
+    assert_eq!(reader.choose(&request).unwrap().0.step, Step(2));
 }
 
 #[test]
@@ -452,15 +458,15 @@ fn tensor_file_with_a_huge_header_length_loses_only_its_step() {
     write(&payload, &bytes);
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
     let newest = reader.steps().unwrap().pop().unwrap().key;
-    let said: Vec<String> =
+    let logged: Vec<String> =
         reader.shard(&newest, Rank(0)).unwrap().verify().into_iter().map(|b| b.why).collect();
-    assert!(said.len() == 1 && said[0].contains("is damaged: chunk 0 of 1"), "{said:?}");
+    assert!(logged.len() == 1 && logged[0].contains("is damaged: chunk 0 of 1"), "{logged:?}");
     let ckpt = places.open();
     let error = resume(&ckpt, &SMALL).unwrap_err();
     assert!(error.to_string().contains("step 2, rank 0: no tier has a good copy"), "{error}");
     drop(ckpt);
-    let (step, said) = resumed(&places);
-    assert_eq!(step, 1, "{said}");
+    let (step, logged) = resumed(&places);
+    assert_eq!(step, 1, "{logged}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tierkeep::{
     ids::Rank,
     restore::{
         reader::Reader,
-        verify::{Gravity, verify_records},
+        verify::{Severity, verify_records},
     },
 };
 
@@ -50,7 +50,7 @@ fn verify(places: &Places) -> Vec<String> {
             .findings,
         );
     }
-    let damage = findings.iter().filter(|f| f.gravity == Gravity::Damage);
+    let damage = findings.iter().filter(|f| f.gravity == Severity::Damage);
     damage.map(|f| format!("{} {:?} {}", f.file, f.chunks, f.why)).collect()
 }
 

@@ -9,12 +9,12 @@ use std::{
 };
 
 use crate::common::time::simulated_time;
-use crate::common::{self, Model, Places, close, events, read_whole, resume, wait};
+use crate::common::{self, Model, Places, close, events, read_all, resume, wait};
 use tierkeep::{
     Error, Result, StartOptions,
     checkpointer::{
         Checkpointer, SaveRequest,
-        device::{Bring, PendingCopy, Placement},
+        device::{DeviceCopier, PendingCopy, Placement},
     },
     ids::Step,
     persist::save::{Level, Save},
@@ -36,7 +36,7 @@ struct Device {
 
 struct Copying(Option<JoinHandle<()>>, bool);
 
-impl Bring for Device {
+impl DeviceCopier for Device {
     fn begin(
         self: Box<Self>,
         slot: usize,
@@ -86,7 +86,7 @@ fn save(ckpt: &Checkpointer, model: &Model, step: u64, overlap: bool, fails: boo
         tensor.late = overlap;
     }
     let tensors = model.tensors.iter().map(|t| (t.as_ptr().expose_provenance(), t.len())).collect();
-    let bring: Option<Box<dyn Bring>> = Some(Box::new(Device { tensors, gate, fails }));
+    let bring: Option<Box<dyn DeviceCopier>> = Some(Box::new(Device { tensors, gate, fails }));
     if !overlap {
         open.send(()).expect("it listens");
     }
@@ -116,7 +116,7 @@ fn device_data_is_checksummed_in_host_memory() {
     let ckpt = places.open();
     let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
     assert_eq!(found.step().0, 4);
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
 }
 
 #[test]
@@ -147,16 +147,16 @@ fn device_failure_fails_only_one_save() {
         let error = failed.poll(Level::Ram, false, Duration::from_secs(10)).unwrap_err();
         assert!(error.to_string().contains("device"), "{error}");
     }
-    let told = events(&ckpt);
+    let logged = events(&ckpt);
     let about = |step: u64| {
-        told.iter().any(|t| {
+        logged.iter().any(|t| {
             t.starts_with("save_failed")
                 && t.contains(&format!(
                     "step {step} was not saved: could not copy from the device: it fell off the bus"
                 ))
         })
     };
-    assert!(about(2) && about(3), "{told:?}");
+    assert!(about(2) && about(3), "{logged:?}");
     let model = Model::at(0, &SIZES, 4);
     wait(&save(&ckpt, &model, 4, false, false).0, Level::Disk);
     close(&ckpt);
@@ -168,7 +168,7 @@ struct Interrupted(Device);
 
 struct Waiting(bool, Box<dyn PendingCopy>);
 
-impl Bring for Interrupted {
+impl DeviceCopier for Interrupted {
     fn begin(
         self: Box<Self>,
         slot: usize,
@@ -201,7 +201,7 @@ fn ram_buffer_is_not_reused_while_a_device_writes_to_it() {
     request.state.tensors[1].memory = Memory::InSlot;
     let tensors = model.tensors.iter().map(|t| (t.as_ptr().expose_provenance(), t.len())).collect();
     let device = Interrupted(Device { tensors, gate, fails: false });
-    let bring: Option<Box<dyn Bring>> = Some(Box::new(device));
+    let bring: Option<Box<dyn DeviceCopier>> = Some(Box::new(device));
     // SAFETY: the model lives until the copy has ended, below.
     let save = unsafe { ckpt.save(SaveRequest { bring, ..request }) }.unwrap();
     assert!(save.poll(Level::Staged, false, Duration::ZERO).is_err());
@@ -254,9 +254,9 @@ impl Pin for Pins {
 }
 
 /// Asks whether its slot is pinned, and brings nothing.
-struct Asking(Arc<Pins>);
+struct PinProbe(Arc<Pins>);
 
-impl Bring for Asking {
+impl DeviceCopier for PinProbe {
     fn begin(
         self: Box<Self>,
         slot: usize,
@@ -283,7 +283,7 @@ fn ram_buffers_are_pinned_before_use_and_unpinned_before_release() {
         let model = Model::at(0, &[size], step);
         let mut request = model.request(step);
         request.state.tensors[0].memory = Memory::InSlot;
-        let bring: Option<Box<dyn Bring>> = Some(Box::new(Asking(pins.clone())));
+        let bring: Option<Box<dyn DeviceCopier>> = Some(Box::new(PinProbe(pins.clone())));
         // SAFETY: no memory of the host is named.
         let save = unsafe { ckpt.save(SaveRequest { bring, ..request }) }.unwrap();
         wait(&save, Level::Disk);
@@ -319,11 +319,11 @@ fn damaged_copy_read_in_several_parts_is_reported_once() {
     let report = reading.finish();
     assert!(live.is_at(1));
     assert_eq!((report.tier, report.damaged.len()), (TierKind::Ram, 1), "{:?}", report.damaged);
-    let told = events(&ckpt);
-    let count = |kind: &str| told.iter().filter(|t| t.starts_with(kind)).count();
-    assert_eq!((count("damaged_copy"), count("repaired")), (1, 1), "{told:?}");
-    let mended = read_whole(&found, &sizes).unwrap();
-    assert!(mended.damaged.is_empty());
+    let logged = events(&ckpt);
+    let count = |kind: &str| logged.iter().filter(|t| t.starts_with(kind)).count();
+    assert_eq!((count("damaged_copy"), count("repaired")), (1, 1), "{logged:?}");
+    let repaired = read_all(&found, &sizes).unwrap();
+    assert!(repaired.damaged.is_empty());
 }
 
 fn payload_in(ram: &std::path::Path) -> std::path::PathBuf {

@@ -255,14 +255,14 @@ fn write_cancelled_by_a_restart_is_not_counted_as_a_failed_save() {
         std::thread::sleep(Duration::from_millis(300));
         gate.slow.store(false, Ordering::SeqCst);
     });
-    let wish = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    c.begin(&StartOptions { wish, rollback: true, ..StartOptions::default() }).unwrap();
+    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
+    c.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
     opens.join().unwrap();
     wait(&Model::at(0, &SMALL, 2).save(&c, 2).unwrap(), Level::Disk);
-    let told = events(&c);
-    let count = |kind: &str| told.iter().filter(|t| t.starts_with(kind)).count();
-    assert_eq!((count("in_ram_only"), count("disk_failed")), (1, 0), "{told:?}");
-    assert_eq!(c.observer().counters.saves_failed.load(Ordering::Relaxed), 0);
+    let logged = events(&c);
+    let count = |kind: &str| logged.iter().filter(|t| t.starts_with(kind)).count();
+    assert_eq!((count("in_ram_only"), count("disk_failed")), (1, 0), "{logged:?}");
+    assert_eq!(c.event_log().counters.saves_failed.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -330,8 +330,11 @@ fn step_saved_by_only_some_ranks_is_reported() {
     }
     let error = lone.poll(Level::Ram, false, Duration::from_secs(5)).unwrap_err();
     assert!(error.to_string().contains("step 2"), "{error}");
-    let told = events(&two[0]);
-    assert!(told.iter().any(|e| e.starts_with("incomplete") && e.contains("rank 1")), "{told:?}");
+    let logged = events(&two[0]);
+    assert!(
+        logged.iter().any(|e| e.starts_with("incomplete") && e.contains("rank 1")),
+        "{logged:?}"
+    );
 }
 
 #[test]
@@ -445,8 +448,8 @@ fn ram_buffers_of_a_larger_state_are_reused_for_a_smaller_one() {
     ckpt.prepare(&small.state(1).tensors).unwrap();
     train(&ckpt, &SMALL, [1, 2, 3]);
     close(&ckpt);
-    let told = events(&ckpt);
-    assert!(told.iter().all(|event| event.starts_with("fresh: ")), "{told:?}");
+    let logged = events(&ckpt);
+    assert!(logged.iter().all(|event| event.starts_with("fresh: ")), "{logged:?}");
 }
 
 #[test]
@@ -487,13 +490,14 @@ fn rolls_back_beside_a_collector(dies: bool) {
         Arc::new(Hooked::after(tier, move |call| collects(call)))
     };
     let c = Checkpointer::open_wrapped(p.config(), &around).unwrap();
-    let wish = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let error =
-        c.begin(&StartOptions { wish, rollback: true, ..StartOptions::default() }).unwrap_err();
+    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
+    let error = c
+        .begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() })
+        .unwrap_err();
     let withdrawn = |c: &Checkpointer| {
         events(c)
             .iter()
-            .any(|told| told.contains("is withdrawn because its target checkpoint is gone"))
+            .any(|logged| logged.contains("is withdrawn because its target checkpoint is gone"))
     };
     assert_eq!(error.kind() == ErrorKind::NotFound, !dies, "{}", error.chain());
     assert_eq!(withdrawn(&c), !dies);

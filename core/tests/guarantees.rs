@@ -11,7 +11,7 @@ use std::{
 
 use crate::common::time::simulated_time;
 use crate::common::{
-    self, Model, Places, SIZES, SMALL, close, files, flip, read_whole, resume, train, wait,
+    self, Model, Places, SIZES, SMALL, close, files, flip, read_all, resume, train, wait,
 };
 use tierkeep::{
     Error, ErrorKind, StartOptions,
@@ -136,19 +136,19 @@ fn restore_falls_back_to_another_copy_if_one_is_damaged() {
     flip(&in_ram, 8 * ((4 << 20) + 9000));
     let ckpt = places.open();
     assert_eq!(resume(&ckpt, &SIZES).unwrap(), 2);
-    let mut told = Vec::new();
-    while let Ok(Some(event)) = ckpt.observer().next(Duration::ZERO) {
-        told.push((event.kind, event.text));
+    let mut logged = Vec::new();
+    while let Ok(Some(event)) = ckpt.event_log().next(Duration::ZERO) {
+        logged.push((event.kind, event.text));
     }
-    let damage: Vec<_> = told.iter().filter(|(kind, _)| *kind == "damaged_copy").collect();
-    assert_eq!(damage.len(), 1, "told once: {told:?}");
-    assert!(damage[0].1.contains("chunk 1 of 2"), "{told:?}");
-    assert!(told.iter().any(|(kind, _)| *kind == "repaired"), "{told:?}");
+    let damage: Vec<_> = logged.iter().filter(|(kind, _)| *kind == "damaged_copy").collect();
+    assert_eq!(damage.len(), 1, "told once: {logged:?}");
+    assert!(damage[0].1.contains("chunk 1 of 2"), "{logged:?}");
+    assert!(logged.iter().any(|(kind, _)| *kind == "repaired"), "{logged:?}");
     drop(ckpt);
     let ckpt = places.open();
     assert_eq!(resume(&ckpt, &SIZES).unwrap(), 2);
     assert_eq!(
-        ckpt.observer().counters.checksum_failures.load(std::sync::atomic::Ordering::Relaxed),
+        ckpt.event_log().counters.checksum_failures.load(std::sync::atomic::Ordering::Relaxed),
         0,
         "the repaired copy is damaged again"
     );
@@ -166,9 +166,12 @@ fn a_save_that_fails_does_not_kill_training_and_is_never_silent() {
     let save = Model::at(0, &[250_000], 2).save(&ckpt, 2).expect("training goes on");
     let error = save.poll(Level::Staged, false, Duration::ZERO).unwrap_err();
     assert!(error.to_string().contains("the memory budget is too small"), "{error}");
-    assert_eq!(ckpt.observer().counters.saves_failed.load(std::sync::atomic::Ordering::Relaxed), 1);
-    let told = ckpt.observer().next(Duration::ZERO).unwrap().unwrap();
-    assert_eq!(told.kind, "save_failed");
+    assert_eq!(
+        ckpt.event_log().counters.saves_failed.load(std::sync::atomic::Ordering::Relaxed),
+        1
+    );
+    let logged = ckpt.event_log().next(Duration::ZERO).unwrap().unwrap();
+    assert_eq!(logged.kind, "save_failed");
     wait(&Model::at(0, &SMALL, 3).save(&ckpt, 3).unwrap(), Level::Disk);
 }
 
@@ -255,9 +258,9 @@ fn resume_never_falls_back_to_a_rolled_back_checkpoint() {
     drop(ckpt);
     // Back to step 2 on purpose, and dead before the first save.
     let ckpt = places.open();
-    let wish = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
+    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
     let found = ckpt
-        .begin(&StartOptions { wish, rollback: true, ..StartOptions::default() })
+        .begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() })
         .unwrap()
         .unwrap();
     assert_eq!(found.step(), Step(2));
@@ -272,8 +275,8 @@ fn resume_never_falls_back_to_a_rolled_back_checkpoint() {
     assert_eq!((attempt.step, attempt.attempt.number), (3, 3), "the new branch's step 3");
     // The abandoned one is still there for whoever asks for it by name.
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
-    let wish = ResumeRequest { step: Some(Step(3)), attempt: Some(1), accept_older: false };
-    assert!(reader.choose(&wish).is_ok());
+    let request = ResumeRequest { step: Some(Step(3)), attempt: Some(1), accept_older: false };
+    assert!(reader.choose(&request).is_ok());
 }
 
 #[test]
@@ -423,7 +426,7 @@ fn writers_to_disk_and_bucket_wait_for_a_restore_in_their_process() {
         let reader = Checkpointer::open_wrapped(restored.alone(), &hanging).unwrap();
         let found = reader.begin(&StartOptions::default()).unwrap().unwrap();
         hangs.store(true, Ordering::SeqCst);
-        let restore = std::thread::spawn(move || read_whole(&found, &SIZES).unwrap());
+        let restore = std::thread::spawn(move || read_all(&found, &SIZES).unwrap());
         barrier.wait();
 
         let save = Model::at(0, &SIZES, 1).save(&writer, 1).unwrap();

@@ -418,7 +418,7 @@ fn step_resumed_from_ram_is_written_to_disk_after_the_restore() {
     };
     std::thread::sleep(Duration::from_millis(300));
     assert!(!on_disk(), "it went beside the reading");
-    read_whole(&found, &SMALL).unwrap();
+    read_all(&found, &SMALL).unwrap();
     let end = std::time::Instant::now() + Duration::from_secs(30);
     while !on_disk() {
         assert!(std::time::Instant::now() < end, "it stays in RAM");
@@ -434,18 +434,18 @@ fn ranks_join_a_job_start_only_after_rank_0_has_confirmed_it() {
     gate.no_claims.store(true, Ordering::SeqCst);
     let leader = Checkpointer::open_wrapped(p.config_of(0, 2), &|t| gate.around(t)).unwrap();
     let follower = Checkpointer::open(p.config_of(1, 2)).unwrap();
-    let (told, heard) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| leader.begin(&StartOptions::default()).map(drop).unwrap());
-        scope.spawn(|| told.send(follower.begin(&StartOptions::default()).map(drop)).unwrap());
+        scope.spawn(|| sender.send(follower.begin(&StartOptions::default()).map(drop)).unwrap());
         let records = p.destination().join("attempts");
         while !records.join("00000001.json").exists() {
             std::thread::yield_now();
         }
         // The record is there and rank 0 has not said that it stands.
-        assert!(heard.recv_timeout(Duration::from_millis(200)).is_err(), "followed too early");
+        assert!(receiver.recv_timeout(Duration::from_millis(200)).is_err(), "followed too early");
         gate.no_claims.store(false, Ordering::SeqCst);
-        heard.recv().unwrap().unwrap();
+        receiver.recv().unwrap().unwrap();
     });
 }
 
@@ -491,14 +491,14 @@ fn resuming_from_an_older_step_requires_a_rollback() {
     close(&c);
     drop(c);
     let c = p.open();
-    let wish = |step| ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    let error = c.begin(&StartOptions { wish: wish(1), ..StartOptions::default() }).unwrap_err();
+    let request = |step| ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
+    let error = c.begin(&StartOptions { wish: request(1), ..StartOptions::default() }).unwrap_err();
     assert_eq!(error.hint(), Some(Hint::Rollback), "{error}");
     assert!(c.attempt().is_none(), "nothing was begun");
     let newest =
-        c.begin(&StartOptions { wish: wish(2), ..StartOptions::default() }).unwrap().unwrap();
+        c.begin(&StartOptions { wish: request(2), ..StartOptions::default() }).unwrap().unwrap();
     assert_eq!(newest.step(), Step(2));
-    let back = StartOptions { wish: wish(1), rollback: true, ..StartOptions::default() };
+    let back = StartOptions { wish: request(1), rollback: true, ..StartOptions::default() };
     assert_eq!(c.begin(&back).unwrap().unwrap().step(), Step(1));
 }
 
@@ -516,8 +516,8 @@ fn rank_joins_a_rollback_that_rank_0_started_first() {
             .collect();
         saves.iter().for_each(|s| wait(s, Level::Disk));
     }
-    let wish = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
-    let back = StartOptions { wish, rollback: true, ..StartOptions::default() };
+    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
+    let back = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
     two[0].begin(&back).unwrap();
     let late = Model::at(1, &SMALL, 3).save(&two[1], 3).unwrap();
     let error = late.poll(Level::Ram, false, Duration::from_secs(10)).unwrap_err();
@@ -546,14 +546,15 @@ fn resume_skips_unreachable_storage_only_with_accept_older() {
     silent.store(true, Ordering::SeqCst);
     let error = c.begin(&StartOptions::default()).unwrap_err();
     assert_eq!(error.hint(), Some(Hint::AcceptOlder), "{error}");
-    let wish = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let found = c.begin(&StartOptions { wish, ..StartOptions::default() }).unwrap().unwrap();
+    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
+    let found =
+        c.begin(&StartOptions { wish: request, ..StartOptions::default() }).unwrap().unwrap();
     assert_eq!(found.step(), Step(2));
     let mut model = Model::new(0, &SMALL);
     model.read(&found).unwrap();
     assert!(model.is_at(2));
-    let told = events(&c);
-    assert!(told.iter().any(|e| e.starts_with("tier_silent")), "{told:?}");
+    let logged = events(&c);
+    assert!(logged.iter().any(|e| e.starts_with("tier_silent")), "{logged:?}");
 }
 
 /// A rank that closes takes its shard out of RAM once it is on disk: whoever has listed the disk before
@@ -573,8 +574,9 @@ fn shard_moving_from_ram_to_disk_during_a_listing_counts_as_complete() {
     close(&ckpt);
     drop(ckpt);
     places.wipe_ram();
-    let whole = |found| matches!(look(&tiers, found, None).unwrap().reach, Availability::Whole(_));
-    assert!(whole(&found));
+    let is_complete =
+        |found| matches!(look(&tiers, found, None).unwrap().reach, Availability::Whole(_));
+    assert!(is_complete(&found));
     std::fs::remove_dir_all(places.destination().join(found.key.dir())).unwrap();
-    assert!(!whole(&found), "it is nowhere");
+    assert!(!is_complete(&found), "it is nowhere");
 }

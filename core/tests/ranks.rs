@@ -191,8 +191,8 @@ fn rollback_in_a_running_process_takes_effect_on_every_rank() {
             .collect();
         saves.iter().for_each(|s| wait(s, Level::Disk));
     }
-    let wish = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
-    let back = StartOptions { wish, rollback: true, ..StartOptions::default() };
+    let request = ResumeRequest { step: Some(Step(2)), ..ResumeRequest::default() };
+    let back = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
     for (rank, ckpt) in (0..).zip(&ranks) {
         let found = ckpt.begin(&back).unwrap().unwrap();
         let mut model = Model::new(rank, &SMALL);
@@ -337,10 +337,14 @@ fn rollback_clears_a_stop_request() {
             assert_eq!(ckpt.stop_requested(step, 1, rank == 0), step >= 3);
         }
     }
-    let wish = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
+    let request = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
     for ckpt in &ranks {
-        ckpt.begin(&StartOptions { wish: wish.clone(), rollback: true, ..StartOptions::default() })
-            .unwrap();
+        ckpt.begin(&StartOptions {
+            wish: request.clone(),
+            rollback: true,
+            ..StartOptions::default()
+        })
+        .unwrap();
     }
     assert!((5..20).all(|step| ranks.iter().all(|ckpt| !ckpt.stop_requested(step, 1, false))));
 }

@@ -230,3 +230,22 @@ fn deprecated_and_new_import_paths_name_the_same_type() {
     let step: tierkeep::names::Step = tierkeep::ids::Step(7);
     assert_eq!(step.to_string(), "step 7");
 }
+
+/// Items that were renamed after their release.
+mod renamed {
+    use tierkeep::{
+        catalog::retention::Known,
+        checkpointer::{Checkpointer, device::Bring},
+        cluster::{Arriving, Chunks, decisions::Decisions},
+        format::{manifest::Stored, paths::WHOLE},
+        restore::verify::Gravity,
+        state::{copy::whole, region::Region, value::Whole},
+        util::events::EventLog,
+    };
+
+    const _: () = {
+        let _ = (Checkpointer::observer, Chunks::telling, EventLog::tell, Region::whole);
+        let _ = (Decisions::say_alike, Decisions::said_alike);
+        let _ = (Decisions::pass_over, Decisions::was_passed_over);
+    };
+}

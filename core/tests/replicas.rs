@@ -19,7 +19,7 @@ use tierkeep::{
 /// Six tensors: of more than a chunk, of odd lengths, of no bytes.
 const SIZES: [usize; 6] = [(4 << 20) + 24, 40_000, 13, 0, 3_000_000, 4096];
 /// What every rank's model is a model of: all have the same bytes.
-const ALIKE: u32 = 0;
+const REPLICATED: u32 = 0;
 
 fn rule(pattern: &str, ranks: &[u32]) -> Rule {
     Rule { pattern: pattern.into(), ranks: ranks.into() }
@@ -77,7 +77,7 @@ fn replicated_tensors_are_stored_once_and_restored_on_every_rank() {
     let ranks = open(&places, 3, &rules);
     assert!(begin(&ranks).iter().all(Option::is_none));
     for step in 1..=3 {
-        for save in save(&ranks, step, |_| ALIKE) {
+        for save in save(&ranks, step, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }
     }
@@ -88,7 +88,7 @@ fn replicated_tensors_are_stored_once_and_restored_on_every_rank() {
         for found in begin(&ranks).into_iter().map(Option::unwrap) {
             assert_eq!(found.step().0, 3);
             assert_eq!(found.tensors().count(), SIZES.len());
-            let mut model = Model::new(ALIKE, &SIZES);
+            let mut model = Model::new(REPLICATED, &SIZES);
             assert_eq!(model.read(&found).unwrap().tier, tier);
             assert!(model.is_at(3), "{}", found.rank);
         }
@@ -117,10 +117,10 @@ fn a_difference_between_ranks_is_an_error_that_names_tensor_and_ranks() {
         let rules = [rule("*", &[0, 1, 2])];
         let ranks = open(&places, 3, &rules);
         begin(&ranks);
-        for save in save(&ranks, 1, |_| ALIKE) {
+        for save in save(&ranks, 1, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }
-        let mut models: Vec<_> = (0..3).map(|_| Model::at(ALIKE, &SIZES, 2)).collect();
+        let mut models: Vec<_> = (0..3).map(|_| Model::at(REPLICATED, &SIZES, 2)).collect();
         models[1].tensors[4][2_999_999] ^= 1;
         let pairs = models.iter().zip(&ranks);
         let saves: Vec<_> = pairs
@@ -131,23 +131,25 @@ fn a_difference_between_ranks_is_an_error_that_names_tensor_and_ranks() {
         for (save, ckpt) in saves.iter().zip(&ranks) {
             assert_eq!(failure(save, Level::Ram), why);
             assert_eq!(failure(save, Level::Disk), why);
-            let told = events(ckpt);
-            assert!(told.iter().any(|e| e == &format!("incomplete: {why}")), "{told:?}");
+            let message = events(ckpt);
+            assert!(message.iter().any(|e| e == &format!("incomplete: {why}")), "{message:?}");
         }
         // With the job down, as it lies there.
         let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
         let steps = reader.steps().unwrap();
-        let Availability::Broken(told) = &steps.last().unwrap().reach else { panic!("{steps:?}") };
+        let Availability::Broken(message) = &steps.last().unwrap().reach else {
+            panic!("{steps:?}")
+        };
         assert_eq!(steps.last().unwrap().key.step.0, 2);
-        assert!(why.ends_with(&told[0]), "{told:?}");
+        assert!(why.ends_with(&message[0]), "{message:?}");
         drop(ranks);
         let ranks = open(&places, 3, &rules);
         for found in begin(&ranks).into_iter().map(Option::unwrap) {
             assert_eq!(found.step().0, 1);
-            read(&found, ALIKE);
+            read(&found, REPLICATED);
         }
         assert!(ranks[0].attempt().unwrap().passed_over[0].contains("t4 has other bytes"));
-        for save in save(&ranks, 2, |_| ALIKE) {
+        for save in save(&ranks, 2, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }
         ranks.iter().for_each(close);
@@ -201,7 +203,7 @@ fn damaged_replicated_tensor_is_reported_and_read_from_another_copy() {
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
     begin(&ranks);
-    for save in save(&ranks, 1, |_| ALIKE) {
+    for save in save(&ranks, 1, |_| REPLICATED) {
         wait(&save, Level::Disk);
     }
     let ram = ranks[0].config().ram_dir();
@@ -215,16 +217,16 @@ fn damaged_replicated_tensor_is_reported_and_read_from_another_copy() {
     flip(&ram.join(in_ram.iter().find(of_leader).unwrap()), 30_000_000);
     let ranks = open(&places, 2, &rules);
     let found: Vec<_> = begin(&ranks).into_iter().map(Option::unwrap).collect();
-    let told = read(&found[1], ALIKE);
-    assert!(told.len() == 1 && told[0].contains("rank-000000-"), "{told:?}");
-    let told = events(&ranks[1]);
-    assert!(told.iter().any(|e| e.starts_with("damaged_copy: ")), "{told:?}");
-    assert!(!told.iter().any(|e| e.starts_with("repaired: ")), "mended by another: {told:?}");
-    assert_eq!(read(&found[0], ALIKE).len(), 1);
+    let logged = read(&found[1], REPLICATED);
+    assert!(logged.len() == 1 && logged[0].contains("rank-000000-"), "{logged:?}");
+    let logged = events(&ranks[1]);
+    assert!(logged.iter().any(|e| e.starts_with("damaged_copy: ")), "{logged:?}");
+    assert!(!logged.iter().any(|e| e.starts_with("repaired: ")), "mended by another: {logged:?}");
+    assert_eq!(read(&found[0], REPLICATED).len(), 1);
     // An agent mends it, and says so a moment later.
-    let observer = ranks[0].observer();
-    let told = || observer.next(Duration::from_secs(30)).unwrap().expect("no word of a repair");
-    while told().kind != "repaired" {}
+    let event_log = ranks[0].event_log();
+    let logged = || event_log.next(Duration::from_secs(30)).unwrap().expect("no word of a repair");
+    while logged().kind != "repaired" {}
     assert_eq!(verify_all(&places), Vec::<String>::new());
 }
 
@@ -238,13 +240,13 @@ fn non_saving_ranks_and_copied_checkpoints_get_all_replicated_tensors() {
     };
     let ranks = open(&places);
     begin(&ranks);
-    for save in save(&ranks, 1, |_| ALIKE) {
+    for save in save(&ranks, 1, |_| REPLICATED) {
         wait(&save, Level::Disk);
     }
     drop(ranks);
     let ranks = open(&places);
     let found = begin(&ranks).pop().unwrap().unwrap();
-    assert_eq!((found.rank, read(&found, ALIKE)), (Rank(1), vec![]));
+    assert_eq!((found.rank, read(&found, REPLICATED)), (Rank(1), vec![]));
     drop(ranks);
     let elsewhere = Places::new();
     let reader = Reader::open(&places.destination(), Some(places.ram())).unwrap();
@@ -261,7 +263,7 @@ fn non_saving_ranks_and_copied_checkpoints_get_all_replicated_tensors() {
     )
     .unwrap();
     for found in begin(&open(&elsewhere)).into_iter().map(Option::unwrap) {
-        read(&found, ALIKE);
+        read(&found, REPLICATED);
     }
 }
 
@@ -300,7 +302,7 @@ fn ranks_must_declare_the_same_replicated_tensors() {
     let rules = [rule("t2", &[]), rule("*", &[0, 1])];
     let ranks = [lead, Checkpointer::open(config(&places, 1, 2, &rules)).unwrap()];
     begin(&ranks);
-    for save in save(&ranks, 1, |_| ALIKE) {
+    for save in save(&ranks, 1, |_| REPLICATED) {
         let why = failure(&save, Level::Ram);
         assert!(
             why.contains("t2 is declared replicated over ranks 0, 1, but not by rank 1"),
@@ -308,9 +310,9 @@ fn ranks_must_declare_the_same_replicated_tensors() {
         );
     }
     // Another shape on one rank: told, and not that the shares of the others shift by it.
-    let small = Model::at(ALIKE, &[13, 40_000, 13, 0, 5, 4096], 2);
+    let small = Model::at(REPLICATED, &[13, 40_000, 13, 0, 5, 4096], 2);
     let saves = [
-        Model::at(ALIKE, &SIZES, 2).save(&ranks[0], 2).unwrap(),
+        Model::at(REPLICATED, &SIZES, 2).save(&ranks[0], 2).unwrap(),
         small.save(&ranks[1], 2).unwrap(),
     ];
     let why = failure(&saves[0], Level::Ram);
@@ -325,10 +327,10 @@ fn damaged_manifest_in_ram_loses_only_its_step() {
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
     begin(&ranks);
-    for save in save(&ranks, 1, |_| ALIKE) {
+    for save in save(&ranks, 1, |_| REPLICATED) {
         wait(&save, Level::Disk);
     }
-    let first = Model::at(ALIKE, &SIZES, 2).save(&ranks[0], 2).unwrap();
+    let first = Model::at(REPLICATED, &SIZES, 2).save(&ranks[0], 2).unwrap();
     let ram = ranks[0].config().ram_dir();
     let manifest = |p: &&std::path::PathBuf| {
         let name = p.to_string_lossy().into_owned();
@@ -336,12 +338,12 @@ fn damaged_manifest_in_ram_loses_only_its_step() {
     };
     flip(&ram.join(files(&ram).iter().find(manifest).unwrap()), 400);
     // Its words say the same, so nobody reads it: it was good when it was compared.
-    let second = Model::at(ALIKE, &SIZES, 2).save(&ranks[1], 2).unwrap();
+    let second = Model::at(REPLICATED, &SIZES, 2).save(&ranks[1], 2).unwrap();
     for save in [first, second] {
         wait(&save, Level::Ram);
     }
     // Without its words, the manifest is read.
-    let models = [3, 3].map(|step| Model::at(ALIKE, &SIZES, step));
+    let models = [3, 3].map(|step| Model::at(REPLICATED, &SIZES, step));
     let first = models[0].save(&ranks[0], 3).unwrap();
     let manifest = |p: &&std::path::PathBuf| {
         let name = p.to_string_lossy().into_owned();
@@ -358,7 +360,7 @@ fn damaged_manifest_in_ram_loses_only_its_step() {
         assert!(failure(save, Level::Ram).contains("rank-000000.json is damaged"));
     }
     for step in 4..=6 {
-        for save in save(&ranks, step, |_| ALIKE) {
+        for save in save(&ranks, step, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }
     }
@@ -372,7 +374,7 @@ fn corrupt_replicated_tensor_is_marked_by_the_rank_that_fails_to_read_it() {
     let ranks = open(&places, 2, &rules);
     begin(&ranks);
     for step in 1..=2 {
-        for save in save(&ranks, step, |_| ALIKE) {
+        for save in save(&ranks, step, |_| REPLICATED) {
             wait(&save, Level::Disk);
         }
     }
@@ -386,12 +388,12 @@ fn corrupt_replicated_tensor_is_marked_by_the_rank_that_fails_to_read_it() {
     flip(&places.destination().join(payload), 30_000_000);
     let ranks = open(&places, 2, &rules);
     let found = begin(&ranks).pop().unwrap().unwrap();
-    let error = Model::new(ALIKE, &SIZES).read(&found).unwrap_err();
+    let error = Model::new(REPLICATED, &SIZES).read(&found).unwrap_err();
     assert!(error.to_string().starts_with("step 2, rank 0: no tier has a good copy"), "{error}");
     drop(ranks);
     for found in begin(&open(&places, 2, &rules)).into_iter().map(Option::unwrap) {
         assert_eq!(found.step().0, 1);
-        read(&found, ALIKE);
+        read(&found, REPLICATED);
     }
 }
 
@@ -400,7 +402,7 @@ fn a_tensor_on_a_device_cannot_be_declared_replicated() {
     let places = Places::new();
     let ranks = open(&places, 2, &[rule("*", &[0, 1])]);
     begin(&ranks);
-    let model = Model::at(ALIKE, &SIZES, 1);
+    let model = Model::at(REPLICATED, &SIZES, 1);
     let mut request = model.request(1);
     for tensor in &mut request.state.tensors {
         tensor.memory = Memory::InSlot;
@@ -422,18 +424,18 @@ fn rank_that_cannot_record_its_tensor_digest_publishes_no_shard() {
     let ranks = open(&places, 2, &[rule("*", &[0, 1])]);
     begin(&ranks);
     let decisions = places.destination().join("_decisions");
-    for save in save(&ranks, 1, |_| ALIKE) {
+    for save in save(&ranks, 1, |_| REPLICATED) {
         wait(&save, Level::Disk);
     }
     let attempt = std::fs::read_dir(&decisions).unwrap().next().unwrap().unwrap().path();
     // What stands there is not this rank's, and does not go.
     std::fs::create_dir(attempt.join(format!("alike-{:020}-0", 2))).unwrap();
-    let saved = Model::at(ALIKE, &SIZES, 2).save(&ranks[0], 2).unwrap();
+    let saved = Model::at(REPLICATED, &SIZES, 2).save(&ranks[0], 2).unwrap();
     assert!(failure(&saved, Level::Ram).contains("alike-"), "{saved:?}");
     let in_ram = files(&ranks[0].config().ram_dir());
     let of_step = |p: &&std::path::PathBuf| p.starts_with(format!("{:020}", 2));
     assert_eq!(in_ram.iter().find(of_step), None);
-    for save in save(&ranks, 3, |_| ALIKE) {
+    for save in save(&ranks, 3, |_| REPLICATED) {
         wait(&save, Level::Disk);
     }
 }

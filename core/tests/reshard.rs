@@ -16,7 +16,7 @@ use tierkeep::{
         dtype::Dtype,
         region::{Region, box_name, name_of_all},
         strided::Address,
-        value::{Lib, TensorRef, Value, Whole},
+        value::{GlobalTensor, Lib, TensorRef, Value},
     },
 };
 
@@ -44,7 +44,7 @@ fn parts(cut: Cut, world: u32) -> Vec<(Region, Vec<u32>)> {
         (begin, step.min(SHAPE[dim] - begin))
     };
     let part = |rank: u32| {
-        let mut region = Region::whole(&SHAPE);
+        let mut region = Region::full(&SHAPE);
         let (ranks, at) = (u64::from(world), u64::from(rank));
         let mut cut_in = |dim: usize, index, of| {
             (region.offset[dim], region.shape[dim]) = slab(dim, index, of);
@@ -91,17 +91,17 @@ fn elements(region: &Region, step: u64) -> Vec<u16> {
 }
 
 /// What one rank saves: its part of `w`, and a number that is its own.
-struct Held {
+struct RankState {
     region: Region,
     ranks: Vec<u32>,
     elements: Vec<u16>,
 }
 
-impl Held {
+impl RankState {
     fn save(&self, ckpt: &Checkpointer, step: u64) -> Save {
-        let whole = Whole { dtype: Dtype::U16, shape: SHAPE.to_vec() };
+        let global = GlobalTensor { dtype: Dtype::U16, shape: SHAPE.to_vec() };
         let name = name_of_all("w").into();
-        let leaf = TensorRef { name, lib: Lib::Numpy, param: false, whole: Some(Arc::new(whole)) };
+        let leaf = TensorRef { name, lib: Lib::Numpy, param: false, whole: Some(Arc::new(global)) };
         let rank = Value::Int(ckpt.config().rank.into());
         let tree = Value::Dict(vec![
             (Value::Str("w".into()), Value::Tensor(leaf)),
@@ -150,7 +150,7 @@ fn save(ckpts: &[Checkpointer], cut: Cut, step: u64) -> Vec<Save> {
     let world = u32::try_from(ckpts.len()).unwrap();
     let held = parts(cut, world).into_iter().map(|(region, ranks)| {
         let elements = elements(&region, step);
-        Held { region, ranks, elements }
+        RankState { region, ranks, elements }
     });
     held.zip(ckpts).map(|(held, ckpt)| held.save(ckpt, step)).collect()
 }
@@ -248,7 +248,7 @@ fn resharding_reads_only_the_chunks_it_needs() {
     let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
     let region = Region { offset: vec![290, 3, 5], shape: vec![100, 200, 20] };
     assert_eq!(read(&found, &region, 1).unwrap(), (true, vec![]));
-    let error = read(&found, &Region::whole(&SHAPE), 1).unwrap_err();
+    let error = read(&found, &Region::full(&SHAPE), 1).unwrap_err();
     assert!(matches!(&error, Error::Lost { rank, .. } if rank.0 == 1), "{error}");
 }
 
@@ -274,7 +274,7 @@ fn region_that_no_rank_saved_is_named_in_the_error() {
         .zip(&ckpts)
         .map(|((region, ranks), ckpt)| {
             let elements = elements(&region, 1);
-            Held { region, ranks, elements }.save(ckpt, 1)
+            RankState { region, ranks, elements }.save(ckpt, 1)
         })
         .collect();
     saves.iter().for_each(|save| wait(save, Level::Disk));
@@ -283,7 +283,7 @@ fn region_that_no_rank_saved_is_named_in_the_error() {
     places.settle();
     let ckpt = Checkpointer::open(places.config_of(0, 1)).unwrap();
     let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
-    let error = read(&found, &Region::whole(&SHAPE), 1).unwrap_err();
+    let error = read(&found, &Region::full(&SHAPE), 1).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     let text = error.to_string();
     assert!(text.contains("w: no rank saved [594:601, 0:257, 0:33] of it"), "{text}");
@@ -302,14 +302,14 @@ fn replicated_regions_are_stored_once_and_compared_across_ranks() {
     let sizes =
         files(&run).into_iter().filter(|f| f.extension().is_some_and(|e| e == "safetensors"));
     let sum: u64 = sizes.map(|f| run.join(f).metadata().unwrap().len()).sum();
-    let whole = SHAPE.iter().product::<u64>() * 2;
-    assert!((whole..whole + 8192).contains(&sum), "{sum} bytes for {whole}");
+    let global = SHAPE.iter().product::<u64>() * 2;
+    assert!((global..global + 8192).contains(&sum), "{sum} bytes for {global}");
     // A bit that one of them has alone: no checkpoint, and it is named.
     let parts = parts(Cut::Twice(0), 4);
     let held = parts.into_iter().enumerate().map(|(rank, (region, ranks))| {
         let mut elements = elements(&region, 2);
         elements[17] ^= u16::from(rank == 3);
-        Held { region, ranks, elements }
+        RankState { region, ranks, elements }
     });
     let saves: Vec<Save> = held.zip(&ckpts).map(|(held, ckpt)| held.save(ckpt, 2)).collect();
     for save in &saves {
@@ -317,9 +317,9 @@ fn replicated_regions_are_stored_once_and_compared_across_ranks() {
         assert!(error.to_string().contains("differ"), "{error}");
     }
     if !places.is_hosted() {
-        let told: Vec<String> = ckpts.iter().flat_map(events).collect();
+        let logged: Vec<String> = ckpts.iter().flat_map(events).collect();
         let text = "w#301.0.0 has other bytes on rank 3 than on rank 1";
-        assert!(told.iter().any(|line| line.contains(text)), "{told:#?}");
+        assert!(logged.iter().any(|line| line.contains(text)), "{logged:#?}");
     }
     ckpts.iter().for_each(close);
 }

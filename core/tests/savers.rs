@@ -183,8 +183,8 @@ fn skipped_or_failed_save_gives_the_same_error_on_non_saving_ranks() {
     gate.slow.store(false, Ordering::SeqCst);
     close(&lead);
     close(&other);
-    let told = events(&other);
-    assert!(told.iter().all(|e| !e.contains("disk_failed")), "told twice: {told:?}");
+    let logged = events(&other);
+    assert!(logged.iter().all(|e| !e.contains("disk_failed")), "told twice: {logged:?}");
 }
 
 #[test]
@@ -274,9 +274,9 @@ fn saving_and_non_saving_ranks_may_change_between_restarts() {
     drop((ranks, other));
     let ranks = open_all(&places, 2, &[1]);
     assert_eq!(resume(&ranks[1], &SMALL).unwrap(), 1);
-    let told = events(&ranks[1]);
+    let logged = events(&ranks[1]);
     let text = "was saved by 1 ranks (rank 0), and this job saves from 1 (rank 1)";
-    assert!(told.iter().any(|e| e.contains(text)), "{told:?}");
+    assert!(logged.iter().any(|e| e.contains(text)), "{logged:?}");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tierkeep::{
 };
 
 use crate::common::{
-    self, Model, SMALL, close, events, files, flip, gate::Gate, read_whole, resume, wait,
+    self, Model, SMALL, close, events, files, flip, gate::Gate, read_all, resume, wait,
 };
 
 /// Two nodes and the folder that they share. Every third step goes to disk.
@@ -276,8 +276,8 @@ fn a_rank_that_does_not_start_is_an_error_unless_an_older_step_is_accepted() {
     let ranks = cluster.open_with(&[0, 1], |c| c.attempt_wait = Duration::from_millis(50));
     let error = resume(&ranks[0], &SMALL).unwrap_err().to_string();
     assert!(error.contains("rank 1, whose node may have step 5"), "{error}");
-    let wish = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let found = ranks[0].begin(&StartOptions { wish, ..StartOptions::default() }).unwrap();
+    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
+    let found = ranks[0].begin(&StartOptions { wish: request, ..StartOptions::default() }).unwrap();
     assert_eq!(found.unwrap().step().0, 3);
     assert_warned(&ranks[0], "step 5");
 }
@@ -288,12 +288,12 @@ fn a_running_job_rolls_back_to_a_step_in_the_ram_of_its_nodes() {
     let ranks = cluster.open(&[0, 1]);
     assert_eq!(resume_all(&ranks), 0);
     train(&ranks, 1..=5);
-    let wish = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
-    let how = StartOptions { wish, rollback: true, ..StartOptions::default() };
+    let request = ResumeRequest { step: Some(Step(4)), ..ResumeRequest::default() };
+    let options = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
     on_all(&ranks, |ckpt| {
-        let found = ckpt.begin(&how).unwrap().unwrap();
+        let found = ckpt.begin(&options).unwrap().unwrap();
         assert_eq!(found.step().0, 4);
-        read_whole(&found, &SMALL).unwrap();
+        read_all(&found, &SMALL).unwrap();
     });
     train(&ranks, 5..=6);
 }
@@ -317,7 +317,7 @@ fn replicated_tensors_are_compared_between_nodes_and_restored_on_both() {
     assert_eq!(resume_all(&ranks), 0);
     train(&ranks, [1]);
     let mut models = [0, 1].map(|rank| Model::at(rank, &SMALL, 2));
-    models[1].train_tensor(common::ALIKE, 7);
+    models[1].train_tensor(common::REPLICATED, 7);
     for save in [0, 1].map(|rank| models[rank].save(&ranks[rank], 2).unwrap()) {
         let error = save.poll(Level::Ram, false, Duration::from_secs(30)).unwrap_err();
         assert!(error.to_string().contains("replicated tensors differ"), "{error}");

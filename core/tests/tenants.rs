@@ -206,8 +206,8 @@ fn path_recorded_by_a_tenant_gives_no_access_to_other_files() {
     (config.token_file, config.world, config.savers) = (Some(token), 2, vec![0, 1]);
     let ckpt = Checkpointer::open(config).unwrap();
     assert_eq!(resume(&ckpt), 0);
-    let said = ckpt.agree_on_init(secret.to_str().unwrap()).unwrap();
-    assert_eq!(said, secret.to_str().unwrap(), "the decision itself is as it was said");
+    let agreed = ckpt.agree_on_init(secret.to_str().unwrap()).unwrap();
+    assert_eq!(agreed, secret.to_str().unwrap(), "the decision itself is as it was said");
     let run = agent.disk.path().join("team-b/trainer/runs/gpt");
     let links: Vec<_> = common::files(&run.join("_decisions"));
     let link = links.iter().find(|path| path.ends_with("init")).expect("it was recorded");

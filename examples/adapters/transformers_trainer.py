@@ -30,7 +30,7 @@ def columns(batch: list[tuple[torch.Tensor, torch.Tensor]]) -> dict[str, torch.T
     return {"rows": torch.stack(rows), "labels": torch.stack(labels)}
 
 
-class Ends(TrainerCallback):
+class KillAtStep(TrainerCallback):
     """Says where the training begins, and kills it."""
 
     def __init__(self, at: int) -> None:
@@ -45,7 +45,7 @@ class Ends(TrainerCallback):
 
 def main() -> None:
     args = arguments()
-    keeper = tierkeep.transformers.CheckpointCallback(args.run, every=3)  # +
+    callback = tierkeep.transformers.CheckpointCallback(args.run, every=3)  # +
     with tempfile.TemporaryDirectory() as output:
         trainer = Trainer(
             model=Classifier(),
@@ -64,12 +64,12 @@ def main() -> None:
             train_dataset=data(),
             data_collator=columns,
             callbacks=[
-                Ends(args.kill_at),
-                keeper,  # +
+                KillAtStep(args.kill_at),
+                callback,  # +
             ],
         )
         trainer.train(
-            resume_from_checkpoint=keeper.newest(trainer),  # +
+            resume_from_checkpoint=callback.newest(trainer),  # +
         )
     [*_, last] = [row["loss"] for row in trainer.state.log_history if "loss" in row]
     print("loss", last)

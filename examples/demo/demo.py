@@ -45,29 +45,29 @@ class Demo:
 
     def start(self, run: str) -> Ranks:
         self.starts += 1
-        arguments = [str(self.home / run), "--diary", str(self.diary(run))]
+        arguments = [str(self.home / run), "--journal", str(self.journal(run))]
         arguments += ["--steps", str(STEPS), "--every", str(EVERY), "--seed", str(self.seed)]
-        self.diary(run).mkdir(parents=True, exist_ok=True)
+        self.journal(run).mkdir(parents=True, exist_ok=True)
         logs = self.home / "logs" / f"start-{self.starts}"
         return Ranks(arguments, self.ram, logs, self.agent)
 
-    def diary(self, run: str) -> Path:
-        return self.home / "diary" / run
+    def journal(self, run: str) -> Path:
+        return self.home / "journal" / run
 
     def run(self) -> int:
-        say(f"\n1. uninterrupted: {STEPS} steps, saved every {EVERY}")
+        show(f"\n1. uninterrupted: {STEPS} steps, saved every {EVERY}")
         began = time.monotonic()
         self.finish(self.start("uninterrupted"))
-        say(f"   done in {time.monotonic() - began:.0f} s")
+        show(f"   done in {time.monotonic() - began:.0f} s")
 
-        say("\n2. interrupted: the same job with the same seed")
+        show("\n2. interrupted: the same job with the same seed")
         self.die_in_a_save(self.start("interrupted"), around=40)
         ranks = self.start("interrupted")
         self.expect_tiers(ranks, ["ram", "ram"])
 
         self.die_in_a_save(ranks, around=80)
         empty(self.ram)
-        say("   wiped the ram tier")
+        show("   wiped the ram tier")
         ranks = self.start("interrupted")
         self.expect_tiers(ranks, ["disk", "disk"])
 
@@ -77,12 +77,12 @@ class Demo:
         self.expect_tiers(ranks, ["ram", "ram"], step)
         self.expect_warning(ranks, rank=1)
         self.finish(ranks)
-        say("   done")
+        show("   done")
         self.run_with_an_agent()
         return self.judge()
 
     def run_with_an_agent(self) -> None:
-        say("\n3. with an agent: the same job; `tierkeep agent` owns the RAM tier")
+        show("\n3. with an agent: the same job; `tierkeep agent` owns the RAM tier")
         empty(self.ram)
         self.dest = self.home / "hosted"
         agent = Agent(self.ram, self.home / "logs" / "agent.log")
@@ -97,11 +97,11 @@ class Demo:
             self.next(ranks)  # Between two saves: one under way would wait for the next agent.
             agent.kill()
             _, step = self.next(ranks)
-            say(f"   killed the agent; training goes on with step {step}")
+            show(f"   killed the agent; training goes on with step {step}")
             agent.start()
-            say("   started another one")
+            show("   started another one")
             self.finish(ranks)
-            say("   done")
+            show("   done")
         finally:
             agent.kill()
 
@@ -113,7 +113,7 @@ class Demo:
         finally:
             ranks.kill()
         self.note_errors(ranks)
-        say(f"   killed right after the save of step {step} returned")
+        show(f"   killed right after the save of step {step} returned")
         return step
 
     def await_seal(self, step: int) -> None:
@@ -123,7 +123,7 @@ class Demo:
                 raise Failed(f"the agent did not carry step {step} to disk")
             time.sleep(0.01)
         took = time.monotonic() - began
-        say(f"   step {step} is on disk {took:.2f} s later, with nobody training")
+        show(f"   step {step} is on disk {took:.2f} s later, with nobody training")
 
     def pick(self, around: int) -> int:
         """A step near `around` at which a save is due."""
@@ -146,7 +146,7 @@ class Demo:
         finally:
             ranks.kill()
         self.note_errors(ranks)
-        say(f"   killed {delay_ms:.1f} ms after step {step} began to be saved")
+        show(f"   killed {delay_ms:.1f} ms after step {step} began to be saved")
 
     def die_when_on_disk(self, ranks: Ranks, after: int) -> int:
         """Kills the job between two saves, once its newest step lies in RAM and on disk.
@@ -165,7 +165,7 @@ class Demo:
         finally:
             ranks.kill()
         self.note_errors(ranks)
-        say(f"   killed in step {step + 1}, with step {due} sealed on disk")
+        show(f"   killed in step {step + 1}, with step {due} sealed on disk")
         return due
 
     def await_due(self, ranks: Ranks, target: int) -> int:
@@ -190,10 +190,10 @@ class Demo:
         verify = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=60, check=False
         )
-        told = [line for line in (verify.stdout + verify.stderr).splitlines() if broken in line]
-        for line in told:
-            say(f"   tierkeep verify: {line.strip().replace(str(self.dest), shown(self.dest))}")
-        if verify.returncode == 0 or not told:
+        lines = [line for line in (verify.stdout + verify.stderr).splitlines() if broken in line]
+        for line in lines:
+            show(f"   tierkeep verify: {line.strip().replace(str(self.dest), shown(self.dest))}")
+        if verify.returncode == 0 or not lines:
             self.problems.append(
                 f"`tierkeep verify` exited with {verify.returncode} and did not name {broken}: "
                 f"{verify.stdout}{verify.stderr}"
@@ -212,7 +212,7 @@ class Demo:
             file.seek(at)
             file.write(bytes([byte ^ 0xFF]))
         change = f"0x{byte:02x} -> 0x{byte ^ 0xFF:02x}"
-        say(f"   flipped byte {at:,} of rank {rank}'s copy {where}: {change}")
+        show(f"   flipped byte {at:,} of rank {rank}'s copy {where}: {change}")
         return payloads[0].name
 
     @staticmethod
@@ -227,12 +227,12 @@ class Demo:
             words = ranks.line()
             # Rank 1 may still be restoring; when a step is done, both ranks have.
             self.next(ranks)
-            starts = [mine[-1] for mine in report.read(self.diary(run), WORLD).starts]
+            starts = [mine[-1] for mine in report.read(self.journal(run), WORLD).starts]
         except BaseException:
             ranks.kill()
             raise
         at = f"resumed at step {starts[0].step} from {report.tiers(starts)}"
-        say(f"   {at} in {max(start.seconds for start in starts):.3f} s")
+        show(f"   {at} in {max(start.seconds for start in starts):.3f} s")
         if words is None or [start.tier for start in starts] != tiers:
             self.problems.append(f"{at}, expected {', '.join(tiers)}")
         if step is not None and starts[0].step != step:
@@ -243,7 +243,7 @@ class Demo:
     def expect_warning(self, ranks: Ranks, rank: int) -> None:
         warnings = ranks.warnings(rank)
         for warning in warnings:
-            say(f"   rank {rank}: {warning}")
+            show(f"   rank {rank}: {warning}")
         if not warnings:
             self.problems.append(f"rank {rank} took another copy and did not say so")
 
@@ -251,31 +251,31 @@ class Demo:
         self.problems += [f"rank {rank}: {line}" for rank, line in ranks.errors()]
 
     def judge(self) -> int:
-        whole = report.read(self.diary("uninterrupted"), WORLD)
-        broken = report.read(self.diary("interrupted"), WORLD)
-        hosted = report.read(self.diary("hosted"), WORLD)
+        baseline = report.read(self.journal("uninterrupted"), WORLD)
+        broken = report.read(self.journal("interrupted"), WORLD)
+        hosted = report.read(self.journal("hosted"), WORLD)
         for run in (broken, hosted):
-            self.problems += report.differences(whole, run, STEPS)
+            self.problems += report.differences(baseline, run, STEPS)
         path = self.home / "loss.png"
-        report.picture(whole, broken, self.seed, path)
-        say(f"\n{report.table(whole, broken)}\n\n   picture: {shown(path)}")
+        report.picture(baseline, broken, self.seed, path)
+        show(f"\n{report.table(baseline, broken)}\n\n   picture: {shown(path)}")
         if self.problems:
-            say(f"\nfailed, seed {self.seed}:")
+            show(f"\nfailed, seed {self.seed}:")
             for problem in self.problems[:PROBLEMS_SHOWN_MAX]:
-                say(f"   {problem}")
+                show(f"   {problem}")
             if len(self.problems) > PROBLEMS_SHOWN_MAX:
-                say(f"   and {len(self.problems) - PROBLEMS_SHOWN_MAX} more")
-            say(f"hint: the logs are in {shown(self.home / 'logs')}")
+                show(f"   and {len(self.problems) - PROBLEMS_SHOWN_MAX} more")
+            show(f"hint: the logs are in {shown(self.home / 'logs')}")
             return 1
         ranks = [*broken.starts, *hosted.starts]
         losses = sum(len(start.losses) for rank in ranks for start in rank)
-        say(f"   all {losses} losses and the final weights are equal, bit for bit")
+        show(f"   all {losses} losses and the final weights are equal, bit for bit")
         command = shown(Path(sys.executable).with_name("tierkeep"))
-        say(f"   look around: {command} ls {shown(self.home / 'interrupted')}")
+        show(f"   look around: {command} ls {shown(self.home / 'interrupted')}")
         return 0
 
 
-def say(line: str) -> None:
+def show(line: str) -> None:
     show_progress(None)
     print(line, flush=True)
 
@@ -308,21 +308,21 @@ def main() -> int:
     seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1_000_000)
     home = options.home.absolute()
 
-    say("tierkeep demo: a small GPT, two ranks on the CPU, killed four times, and its agent once")
-    say(f"seed {seed}; again with: make demo SEED={seed}")
+    show("tierkeep demo: a small GPT, two ranks on the CPU, killed four times, and its agent once")
+    show(f"seed {seed}; again with: make demo SEED={seed}")
     shutil.rmtree(home, ignore_errors=True)
     home.mkdir(parents=True)
     memory = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else None
     ram = Path(tempfile.mkdtemp(prefix="tierkeep-demo-", dir=memory))
     if memory is None:
-        say(f"note: {SHARED_MEMORY} cannot be written; the ram tier lies in {ram}")
+        show(f"note: {SHARED_MEMORY} cannot be written; the ram tier lies in {ram}")
     try:
         return Demo(home, ram, seed).run()
     except Failed as failure:
-        say(f"\nfailed, seed {seed}: {failure}")
+        show(f"\nfailed, seed {seed}: {failure}")
         return 1
     except KeyboardInterrupt:
-        say("\nstopped")
+        show("\nstopped")
         return 130
     finally:
         shutil.rmtree(ram, ignore_errors=True)

@@ -51,13 +51,13 @@ def read(folder: Path, world: int) -> Run:
     return Run(starts, fingerprints)
 
 
-def differences(whole: Run, broken: Run, steps: int) -> list[str]:
+def differences(baseline: Run, broken: Run, steps: int) -> list[str]:
     """What is not equal, to the last bit, between the two runs; empty when all is well.
 
     Steps that were done twice, because a kill took them back, are compared both times.
     """
     found = []
-    for rank, (expected, starts) in enumerate(zip(whole.starts, broken.starts, strict=True)):
+    for rank, (expected, starts) in enumerate(zip(baseline.starts, broken.starts, strict=True)):
         losses = dict(expected[0].losses)
         if sorted(losses) != list(range(1, steps + 1)):
             found.append(f"rank {rank}: the uninterrupted run has {len(losses)} of {steps} losses")
@@ -69,8 +69,8 @@ def differences(whole: Run, broken: Run, steps: int) -> list[str]:
                     found.append(f"rank {rank}, step {step}: {loss} is not {losses.get(step)}")
         if len(done) != steps:
             found.append(f"rank {rank}: the interrupted run did {len(done)} of {steps} steps")
-    if len(set(whole.fingerprints)) != 1 or whole.fingerprints != broken.fingerprints:
-        found.append(f"final weights: {broken.fingerprints} is not {whole.fingerprints}")
+    if len(set(baseline.fingerprints)) != 1 or baseline.fingerprints != broken.fingerprints:
+        found.append(f"final weights: {broken.fingerprints} is not {baseline.fingerprints}")
     return found
 
 
@@ -79,10 +79,10 @@ def lost(before: list[list[Start]], at: int) -> int:
     return max(rank[at - 1].last_step - rank[at].step for rank in before)
 
 
-def table(whole: Run, broken: Run) -> str:
+def table(baseline: Run, broken: Run) -> str:
     """A row for each start of the job. Stalls are medians over both ranks' saves."""
     rows = [("", "goes on at", "read from", "restore", "stall per save", "lost")]
-    rows.append(("uninterrupted", "step 0", "-", "-", stall([r[0] for r in whole.starts]), "-"))
+    rows.append(("uninterrupted", "step 0", "-", "-", stall([r[0] for r in baseline.starts]), "-"))
     for at in range(len(broken.starts[0])):
         starts = [rank[at] for rank in broken.starts]
         if at == 0:
@@ -115,7 +115,7 @@ def tiers(starts: list[Start]) -> str:
     return names[0] if len(set(names)) == 1 else ", ".join(names)
 
 
-def picture(whole: Run, broken: Run, seed: int, path: Path) -> None:
+def picture(baseline: Run, broken: Run, seed: int, path: Path) -> None:
     """Rank 0's loss: the uninterrupted run broad and pale, the interrupted one thin upon it."""
     import matplotlib
 
@@ -123,7 +123,7 @@ def picture(whole: Run, broken: Run, seed: int, path: Path) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(10, 5.2), layout="constrained")
-    curve = [(step, float.fromhex(loss)) for step, loss in whole.starts[0][0].losses]
+    curve = [(step, float.fromhex(loss)) for step, loss in baseline.starts[0][0].losses]
     axes.plot(*zip(*curve, strict=True), color="#a9c8e8", linewidth=6, label="uninterrupted")
 
     latest = max(value for _, value in curve)

@@ -71,7 +71,7 @@ class Trainer:
         return digest.hexdigest()
 
 
-class Diary:
+class Journal:
     """What happened, one JSON line each, written at once: the process may be killed after any."""
 
     def __init__(self, path: Path, rank: int) -> None:
@@ -81,7 +81,7 @@ class Diary:
     def note(self, kind: str, **facts: object) -> None:
         self.file.write(json.dumps({"kind": kind, **facts}) + "\n")
 
-    def tell(self, line: str) -> None:
+    def show(self, line: str) -> None:
         """Says something to whoever started this process. One rank is enough."""
         if self.rank == 0:
             print(line, flush=True)
@@ -97,37 +97,37 @@ def main() -> None:
 
     trainer = Trainer(options.seed, rank, world)
     model, optimizer, scheduler = trainer.model, trainer.optimizer, trainer.scheduler
-    diary = Diary(options.diary / f"rank-{rank}.jsonl", rank)
+    journal = Journal(options.journal / f"rank-{rank}.jsonl", rank)
 
     state = {"model": model, "optim": optimizer, "sched": scheduler, "rng": tierkeep.Rng()}
     with tierkeep.Checkpointer(options.dest, every=options.every) as ckpt:
         began = time.perf_counter()
         found = ckpt.restore(state)
-        note_restore(diary, found, time.perf_counter() - began)
+        note_restore(journal, found, time.perf_counter() - began)
         for step in range(found.step if found else 0, options.steps):
             loss = trainer.train(step)
-            diary.note("loss", step=step + 1, loss=loss.hex())
+            journal.note("loss", step=step + 1, loss=loss.hex())
             due = (step + 1) % options.every == 0
-            diary.tell(f"{'due' if due else 'step'} {step + 1} {loss:.4f}")
+            journal.show(f"{'due' if due else 'step'} {step + 1} {loss:.4f}")
             began = time.perf_counter()
             ckpt.step(step + 1, state)
             if due:
-                diary.note("save", step=step + 1, stall_ms=1e3 * (time.perf_counter() - began))
+                journal.note("save", step=step + 1, stall_ms=1e3 * (time.perf_counter() - began))
 
-    diary.note("end", fingerprint=trainer.fingerprint())
+    journal.note("end", fingerprint=trainer.fingerprint())
     dist.destroy_process_group()
 
 
-def note_restore(diary: Diary, found: tierkeep.Restored | None, seconds: float) -> None:
+def note_restore(journal: Journal, found: tierkeep.Restored | None, seconds: float) -> None:
     step, tier = (found.step, found.tier) if found else (0, None)
-    diary.note("start", step=step, tier=tier, seconds=seconds)
-    diary.tell(f"start {step} {tier}")
+    journal.note("start", step=step, tier=tier, seconds=seconds)
+    journal.show(f"start {step} {tier}")
 
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("dest", help="where checkpoints go: a directory, named as the run")
-    parser.add_argument("--diary", type=Path, required=True, help="a directory for the diary")
+    parser.add_argument("--journal", type=Path, required=True, help="a directory for the diary")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--every", type=int, required=True, help="save each so many steps")
     parser.add_argument("--seed", type=int, required=True)

@@ -279,7 +279,7 @@ fn time(text: &str) -> Result<Duration, String> {
 
 /// Which checkpoint, where it need not be named.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Which {
+pub(crate) struct CheckpointArgs {
     /// The step [default: the one that the job resumes from]
     #[arg(long, value_name = "N")]
     pub(crate) step: Option<u64>,
@@ -307,7 +307,7 @@ pub(crate) struct Inspect {
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) which: CheckpointArgs,
     /// Only what this rank saved
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,
@@ -348,7 +348,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "RUN")]
     pub(crate) to: PathBuf,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) which: CheckpointArgs,
 }
 
 #[derive(Debug, Args)]
@@ -362,7 +362,7 @@ pub(crate) struct Export {
     #[arg(long, value_name = "FILE|FOLDER/|HF")]
     pub(crate) to: PathBuf,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) which: CheckpointArgs,
     /// Only this rank's tensors [default: all ranks'; their weights must not differ]
     #[arg(long, value_name = "N")]
     pub(crate) rank: Option<u32>,

@@ -12,7 +12,7 @@ use tierkeep::{
 };
 
 use crate::{
-    cli::Which,
+    cli::CheckpointArgs,
     exit::{Failure, print_line},
 };
 
@@ -58,13 +58,13 @@ impl Context<'_> {
 /// that was skipped.
 pub(crate) fn choose(
     reader: &mut Reader,
-    which: &Which,
+    which: &CheckpointArgs,
 ) -> Result<(CheckpointKey, Vec<u32>), Failure> {
-    let wish =
+    let request =
         ResumeRequest { step: which.step.map(Step), attempt: which.attempt, accept_older: false };
-    let (key, savers, passed_over);
-    (*reader, (key, savers, passed_over)) = reader.choose_now(&wish)?;
-    for why in passed_over {
+    let (key, savers, skipped);
+    (*reader, (key, savers, skipped)) = reader.choose_now(&request)?;
+    for why in skipped {
         print_line(&format!("warning: skipped {why}"));
     }
     Ok((key, savers))

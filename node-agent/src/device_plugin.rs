@@ -102,16 +102,16 @@ pub(crate) fn run(args: &cli::DevicePlugin) -> std::result::Result<i32, Failure>
 async fn keep_offering(args: &cli::DevicePlugin, offer: &Offer) {
     // A socket without a listener is that of an agent which may be upgraded together with this plugin.
     let (health, healthy) = watch::channel(args.socket.exists());
-    let mut said = String::new();
+    let mut last_error = String::new();
     tokio::join!(watch_agent(&args.socket, &health), async {
         loop {
             let began = SystemClock.monotonic();
             match until_forgotten(args, offer, &healthy).await {
-                Ok(()) => said.clear(),
+                Ok(()) => last_error.clear(),
                 // Log an error once, even if the kubelet is away for an hour.
-                Err(e) if e.chain() != said => {
-                    said = e.chain();
-                    tracing::warn!("{said}");
+                Err(e) if e.chain() != last_error => {
+                    last_error = e.chain();
+                    tracing::warn!("{last_error}");
                 }
                 Err(_) => {}
             }

@@ -13,13 +13,13 @@ pub(crate) fn with_health(
     health: &Result<Arc<Health>, String>,
 ) -> impl Serialize {
     #[derive(Serialize)]
-    struct Both<'a, T> {
+    struct WithHealth<'a, T> {
         #[serde(flatten)]
         data: T,
         health: Option<&'a Health>,
         health_error: Option<&'a String>,
     }
-    Both { data, health: health.as_deref().ok(), health_error: health.as_ref().err() }
+    WithHealth { data, health: health.as_deref().ok(), health_error: health.as_ref().err() }
 }
 
 /// Fills in `runs` from a health check, so that the nodes are not asked twice.

@@ -97,19 +97,22 @@ async fn node_topology_and_drain_state_reach_the_other_agents() {
     let (a, seed) = join("a", &[]).await;
     let (b, _) = join("b", &[seed]).await;
     until(&[&a, &b], &["a", "b"]).await;
-    let told = |by: &Cluster| by.members().into_iter().find(|member| member.name == "a").unwrap();
+    let member_seen =
+        |by: &Cluster| by.members().into_iter().find(|member| member.name == "a").unwrap();
     let found = [("zone", "z1"), ("rack", "found")].map(|(k, v)| (k.to_owned(), v.to_owned()));
     let found = BTreeMap::from(found);
     for (leaving, labels) in [(Some("it is cordoned"), Some(&found)), (None, None)] {
-        a.say(leaving, labels).await;
+        a.announce(leaving, labels).await;
         let end = Instant::now() + Duration::from_secs(20);
-        while told(&b).leaving.as_deref() != leaving || told(&a).leaving.as_deref() != leaving {
-            assert!(Instant::now() < end, "{:?}", told(&b));
+        while member_seen(&b).leaving.as_deref() != leaving
+            || member_seen(&a).leaving.as_deref() != leaving
+        {
+            assert!(Instant::now() < end, "{:?}", member_seen(&b));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    assert_eq!(told(&b).labels["zone"], "z1");
-    assert_eq!(told(&b).labels["rack"], "rack of a", "what it was given counts more");
+    assert_eq!(member_seen(&b).labels["zone"], "z1");
+    assert_eq!(member_seen(&b).labels["rack"], "rack of a", "what it was given counts more");
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::{
     process::Command,
 };
 
-use crate::common::{Place, Stored, flip, model, part, whole};
+use crate::common::{Place, TestTensor, flip, model, part, unsharded};
 use safetensors::SafeTensors;
 use tierkeep::{
     StartOptions,
@@ -13,20 +13,20 @@ use tierkeep::{
 };
 
 /// A tensor cut in columns and rows over two ranks, a replicated one, and one that differs.
-fn sharded(rank: u32, step: u64) -> Vec<Stored> {
+fn sharded(rank: u32, step: u64) -> Vec<TestTensor> {
     let half = u64::from(rank) * 1500;
     vec![
         part("model/columns", &[2000, 3000], &[0, half], &[2000, 1500]),
         part("model/rows", &[8, 5], &[u64::from(rank) * 4, 0], &[2, 5]),
         part("model/rows", &[8, 5], &[u64::from(rank) * 4 + 2, 0], &[2, 5]),
-        whole("model/same", Dtype::BF16, &[2, 2], |i| i as u8),
-        whole("model/a~1b", Dtype::C64, &[], |i| i as u8),
-        whole("model/empty", Dtype::F32, &[0, 4], |_| 0),
-        whole("seed", Dtype::I64, &[1], move |_| (u64::from(rank) + step) as u8),
+        unsharded("model/same", Dtype::BF16, &[2, 2], |i| i as u8),
+        unsharded("model/a~1b", Dtype::C64, &[], |i| i as u8),
+        unsharded("model/empty", Dtype::F32, &[0, 4], |_| 0),
+        unsharded("seed", Dtype::I64, &[1], move |_| (u64::from(rank) + step) as u8),
     ]
 }
 
-fn run(make: fn(u32, u64) -> Vec<Stored>) -> Place {
+fn run(make: fn(u32, u64) -> Vec<TestTensor>) -> Place {
     let place = Place::new();
     place.train(2, &[5], &StartOptions::default(), make);
     place
@@ -47,7 +47,7 @@ fn export_joins_the_shards_of_all_ranks_into_full_tensors() {
     let place = run(sharded);
     let (path, to) = file(&place, "out.safetensors");
     let ran = place.on("export", &["--to", &to, "--prefix", "model"]).ok();
-    ran.says("step 5 of attempt 1: 6 tensors");
+    ran.prints("step 5 of attempt 1: 6 tensors");
     let bytes = std::fs::read(&path).unwrap();
     let tensors = SafeTensors::deserialize(&bytes).unwrap();
     let mut names = tensors.names();
@@ -100,13 +100,13 @@ fn export_takes_differing_values_from_the_lowest_rank_and_reports_them() {
 }
 
 /// Two stages of a pipeline, the second of two ranks, as wrappers of modules name them.
-fn stages(rank: u32, _: u64) -> Vec<Stored> {
+fn stages(rank: u32, _: u64) -> Vec<TestTensor> {
     let layer = rank.min(1);
     vec![
-        whole(&format!("model/_orig_mod.{layer}.w"), Dtype::U8, &[9], move |i| {
+        unsharded(&format!("model/_orig_mod.{layer}.w"), Dtype::U8, &[9], move |i| {
             (10 * layer as usize + i) as u8
         }),
-        whole(
+        unsharded(
             &format!("model/_orig_mod.{layer}._checkpoint_wrapped_module.bias"),
             Dtype::U8,
             &[2],
@@ -238,14 +238,14 @@ fn impossible_export_fails_with_an_explanation() {
 }
 
 /// Every dtype that torch has, and a size that needs more than one byte of everything.
-fn of_all_types(_: u32, _: u64) -> Vec<Stored> {
+fn of_all_types(_: u32, _: u64) -> Vec<TestTensor> {
     let known = Dtype::all().filter(|d| d.bits() >= 8);
-    let mut all: Vec<Stored> =
-        known.map(|d| whole(&format!("model/{d}"), d, &[2, 3], |i| (i % 2) as u8)).collect();
-    all.push(whole("model/long", Dtype::U8, &[5 << 20], |i| (i % 251) as u8));
-    all.push(whole("model/0-d", Dtype::F32, &[], |_| 0x3f));
-    all.push(whole("model/none", Dtype::F64, &[0, 3], |_| 0));
-    all.push(whole("model/🦀", Dtype::I32, &[1], |_| 1));
+    let mut all: Vec<TestTensor> =
+        known.map(|d| unsharded(&format!("model/{d}"), d, &[2, 3], |i| (i % 2) as u8)).collect();
+    all.push(unsharded("model/long", Dtype::U8, &[5 << 20], |i| (i % 251) as u8));
+    all.push(unsharded("model/0-d", Dtype::F32, &[], |_| 0x3f));
+    all.push(unsharded("model/none", Dtype::F64, &[0, 3], |_| 0));
+    all.push(unsharded("model/🦀", Dtype::I32, &[1], |_| 1));
     all
 }
 
@@ -289,14 +289,14 @@ fn export_reads_replicated_tensors_from_the_rank_that_stores_them() {
     place.replicated = vec![Rule { pattern: "model".into(), ranks: vec![0, 1] }];
     place.train(2, &[5], &StartOptions::default(), |rank, _| {
         vec![
-            whole("model/a", Dtype::U8, &[9], |i| i as u8),
-            whole("model/b", Dtype::U8, &[9], |i| 2 * i as u8),
-            whole("seed", Dtype::U8, &[1], move |_| rank as u8),
+            unsharded("model/a", Dtype::U8, &[9], |i| i as u8),
+            unsharded("model/b", Dtype::U8, &[9], |i| 2 * i as u8),
+            unsharded("seed", Dtype::U8, &[1], move |_| rank as u8),
         ]
     });
     for rank in ["0", "1"] {
         let (path, to) = file(&place, &format!("{rank}.safetensors"));
-        place.on("export", &["--to", &to, "--rank", rank]).ok().says("4 tensors");
+        place.on("export", &["--to", &to, "--rank", rank]).ok().prints("4 tensors");
         let bytes = std::fs::read(&path).unwrap();
         let tensors = SafeTensors::deserialize(&bytes).unwrap();
         let data = |name: &str| tensors.tensor(name).unwrap().data().to_vec();
@@ -305,10 +305,10 @@ fn export_reads_replicated_tensors_from_the_rank_that_stores_them() {
         assert_eq!(data("seed"), [rank.parse::<u8>().unwrap()]);
     }
     let (_, to) = file(&place, "all.safetensors");
-    place.on("export", &["--to", &to, "--include", "model/*"]).ok().says("3 tensors");
+    place.on("export", &["--to", &to, "--include", "model/*"]).ok().prints("3 tensors");
     let ran = place.on("inspect", &[]).ok();
-    ran.says("model/b  U8     9         -  stored by rank 1");
-    ran.says("model/a  U8     9         -  stored by rank 0");
+    ran.prints("model/b  U8     9         -  stored by rank 1");
+    ran.prints("model/a  U8     9         -  stored by rank 0");
     let ran = place.on("inspect", &["--rank", "1", "--json"]).ok();
     let data: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
     let other = serde_json::json!([{"name": "model/a", "dtype": "U8", "shape": [9], "rank": 0}]);

@@ -35,7 +35,7 @@ fn ls_shows_checkpoint_locations_and_marks_the_resume_step() {
     assert!(lines[2].contains("  loss=0.25  small  sealed"), "{}", ran.out);
     assert!(steps[2]["saved_unix_ms"].as_u64().unwrap() > 1_700_000_000_000);
 
-    place.on("ls", &["--step", "20"]).ok().says("step 20 of attempt 1\n").says("ram, disk");
+    place.on("ls", &["--step", "20"]).ok().prints("step 20 of attempt 1\n").prints("ram, disk");
     place.on("ls", &["--step", "11"]).fails(3, "step 11 was not found").hints("tierkeep ls");
 }
 
@@ -57,13 +57,13 @@ fn commands_accept_a_ram_directory_without_a_disk() {
 fn inspect_shows_tensors_values_and_tiers() {
     let place = two_ranks();
     let ran = place.on("inspect", &["--rank", "1"]).ok();
-    ran.says("step 30 of attempt 1: complete, resume point, sealed")
-        .says("rank 1: 4.0 MiB, in ram, disk")
-        .says("model/w    U8     4194309  4.0 MiB\n")
-        .says("model/~s1  F32    3x4         48 B\n")
-        .says("tags: small")
-        .says("metric loss = 0.25")
-        .says("lr = 0.001");
+    ran.prints("step 30 of attempt 1: complete, resume point, sealed")
+        .prints("rank 1: 4.0 MiB, in ram, disk")
+        .prints("model/w    U8     4194309  4.0 MiB\n")
+        .prints("model/~s1  F32    3x4         48 B\n")
+        .prints("tags: small")
+        .prints("metric loss = 0.25")
+        .prints("lr = 0.001");
     assert!(!ran.out.contains("rank 0"));
     let ran = place.on("inspect", &["--step", "10", "--tensors", "*~s?"]).ok();
     assert!(ran.out.contains("model/~s1") && !ran.out.contains("model/w"));
@@ -84,27 +84,32 @@ fn wrong_paths_give_readable_errors() {
     std::fs::File::create(&file).unwrap();
     place.tierkeep(&["ls", file.to_str().unwrap()]).fails(1, "is a file");
     place.tierkeep(&["ls", place.root().to_str().unwrap()]).fails(3, "holds no run").hints("/run");
-    place.tierkeep(&["ls"]).ok().says("NEWEST STEP").says("/run");
+    place.tierkeep(&["ls"]).ok().prints("NEWEST STEP").prints("/run");
     assert_eq!(place.on("gc", &["--keep-last", "0"]).code, 2);
     assert_eq!(place.on("gc", &["--keep-every", "5"]).code, 2);
     assert_eq!(place.tierkeep(&["ls", ""]).code, 2);
     for command in ["ls", "inspect", "verify", "restore", "export", "pin", "gc"] {
         let ran = place.tierkeep(&[command, "--help"]).ok();
-        ran.says(&format!("tierkeep {command} ")).says("Example").says("--json");
+        ran.prints(&format!("tierkeep {command} ")).prints("Example").prints("--json");
     }
-    place.tierkeep(&["--help"]).ok().says("Exit codes:").says("the command found damage");
-    place.tierkeep(&["--version"]).ok().says(concat!("tierkeep ", env!("CARGO_PKG_VERSION")));
+    place.tierkeep(&["--help"]).ok().prints("Exit codes:").prints("the command found damage");
+    place.tierkeep(&["--version"]).ok().prints(concat!("tierkeep ", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
 fn rolled_back_step_is_found_with_the_flag_that_the_error_suggests() {
     let place = two_ranks();
-    let wish = ResumeRequest { step: Some(Step(10)), ..ResumeRequest::default() };
-    place.train(2, &[11], &StartOptions { wish, rollback: true, ..StartOptions::default() }, model);
+    let request = ResumeRequest { step: Some(Step(10)), ..ResumeRequest::default() };
+    place.train(
+        2,
+        &[11],
+        &StartOptions { wish: request, rollback: true, ..StartOptions::default() },
+        model,
+    );
     let ran = place.on("pin", &["30"]).fails(3, "attempt 1 has it, but a rollback");
     let ran = ran.hints("add `--attempt 1`");
     assert!(!ran.err.contains("attempt="), "{ran:?}");
-    place.on("pin", &["30", "--attempt", "1"]).ok().says("step 30 of attempt 1 is pinned");
+    place.on("pin", &["30", "--attempt", "1"]).ok().prints("step 30 of attempt 1 is pinned");
 }
 
 #[test]
@@ -134,9 +139,9 @@ fn truncated_garbage_or_newer_manifest_breaks_only_its_step() {
     replace(&newest, &std::fs::read(&newest).unwrap()[..100]);
     let ran = place.on("ls", &[]).ok();
     assert!(ran.err.contains("warning: a resume skips step 30"), "{ran:?}");
-    ran.says("30        1  broken");
+    ran.prints("30        1  broken");
     assert_eq!(place.on("ls", &["--json"]).json()["resume"]["step"], 20);
-    place.on("ls", &["--step", "30"]).ok().says("rank-000001.json is damaged");
+    place.on("ls", &["--step", "30"]).ok().prints("rank-000001.json is damaged");
     place.on("inspect", &["--step", "30"]).fails(4, "rank 1: no tier has a good copy");
     place.on("restore", &["--step", "30", "--to", "/tmp/x/none"]).fails(4, "rank 1");
 
@@ -147,7 +152,7 @@ fn truncated_garbage_or_newer_manifest_breaks_only_its_step() {
     std::fs::remove_file(place.file(&["00010/", "CHECKPOINT.json"])).unwrap();
     forge(&at("00010/", "rank-000001"), "\"format\":1", "\"format\":9");
     let ran = place.on("ls", &[]).fails(1, "has format 9").hints("--upgrade tierkeep");
-    ran.says("10        1  broken");
+    ran.prints("10        1  broken");
 }
 
 #[test]
@@ -158,7 +163,7 @@ fn damaged_restart_record_is_reported_and_hides_no_checkpoint() {
     assert_eq!(place.on("ls", &[]).code, 0, "its copy is good");
     flip(&place.file(&["attempts", "00000001.copy"]), 200);
     let ran = place.on("ls", &[]).fails(4, "attempts/00000001.json is damaged");
-    ran.hints("tierkeep verify").says("30        1  complete");
+    ran.hints("tierkeep verify").prints("30        1  complete");
 }
 
 #[test]
@@ -181,8 +186,8 @@ fn closed_output_pipe_is_not_an_error() {
 fn doctor_runs_its_checks_and_leaves_no_files() {
     let place = Place::new();
     let ran = place.on("doctor", &["--need", "1MiB"]).ok();
-    ran.says("ok       disk");
-    ran.says("ok       memory");
+    ran.prints("ok       disk");
+    ran.prints("ok       memory");
     assert!(ran.err.starts_with("0 errors"), "{ran:?}");
     assert!(!place.run().exists(), "it made the run's directory");
     let ran = place.tierkeep(&["doctor", "--json", "--need", "1 PiB"]);

@@ -17,8 +17,8 @@ fn two_ranks() -> Place {
 }
 
 fn rollback_to(step: u64) -> StartOptions {
-    let wish = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    StartOptions { wish, rollback: true, ..StartOptions::default() }
+    let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
+    StartOptions { wish: request, rollback: true, ..StartOptions::default() }
 }
 
 #[test]
@@ -26,8 +26,8 @@ fn verify_reads_every_copy_and_finds_nothing_wrong() {
     let place = two_ranks();
     let ran = place.on("verify", &[]).ok();
     // Step 30 lies in RAM and on disk.
-    ran.says("step 10 of attempt 1: good, 8.0 MiB read")
-        .says("step 30 of attempt 1: good, 16.0 MiB");
+    ran.prints("step 10 of attempt 1: good, 8.0 MiB read")
+        .prints("step 30 of attempt 1: good, 16.0 MiB");
     assert!(ran.err.contains("3 checkpoints and 1 attempt record read"), "{ran:?}");
     let json = place.on("verify", &["--step", "20", "--json"]).ok().json();
     assert_eq!(json["good"], true);
@@ -54,7 +54,7 @@ fn verify_names_file_and_chunk_of_each_damage() {
         let file = place.file(parts);
         flip(&file, byte);
         let ran = place.on("verify", &[]).fails(4, "1 damaged file found");
-        ran.says(&format!("damage (disk): {}: ", file.display())).says(why);
+        ran.prints(&format!("damage (disk): {}: ", file.display())).prints(why);
         let json = place.on("verify", &["--json"]).json();
         let all = [&json["records"]["findings"], &json["steps"][2]["findings"]];
         let found = all.iter().flat_map(|f| f.as_array().unwrap());
@@ -74,7 +74,7 @@ fn verify_names_file_and_chunk_of_each_damage() {
 fn verify_finds_a_flipped_bit_anywhere_in_any_file() {
     let place = Place::new();
     place.train(1, &[1], &StartOptions::default(), |_, _| {
-        vec![common::whole("model/w", tierkeep::state::dtype::Dtype::U8, &[500], |i| i as u8)]
+        vec![common::unsharded("model/w", tierkeep::state::dtype::Dtype::U8, &[500], |i| i as u8)]
     });
     place.wipe_ram();
     for parts in [
@@ -105,20 +105,20 @@ fn verify_reports_missing_and_unexpected_files() {
     std::fs::remove_file(place.file(&["00020/", "rank-000000-", ".safetensors"])).unwrap();
     let ran = place.on("verify", &[]);
     assert_eq!(ran.code, 4, "{ran:?}");
-    ran.says("rank-000001.json: it is missing, although CHECKPOINT.json lists it")
-        .says("no valid manifest refers to this file")
-        .says(".safetensors: it is missing")
-        .says("step 30 of attempt 1: damaged, not restorable")
-        .says("step 10 of attempt 1: good");
+    ran.prints("rank-000001.json: it is missing, although CHECKPOINT.json lists it")
+        .prints("no valid manifest refers to this file")
+        .prints(".safetensors: it is missing")
+        .prints("step 30 of attempt 1: damaged, not restorable")
+        .prints("step 10 of attempt 1: good");
     // A shard of another step in this one's place.
     std::fs::copy(place.file(&["00010/", "rank-000001.json"]), &manifest).unwrap();
-    place.on("verify", &["--step", "30"]).says("changed since the checkpoint was committed");
+    place.on("verify", &["--step", "30"]).prints("changed since the checkpoint was committed");
     std::fs::remove_file(place.file(&["attempts", ".json"])).unwrap();
     place
         .on("verify", &["--step", "10"])
-        .says("00000001.json: it is missing, but its backup copy exists");
+        .prints("00000001.json: it is missing, but its backup copy exists");
     std::fs::remove_file(place.file(&["attempts", ".copy"])).unwrap();
-    place.on("verify", &["--step", "10"]).says("00000001.json: it is missing, although step 10");
+    place.on("verify", &["--step", "10"]).prints("00000001.json: it is missing, although step 10");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn verify_clears_the_corruption_marks_of_a_good_step() {
     std::fs::create_dir(place.run().join("bad")).unwrap();
     let mark = place.run().join("bad/30-1-1.json");
     std::fs::File::create(&mark).unwrap();
-    place.on("ls", &[]).ok().says("marked bad by rank 1");
+    place.on("ls", &[]).ok().prints("marked bad by rank 1");
     assert_eq!(place.on("ls", &["--json"]).json()["resume"]["step"], 20);
     let payload = place.file(&["00030/", "rank-000001-", ".safetensors"]);
     flip(&payload, 9);
@@ -205,7 +205,7 @@ fn restore_copies_a_checkpoint_that_a_job_can_resume_from() {
     let to_text = to.to_str().unwrap();
     // A copy that died after the payload of rank 0 and left it without a manifest.
     let ran = place.on("restore", &["--to", to_text, "--step", "20"]).ok();
-    ran.says("step 20 of attempt 1: 2 shards, 8.0 MiB copied to");
+    ran.prints("step 20 of attempt 1: 2 shards, 8.0 MiB copied to");
     assert_same(&place.run(), &to, "00020/");
     place.tierkeep(&["verify", to_text]).ok();
     let reader = Reader::open(&to, Some(place.ram())).unwrap();
@@ -273,14 +273,14 @@ fn restore_into_the_same_run_writes_the_ram_checkpoint_to_disk() {
 fn pin_keeps_a_step_from_gc() {
     let place = two_ranks();
     place.wipe_ram();
-    place.on("pin", &["10"]).ok().says("step 10 of attempt 1 is pinned");
-    place.on("ls", &[]).ok().says("sealed, pinned");
+    place.on("pin", &["10"]).ok().prints("step 10 of attempt 1 is pinned");
+    place.on("ls", &[]).ok().prints("sealed, pinned");
     place.on("pin", &["15"]).fails(3, "step 15");
     place.on("pin", &["20", "--remove"]).fails(3, "step 20 is not pinned");
 
     let before = place.on("ls", &["--json"]).ok().out;
     let ran = place.on("gc", &["--keep-last", "1", "--dry-run"]).ok();
-    ran.says("would delete step 20 of attempt 1 (8.0 MiB): keep_last = 1 keeps newer ones only");
+    ran.prints("would delete step 20 of attempt 1 (8.0 MiB): keep_last = 1 keeps newer ones only");
     assert_eq!(place.on("ls", &["--json"]).ok().out, before);
     let json = place.on("gc", &["--keep-last", "1", "--json"]).ok().json();
     assert_eq!(json["victims"].as_array().unwrap().len(), 1);
@@ -291,7 +291,7 @@ fn pin_keeps_a_step_from_gc() {
     };
     assert_eq!(steps(&place), [10, 30]);
     place.on("pin", &["10", "--remove"]).ok();
-    place.on("gc", &["--keep-last", "1"]).ok().says("deleted step 10");
+    place.on("gc", &["--keep-last", "1"]).ok().prints("deleted step 10");
     assert_eq!(steps(&place), [30]);
     let ran = place.on("gc", &["--keep-last", "1"]).ok();
     assert!(ran.err.contains("nothing to delete"), "{ran:?}");
@@ -306,10 +306,10 @@ fn gc_deletes_rolled_back_checkpoints_only_on_request() {
     let place = two_ranks();
     place.train(2, &[11, 12], &rollback_to(10), model);
     place.wipe_ram();
-    place.on("ls", &[]).ok().says("sealed, abandoned");
+    place.on("ls", &[]).ok().prints("sealed, abandoned");
     place.on("gc", &[]).ok();
     let ran = place.on("gc", &["--abandoned"]).ok();
-    ran.says("deleted step 20 of attempt 1").says("the run abandoned attempt 1");
+    ran.prints("deleted step 20 of attempt 1").prints("the run abandoned attempt 1");
     let json = place.on("ls", &["--json"]).ok().json();
     let left: Vec<_> =
         json["steps"].as_array().unwrap().iter().map(|s| s["step"].clone()).collect();

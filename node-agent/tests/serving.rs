@@ -63,7 +63,7 @@ impl Serving {
         });
         let pages = runtime.block_on(http::listen("127.0.0.1:0".parse().unwrap())).unwrap();
         let http = pages.local_addr().unwrap();
-        let seen = http::Seen { host: host.clone(), cluster: None, socket: socket.clone() };
+        let seen = http::PageSources { host: host.clone(), cluster: None, socket: socket.clone() };
         runtime.spawn(http::serve(seen, pages, async { drop(http_end.await) }));
         until("the control socket answers", || runtime.block_on(control::connect(&socket)).is_ok());
         Self { place, host, socket, http, runtime, ends: vec![end_control, end_http] }
@@ -131,7 +131,7 @@ fn saved(trainer: &Checkpointer, step: u64, level: Level) {
 fn status_is_available_over_grpc_as_a_table_and_as_json() {
     let serving = Serving::new();
     let ran = serving.tierkeep(&["status"]).ok();
-    ran.says(", 0 ranks\n");
+    ran.prints(", 0 ranks\n");
     assert_eq!(ran.err, "note: this node has no runs\n");
 
     let trainer = serving.trainer(1);
@@ -248,7 +248,7 @@ fn socket_is_removed_when_the_agent_exits_and_the_error_has_a_hint() {
 fn status_command_finds_the_same_agent_as_a_job() {
     let serving = Serving::new();
     // By the ram tier's directory, by the variable, by a relative path.
-    serving.place.tierkeep(&["status"]).ok().says("agent ");
+    serving.place.tierkeep(&["status"]).ok().prints("agent ");
     let elsewhere = Place::new();
     let tierkeep = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tierkeep"));
@@ -257,9 +257,9 @@ fn status_command_finds_the_same_agent_as_a_job() {
     };
     let socket = serving.place.ram().join("agent.sock");
     let named = tierkeep().arg("status").env("TIERKEEP_AGENT", socket).output().unwrap();
-    Ran::of(named).ok().says("agent ");
+    Ran::of(named).ok().prints("agent ");
     let relative = tierkeep().args(["status", "--agent", "agent.sock"]).output().unwrap();
-    Ran::of(relative).ok().says("agent ");
+    Ran::of(relative).ok().prints("agent ");
 }
 
 #[test]
@@ -347,11 +347,11 @@ fn agent_serves_its_status_as_html_and_json() {
     let seen = status();
     assert_eq!((&seen["cluster"], &seen["cluster_trouble"]), (&json!(null), &json!(null)));
     // In the form of the command.
-    let mut told = serving.tierkeep(&["status", "--json"]).ok().json();
+    let mut reported = serving.tierkeep(&["status", "--json"]).ok().json();
     for volatile in ["agent", "ram_bytes", "ram_limit_bytes", "health"] {
-        told[volatile] = seen["status"][volatile].clone();
+        reported[volatile] = seen["status"][volatile].clone();
     }
-    assert_eq!(seen["status"], told);
+    assert_eq!(seen["status"], reported);
     assert_eq!(seen["status"]["ranks"][0]["ram_step"], 3);
     assert!(seen["status"]["ranks"][0]["counters"]["captured_s"].as_f64().unwrap() > 0.0);
 }
@@ -379,7 +379,7 @@ fn status_reports_upload_progress_and_upload_errors() {
     // Step 2 went, or gave way to step 4: the trainer has the same sums.
     let of = |name: &str| sums[name].as_u64().unwrap();
     assert_eq!(of("object_sealed") + of("object_passed_over"), 2);
-    let own = &trainer.observer().counters;
+    let own = &trainer.event_log().counters;
     until("the trainer knows", || own.object_sealed.load(Relaxed) == of("object_sealed"));
     assert_eq!(own.object_bytes.load(Relaxed), of("object_bytes"));
     assert!(own.object_ns.load(Relaxed) > 0);
@@ -396,10 +396,10 @@ fn status_reports_upload_progress_and_upload_errors() {
     assert_eq!((&waits["object_step"], &waits["sending"]), (&json!(4), &json!(6)), "{waits}");
     assert!(waits["object_trouble_s"].as_f64() > Some(0.0), "{waits}");
     let shown = serving.tierkeep(&["status"]).ok();
-    shown.says(
+    shown.prints(
         "step 6 is on its way to the bucket, step 8 is next; the bucket has not answered for ",
     );
-    shown.says("Too many levels of symbolic links");
+    shown.prints("Too many levels of symbolic links");
     let rows: Vec<&str> = shown.out.lines().skip(2).collect();
     assert!(rows[0].contains("ON PEERS  IN BUCKET  ") && rows[0].ends_with("NOTES"), "{shown:?}");
     let cells: Vec<&str> = rows[1].split_whitespace().collect();
@@ -476,9 +476,9 @@ fn drain_reports_which_steps_were_written() {
     let ran = serving.tierkeep(&["agent", "drain", "--deadline", "1s"]);
     let ran =
         ran.fails(1, "1 rank would lose steps if this host shut down now").hints("--deadline");
-    let said = format!("rank 0 of {}: step 8 is only in RAM, step 7 is on disk", run.display());
-    assert!(ran.out.starts_with(&said), "{ran:#?}");
-    serving.tierkeep(&["status"]).ok().says("nothing goes to disk: could not ");
+    let text = format!("rank 0 of {}: step 8 is only in RAM, step 7 is on disk", run.display());
+    assert!(ran.out.starts_with(&text), "{ran:#?}");
+    serving.tierkeep(&["status"]).ok().prints("nothing goes to disk: could not ");
 
     let mut client = serving.runtime.block_on(control::connect(&serving.socket)).unwrap();
     let long = DrainRequest { deadline_ms: u64::MAX };
@@ -504,9 +504,9 @@ impl Top {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
         let code = self.0.wait().unwrap().code().expect("no signal");
-        let mut said = String::new();
-        self.0.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-        (code, said)
+        let mut text = String::new();
+        self.0.stderr.take().unwrap().read_to_string(&mut text).unwrap();
+        (code, text)
     }
 }
 

@@ -57,17 +57,17 @@ fn agent_flushes_ram_to_disk_on_host_shutdown_but_not_on_upgrade() {
     let (first, socket) = agent(&place, &[]);
     let trainer = trainer(&place, socket);
     saves(&trainer, 7);
-    let said = ends(first);
-    assert!(said.contains("stopped; checkpoints in RAM stay for the next agent"), "{said}");
+    let log = ends(first);
+    assert!(log.contains("stopped; checkpoints in RAM stay for the next agent"), "{log}");
     assert_eq!(seal(7), 0);
 
     let (second, _) = agent(&place, &["--drain-on-sigterm", "20s"]);
     saves(&trainer, 8);
-    let said = ends(second);
-    assert!(said.contains("writing steps that are only in RAM to disk, for at most 20s"), "{said}");
+    let log = ends(second);
+    assert!(log.contains("writing steps that are only in RAM to disk, for at most 20s"), "{log}");
     let line =
         format!("rank 0 of {}: no checkpoint is left to write to disk", place.run().display());
-    assert!(said.contains(&line), "{said}");
+    assert!(log.contains(&line), "{log}");
     assert_eq!(seal(8), 1);
 
     // A host whose disk is gone: it says what is lost, in time.
@@ -77,7 +77,7 @@ fn agent_flushes_ram_to_disk_on_host_shutdown_but_not_on_upgrade() {
     std::fs::File::create(&moved).unwrap();
     // At one moment: nobody makes a directory where there is none in between.
     renameat_with(CWD, &moved, CWD, place.run(), RenameFlags::EXCHANGE).unwrap();
-    let said = ends(third);
+    let log = ends(third);
     let line = format!("rank 0 of {}: step 9 is in RAM only", place.run().display());
-    assert!(said.contains(&line), "{said}");
+    assert!(log.contains(&line), "{log}");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pyo3::{prelude::*, pybacked::PyBackedStr};
 use tierkeep::{restore::differing::differing, state::Memory};
 
-use crate::{found::Found, glance::Seen, tree::form_of, types::types, wait};
+use crate::{found::Found, glance::TensorSnapshot, tree::form_of, types::types, wait};
 
 /// The address range of `tensor`, if it is a contiguous torch tensor on the CPU, not of a subclass, and has
 /// the saved dtype and shape.
@@ -23,7 +23,7 @@ pub(crate) fn plain_span(
     }
     // `Found.read` checks the storage before it writes.
     let seen = torch.glancer.as_ref().and_then(|glancer| glancer.see(tensor));
-    if let Some((start, live_dtype, live_shape)) = seen.as_ref().and_then(Seen::plain) {
+    if let Some((start, live_dtype, live_shape)) = seen.as_ref().and_then(TensorSnapshot::plain) {
         // A simulated device has its memory on the CPU.
         let fits = tensor.getattr(pyo3::intern!(py, "is_cpu"))?.is_truthy()?
             && live_dtype.name() == &*dtype

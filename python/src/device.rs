@@ -19,7 +19,7 @@ use pyo3::{
 };
 use tierkeep::{
     Error, Result,
-    checkpointer::device::{Bring, PendingCopy, Placement},
+    checkpointer::device::{DeviceCopier, PendingCopy, Placement},
     ids::Step,
     tier::memory::map::Pin,
 };
@@ -84,10 +84,10 @@ impl Pin for Pins {
 }
 
 /// The tensors of one save that are on a device.
-pub(crate) struct Bringing {
+pub(crate) struct DeviceTensors {
     pub(crate) stager: Py<PyAny>,
     pub(crate) tensors: Vec<OnDevice>,
-    pub(crate) heard: Heard,
+    pub(crate) interrupt: InterruptSlot,
 }
 
 /// One tensor on a device.
@@ -110,7 +110,7 @@ pub(crate) fn version_of(py: Python<'_>, tensors: &[OnDevice]) -> Option<u64> {
     Some(all.finish())
 }
 
-impl Bring for Bringing {
+impl DeviceCopier for DeviceTensors {
     fn version(&self) -> Option<u64> {
         Python::try_attach(|py| version_of(py, &self.tensors))?
     }
@@ -121,7 +121,7 @@ impl Bring for Bringing {
         len: usize,
         places: &[Placement],
     ) -> Result<Box<dyn PendingCopy>> {
-        let Self { stager, tensors, heard } = *self;
+        let Self { stager, tensors, interrupt } = *self;
         let begin = |py: Python<'_>| {
             let mut rows = Vec::with_capacity(places.len());
             for place in places {
@@ -134,36 +134,36 @@ impl Bring for Bringing {
             let rows = PyList::new(py, rows)?;
             Ok(stager.bind(py).call_method1("bring", (slot, len, rows))?.unbind())
         };
-        let landing = heard.attached(begin)?;
-        Ok(Box::new(Landed { landing, heard }))
+        let landing = interrupt.attached(begin)?;
+        Ok(Box::new(PythonCopy { landing, interrupt }))
     }
 }
 
-struct Landed {
+struct PythonCopy {
     landing: Py<PyAny>,
-    heard: Heard,
+    interrupt: InterruptSlot,
 }
 
-impl PendingCopy for Landed {
+impl PendingCopy for PythonCopy {
     fn wait(&mut self, upto: usize) -> Result<()> {
         let wait = |py: Python<'_>| self.landing.bind(py).call_method1("wait", (upto,)).map(drop);
-        self.heard.attached(wait)
+        self.interrupt.attached(wait)
     }
 
     fn changed(&mut self) -> Result<Option<usize>> {
-        self.heard.attached(|py| self.landing.bind(py).call_method0("changed")?.extract())
+        self.interrupt.attached(|py| self.landing.bind(py).call_method0("changed")?.extract())
     }
 }
 
 /// Stores what Python raised during a save and what is not an error of the save: Ctrl-C, or `sys.exit` in
 /// a signal handler. The save then ends, and its caller raises the exception.
 #[derive(Clone)]
-pub(crate) struct Heard {
+pub(crate) struct InterruptSlot {
     pub(crate) step: u64,
     pub(crate) raised: Arc<Mutex<Option<PyErr>>>,
 }
 
-impl Heard {
+impl InterruptSlot {
     fn attached<T>(&self, work: impl FnOnce(Python<'_>) -> PyResult<T>) -> Result<T> {
         let failed = |why: String| Error::Io {
             what: "copy tensors from their device".into(),

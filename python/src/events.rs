@@ -12,13 +12,13 @@ type Event = (&'static str, String, String, Option<u64>);
 /// The event queue of one handle.
 #[pyclass(module = "tierkeep._tierkeep", frozen)]
 pub(crate) struct Events {
-    observer: EventLog,
+    event_log: EventLog,
     pid: u32,
 }
 
 impl Events {
-    pub(crate) fn new(observer: EventLog) -> Self {
-        Self { observer, pid: std::process::id() }
+    pub(crate) fn new(event_log: EventLog) -> Self {
+        Self { event_log, pid: std::process::id() }
     }
 }
 
@@ -29,7 +29,7 @@ impl Events {
     fn next(&self, py: Python<'_>, timeout_s: f64) -> PyResult<Option<Event>> {
         check_pid(py, self.pid, "Checkpointer")?;
         let timeout = wait::seconds(py, "timeout_s", timeout_s)?;
-        let next = py.detach(|| self.observer.next(timeout));
+        let next = py.detach(|| self.event_log.next(timeout));
         let event = next.map_err(|()| PyStopIteration::new_err(()))?;
         Ok(event.map(|event| {
             let severity = match event.severity {

@@ -76,7 +76,7 @@ impl Found {
 /// tensor, as (name and shape of the tensor, offset and size of the box, the rank that has it or `None`).
 #[derive(FromPyObject)]
 enum Key {
-    Whole(String),
+    Unsharded(String),
     Part(String, Vec<u64>, Vec<u64>, Vec<u64>, Option<u32>),
 }
 
@@ -140,9 +140,9 @@ impl Found {
             table.set_item(&tensor.name, &*form)?;
         }
         for tensor in &self.value(py)?.1 {
-            if let Some(whole) = &tensor.whole {
-                let shape = PyTuple::new(py, &whole.shape)?;
-                table.set_item(&*tensor.name, (whole.dtype.name(), shape))?;
+            if let Some(global) = &tensor.whole {
+                let shape = PyTuple::new(py, &global.shape)?;
+                table.set_item(&*tensor.name, (global.dtype.name(), shape))?;
             }
         }
         Ok(table)
@@ -172,17 +172,17 @@ impl Found {
     fn meta<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let core = self.core.clone();
         // If the storage with the later notes does not answer, return what the manifest has.
-        let said = wait::apart(py, move || {
+        let result = wait::apart(py, move || {
             Ok(meta_of(&core).unwrap_or_else(|_| core.manifest().meta.clone()))
         })?;
         let meta = PyDict::new(py);
         let metrics = PyDict::new(py);
-        for (name, value) in &said.metrics {
+        for (name, value) in &result.metrics {
             metrics.set_item(name, value)?;
         }
         meta.set_item("metrics", metrics)?;
-        meta.set_item("tags", PyTuple::new(py, &said.tags)?)?;
-        meta.set_item("saved_unix_ms", said.saved_unix_ms)?;
+        meta.set_item("tags", PyTuple::new(py, &result.tags)?)?;
+        meta.set_item("saved_unix_ms", result.saved_unix_ms)?;
         Ok(meta)
     }
 
@@ -202,14 +202,14 @@ impl Found {
         let mut reading = ShardRestore::of(self.core.clone());
         for turn in turns.try_iter()? {
             let targets: Vec<(Key, Bound<'_, PyAny>)> = turn?.extract()?;
-            let (mut wholes, mut parts) = (HashMap::with_capacity(targets.len()), Vec::new());
+            let (mut restorable, mut parts) = (HashMap::with_capacity(targets.len()), Vec::new());
             let mut owners = Vec::with_capacity(targets.len());
             for (key, target) in targets {
                 match key {
-                    Key::Whole(name) => {
+                    Key::Unsharded(name) => {
                         let entry = table.get(name.as_str()).copied();
                         let memory = self.place(py, &name, &target, entry)?;
-                        wholes.insert(name, memory);
+                        restorable.insert(name, memory);
                     }
                     Key::Part(name, shape, offset, size, rank) => {
                         let form = place_in(py, &name, &target)?;
@@ -231,7 +231,7 @@ impl Found {
                 // writable. `owners` keeps it alive. `_restore.py` passes each memory once, and the
                 // caller of `restore` does not access the state until it returns.
                 let filled = unsafe {
-                    let filled = reading.fill(&wholes, threads);
+                    let filled = reading.fill(&restorable, threads);
                     filled.and_then(|()| reading.fill_parts(&parts, threads))
                 };
                 drop(owners);

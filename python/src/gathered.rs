@@ -46,14 +46,14 @@ impl Gathered {
     ) -> PyResult<Self> {
         let reader = reader.core().clone();
         wait::apart(py, move || {
-            let wish = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (reader, (key, savers, passed_over)) = reader.choose_now(&wish)?;
+            let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
+            let (reader, (key, savers, skipped)) = reader.choose_now(&request)?;
             let ranks: Vec<Rank> = savers.into_iter().map(Rank).collect();
             let mut shards = reader.shards(&key, &ranks)?;
             let state = gather::Gathered::read(&shards)?;
             shards[0].others = shards[1..].to_vec();
             let single = (shards.len() == 1).then(|| Found::new(shards[0].clone()));
-            Ok(Self { shards, state, single, passed_over })
+            Ok(Self { shards, state, single, passed_over: skipped })
         })
     }
 
@@ -92,10 +92,10 @@ impl Gathered {
         for (_, tensor) in &tensors {
             if let Some(rank) = self.home(tensor) {
                 wanted.entry(rank).or_default().insert(&tensor.name);
-            } else if let Some(whole) = &tensor.whole {
+            } else if let Some(global) = &tensor.whole {
                 let table = tables.entry(self.shards[0].rank.0).or_insert_with(|| PyDict::new(py));
-                let shape = PyTuple::new(py, &whole.shape)?;
-                table.set_item(&*tensor.name, (whole.dtype.name(), shape))?;
+                let shape = PyTuple::new(py, &global.shape)?;
+                table.set_item(&*tensor.name, (global.dtype.name(), shape))?;
             }
         }
         for shard in &self.shards {

@@ -42,11 +42,11 @@ struct ExchangeApi {
 }
 
 /// PyTorch's function that describes a tensor.
-pub(crate) struct Glancer {
+pub(crate) struct TensorInspector {
     tensor_of: TensorOf,
 }
 
-impl Glancer {
+impl TensorInspector {
     /// The function of `tensor_type`, which is `torch.Tensor`. `None` if this PyTorch has none.
     pub(crate) fn of(tensor_type: &Bound<'_, PyAny>) -> Option<Self> {
         let capsule = tensor_type.getattr("__dlpack_c_exchange_api__").ok()?;
@@ -63,15 +63,15 @@ impl Glancer {
 
     /// True if `tensor` still is as `seen` describes it. `tensor` must be exactly a `Tensor` or a
     /// `Parameter`. False if PyTorch returns an error.
-    pub(crate) fn is_still(&self, tensor: &Bound<'_, PyAny>, seen: &Seen) -> bool {
+    pub(crate) fn is_still(&self, tensor: &Bound<'_, PyAny>, seen: &TensorSnapshot) -> bool {
         self.look(tensor, |now| seen.is(now)).unwrap_or(false)
     }
 
     /// Describes `tensor` as it is now.
-    pub(crate) fn see(&self, tensor: &Bound<'_, PyAny>) -> Option<Seen> {
+    pub(crate) fn see(&self, tensor: &Bound<'_, PyAny>) -> Option<TensorSnapshot> {
         self.look(tensor, |now| {
             let (shape, strides) = now.dims();
-            Seen {
+            TensorSnapshot {
                 start: now.data as usize,
                 device: (now.device_type, now.device_id),
                 dtype: (now.code, now.bits, now.lanes),
@@ -81,7 +81,7 @@ impl Glancer {
         })
     }
 
-    fn look<T>(&self, tensor: &Bound<'_, PyAny>, say: impl FnOnce(&DlTensor) -> T) -> Option<T> {
+    fn look<T>(&self, tensor: &Bound<'_, PyAny>, read: impl FnOnce(&DlTensor) -> T) -> Option<T> {
         let mut now = DlTensor {
             data: ptr::null_mut(),
             device_type: 0,
@@ -102,7 +102,7 @@ impl Glancer {
             drop(PyErr::take(tensor.py()));
             return None;
         }
-        (now.byte_offset == 0).then(|| say(&now))
+        (now.byte_offset == 0).then(|| read(&now))
     }
 }
 
@@ -122,7 +122,7 @@ impl DlTensor {
 }
 
 /// The description of a tensor at an earlier time.
-pub(crate) struct Seen {
+pub(crate) struct TensorSnapshot {
     start: usize,
     device: (i32, i32),
     dtype: (u8, u8, u16),
@@ -130,7 +130,7 @@ pub(crate) struct Seen {
     strides: Box<[i64]>,
 }
 
-impl Seen {
+impl TensorSnapshot {
     /// Address, type and shape, if the tensor is on the CPU, is contiguous and has floats of a usual type.
     pub(crate) fn plain(&self) -> Option<(usize, Dtype, &[i64])> {
         const CPU: i32 = 1;

@@ -27,7 +27,7 @@ use tierkeep::{
     StartOptions,
     agent::client::reader::Access,
     catalog::resume_point::{ResumeRequest, SILENT_TIER},
-    checkpointer::{Checkpointer, SaveRequest, device::Bring},
+    checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier},
     config::{extra::ExtraConfig, nearest_saver},
     each_counter,
     format::manifest::Meta,
@@ -38,7 +38,7 @@ use tierkeep::{
 };
 
 use crate::{
-    device::{Bringing, Heard, Pins, version_of},
+    device::{DeviceTensors, InterruptSlot, Pins, version_of},
     errors::{Raise, invalid},
     events::Events,
     found::Found,
@@ -47,7 +47,7 @@ use crate::{
     resumed_slot::ResumedSlot,
     save::{Save, check_pid},
     settings::{configured, in_force},
-    tree::{Cache, Job, Walked, Wishes, walk},
+    tree::{Cache, Job, WalkOptions, Walked, walk},
     wait,
 };
 
@@ -128,8 +128,8 @@ impl Handle {
         let job = Some(Job { rank: config.rank, savers: &config.savers });
         let (allow_pickle, sizes_only) = (Some(&self.allow_pickle), purpose == Purpose::Measure);
         let defers_jax = config.replicated.is_empty() && purpose != Purpose::Compare;
-        let wishes = Wishes { allow_pickle, owned, job, sizes_only, defers_jax };
-        let walked = walk(state, &mut cache, &wishes)?;
+        let options = WalkOptions { allow_pickle, owned, job, sizes_only, defers_jax };
+        let walked = walk(state, &mut cache, &options)?;
         drop(cache);
         if let Some(first) = walked.on_device.first()
             && self.pins.get().is_none()
@@ -287,7 +287,7 @@ impl Handle {
     fn report_init(&self, py: Python<'_>, text: String) -> PyResult<()> {
         self.check_pid(py)?;
         let kind = "initialised".into();
-        self.core.observer().tell(Event { severity: Severity::Info, kind, text, step: Some(0) });
+        self.core.event_log().report(Event { severity: Severity::Info, kind, text, step: Some(0) });
         Ok(())
     }
 
@@ -319,10 +319,12 @@ impl Handle {
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         let (metrics, tags) = meta;
         let raised: Arc<Mutex<Option<PyErr>>> = Arc::default();
-        let heard = Heard { step, raised: raised.clone() };
+        let interrupt = InterruptSlot { step, raised: raised.clone() };
         let stager = self.stager.clone_ref(py);
-        let bring = (!on_device.is_empty())
-            .then(|| Box::new(Bringing { stager, tensors: on_device, heard }) as Box<dyn Bring>);
+        let bring = (!on_device.is_empty()).then(|| {
+            Box::new(DeviceTensors { stager, tensors: on_device, interrupt })
+                as Box<dyn DeviceCopier>
+        });
         let request = SaveRequest {
             step,
             state: State { tree, tensors },
@@ -413,7 +415,7 @@ impl Handle {
 
     /// Seconds since a copy to another tier last made progress.
     fn idle_s(&self) -> f64 {
-        self.core.observer().idle_for(&tierkeep::util::clock::SystemClock).as_secs_f64()
+        self.core.event_log().idle_for(&tierkeep::util::clock::SystemClock).as_secs_f64()
     }
 
     /// Pins a step, or removes its pin.
@@ -435,13 +437,13 @@ impl Handle {
     /// The event queue of this handle.
     fn events(&self, py: Python<'_>) -> PyResult<Events> {
         self.check_pid(py)?;
-        Ok(Events::new(self.core.observer().clone()))
+        Ok(Events::new(self.core.event_log().clone()))
     }
 
     /// The sums of all counters since the handle was opened, as a dict.
     fn counters<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         self.check_pid(py)?;
-        sums(py, &self.core.observer().counters)
+        sums(py, &self.core.event_log().counters)
     }
 }
 

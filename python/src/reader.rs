@@ -67,8 +67,8 @@ impl Reader {
     ) -> PyResult<(Shards, Vec<String>)> {
         let core = self.core.clone();
         wait::apart(py, move || {
-            let wish = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (core, (key, savers, passed_over)) = core.choose_now(&wish)?;
+            let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
+            let (core, (key, savers, skipped)) = core.choose_now(&request)?;
             let found = |rank: u32| {
                 let shard = match &ranks {
                     Some(_) => core.state(&key, Rank(rank)),
@@ -78,7 +78,7 @@ impl Reader {
             };
             let wanted = ranks.as_ref().unwrap_or(&savers).iter();
             let shards = wanted.map(|rank| found(*rank)).collect::<Result<_, _>>()?;
-            Ok((shards, passed_over))
+            Ok((shards, skipped))
         })
     }
 
@@ -94,8 +94,8 @@ impl Reader {
     ) -> PyResult<Found> {
         let core = self.core.clone();
         wait::apart(py, move || {
-            let wish = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
-            let (core, (key, savers, _)) = core.choose_now(&wish)?;
+            let request = ResumeRequest { step: step.map(Step), attempt, accept_older: false };
+            let (core, (key, savers, _)) = core.choose_now(&request)?;
             core.state(&key, Rank(nearest_saver(&savers, rank))).map(Found::new)
         })
     }

@@ -47,7 +47,7 @@ pub(crate) fn settings_for<'py>(
     destination: PathBuf,
     settings: &Bound<'py, PyDict>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let (mut config, extra, wish) = configured(&destination, settings)?;
+    let (mut config, extra, requested_agent) = configured(&destination, settings)?;
     if config.destination.is_file() {
         let file = config.destination.display();
         return Err(invalid(
@@ -56,7 +56,9 @@ pub(crate) fn settings_for<'py>(
         ));
     }
     let asked = config.clone();
-    if let Agent::At { socket, .. } = wait::apart(py, move || agent_of(&asked, wish.as_deref()))? {
+    if let Agent::At { socket, .. } =
+        wait::apart(py, move || agent_of(&asked, requested_agent.as_deref()))?
+    {
         config.agent = Some(socket);
     }
     let found = in_force(py, &config, &extra)?;
@@ -77,10 +79,10 @@ pub(crate) fn reader_for(
     destination: PathBuf,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Option<Reader>> {
-    let (config, _, wish) = configured(&destination, settings)?;
+    let (config, _, requested_agent) = configured(&destination, settings)?;
     let look = move || {
-        let has_agent = matches!(agent_of(&config, wish.as_deref())?, Agent::At { .. });
-        let access = Access::of(&config, wish);
+        let has_agent = matches!(agent_of(&config, requested_agent.as_deref())?, Agent::At { .. });
+        let access = Access::of(&config, requested_agent);
         // An agent that identifies processes by tokens owns the files, and has the bucket's credentials.
         let is_readable = !(has_agent && config.token_file.is_some())
             || (config.bucket.is_none() && access.is_served());

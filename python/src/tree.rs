@@ -38,7 +38,7 @@ use tierkeep::state::{
 };
 
 use self::{
-    form::Known,
+    form::CachedTensor,
     pack::{Packed, Sizes},
     sharded::KnownSharded,
     walk::Walk,
@@ -56,7 +56,7 @@ use crate::{
 
 /// The options of a walk.
 #[derive(Default)]
-pub(crate) struct Wishes<'a> {
+pub(crate) struct WalkOptions<'a> {
     /// The types that may be pickled, as `module:QualName`.
     pub(crate) allow_pickle: Option<&'a HashSet<String>>,
     /// The tensors that may be copied after `save` has returned.
@@ -83,7 +83,7 @@ pub(crate) struct Job<'a> {
 /// What earlier walks have found out about tensors, by the identity of the Python object.
 #[derive(Default)]
 pub(crate) struct Cache {
-    known: HashMap<usize, Known, ByAddress>,
+    known: HashMap<usize, CachedTensor, ByAddress>,
     /// The same for tensors that are cut into boxes.
     sharded: HashMap<usize, KnownSharded, ByAddress>,
     /// The number of tensors that the last walk found.
@@ -123,13 +123,13 @@ pub(crate) struct Walked {
 pub(crate) fn walk(
     state: &Bound<'_, PyAny>,
     cache: &mut Cache,
-    wishes: &Wishes<'_>,
+    options: &WalkOptions<'_>,
 ) -> PyResult<Walked> {
-    let mut walk = Walk::new(state.py(), cache, wishes)?;
+    let mut walk = Walk::new(state.py(), cache, options)?;
     let mut tree = walk.value(state)?;
     if walk.usage.has_skipped() {
         drop(walk);
-        walk = Walk::new(state.py(), cache, wishes)?;
+        walk = Walk::new(state.py(), cache, options)?;
         walk.usage.is_counted = true;
         tree = walk.value(state)?;
     }
@@ -143,8 +143,8 @@ pub(crate) fn encode_tree(
     state: &Bound<'_, PyAny>,
     allow_pickle: HashSet<String>,
 ) -> PyResult<String> {
-    let wishes = Wishes { allow_pickle: Some(&allow_pickle), ..Wishes::default() };
-    let walked = walk(state, &mut Cache::default(), &wishes)?;
+    let options = WalkOptions { allow_pickle: Some(&allow_pickle), ..WalkOptions::default() };
+    let walked = walk(state, &mut Cache::default(), &options)?;
     let mut json = Vec::new();
     let py = state.py();
     walked
@@ -197,7 +197,7 @@ pub(crate) fn join_path(keys: &Bound<'_, PyAny>) -> PyResult<String> {
     for key in keys.try_iter()? {
         let key = key?;
         let mut cache = Cache::default();
-        let value = walk(&key, &mut cache, &Wishes::default())?.tree;
+        let value = walk(&key, &mut cache, &WalkOptions::default())?.tree;
         let key = value.as_key();
         joined.push(key.map_err(|e| unstorable(keys.py(), "a key", e.problem.to_string()))?);
     }

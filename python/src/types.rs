@@ -10,7 +10,7 @@ use pyo3::{
 };
 use tierkeep::state::dtype::Dtype;
 
-use crate::glance::Glancer;
+use crate::glance::TensorInspector;
 
 /// Each dtype with its name in torch and in numpy ("" if it has none there).
 ///
@@ -75,7 +75,7 @@ pub(crate) struct Torch {
     /// The value of `__torch_dispatch__` in a class that does not define it.
     pub(crate) no_dispatch: Py<PyAny>,
     /// Describes a tensor quickly, if this torch supports it.
-    pub(crate) glancer: Option<Glancer>,
+    pub(crate) glancer: Option<TensorInspector>,
     dtypes: Vec<(Py<PyAny>, Dtype)>,
 }
 
@@ -179,7 +179,7 @@ impl Torch {
         // `import torch` defines this last, of all that we need.
         module.getattr("optim")?.getattr("Optimizer")?;
         Ok(Self {
-            glancer: Glancer::of(tensor.bind(module.py())),
+            glancer: TensorInspector::of(tensor.bind(module.py())),
             tensor,
             parameter: nn.getattr("Parameter")?.cast_into::<PyType>()?.unbind(),
             size: class("Size")?,

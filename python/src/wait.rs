@@ -58,9 +58,9 @@ pub(crate) fn apart<T: Send + 'static>(
         .map(drop)
         .raise(py)?;
     loop {
-        let (heard, back) = py.detach(move || (receiver.recv_timeout(SLICE), receiver));
+        let (received, back) = py.detach(move || (receiver.recv_timeout(SLICE), receiver));
         receiver = back;
-        match heard {
+        match received {
             Ok(result) => return result.raise(py),
             Err(RecvTimeoutError::Timeout) => py.check_signals()?,
             Err(RecvTimeoutError::Disconnected) => {

@@ -168,8 +168,8 @@ class ApiServer:
             for key, value in values.items():
                 has, managers = self._annotations.get(key, (value, set()))
                 if has != value and managers - {manager}:
-                    said = f"Apply failed with 1 conflict: .metadata.annotations.{key}"
-                    return send(409, _status(409, said))
+                    message = f"Apply failed with 1 conflict: .metadata.annotations.{key}"
+                    return send(409, _status(409, message))
             for key, value in values.items():
                 managers = self._annotations.get(key, (value, set()))[1]
                 self._annotations[key] = (value, managers | {manager})

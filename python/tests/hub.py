@@ -68,9 +68,9 @@ class Hub:
         if self.refuses:
             return 403, {"error": "You don't have the rights"}
         if path == "/api/repos/create":
-            said = json.loads(body)
-            name = f"{said['organization']}/{said['name']}"
-            self.created.append(said)
+            request = json.loads(body)
+            name = f"{request['organization']}/{request['name']}"
+            self.created.append(request)
             self.repositories[name] = {}
             return 200, {"url": f"{self.url}/{name}"}
         name = "/".join(path.split("/")[3:5])

@@ -143,9 +143,9 @@ def serve(image: str, trainer: str, place: Path) -> None:
             assert agent.poll() is None and time.monotonic() < end, "the agent does not listen"
             time.sleep(0.1)
         for steps, expected in ((100, "starts after step 0"), (200, "starts after step 100 from")):
-            said = train(trainer, names["socket"], names["disk"] / "run", steps)
-            print(said, flush=True)
-            assert expected in said and "agent.sock" in said
+            output = train(trainer, names["socket"], names["disk"] / "run", steps)
+            print(output, flush=True)
+            assert expected in output and "agent.sock" in output
     finally:
         agent.terminate()
         agent.wait(60)

@@ -200,7 +200,7 @@ class Node:
         """Its cable is out."""
         run("ip", "-n", self.lab.hub, "link", "set", f"v{self.name}", "down")
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """Its cable is in again."""
         run("ip", "-n", self.lab.hub, "link", "set", f"v{self.name}", "up")
 
@@ -243,7 +243,7 @@ class Node:
     def reboot(self) -> None:
         """It comes back after `lose`, with its disk and with empty memory."""
         self.run("sh", "-c", f"umount {self.lab.here}/ram && umount -l /dev/shm && {self._mount()}")
-        self.mend()
+        self.reconnect()
 
     def replace(self) -> None:
         """Another host in its place: the same name and address, and nothing on it."""
@@ -370,12 +370,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Start a cluster of agents to play with.")
     parser.add_argument("--nodes", type=int, default=4, help="how many (default: 4)")
     parser.add_argument("--mbit", type=int, help="speed of each link; default: as fast as it goes")
-    wishes = parser.parse_args()
+    args = parser.parse_args()
     try:
-        with lab(wishes.nodes) as made:
-            if wishes.mbit:
-                made.limit(wishes.mbit)
-            print(f"{wishes.nodes} nodes; on each, {made.here} is its own. A shell on one of them:")
+        with lab(args.nodes) as made:
+            if args.mbit:
+                made.limit(args.mbit)
+            print(f"{args.nodes} nodes; on each, {made.here} is its own. A shell on one of them:")
             for node in made.nodes:
                 print(f"  {node.name} at {node.address}:  {' '.join(node.command('bash'))}")
             print(f"There, as in:  {COMMAND} status --cluster --agent {made.nodes[0].socket}")

@@ -64,85 +64,85 @@ def expected(world: int, steps: int, numbers: int = NUMBERS) -> list[list[int]]:
     return list(itertools.islice(checksums(world, numbers), steps + 1))
 
 
-def say(**words: Any) -> None:
+def send_report(**words: Any) -> None:
     os.write(1, (json.dumps(words) + "\n").encode())
 
 
-def join(wish: dict[str, Any]) -> None:
+def join(options: dict[str, Any]) -> None:
     """Joins the process group."""
     import torch
     import torch.distributed as dist
 
-    rank, world = wish["rank"], wish["world"]
+    rank, world = options["rank"], options["world"]
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     torch.set_num_threads(1)
     dist.init_process_group(
         "gloo",
-        init_method=f"tcp://{wish['master']}",
+        init_method=f"tcp://{options['master']}",
         rank=rank,
         world_size=world,
         timeout=datetime.timedelta(seconds=300),
     )
 
 
-def opened(wish: dict[str, Any]) -> Any:
+def opened(options: dict[str, Any]) -> Any:
     """The process group, and the handle."""
     import tierkeep
 
-    join(wish)
+    join(options)
     return tierkeep.Checkpointer(
-        wish["destination"],
-        agent=wish["agent"],
-        replicas=wish["replicas"],
-        redundancy=wish.get("redundancy"),
-        **wish.get("bucket", {}),
-        disk_every=wish.get("disk_every", 5) if wish.get("has_disk", True) else None,
-        timeouts_s={"attempt_wait_s": 60, "peer_wait_s": wish.get("peer_wait_s", 60)},
+        options["destination"],
+        agent=options["agent"],
+        replicas=options["replicas"],
+        redundancy=options.get("redundancy"),
+        **options.get("bucket", {}),
+        disk_every=options.get("disk_every", 5) if options.get("has_disk", True) else None,
+        timeouts_s={"attempt_wait_s": 60, "peer_wait_s": options.get("peer_wait_s", 60)},
     )
 
 
-def train(wish: dict[str, Any]) -> None:
+def train(options: dict[str, Any]) -> None:
     """A rank's life."""
     import torch
     import torch.distributed as dist
 
-    ckpt, rank = opened(wish), wish["rank"]
-    state = State(rank, wish.get("numbers", NUMBERS))
+    ckpt, rank = opened(options), options["rank"]
+    state = State(rank, options.get("numbers", NUMBERS))
     tensors = {
         "weights": torch.from_numpy(state.weights),
         "momentum": torch.from_numpy(state.momentum),
     }
     found = ckpt.restore(tensors)
     step = found.step if found else 0
-    say(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
+    send_report(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
     waiting: list[Any] = []
-    last = step + wish["more_steps"] if "more_steps" in wish else wish["steps"]
+    last = step + options["more_steps"] if "more_steps" in options else options["steps"]
     while step < last:
-        time.sleep(wish.get("step_s", 0))
+        time.sleep(options.get("step_s", 0))
         total = torch.tensor([state.own()], dtype=torch.int64)
         dist.all_reduce(total)
         step += 1
         state.train(step, int(total.item()))
         waiting.append(ckpt.save(step, tensors))
-        if wish.get("wait"):
+        if options.get("wait"):
             waiting[-1].wait("peer", 60)
         for save in list(waiting):
             progress = save.progress()
             if progress.peer:
-                say(event="peer", rank=rank, step=save.step)
+                send_report(event="peer", rank=rank, step=save.step)
             if progress.object:
-                say(event="object", rank=rank, step=save.step)
+                send_report(event="object", rank=rank, step=save.step)
             if progress.done:
-                say(
+                send_report(
                     event="saved", rank=rank, step=save.step, peer=progress.peer, why=progress.error
                 )
                 waiting.remove(save)
     ckpt.wait_all("peer", 60)
-    say(event="end", rank=rank, step=step, crc=state.crc())
+    send_report(event="end", rank=rank, step=step, crc=state.crc())
     ckpt.close()
 
 
-def train_cut(wish: dict[str, Any]) -> None:
+def train_cut(options: dict[str, Any]) -> None:
     """The life of a rank whose one tensor is cut over all ranks: its numbers are a function of the
     step. `crc` is 1 where all of them are what they should be, on all ranks together.
     """
@@ -150,25 +150,25 @@ def train_cut(wish: dict[str, Any]) -> None:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
-    ckpt = opened(wish)
-    mesh = init_device_mesh("cpu", (wish["world"],))
+    ckpt = opened(options)
+    mesh = init_device_mesh("cpu", (options["world"],))
 
-    def whole(step: int) -> torch.Tensor:
-        return torch.arange(wish["numbers"], dtype=torch.int64) * 31 + step
+    def full(step: int) -> torch.Tensor:
+        return torch.arange(options["numbers"], dtype=torch.int64) * 31 + step
 
     def made(step: int) -> DTensor:
-        return distribute_tensor(whole(step), mesh, [Shard(0)], src_data_rank=None)
+        return distribute_tensor(full(step), mesh, [Shard(0)], src_data_rank=None)
 
     live = made(0)
     found = ckpt.restore({"whole": live})
-    step, rank = found.step if found else 0, wish["rank"]
-    same = torch.equal(live.full_tensor(), whole(step))
-    say(event="resumed", rank=rank, step=step, crc=int(same), tier=found and found.tier)
-    while step < wish["steps"]:
+    step, rank = found.step if found else 0, options["rank"]
+    same = torch.equal(live.full_tensor(), full(step))
+    send_report(event="resumed", rank=rank, step=step, crc=int(same), tier=found and found.tier)
+    while step < options["steps"]:
         step += 1
         ckpt.save(step, {"whole": made(step)}).wait("peer", 60)
-        say(event="peer", rank=rank, step=step)
-    say(event="end", rank=rank, step=step, crc=1)
+        send_report(event="peer", rank=rank, step=step)
+    send_report(event="end", rank=rank, step=step, crc=1)
     ckpt.close()
 
 
@@ -180,24 +180,24 @@ def serve(rank: Callable[[dict[str, Any]], None]) -> None:
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody asks how a rank ended.
     gc.freeze()  # Or a collection in a rank copies every page that the imports have filled.
-    say(event="ready")
+    send_report(event="ready")
     for line in sys.stdin:
-        wish = json.loads(line)
-        if not wish:
-            say(event="ready")
+        options = json.loads(line)
+        if not options:
+            send_report(event="ready")
             continue
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             sys.stdin.close()
             try:
-                rank(wish)
+                rank(options)
             except BaseException as e:
-                say(event="failed", rank=wish["rank"], why=f"{type(e).__name__}: {e}")
+                send_report(event="failed", rank=options["rank"], why=f"{type(e).__name__}: {e}")
                 os._exit(1)
             os._exit(0)
-        say(event="started", rank=wish["rank"], pid=pid)
+        send_report(event="started", rank=options["rank"], pid=pid)
 
 
 if __name__ == "__main__":
-    serve(lambda wish: (train_cut if wish.get("cut") else train)(wish))
+    serve(lambda options: (train_cut if options.get("cut") else train)(options))

@@ -38,8 +38,8 @@ class Truth:
         self._next = checksums(world, numbers)
         self._crcs: list[list[int]] = []
 
-    def holds(self, said: dict[int, dict[str, Any]]) -> None:
-        for rank, words in said.items():
+    def holds(self, report: dict[int, dict[str, Any]]) -> None:
+        for rank, words in report.items():
             while len(self._crcs) <= words["step"]:
                 self._crcs.append(next(self._next))
             assert words["crc"] == self._crcs[words["step"]][rank], words
@@ -48,9 +48,9 @@ class Truth:
 class Launcher:
     """Starts ranks on one node. It is the scheduler's: it outlives what happens to the node."""
 
-    def __init__(self, node: Node, heard: queue.Queue[dict[str, Any]], script: str) -> None:
+    def __init__(self, node: Node, inbox: queue.Queue[dict[str, Any]], script: str) -> None:
         self.node = node
-        self._heard = heard
+        self._inbox = inbox
         # It has a process group of its own: after Ctrl-C, `Job.kill` still needs its answer.
         # Without the variable, each rank would warn that the nodes' addresses have no names.
         self._process = python_on_node(node.pid, Path(script), TORCH_CPP_LOG_LEVEL="ERROR")
@@ -59,11 +59,11 @@ class Launcher:
     def _listen(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self._heard.put({"node": self.node.name, **json.loads(line)})
+            self._inbox.put({"node": self.node.name, **json.loads(line)})
 
-    def start(self, **wish: Any) -> None:
+    def start(self, **options: Any) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(wish) + "\n")
+        self._process.stdin.write(json.dumps(options) + "\n")
         self._process.stdin.flush()
 
     def end(self) -> None:
@@ -78,14 +78,14 @@ class Job:
     script = str(Path(__file__).with_name("lab_job.py"))
 
     def __init__(
-        self, lab: Lab, world: int, replicas: int = 1, run: str = "run", **wishes: Any
+        self, lab: Lab, world: int, replicas: int = 1, run: str = "run", **options: Any
     ) -> None:
         self._run = run
         self.lab = lab
         self.world = world
         self.replicas = replicas
-        self._wishes = wishes
-        self._heard: queue.Queue[dict[str, Any]] = queue.Queue()
+        self._options = options
+        self._inbox: queue.Queue[dict[str, Any]] = queue.Queue()
         self._launchers: dict[str, Launcher] = {}
         self._port = 20000
         # Of this start.
@@ -109,7 +109,7 @@ class Job:
     def _all_ready(self) -> None:
         ready = 0
         while ready < len(self._launchers):
-            ready += self._hear(180)["event"] == "ready"
+            ready += self._receive(180)["event"] == "ready"
 
     def __exit__(self, *_: object) -> None:
         self.kill()
@@ -118,13 +118,13 @@ class Job:
 
     def _launcher(self, node: Node) -> Launcher:
         if node.name not in self._launchers:
-            self._launchers[node.name] = Launcher(node, self._heard, self.script)
+            self._launchers[node.name] = Launcher(node, self._inbox, self.script)
         return self._launchers[node.name]
 
     def _place(self) -> dict[str, Any]:
         return {"destination": f"{self.lab.here}/disk/{self._run}"}
 
-    def start(self, nodes: list[Node], steps: int, **wishes: Any) -> None:
+    def start(self, nodes: list[Node], steps: int, **options: Any) -> None:
         """Starts all ranks, in turn on these nodes."""
         self._port += 1
         self.pids, self.resumed, self.ended, self.failed = {}, {}, {}, []
@@ -137,7 +137,7 @@ class Job:
                 agent=nodes[0].socket,
                 replicas=self.replicas,
                 steps=steps,
-                **{**self._wishes, **wishes},
+                **{**self._options, **options},
             )
         self.until(lambda: len(self.pids) == self.world, 30, "ranks start")
 
@@ -157,27 +157,27 @@ class Job:
             launcher.start()
         self._all_ready()
 
-    def _hear(self, within: float) -> dict[str, Any]:
-        said = self._heard.get(timeout=within)
-        self._note(said)
-        return said
+    def _receive(self, within: float) -> dict[str, Any]:
+        report = self._inbox.get(timeout=within)
+        self._note(report)
+        return report
 
-    def _note(self, said: dict[str, Any]) -> None:
-        match said["event"]:
+    def _note(self, report: dict[str, Any]) -> None:
+        match report["event"]:
             case "started":
-                self.pids[said["rank"]] = said["pid"]
+                self.pids[report["rank"]] = report["pid"]
             case "resumed":
-                self.resumed[said["rank"]] = said
+                self.resumed[report["rank"]] = report
             case "peer":
-                self.on_peers = max(self.on_peers, said["step"])
+                self.on_peers = max(self.on_peers, report["step"])
             case "object":
-                self.in_bucket = max(self.in_bucket, said["step"])
+                self.in_bucket = max(self.in_bucket, report["step"])
             case "saved":
-                self.saved.append(said)
+                self.saved.append(report)
             case "end":
-                self.ended[said["rank"]] = said
+                self.ended[report["rank"]] = report
             case "failed":
-                self.failed.append(said)
+                self.failed.append(report)
 
     def until(self, there: Any, within: float, what: str) -> None:
         """Listens until something is there."""
@@ -186,7 +186,7 @@ class Job:
             assert not self.failed, f"{what}: {self.failed}\n{self.logs()}"
             assert time.monotonic() < end, f"{what}: {self.resumed} {self.ended}\n{self.logs()}"
             with contextlib.suppress(queue.Empty):
-                self._hear(1)
+                self._receive(1)
 
     def goes_on(self, steps: int = 1) -> None:
         """Listens until other nodes hold a step that is newer by so many."""
@@ -198,14 +198,14 @@ class Job:
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             try:
-                self._hear(left)
+                self._receive(left)
             except queue.Empty:
                 return
 
     def has_resumed(self, within: float = 60) -> int:
         """Where all ranks went on."""
         self.until(lambda: len(self.resumed) == self.world, within, "ranks resume")
-        steps = {said["step"] for said in self.resumed.values()}
+        steps = {report["step"] for report in self.resumed.values()}
         assert len(steps) == 1, self.resumed
         return int(steps.pop())
 
@@ -223,9 +223,9 @@ class BucketJob(Job):
     """One whose run is in a bucket, behind the disks of the nodes or without them."""
 
     def __init__(
-        self, lab: Lab, world: int, options: dict[str, str], has_disk: bool, **wishes: Any
+        self, lab: Lab, world: int, options: dict[str, str], has_disk: bool, **overrides: Any
     ):
-        super().__init__(lab, world, has_disk=has_disk, **wishes)
+        super().__init__(lab, world, has_disk=has_disk, **overrides)
         self.url = f"s3://{BUCKET}/{lab.word}-{has_disk}/run"
         self._bucket: dict[str, Any] = {"storage_options": options}
         if has_disk:

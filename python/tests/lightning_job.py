@@ -113,17 +113,17 @@ def fit(kind: str, run: Path, stop: int | None = None) -> dict[str, Any]:
 
 def main() -> None:
     directory = Path(sys.argv[1])
-    said = {}
+    report = {}
     for kind in ("ddp", "replicated", "fsdp2", "tp"):
-        whole = fit(kind, directory / f"{kind}-whole")
+        baseline = fit(kind, directory / f"{kind}-whole")
         ends = []
         # Where an epoch ends, in the second one, and in the first one.
-        stops = (whole["steps"] // 2, whole["steps"] - 1, 3)
+        stops = (baseline["steps"] // 2, baseline["steps"] - 1, 3)
         for stop in stops[: 1 if kind == "replicated" else 2 if kind == "tp" else 3]:
             fit(kind, directory / f"{kind}-{stop}", stop)
             ends.append(fit(kind, directory / f"{kind}-{stop}"))
-        said[kind] = [whole, *ends]
-    print(json.dumps(said))
+        report[kind] = [baseline, *ends]
+    print(json.dumps(report))
 
 
 if __name__ == "__main__":

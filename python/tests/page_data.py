@@ -205,14 +205,14 @@ def eight_nodes() -> dict[str, Any]:
     without["gpu-1"] = 4810
     run = across(4820, without, held)
     seen = history(peer=True, bucket=True, samples=360)
-    told = document(ranks, cluster(nodes, run), peers=peers(8, shards=8), history={RUN: seen})
-    told["status"] |= {"ram_bytes": 72 << 30, "ram_limit_bytes": 160 << 30}
+    status = document(ranks, cluster(nodes, run), peers=peers(8, shards=8), history={RUN: seen})
+    status["status"] |= {"ram_bytes": 72 << 30, "ram_limit_bytes": 160 << 30}
     shards = [{"node": n, "on_disk": t == "disk", "step": s, "ranks": [r]} for r, n, t, s in held]
     steps = [4820, 4810, 4800, 4740, 4740]
-    told["status"]["health"] = health(
+    status["status"]["health"] = health(
         run_health(steps, critical_nodes={"gpu-1": 4810}, shards=shards)
     )
-    return told
+    return status
 
 
 class Canned:

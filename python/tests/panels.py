@@ -21,10 +21,10 @@ Panel = dict[str, Any]
 RATE_INTERVAL = "4s"
 
 
-def variables(board: dict[str, Any], server: Prometheus) -> dict[str, str]:
+def variables(dashboard: dict[str, Any], server: Prometheus) -> dict[str, str]:
     """What Grafana puts in the place of each variable while "All" is chosen."""
     found: dict[str, str] = {}
-    for one in board["templating"]["list"]:
+    for one in dashboard["templating"]["list"]:
         if one["type"] != "query":
             continue
         text = fill(one["query"]["query"], found)

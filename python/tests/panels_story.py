@@ -40,7 +40,7 @@ class Story:
     """What tests look at."""
 
     server: Prometheus
-    board: dict[str, Any]
+    dashboard: dict[str, Any]
     rules: Path
     began: float
     healthy: float = 0
@@ -110,12 +110,12 @@ def _agents(stack: contextlib.ExitStack, ram: Path, place: Path) -> tuple[list[A
 
 
 @contextlib.contextmanager
-def told(place: Path) -> Iterator[Story]:
+def played(place: Path) -> Iterator[Story]:
     """The whole of it; the server that knows it can be asked until the end."""
     found = render(VALUES)
     monitor = the(found, "PodMonitor")["metadata"]["name"]
     pods = the(found, "DaemonSet")["metadata"]["name"]
-    board = json.loads(the(found, "ConfigMap", "-dashboard")["data"]["tierkeep.json"])
+    dashboard = json.loads(the(found, "ConfigMap", "-dashboard")["data"]["tierkeep.json"])
     rules = rule_file(found, place)
     with contextlib.ExitStack() as stack:
         ram = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
@@ -149,7 +149,7 @@ def told(place: Path) -> Iterator[Story]:
             train(gpt, rank, runs, replicas=2, every=2, object_every=8, **ranks)
         first = train(probe, 2, runs, replicas=1, every=5)
         until("the bucket has steps of both", lambda: has("min(tierkeep_step{tier='object'})", 10))
-        story = Story(server, board, rules, time.time() - 3)
+        story = Story(server, dashboard, rules, time.time() - 3)
         first.terminate()
         assert first.wait(60) == 0
         train(probe, 0, place / "team-b" / "trainer", replicas=1, every=5)

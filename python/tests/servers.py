@@ -21,7 +21,7 @@ _IDENTITY = (
 )
 
 
-class Reached(dict[str, str]):
+class ServerOptions(dict[str, str]):
     """What a server is reached with, as `storage_options`; and its process."""
 
     def __init__(self, pid: int, **options: str) -> None:
@@ -56,7 +56,7 @@ def s3(
     ip: str = "127.0.0.1",
     within: Sequence[str] = (),
     bucket: str = BUCKET,
-) -> Iterator[Reached]:
+) -> Iterator[ServerOptions]:
     """A server with an empty bucket, for as many GB as it has `volumes`.
 
     `within`: the words that run a command where it is to be, with the address `ip`. Gives what it
@@ -79,7 +79,7 @@ def s3(
         server = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         _make_bucket(server, within, (ip, master, port), directory / "log", bucket)
-        yield Reached(
+        yield ServerOptions(
             server.pid,
             aws_endpoint=f"http://{ip}:{port}",
             aws_access_key_id=KEY,

@@ -86,16 +86,16 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     optimizer.step()
 
 
-def whole(state: Any) -> Any:
+def unsharded(state: Any) -> Any:
     """Every tensor as one rank alone would have it."""
     if isinstance(state, DTensor):
         return state.full_tensor().clone()
     if isinstance(state, torch.Tensor):
         return state.detach().clone()
     if isinstance(state, dict):
-        return {key: whole(value) for key, value in state.items()}
+        return {key: unsharded(value) for key, value in state.items()}
     if isinstance(state, list):
-        return [whole(value) for value in state]
+        return [unsharded(value) for value in state]
     return state
 
 
@@ -122,7 +122,7 @@ class Job:
 
     def now(self) -> Any:
         model, optimizer = self.model.state_dict(), self.optimizer.state_dict()
-        return {"model": whole(model), "optim": whole(optimizer)}
+        return {"model": unsharded(model), "optim": unsharded(optimizer)}
 
     def look(self) -> list[str]:
         """What is not as it was when it was saved."""
@@ -139,28 +139,28 @@ class Job:
         with tierkeep.Checkpointer(self.run, **self.how) as ckpt:
             found = ckpt.restore(state)
             step = found.step if found else 0
-            told = self.look() if found else []
+            reports = self.look() if found else []
             self.go_on()
             ckpt.save(step + 1, state).wait("disk", 60)
-        return step, told
+        return step, reports
 
     def with_dcp(self) -> tuple[int, list[str]]:
         def state() -> dict[str, Any]:
             optimizer = get_optimizer_state_dict(self.model, self.optimizer)
             return {"model": get_model_state_dict(self.model), "optim": optimizer}
 
-        told, step = [], 0
+        reports, step = [], 0
         if self.run.exists():
             step = max(int(path.name) for path in self.run.glob("0*"))
             reader, found = tierkeep.torch.StorageReader(self.run), state()
             dcp.load(found, storage_reader=reader)
             set_model_state_dict(self.model, found["model"])
             set_optimizer_state_dict(self.model, self.optimizer, found["optim"])
-            told = self.look()
+            reports = self.look()
         self.go_on()
         dcp.save(state(), storage_writer=tierkeep.torch.StorageWriter(self.run))
         _runs.close_all()
-        return step, told
+        return step, reports
 
 
 def main() -> None:
@@ -172,8 +172,8 @@ def main() -> None:
             own = dist.PrefixStore(str(turn), store)
             dist.init_process_group("gloo", store=own, rank=rank, world_size=world)
             job = Job(run, kind)
-            step, told = job.with_dcp() if sys.argv[3] == "dcp" else job.with_checkpointer()
-            print(json.dumps({"turn": turn, "step": step, "differences": told}))
+            step, reports = job.with_dcp() if sys.argv[3] == "dcp" else job.with_checkpointer()
+            print(json.dumps({"turn": turn, "step": step, "differences": reports}))
             dist.destroy_process_group()
         store.add(f"over {turn}", 1)
         while store.add(f"over {turn}", 0) < processes:

@@ -120,12 +120,12 @@ class Job:
     def __init__(self, slurm: Slurm, number: str) -> None:
         self.slurm, self.number = slurm, number
 
-    def said(self) -> str:
+    def output(self) -> str:
         out = self.slurm.place / f"job-{self.number}.out"
         return out.read_text() if out.exists() else ""
 
-    def says(self, text: str) -> None:
-        self.slurm.until(lambda: text in self.said(), f"the job says {text!r}")
+    def wait_for_output(self, text: str) -> None:
+        self.slurm.until(lambda: text in self.output(), f"the job says {text!r}")
 
     def state(self) -> str:
         return self.slurm.ask("squeue", f"--jobs={self.number}", "--noheader", "--format=%T")

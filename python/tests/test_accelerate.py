@@ -22,7 +22,7 @@ from torch import nn
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._hosts._accelerate_common import Held
+from tierkeep._hosts._accelerate_common import RankState
 from tierkeep.accelerate import Keeper, _Count
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
@@ -105,13 +105,13 @@ def train(run: Path, seed: int, stop: int) -> tuple[int, dict[int, float], Any]:
 
 @pytest.mark.parametrize("stop", [2, STEPS, STEPS + 3], ids=["first", "end of", "second"])
 def test_run_resumes_mid_epoch_bit_for_bit(run: Path, tmp_path: Path, stop: int) -> None:
-    _, losses, whole = train(tmp_path / "whole", 0, 0)
+    _, losses, baseline = train(tmp_path / "whole", 0, 0)
     assert train(run, 0, stop)[0] == 0
     # What another seed draws, weights and the order of the rows too, gives way to what was saved.
     begin, after, again = train(run, 1, 0)
     assert begin == stop
     assert after == {step: loss for step, loss in losses.items() if step > stop}
-    assert again == whole
+    assert again == baseline
     assert len(set(losses.values())) == STEPS * EPOCHS
 
 
@@ -152,10 +152,10 @@ def averaged(run: Path, steps: int) -> nn.Linear:
 def test_state_saved_by_hooks_is_restored(
     run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    whole = averaged(tmp_path / "whole", 6)
+    baseline = averaged(tmp_path / "whole", 6)
     averaged(run, 3)
     assert "register_for_checkpointing: tierkeep copies it without files" in caplog.text
-    assert same(averaged(run, 6).state_dict(), whole.state_dict())
+    assert same(averaged(run, 6).state_dict(), baseline.state_dict())
 
 
 def test_checkpoint_without_hook_files_is_restored(
@@ -280,8 +280,8 @@ def test_data_loader_that_cannot_resume_mid_epoch_is_reported(
     prepared.prepare(nn.Linear(2, 2), in_order, shuffled)
     with caplog.at_level(logging.WARNING, "tierkeep"), Keeper(prepared, run) as keeper:
         keeper.restore()
-    [told] = [text for text in caplog.messages if "dataloader" in text]
-    assert told.startswith("dataloader_1 is shuffled without a seed")
+    [warning] = [text for text in caplog.messages if "dataloader" in text]
+    assert warning.startswith("dataloader_1 is shuffled without a seed")
 
 
 def unreachable(rank: int, *_: Any) -> None:
@@ -297,7 +297,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
 
     job = opened("a", world)
     for ckpt in job:
-        held = Held(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)})
+        held = RankState(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), ckpt.rank)})
         assert held.fill(driver(ckpt).find()) is None
         torch.nn.init.constant_(held.big["model"].weight, 5)
         ckpt.save(1, held.saved)
@@ -306,7 +306,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
     job = opened("b", 2)
     driver(job[1]).reader = lambda: SimpleNamespace(choose_for=unreachable)
     for ckpt in job:
-        held = Held(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
+        held = RankState(ckpt, {"model": nn.Linear(2, 2)}, {"own": torch.full((2,), 9)})
         found = held.fill(driver(ckpt).find())
         assert found is not None and found.step == 1
         assert (held.big["model"].weight == 5).all()
@@ -382,15 +382,15 @@ RANKS = """
 def test_two_ranks_resume_and_replicated_state_is_saved_once(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 6, kind)]
     assert [code for code, *_ in results] == [-signal.SIGKILL] * 2, results
-    whole = [json.loads(out.splitlines()[-1])[0] for _, out, _ in results]
+    baseline = [json.loads(out.splitlines()[-1])[0] for _, out, _ in results]
     results = [ended(rank) for rank in start(2, RANKS, run, 0, kind)]
     assert [code for code, *_ in results] == [0, 0], results
     again = [json.loads(out.splitlines()[-1])[0] for _, out, _ in results]
     assert [rank.pop("begin") for rank in again] == [6, 6]
-    assert [rank.pop("begin") for rank in whole] == [0, 0]
-    assert again == whole
-    assert whole[0]["net"] == whole[1]["net"]
-    assert whole[0]["rng"] != whole[1]["rng"]
+    assert [rank.pop("begin") for rank in baseline] == [0, 0]
+    assert again == baseline
+    assert baseline[0]["net"] == baseline[1]["net"]
+    assert baseline[0]["rng"] != baseline[1]["rng"]
     # Of DDP the second rank has its random numbers and its place in the data to save.
     own = {"accelerator", "dataloader", "rng"}
     second = set(tierkeep.load(run, rank=1))

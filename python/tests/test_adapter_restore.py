@@ -8,7 +8,7 @@ import torch
 
 import tierkeep
 from tierkeep._checkpointer import driver
-from tierkeep._hosts._accelerate_common import Held, named
+from tierkeep._hosts._accelerate_common import RankState, named
 
 
 def job(run, world, lr=0.1, exclude=None):
@@ -20,7 +20,7 @@ def job(run, world, lr=0.1, exclude=None):
         model = torch.nn.Linear(2, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr)
         rest = {"rng": tierkeep.Rng(), "books": {"id": uuid.uuid4().hex}}
-        held = Held(ckpt, named([model], [optimizer], None), rest, ["books"])
+        held = RankState(ckpt, named([model], [optimizer], None), rest, ["books"])
         if held.fill(driver(ckpt).find(), exclude) is None:
             ckpt.save(1, held.saved)
         results.append((torch.rand(1).item(), optimizer.param_groups[0]["lr"]))

@@ -45,9 +45,9 @@ def test_missing_agent_is_logged_once(run: Path, caplog: pytest.LogCaptureFixtur
         ckpt.restore(state())
         assert "embedded" in repr(ckpt)
         assert ckpt.settings["agent"] is None
-    told = [r.getMessage() for r in caplog.records if "continues without an agent" in r.message]
-    assert len(told) == 1
-    assert "no agent listens at /run/tierkeep/agent.sock or" in told[0]
+    logged = [r.getMessage() for r in caplog.records if "continues without an agent" in r.message]
+    assert len(logged) == 1
+    assert "no agent listens at /run/tierkeep/agent.sock or" in logged[0]
 
 
 @pytest.mark.parametrize("off", [False, "off"])

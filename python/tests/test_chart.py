@@ -208,11 +208,11 @@ REFUSED: list[tuple[Values, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("values", "said"), REFUSED, ids=[said for _, said in REFUSED])
-def test_invalid_chart_value_is_named_in_the_error(values: Values, said: str) -> None:
+@pytest.mark.parametrize(("values", "message"), REFUSED, ids=[message for _, message in REFUSED])
+def test_invalid_chart_value_is_named_in_the_error(values: Values, message: str) -> None:
     done = template(values)
     assert done.returncode != 0, done.stdout
-    assert said in done.stderr
+    assert message in done.stderr
 
 
 def test_every_chart_value_has_a_description_in_the_schema() -> None:
@@ -324,13 +324,13 @@ def metrics_in(query: str) -> set[str]:
 
 def test_dashboard_uses_only_existing_metrics() -> None:
     data = the(rendered("everything"), "ConfigMap", "-dashboard")["data"]
-    board = json.loads(data["tierkeep.json"])
-    expressions = [t["expr"] for panel in board["panels"] for t in panel["targets"]]
+    dashboard = json.loads(data["tierkeep.json"])
+    expressions = [t["expr"] for panel in dashboard["panels"] for t in panel["targets"]]
     named = set().union(*map(metrics_in, expressions))
     assert named - known_metrics() == set()
     assert {"tierkeep_step", "tierkeep_ram_limit_bytes", "tierkeep_copies_wanted"} <= named
-    assert all(panel["title"] and panel["description"] for panel in board["panels"])
-    ids = [panel["id"] for panel in board["panels"]]
+    assert all(panel["title"] and panel["description"] for panel in dashboard["panels"])
+    ids = [panel["id"] for panel in dashboard["panels"]]
     assert len(set(ids)) == len(ids)
 
 

@@ -141,7 +141,7 @@ def test_agent_cannot_change_other_fields_of_its_node() -> None:
 
 def test_an_agent_changes_no_other_node() -> None:
     held = changed(annotations=HELD)
-    said = ["an agent of tierkeep changes no Node but its own"]
-    assert refused(held, node="gpu-2") == said
+    message = ["an agent of tierkeep changes no Node but its own"]
+    assert refused(held, node="gpu-2") == message
     # A token of no pod, or of a cluster before 1.30.
-    assert refused(held, node=None) == said
+    assert refused(held, node=None) == message

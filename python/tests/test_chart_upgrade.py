@@ -18,8 +18,8 @@ from chart import NAMESPACE, RELEASE, Object, Values, objects, template, the
 def resources(group: str, **kinds: str) -> dict[str, Any]:
     """What a group of the API has, as a server tells it."""
     verbs = ["get", "list"]
-    told = [{"name": n, "kind": k, "namespaced": True, "verbs": verbs} for n, k in kinds.items()]
-    return {"kind": "APIResourceList", "groupVersion": group, "resources": told}
+    listed = [{"name": n, "kind": k, "namespaced": True, "verbs": verbs} for n, k in kinds.items()]
+    return {"kind": "APIResourceList", "groupVersion": group, "resources": listed}
 
 
 #: Kinds of the groups beside the core's.

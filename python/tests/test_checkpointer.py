@@ -281,8 +281,8 @@ def test_failed_save_is_logged_counted_and_raised_by_wait(
             ckpt.save(5, {"x": torch.zeros(1)})
         assert "failed" in repr(first)
         ckpt._saves.newest = None  # The end is not what is tested here.
-    errors_told = [r for r in caplog.records if r.levelno == logging.ERROR]
-    assert any("step 1 was not saved" in r.getMessage() for r in errors_told)
+    errors_logged = [r for r in caplog.records if r.levelno == logging.ERROR]
+    assert any("step 1 was not saved" in r.getMessage() for r in errors_logged)
 
 
 def test_clean_close_raises_if_the_last_save_failed(run: Path) -> None:
@@ -326,18 +326,18 @@ def test_after_close_calls_are_refused(run: Path) -> None:
 def test_callbacks_receive_events_and_a_failing_callback_is_harmless(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: list[tierkeep.Event] = []
+    logged: list[tierkeep.Event] = []
     with tierkeep.Checkpointer(run, ram_bytes_max=1 << 20) as ckpt:
 
         @ckpt.on_event
         def bad(event: tierkeep.Event) -> None:
             raise ValueError("in a callback")
 
-        ckpt.on_event(told.append)
+        ckpt.on_event(logged.append)
         ckpt.restore({})
         ckpt.save(1, {"x": torch.zeros(1 << 20)})
         ckpt._saves.newest = None
-    (event,) = [e for e in told if e.kind == "save_failed"]
+    (event,) = [e for e in logged if e.kind == "save_failed"]
     assert (event.severity, event.step, event.rank) == ("error", 1, 0)
     assert "a callback of on_event failed" in caplog.text
 
@@ -465,8 +465,8 @@ def test_saving_fewer_keys_than_were_restored_warns_once(
         ckpt.restore({"model": {"w": 0}, "optimizer": {"m": 0}})
         for step in (1, 2):
             ckpt.save(step, {"model": {"w": step}})
-    told = [line for line in caplog.messages if "without 'optimizer'" in line]
-    assert len(told) == 1 and told[0].startswith("step 1 was saved")
+    logged = [line for line in caplog.messages if "without 'optimizer'" in line]
+    assert len(logged) == 1 and logged[0].startswith("step 1 was saved")
 
 
 # -- errors ----------------------------------------------------------------------------------

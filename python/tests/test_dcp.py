@@ -199,10 +199,10 @@ def test_a_checkpointer_reads_what_dcp_saved_and_the_other_way_round(run: Path) 
     dcp.save(saved, storage_writer=StorageWriter(run / "step-1"))
     _runs.close_all()
     assert same(tierkeep.load(run, include=["model", "half"])["half"], saved["half"].contiguous())
-    whole = empty(saved)
+    full = empty(saved)
     with tierkeep.Checkpointer(run) as ckpt:
-        ckpt.restore(whole)
-    assert same(whole, saved)
+        ckpt.restore(full)
+    assert same(full, saved)
     assert tierkeep.load(run)["optim"] == saved["optim"]
     model = nn.Linear(3, 2)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -290,7 +290,7 @@ ALONE = """
         # Of what all have torch gives each item to one rank: neither has all of a list.
         import tierkeep
         del state["own"]
-        def said(found):
+        def summarize(found):
             return json.dumps(found, sort_keys=True, default=lambda tensor: tensor.tolist())
         def fresh(mine):
             if isinstance(mine, list):
@@ -303,14 +303,14 @@ ALONE = """
         dcp.save(state, storage_writer=StorageWriter(f"{run}/step-1"))
         again = fresh(state)
         dcp.load(again, storage_reader=StorageReader(f"{run}/step-1"))
-        assert said(again) == said(state), again
+        assert summarize(again) == summarize(state), again
         again = fresh(state)
         dist.barrier()
         from tierkeep.torch import _runs
         _runs.close_all()
         with tierkeep.Checkpointer(run) as ckpt:
             ckpt.restore(again)
-        assert said(again) == said(state), again
+        assert summarize(again) == summarize(state), again
     elif mode == "raises":
         class Bad:
             def __reduce__(self):
@@ -347,10 +347,10 @@ def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
     results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]
     assert all(code == 0 for code, _, _ in results), results
-    told = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
-    assert [line for line in told if line["differences"]] == []
-    assert len(told) == sum(world for _, world in jobs)
-    assert all(line["step"] == line["turn"] for line in told)
+    reports = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
+    assert [line for line in reports if line["differences"]] == []
+    assert len(reports) == sum(world for _, world in jobs)
+    assert all(line["step"] == line["turn"] for line in reports)
 
 
 def test_importing_tierkeep_does_not_import_torch() -> None:

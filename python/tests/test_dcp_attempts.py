@@ -27,7 +27,7 @@ logging.getLogger("c10d-NullHandler-dcp_logger").setLevel(logging.WARNING)  # It
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 
-def anew() -> None:
+def reopen() -> None:
     """As a new process is."""
     _runs.close_all()
     _runs._seen.clear()
@@ -37,7 +37,7 @@ def anew() -> None:
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
     yield
-    anew()
+    reopen()
 
 
 def save(run: Path, step: int, value: float | None = None, **options: Any) -> None:
@@ -99,7 +99,7 @@ def test_async_save_process_continues_from_the_step_the_trainer_loaded(
     monkeypatch.setattr(f"{dcp.__name__}._async_process_executor._CHECKPOINT_PROCESS", None)
     for step in (1, 2, 3):
         save(run, step)
-    anew()
+    reopen()
     state: dict[str, Any] = {"w": torch.zeros(3)}
     dcp.load(state, storage_reader=StorageReader(run / "step-2"), no_dist=True)
     store = dist.TCPStore("127.0.0.1", 0, is_master=True)
@@ -120,11 +120,11 @@ def test_async_save_process_continues_from_the_step_the_trainer_loaded(
 def test_saving_below_all_existing_steps_abandons_them_only_on_request(run: Path) -> None:
     for step in (5, 6):
         save(run, step)
-    anew()
+    reopen()
     with pytest.raises(BaseException, match=r"before all checkpoints of .* \(the newest is 6\)"):
         save(run, 4)
     assert lineage(run) == [5, 6]
-    anew()
+    reopen()
     state = {"w": torch.full((3,), 4.0)}
     dcp.save(state, storage_writer=StorageWriter(run / "step-4", fresh=True), no_dist=True)
     assert lineage(run) == [4]
@@ -133,7 +133,7 @@ def test_saving_below_all_existing_steps_abandons_them_only_on_request(run: Path
 def test_save_between_existing_steps_continues_from_the_earlier_one(run: Path) -> None:
     for step in (5, 6, 8):
         save(run, step)
-    anew()
+    reopen()
     save(run, 7)
     assert lineage(run) == [5, 6, 7]
 
@@ -141,7 +141,7 @@ def test_save_between_existing_steps_continues_from_the_earlier_one(run: Path) -
 def test_reading_an_older_step_keeps_the_newer_ones(run: Path) -> None:
     for step in (1, 2):
         save(run, step)
-    anew()
+    reopen()
     state = {"w": torch.zeros(3)}
     for step in (2, 1):
         dcp.load(state, storage_reader=StorageReader(run / f"step-{step}"), no_dist=True)
@@ -154,7 +154,7 @@ def test_reopened_run_continues_from_the_last_save_of_this_process(
 ) -> None:
     for step in (1, 2):
         save(run, step)
-    anew()
+    reopen()
     state = {"w": torch.zeros(3)}
     dcp.load(state, storage_reader=StorageReader(run / "step-1"), no_dist=True)
     save(run, 2)
@@ -168,7 +168,7 @@ def test_reopened_run_continues_from_the_last_save_of_this_process(
 def test_cached_dcp_plan_does_not_determine_the_resume_step(run: Path) -> None:
     for step in (1, 2):
         save(run, step)
-    anew()
+    reopen()
     state = {"w": torch.zeros(3)}
     dcp.load(state, storage_reader=StorageReader(run / "step-1"), no_dist=True)
     for step in (5, 6, 7, 8):
@@ -183,7 +183,7 @@ def test_cached_dcp_plan_does_not_determine_the_resume_step(run: Path) -> None:
 def test_a_run_may_begin_with_step_0(run: Path) -> None:
     save(run, 0)
     assert tierkeep.latest_step(run) == 0
-    anew()
+    reopen()
     save(run, 1)
     assert lineage(run) == [0, 1]
 
@@ -197,7 +197,7 @@ def test_a_second_save_of_a_step_replaces_the_first(
     for step in steps:
         save(run, step, keep_last=keep_last)
     if restarts:
-        anew()
+        reopen()
     save(run, step, 7.5, keep_last=keep_last)
     assert tierkeep.latest_step(run) == step
     assert tierkeep.load(run)["w"].tolist() == [7.5] * 3
@@ -224,7 +224,7 @@ def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
     writer = StorageWriter(run / f"step-{step}", keep_last=keep_last)
     with pytest.raises(dcp.CheckpointException, match="the device is gone"):
         dcp.save({"w": torch.ones(3)}, storage_writer=writer, planner=Failing(), no_dist=True)
-    anew()
+    reopen()
     assert tierkeep.latest_step(run) == step
     assert tierkeep.load(run)["w"].tolist() == [step] * 3
 
@@ -250,5 +250,5 @@ def test_existing_step_is_kept_without_overwrite(run: Path) -> None:
 def test_a_pinned_step_outlives_retention(run: Path) -> None:
     for step in range(1, 6):
         save(run, step, keep_last=1, pin=step == 2)
-    anew()
+    reopen()
     assert [info.step for info in tierkeep.steps(run) if "disk" in info.tiers] == [2, 5]

@@ -55,16 +55,16 @@ def test_dcp_storage_validates_checkpoint_ids(kind: Any, run: Path) -> None:
 def test_reader_and_writer_report_the_same_save_id(run: Path) -> None:
     writer, names = StorageWriter(run), []
     for _ in range(2):
-        told = dcp.save({"w": torch.ones(3)}, storage_writer=writer)
-        assert told is not None
-        assert told.storage_meta is not None
+        metadata = dcp.save({"w": torch.ones(3)}, storage_writer=writer)
+        assert metadata is not None
+        assert metadata.storage_meta is not None
         reader = StorageReader(run)
         found = reader.read_metadata()
         assert found.storage_meta is not None
         assert found.storage_meta.checkpoint_id == run
         assert found.storage_meta.load_id == reader.load_id
-        assert found.storage_meta.save_id == writer.save_id == told.storage_meta.save_id
-        assert found.version == told.version == _items.VERSION is not None
+        assert found.storage_meta.save_id == writer.save_id == metadata.storage_meta.save_id
+        assert found.version == metadata.version == _items.VERSION is not None
         names.append(writer.save_id)
     assert None not in names
     assert names[0] != names[1]

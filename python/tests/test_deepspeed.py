@@ -393,10 +393,10 @@ JOB = """
 def test_two_ranks_resume_bit_for_bit_at_every_zero_stage(run: Path, opened: Open) -> None:
     results = [ended(rank) for rank in start(2, JOB, run)]
     assert all(code == 0 for code, *_ in results), results
-    told = [
+    reports = [
         [json.loads(line) for line in out.splitlines() if line[:1] == "["] for _, out, _ in results
     ]
-    for rank in told:
+    for rank in reports:
         assert [line[0] for line in rank] == [0, 1, 2, 3]
         assert [line[1] for line in rank] == [True] * 4
         assert [line[2] for line in rank] == [{"global_step2": 2, "global_step4": 4}] * 4
@@ -408,7 +408,7 @@ def test_two_ranks_resume_bit_for_bit_at_every_zero_stage(run: Path, opened: Ope
             2,
         ]
     # Dropout and data are each rank's own.
-    assert told[0][0][4] != told[1][0][4]
+    assert reports[0][0][4] != reports[1][0][4]
     # A job of one rank reads what either of two has saved.
     with tierkeep.Checkpointer(run / "run3") as ckpt:
         assert ckpt.latest_step() == 4

@@ -14,7 +14,7 @@ from processes import ended, start
 from tierkeep.deepspeed._layout import Group, copies, flat
 
 
-def whole(group: Group) -> dict[str, torch.Tensor]:
+def unsharded(group: Group) -> dict[str, torch.Tensor]:
     """Parameters of which each element has a value of its own."""
     values = itertools.count(1)
     return {
@@ -27,7 +27,7 @@ def cut(groups: list[Group], stage: int, ranks: int, rank: int) -> list[torch.Te
     """What a rank has of them."""
     tensors = []
     for group in groups:
-        params, one = whole(group), flat(group, stage, ranks, rank)
+        params, one = unsharded(group), flat(group, stage, ranks, rank)
         tensor = torch.zeros(one.size)
         for name, first, count, offset in one.pieces:
             tensor[offset : offset + count] = params[name][first : first + count]
@@ -135,9 +135,9 @@ def trained(ranks: int, *runs: tuple[Path, int]) -> list[list[Any]]:
     started = start(ranks, JOB, *itertools.chain.from_iterable(runs))
     results = [ended(rank, 300) for rank in started]
     assert all(code == 0 for code, *_ in results), results
-    told = [[json.loads(x) for x in out.splitlines() if x[:1] == "["] for _, out, _ in results]
-    assert all(rank == told[0] for rank in told)
-    return told[0]
+    reports = [[json.loads(x) for x in out.splitlines() if x[:1] == "["] for _, out, _ in results]
+    assert all(rank == reports[0] for rank in reports)
+    return reports[0]
 
 
 def test_run_resumes_exactly_on_any_number_of_ranks(run: Path) -> None:

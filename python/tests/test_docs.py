@@ -105,9 +105,9 @@ def lines(words: str) -> list[tuple[Path, str]]:
 
 @pytest.mark.system
 def test_documented_helm_commands_work_with_the_chart() -> None:
-    said = lines("helm install") + lines("helm upgrade")
-    assert len(said) >= 4
-    for page, line in said:
+    commands = lines("helm install") + lines("helm upgrade")
+    assert len(commands) >= 4
+    for page, line in commands:
         words = shlex.split(line, comments=True)
         assert words[2:4] == ["tierkeep", "charts/tierkeep"], (page, line)
         flags = [str(ROOT / word) if word.endswith(".yaml") else word for word in words[4:]]
@@ -121,9 +121,9 @@ def test_documented_helm_commands_work_with_the_chart() -> None:
 
 def test_documented_make_targets_and_files_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
-    said = lines("make ")
-    assert len(said) >= 3
-    for page, line in said:
+    commands = lines("make ")
+    assert len(commands) >= 3
+    for page, line in commands:
         target = shlex.split(line, comments=True)[1]
         assert target in targets, (page, line)
     for page, line in lines("docker build") + lines("podman build"):
@@ -166,8 +166,8 @@ def test_the_certificates_and_settings_of_the_install_page_are_good(
 
         def members() -> set[str]:
             status = [COMMAND, "status", "--cluster", "--json", "--agent", str(agents[0].socket)]
-            said = subprocess.run(status, capture_output=True, text=True, check=True).stdout
-            return {member["name"] for member in json.loads(said)["members"]}
+            output = subprocess.run(status, capture_output=True, text=True, check=True).stdout
+            return {member["name"] for member in json.loads(output)["members"]}
 
         until("both agents see each other", lambda: members() == {"n0", "n1"})
         # Only then do the certificates count.

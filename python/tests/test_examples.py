@@ -23,7 +23,7 @@ def run(script: str, *args: str, fresh: bool = False) -> subprocess.CompletedPro
     return completed(python(EXAMPLES / script, *args, cwd=Path.cwd(), fresh=fresh, **variables))
 
 
-def said(done: subprocess.CompletedProcess[str], word: str) -> str:
+def printed(done: subprocess.CompletedProcess[str], word: str) -> str:
     assert done.returncode == 0, done.stdout + done.stderr
     [line] = [line for line in done.stdout.splitlines() if line.startswith(word)]
     return line.removeprefix(word).strip()
@@ -33,14 +33,14 @@ def said(done: subprocess.CompletedProcess[str], word: str) -> str:
 def test_killed_example_resumes_and_ends_with_the_same_weights(
     script: str, ram: Path, tmp_path: Path
 ) -> None:
-    whole = run(script, str(tmp_path / "whole"))
-    assert said(whole, "starts at step") == "0"
+    baseline = run(script, str(tmp_path / "whole"))
+    assert printed(baseline, "starts at step") == "0"
     killed = run(script, str(tmp_path / "killed"), "--kill-at", str(KILL_AT))
     assert killed.returncode == -signal.SIGKILL, killed.stdout + killed.stderr
     again = run(script, str(tmp_path / "killed"))
-    assert 0 < int(said(again, "starts at step")) <= KILL_AT
-    assert said(again, "weights") == said(whole, "weights")
-    assert said(again, "loss") == said(whole, "loss")
+    assert 0 < int(printed(again, "starts at step")) <= KILL_AT
+    assert printed(again, "weights") == printed(baseline, "weights")
+    assert printed(again, "loss") == printed(baseline, "loss")
 
 
 @pytest.mark.long
@@ -48,20 +48,20 @@ def test_killed_example_resumes_and_ends_with_the_same_weights(
 def test_an_example_runs_in_a_new_interpreter(script: str, ram: Path, tmp_path: Path) -> None:
     """Above, a fork server has imported torch and the trainer before the script starts."""
     done = run(script, str(tmp_path / "run"), fresh=True)
-    assert said(done, "starts at step") == "0"
-    assert said(done, "weights")
+    assert printed(done, "starts at step") == "0"
+    assert printed(done, "weights")
 
 
 def test_documented_count_of_added_lines_matches_each_example() -> None:
     page = (EXAMPLES / "README.md").read_text()
-    told = {
+    documented = {
         name: int(lines) for name, lines in re.findall(r"^\| (\w+\.py) \| (\d+) \|", page, re.M)
     }
     added = {
         name: sum(line.endswith("# +") for line in (EXAMPLES / name).read_text().splitlines())
         for name in SCRIPTS
     }
-    assert told == added
+    assert documented == added
 
 
 def test_make_demo_installs_all_that_the_demo_imports() -> None:

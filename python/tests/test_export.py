@@ -44,8 +44,8 @@ def test_a_wrapped_model_is_exported_under_the_names_of_the_plain_one(
 ) -> None:
     plain = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     save(run, {"model": wrap(plain)})
-    said = export(run, "--prefix", "model", "--to", tmp_path / "m.pt")
-    assert "--keep-names" in said
+    output = export(run, "--prefix", "model", "--to", tmp_path / "m.pt")
+    assert "--keep-names" in output
     fresh = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     fresh.load_state_dict(torch.load(tmp_path / "m.pt"))
     assert torch.equal(fresh[0].weight, plain[0].weight)

@@ -137,10 +137,10 @@ def test_exported_state_resumes_with_the_transformers_trainer(run, tmp_path, mon
 
     monkeypatch.setattr(_trainer_log, "_ROWS_MAX", 3)
     trainer = trainer_of(kind, tmp_path / "own", save_steps=1)
-    keeper = tierkeep.transformers.CheckpointCallback(
+    callback = tierkeep.transformers.CheckpointCallback(
         run, every=1, keep_every=1, trainable_only=kind == "lora"
     )
-    expected = logged(trainer, keeper.newest(trainer))
+    expected = logged(trainer, callback.newest(trainer))
     for step in 3, 4:  # At the end of an epoch, and within one.
         folder = exported(run, "--state", f"--step={step}", name=f"checkpoint-{step}")
         assert json.loads((folder / "trainer_state.json").read_text())["global_step"] == step

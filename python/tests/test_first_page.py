@@ -56,8 +56,8 @@ def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_
     unkilled, killed = tmp_path / "unkilled", tmp_path / "killed"
     for place in (unkilled, killed):
         place.mkdir()
-    whole = python(script, unkilled)
-    assert whole.returncode == 0, whole.stderr
+    baseline = python(script, unkilled)
+    assert baseline.returncode == 0, baseline.stderr
     train = killed / "train.py"
     # It waits after step 1000, so that it cannot finish before the signal arrives.
     train.write_text(re.sub(r'(?m)^( +)print\(f"step .*', r"\g<0>\n\1input()", script))
@@ -72,7 +72,7 @@ def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_
     assert code == 0, errors
     step = re.match(r"starting after step (\d+)\n", rest)
     assert step and int(step[1]) >= 990
-    assert rest.splitlines()[-1] == whole.stdout.splitlines()[-1]
+    assert rest.splitlines()[-1] == baseline.stdout.splitlines()[-1]
 
 
 @pytest.fixture(scope="module")
@@ -134,8 +134,8 @@ def test_documented_loop_resumes_mid_epoch(ram: Path, tmp_path: Path, kill_at: i
     unkilled, killed = tmp_path / "unkilled", tmp_path / "killed"
     for place in (unkilled, killed):
         place.mkdir()
-    whole = python(script, unkilled)
-    assert whole.returncode == 0 and whole.stdout.startswith("100 "), whole.stderr
+    baseline = python(script, unkilled)
+    assert baseline.returncode == 0 and baseline.stdout.startswith("100 "), baseline.stderr
     assert python(script, killed, KILL_AT=str(kill_at)).returncode == 9
     rest = python(script, killed)
-    assert rest.stdout == whole.stdout, rest.stderr
+    assert rest.stdout == baseline.stdout, rest.stderr

@@ -69,8 +69,10 @@ def test_fsdp1_resumes_correctly_or_is_refused_before_the_first_step(run):
     results = [ended(rank) for rank in start(2, JOB, run)]
     assert all(code == 0 for code, *_ in results), results
     for _, out, _ in results:
-        for said in json.loads(out).values():
-            assert said["same"] == said["whole"]
-            assert "another sharding strategy" in said["strategy"] and "FSDP1" in said["strategy"]
-            assert "FSDP1 gives each rank other moments" in said["one saver"]
-            assert "saved on 2 ranks, and this job has 4, but FSDP1" in said["more"]
+        for report in json.loads(out).values():
+            assert report["same"] == report["whole"]
+            assert (
+                "another sharding strategy" in report["strategy"] and "FSDP1" in report["strategy"]
+            )
+            assert "FSDP1 gives each rank other moments" in report["one saver"]
+            assert "saved on 2 ranks, and this job has 4, but FSDP1" in report["more"]

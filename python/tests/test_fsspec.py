@@ -49,8 +49,8 @@ def test_dcp_saves_and_loads_with_only_a_tierkeep_url(run: Path) -> None:
 
 
 def test_tierkeep_url_works_without_importing_tierkeep(run: Path) -> None:
-    told = {e.name: e.value for e in importlib.metadata.entry_points(group="fsspec.specs")}
-    assert told["tierkeep"] == "tierkeep.fsspec.FileSystem"
+    entry_points = {e.name: e.value for e in importlib.metadata.entry_points(group="fsspec.specs")}
+    assert entry_points["tierkeep"] == "tierkeep.fsspec.FileSystem"
     script = (
         "import torch, torch.distributed.checkpoint as dcp\n"
         f"dcp.save({{'w': torch.ones(3)}}, checkpoint_id='tierkeep://{run}/step-1')\n"
@@ -91,8 +91,8 @@ def test_dcp_storage_classes_are_replaced_only_for_tierkeep_urls(tmp_path: Path)
 
 
 def test_step_appears_as_a_folder_of_unsharded_safetensors_files(run: Path) -> None:
-    whole = torch.arange(12, dtype=torch.bfloat16).reshape(4, 3)
-    alike = torch.arange(1000.0)
+    full = torch.arange(12, dtype=torch.bfloat16).reshape(4, 3)
+    replicated = torch.arange(1000.0)
     ranks = [
         tierkeep.Checkpointer(
             run, rank=rank, world_size=2, attempt_id="5" * 32, replicated=["alike"]
@@ -101,10 +101,10 @@ def test_step_appears_as_a_folder_of_unsharded_safetensors_files(run: Path) -> N
     ]
     saves = []
     for rank, ckpt in enumerate(ranks):
-        cut = Pieces((4, 3), whole.dtype)
-        cut.boxes.append(Box((2 * rank, 0), whole[2 * rank : 2 * rank + 2], ()))
+        cut = Pieces((4, 3), full.dtype)
+        cut.boxes.append(Box((2 * rank, 0), full[2 * rank : 2 * rank + 2], ()))
         own = torch.tensor([rank == 0, True])
-        saves.append(ckpt.save(7, {"cut": cut, "alike": alike, "own": own, "none": own[:0]}))
+        saves.append(ckpt.save(7, {"cut": cut, "alike": replicated, "own": own, "none": own[:0]}))
     for save in saves:
         save.wait("disk", 60)
     for ckpt in ranks:
@@ -117,8 +117,8 @@ def test_step_appears_as_a_folder_of_unsharded_safetensors_files(run: Path) -> N
         data = fs.cat_file(path)
         assert len(data) == fs.size(path)
         got = load(data)
-        assert torch.equal(got.pop("cut"), whole)
-        assert torch.equal(got.pop("alike"), alike)
+        assert torch.equal(got.pop("cut"), full)
+        assert torch.equal(got.pop("alike"), replicated)
         assert got.pop("own").tolist() == [rank == 0, True]
         assert got.pop("none").shape == (0,)
         assert not got

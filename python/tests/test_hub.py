@@ -30,7 +30,7 @@ def test_a_model_is_exported_to_the_hub_and_replaces_the_one_before(run: Path, h
     done = export(run, "hf://org/model")
     assert done.returncode == 0, done.stderr
     assert f"sent to {hub.url}/org/model/commit/" in done.stdout
-    assert [said["visibility"] for said in hub.created] == ["private"]
+    assert [repo["visibility"] for repo in hub.created] == ["private"]
     files = hub.repositories["org/model"]
     assert torch.equal(load(files["model.safetensors"])["weight"], model.weight)
     # An earlier export had more files.
@@ -70,8 +70,8 @@ def test_job_publishes_pinned_steps_and_the_last_step_to_the_hub(
             ckpt.save(step, state).wait("disk")
             if step == 1:
                 ckpt.pin(step)
-    told = [line for line in caplog.messages if "sent the model of step" in line]
-    assert told == [f"sent the model of step {step} to hf://org/model" for step in (1, 3)]
+    logged = [line for line in caplog.messages if "sent the model of step" in line]
+    assert logged == [f"sent the model of step {step} to hf://org/model" for step in (1, 3)]
     sent = load(hub.repositories["org/model"]["model.safetensors"])
     assert torch.equal(sent["weight"], model.weight)
 
@@ -93,9 +93,12 @@ def test_hub_rejection_does_not_stop_training(
             ckpt.restore(state)
             ckpt.save(1, state)
             ckpt.close(timeout_s=10 if "model" in state else 60)
-    told = [line for line in caplog.messages if "was not sent" in line]
-    assert ["no matching tensor" in told[0], "the training has ended" in told[1]] == [True, True]
-    assert f"tierkeep export {run} --step 1 --to hf://org/model" in told[1]
+    logged = [line for line in caplog.messages if "was not sent" in line]
+    assert ["no matching tensor" in logged[0], "the training has ended" in logged[1]] == [
+        True,
+        True,
+    ]
+    assert f"tierkeep export {run} --step 1 --to hf://org/model" in logged[1]
     with pytest.raises(tierkeep.InvalidError, match="ORGANIZATION"):
         tierkeep.Checkpointer(run, publish="org/model")
 

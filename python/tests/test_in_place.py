@@ -25,7 +25,7 @@ SCRIPT = """
     import numpy as np
     import tierkeep
 
-    def say(**words):
+    def emit(**words):
         print(json.dumps(words), flush=True)
 
     run, wait = sys.argv[1], float(sys.argv[2])
@@ -35,14 +35,14 @@ SCRIPT = """
     try:
         found = ckpt.restore(state)
         step, tier = (found.step, found.tier) if found else (0, None)
-        say(step=step, tier=tier, x=state["x"].tolist()[-1], repr=repr(ckpt))
+        emit(step=step, tier=tier, x=state["x"].tolist()[-1], repr=repr(ckpt))
         for _ in sys.stdin:
             step += 1
             state["x"] += step * (ckpt.rank + 1)
             ckpt.save(step, state).wait("ram", 60)
-            say(step=step)
+            emit(step=step)
     except tierkeep.FencedError as e:
-        say(fenced=str(e))
+        emit(fenced=str(e))
         sys.exit(1)
 """
 
@@ -64,14 +64,14 @@ class Container:
         self.process.kill()
         assert ended(self.process)[0] == -signal.SIGKILL
 
-    def says(self, within: float = 60) -> dict[str, Any] | None:
+    def next_report(self, within: float = 60) -> dict[str, Any] | None:
         """Its next line; None where there is none so soon."""
         if not select.select([self.process.stdout], [], [], within)[0]:
             return None
         line = self.process.stdout.readline()
         assert line, ended(self.process)
-        said: dict[str, Any] = json.loads(line)
-        return said
+        report: dict[str, Any] = json.loads(line)
+        return report
 
     def ask(self) -> None:
         self.process.stdin.write("\n")
@@ -84,11 +84,11 @@ class Container:
         return str(json.loads(out)["fenced"])
 
     def has_resumed(self, step: int, tier: str | None) -> None:
-        said = self.says()
-        assert said is not None, f"rank {self.rank} did not begin"
+        report = self.next_report()
+        assert report is not None, f"rank {self.rank} did not begin"
         x = sum(step * (self.rank + 1) for step in range(step + 1))
-        assert (said["step"], said["tier"], said["x"]) == (step, tier, x), said
-        assert f"rank {self.rank} of {RANKS} (indexed Job)" in said["repr"]
+        assert (report["step"], report["tier"], report["x"]) == (step, tier, x), report
+        assert f"rank {self.rank} of {RANKS} (indexed Job)" in report["repr"]
 
 
 @pytest.fixture(params=["agent", "no agent"])
@@ -113,7 +113,7 @@ def train(containers: list[Container], steps: range) -> None:
         for container in containers:
             container.ask()
         for container in containers:
-            assert container.says() == {"step": step}
+            assert container.next_report() == {"step": step}
 
 
 def test_containers_that_are_started_again_find_their_state_in_ram(
@@ -135,9 +135,9 @@ def test_containers_that_are_started_again_find_their_state_in_ram(
 
     # Rank 0 too: who lives on belongs to an attempt that is over, and learns it when it saves.
     other.start()
-    assert other.says(within=0.5) is None
+    assert other.next_report(within=0.5) is None
     lead.kill()
-    assert other.says(within=0.5) is None
+    assert other.next_report(within=0.5) is None
     lead.start()
     lead.has_resumed(2, "ram")
     other.has_resumed(2, "ram")
@@ -152,8 +152,8 @@ def test_containers_that_are_started_again_find_their_state_in_ram(
         container.kill()
     other.start()
     third.start()
-    assert other.says(within=0.5) is None
-    assert third.says(within=0.5) is None
+    assert other.next_report(within=0.5) is None
+    assert third.next_report(within=0.5) is None
     lead.start()
     for container in containers:
         container.has_resumed(4, "ram")
@@ -169,7 +169,7 @@ def test_rank_that_missed_a_failed_job_start_waits_for_the_next_one(
     lead.kill()
     for container in others:
         container.start()
-    assert others[0].says(within=0.5) is None
+    assert others[0].next_report(within=0.5) is None
     lead.start()
     for container in containers:
         container.has_resumed(0, None)

@@ -41,11 +41,11 @@ def save(run: Path, state: Any, step: int = 30, **options: Any) -> None:
 
 def begin(run: Path, state: Any, source: Path, how: Any = None, **options: Any) -> str:
     """Begins `run` from `source`; what was told."""
-    told = []
+    caught = []
     with tierkeep.Checkpointer(run, init_from=source, **options) as ckpt:
-        ckpt.on_event(told.append)
+        ckpt.on_event(caught.append)
         assert ckpt.restore(state, **(how or {})) is None
-    (text,) = [event.text for event in told if event.kind == "initialised"]
+    (text,) = [event.text for event in caught if event.kind == "initialised"]
     return text
 
 
@@ -335,19 +335,19 @@ def test_a_file_that_is_damaged_is_refused_and_changes_nothing(
 ) -> None:
     file = tmp_path / "weights.safetensors"
     safetensors.torch.save_file({"a": torch.ones(8), "b": torch.ones(8)}, file)
-    whole = file.read_bytes()
-    length = int.from_bytes(whole[:8], "little")
-    header = json.loads(whole[8 : 8 + length])
+    original = file.read_bytes()
+    length = int.from_bytes(original[:8], "little")
+    header = json.loads(original[8 : 8 + length])
 
     def with_header(text: str) -> bytes:
-        return len(text).to_bytes(8, "little") + text.encode() + whole[8 + length :]
+        return len(text).to_bytes(8, "little") + text.encode() + original[8 + length :]
 
     file.write_bytes(
         {
             "empty": lambda: b"",
             "text": lambda: b"not a safetensors file at all",
-            "long header": lambda: (2**63).to_bytes(8, "little") + whole[8:],
-            "cut off": lambda: whole[:-3],
+            "long header": lambda: (2**63).to_bytes(8, "little") + original[8:],
+            "cut off": lambda: original[:-3],
             # It says more than there is.
             "shape": lambda: with_header(
                 json.dumps(header | {"b": header["b"] | {"data_offsets": [0, 4]}})

@@ -55,9 +55,9 @@ SHARDINGS: list[tuple[tuple[int, ...], tuple[Any, ...]]] = [
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.int8, jnp.bool_, jnp.float8_e5m2])
 def test_an_array_comes_back_on_every_mesh(run: Path, dtype: Any) -> None:
-    whole = (jnp.arange(8 * 12) % 7).reshape(8, 12).astype(dtype)
+    full = (jnp.arange(8 * 12) % 7).reshape(8, 12).astype(dtype)
     for step, (shape, spec) in enumerate(SHARDINGS, 1):
-        saved = put(whole, mesh(*shape), *spec)
+        saved = put(full, mesh(*shape), *spec)
         with tierkeep.Checkpointer(run) as ckpt:
             found = ckpt.restore({"x": jax.ShapeDtypeStruct((8, 12), dtype)})
             assert (found is None) == (step == 1)
@@ -70,7 +70,7 @@ def test_an_array_comes_back_on_every_mesh(run: Path, dtype: Any) -> None:
                 assert found is not None
                 x = found.state["x"]
             assert x.sharding == sharding
-            assert equal(x, put(whole, mesh(*other_shape), *other_spec))
+            assert equal(x, put(full, mesh(*other_shape), *other_spec))
 
 
 def test_full_jax_training_state_is_restored(run: Path) -> None:
@@ -137,11 +137,11 @@ def test_saving_an_array_without_data_raises_with_its_path(run: Path) -> None:
         with pytest.raises(tierkeep.InvalidError, match=r"x: a traced array has no values"):
             jax.jit(lambda x: ckpt.save(1, {"x": x}))(jnp.ones(2))
         ckpt.save(1, {"w": jnp.ones(3), "v": jnp.ones(2)})
-        with pytest.raises(tierkeep.MismatchError) as told:
+        with pytest.raises(tierkeep.MismatchError) as caught:
             ckpt.restore(
                 {"w": jnp.ones(4), "v": jnp.ones(2, jnp.int32), "u": jnp.ones(1)}, read_only=True
             )
-        assert [line.split(":")[0] for line in told.value.differences] == ["w", "v", "u"]
+        assert [line.split(":")[0] for line in caught.value.differences] == ["w", "v", "u"]
 
 
 def test_torch_reads_what_jax_saved_and_the_other_way_round(run: Path) -> None:
@@ -227,9 +227,9 @@ def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
     for turn, world in enumerate([2, 3, 1, 2]):
         results = [ended(rank) for rank in start(world, JOB, run)]
         assert all(code == 0 for code, *_ in results), results
-        told = [json.loads(out.splitlines()[-1]) for _, out, _ in results]
-        assert all(line["step"] == turn and line["same"] for line in told), told
-        assert "(jax.distributed)" in told[0]["repr"]
+        reports = [json.loads(out.splitlines()[-1]) for _, out, _ in results]
+        assert all(line["step"] == turn and line["same"] for line in reports), reports
+        assert "(jax.distributed)" in reports[0]["repr"]
     # Of 4 arrays each element once, on 2 processes: what both hold is stored by one of them.
     sizes = [path.stat().st_size for path in run.glob(f"{4:020}/*/*.safetensors")]
     assert len(sizes) == 2
@@ -237,12 +237,12 @@ def test_jax_processes_split_the_saving_of_shared_arrays(run: Path) -> None:
 
 
 def test_shards_at_the_same_offset_are_distinguished_by_size(run: Path) -> None:
-    whole = jnp.arange(8.0 * 12).reshape(8, 12)
+    full = jnp.arange(8.0 * 12).reshape(8, 12)
     with tierkeep.Checkpointer(run) as ckpt:
-        ckpt.save(1, {"a": whole, "b": whole})  # One array: stored once.
+        ckpt.save(1, {"a": full, "b": full})  # One array: stored once.
     four, two = mesh(4), mesh(2)
     live = {"a": put(jnp.zeros((8, 12)), four, "a"), "b": put(jnp.zeros((8, 12)), two, "a")}
     with tierkeep.Checkpointer(run) as ckpt:
         found = ckpt.restore(live)
         assert found is not None
-        assert equal(found.state, {"a": put(whole, four, "a"), "b": put(whole, two, "a")})
+        assert equal(found.state, {"a": put(full, four, "a"), "b": put(full, two, "a")})

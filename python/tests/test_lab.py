@@ -195,7 +195,7 @@ def test_partition_during_saves_loses_no_acknowledged_step(four: Lab) -> None:
             node.cut()
         job.listen(PARTITION_SECONDS)
         for node in four.nodes[2:]:
-            node.mend()
+            node.reconnect()
         four.gathered(four.nodes)
         before = job.on_peers
         job.until(lambda: job.on_peers > before, 90, "the same job goes on")
@@ -221,13 +221,13 @@ def test_prefetch_brings_shards_to_a_new_node_before_its_ranks_start() -> None:
         made.gathered(made.nodes)
         hint = (COMMAND, "agent", "prefetch", f"{made.here}/disk/run", "--agent", new.socket)
         # Ranks go over the nodes in turn.
-        said = json.loads(new.run(*hint, "--rank", "1", "--rank", "4-4", "--json"))
-        assert said["step"] >= safe and not said["silent"], said
-        assert [(r["rank"], r["here"]) for r in said["ranks"]] == [(1, True), (4, True)]
+        report = json.loads(new.run(*hint, "--rank", "1", "--rank", "4-4", "--json"))
+        assert report["step"] >= safe and not report["silent"], report
+        assert [(r["rank"], r["here"]) for r in report["ranks"]] == [(1, True), (4, True)]
         # One of them may have been on its way here as a copy: it is fetched all the same.
-        assert all(rank["fetched_bytes"] > 0 for rank in said["ranks"]), said
+        assert all(rank["fetched_bytes"] > 0 for rank in report["ranks"]), report
         job.start(made.nodes, 60)
-        assert job.has_resumed() == said["step"]
+        assert job.has_resumed() == report["step"]
         truth.holds(job.resumed)
         assert ": fetched " not in new.log.read_text(), "it was fetched again"
 
@@ -243,7 +243,7 @@ def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> No
             safe, job.world = job.on_peers, world
             job.start(made.nodes[:count], 400)
             assert job.has_resumed() >= safe
-            assert [said["crc"] for said in job.resumed.values()] == [1] * world
+            assert [report["crc"] for report in job.resumed.values()] == [1] * world
         # A node is lost with its memory, and its rank with it.
         before = job.on_peers
         job.until(lambda: job.on_peers >= before + 3, 60, "steps on peers")
@@ -252,7 +252,7 @@ def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> No
         safe, job.world = job.on_peers, 2
         job.start(made.nodes[:2], 400)
         assert job.has_resumed() >= safe
-        assert [said["crc"] for said in job.resumed.values()] == [1, 1]
+        assert [report["crc"] for report in job.resumed.values()] == [1, 1]
         # What was brought for the restore went again: a shard of each rank and its copy are left.
         job.until(lambda: job.on_peers >= safe + 2, 60, "steps on peers")
 
@@ -294,8 +294,8 @@ def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
             flags = [w for name, value in options.items() for w in ("--option", f"{name}={value}")]
             to = tmp_path / "laptop" / "run"
             run(*within, COMMAND, "restore", job.url, "--to", str(to), *flags)
-            said = run(*within, COMMAND, "verify", str(to), "--json")
-            assert json.loads(said)["good"], said
+            report = run(*within, COMMAND, "verify", str(to), "--json")
+            assert json.loads(report)["good"], report
             found = tierkeep.load(to, rank=3, ram_dir=tmp_path)
             step = json.loads(run(COMMAND, "ls", str(to), "--json"))["steps"][-1]["step"]
             crc = zlib.crc32(found["momentum"].numpy(), zlib.crc32(found["weights"].numpy()))

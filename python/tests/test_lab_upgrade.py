@@ -75,11 +75,13 @@ def test_agents_are_upgraded_one_by_one_and_nodes_are_lost_meanwhile(leader: str
             trial.lose(lost)
         trial.upgrade(last)
         trial.lose(order[1])
-        failed = [said for said in job.saved if said["why"] and not SKIPPED.search(said["why"])]
-        on_peers = sum(said["peer"] for said in job.saved)
+        failed = [
+            report for report in job.saved if report["why"] and not SKIPPED.search(report["why"])
+        ]
+        on_peers = sum(report["peer"] for report in job.saved)
         print(
             f"leader's agent {leader}: 4 agents upgraded, 4 nodes lost, {job.on_peers} steps; "
             f"{len(job.saved)} saves of {WORLD} ranks, {on_peers} on peers, {len(failed)} failed"
         )
-        for said in failed:
-            print(f"  step {said['step']}, rank {said['rank']}: {said['why']}")
+        for report in failed:
+            print(f"  step {report['step']}, rank {report['rank']}: {report['why']}")

@@ -176,9 +176,16 @@ REFUSED = {
 @pytest.fixture(autouse=True)
 def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever runs the tests may be a launcher's."""
-    told = {*TORCHRUN, *torch_runtime(0, 1, "1"), *jax_runtime(0, 1), *MPIRUN, *WORKER, "PMI_RANK"}
+    variables = {
+        *TORCHRUN,
+        *torch_runtime(0, 1, "1"),
+        *jax_runtime(0, 1),
+        *MPIRUN,
+        *WORKER,
+        "PMI_RANK",
+    }
     for variable in list(os.environ):
-        if variable in told or variable.startswith("SLURM_"):
+        if variable in variables or variable.startswith("SLURM_"):
             monkeypatch.delenv(variable)
 
 

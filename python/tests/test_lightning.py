@@ -279,13 +279,13 @@ def test_missed_save_interval_is_saved_at_the_next_step(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = saved_steps(monkeypatch)
-    whole, _, _ = fit(run / "whole", net=Manual, keeps={"every": 10})
+    baseline, _, _ = fit(run / "whole", net=Manual, keeps={"every": 10})
     assert steps == [11, 21, 23]
     fit(run, (13, died), net=Manual, keeps={"every": 10})
     again, begin, _ = fit(run, net=Manual, keeps={"every": 10})
     assert begin == 11
-    assert again[0] == whole[0]
-    assert again[1] == whole[1][11:]
+    assert again[0] == baseline[0]
+    assert again[1] == baseline[1][11:]
 
 
 class Undecided(pl.Callback):
@@ -356,11 +356,11 @@ def test_state_is_saved_without_an_intermediate_copy(
 
 
 def test_finished_training_is_not_repeated(run: Path) -> None:
-    whole, _, _ = fit(run, keeps={"every": 5})
+    baseline, _, _ = fit(run, keeps={"every": 5})
     again, begin, _ = fit(run, keeps={"every": 5})
     # Its end was saved though it was not due; there is nothing left.
     assert begin == STEPS * EPOCHS
-    assert again[0] == whole[0]
+    assert again[0] == baseline[0]
     assert again[1] == []
     # More epochs go on from it, as in one training.
     longer, _, _ = fit(run / "longer", max_epochs=EPOCHS + 1)
@@ -385,13 +385,13 @@ def test_second_fit_continues_from_the_in_memory_state(run: Path) -> None:
 
 @pytest.mark.parametrize("step", [1, STEPS - 1, STEPS])
 def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step: int) -> None:
-    whole, _, _ = fit(run / "whole")
+    baseline, _, _ = fit(run / "whole")
     asked = (step, lambda: os.kill(os.getpid(), signal.SIGTERM))
     (_, seen), _, _ = fit(run, asked, keeps={"stop_on_sigterm": True})
     assert len(seen) == step + 1  # The signal came after this step had been looked at.
     again, begin, _ = fit(run)
     assert begin == step + 1
-    assert (again[0], seen + again[1]) == whole
+    assert (again[0], seen + again[1]) == baseline
 
 
 def test_second_fit_after_sigterm_runs_to_completion(run):
@@ -494,13 +494,13 @@ def test_two_ranks_resume_exactly_under_every_strategy(run: Path) -> None:
     ranks = [ended(rank) for rank in start(2, JOB, run)]
     assert [code for code, *_ in ranks] == [0, 0], ranks
     for _, out, _ in ranks:
-        for kind, (whole, *ends) in json.loads(out.splitlines()[-1]).items():
-            assert whole["begin"] == 0
-            assert whole["cut"] == (kind in ("fsdp2", "tp"))
+        for kind, (baseline, *ends) in json.loads(out.splitlines()[-1]).items():
+            assert baseline["begin"] == 0
+            assert baseline["cut"] == (kind in ("fsdp2", "tp"))
             for end in ends:
                 assert end["begin"] > 0, kind
-                assert end["losses"] == whole["losses"][end["begin"] :], kind
-                assert end["weights"] == whole["weights"], kind
+                assert end["losses"] == baseline["losses"][end["begin"] :], kind
+                assert end["weights"] == baseline["weights"], kind
 
 
 @pytest.mark.long

@@ -30,12 +30,12 @@ def checkpointed(
     directory: Path, ckpt_path: Any = None, *, epochs: int = EPOCHS, io: Any = None, **options: Any
 ) -> tuple[pl.Trainer, ModelCheckpoint, Net]:
     pl.seed_everything(7, verbose=False)
-    keeper = ModelCheckpoint(directory, monitor="val", **options)
+    callback = ModelCheckpoint(directory, monitor="val", **options)
     plugin = CheckpointIO() if io is None else io
-    trains = trainer([keeper], max_epochs=epochs, enable_checkpointing=True, plugins=[plugin])
+    trains = trainer([callback], max_epochs=epochs, enable_checkpointing=True, plugins=[plugin])
     model = Net(scheduler="epoch")
     trains.fit(model, *loaders(), ckpt_path=ckpt_path)
-    return trains, keeper, model
+    return trains, callback, model
 
 
 def steps(directory: Path) -> list[int]:
@@ -48,13 +48,15 @@ def names(directory: Path) -> set[str]:
 
 
 def test_model_checkpoint_callback_finds_and_removes_its_checkpoints(run: Path) -> None:
-    trains, keeper, model = checkpointed(run, epochs=2, save_top_k=2, save_last=True)
+    trains, callback, model = checkpointed(run, epochs=2, save_top_k=2, save_last=True)
     assert names(run) == {f"epoch={e}-step={STEPS * (e + 1)}.ckpt" for e in (0, 1)} | {"last.ckpt"}
     saved = {n: v.clone() for n, v in model.state_dict().items()}
     # The best one comes back where it is asked for.
     for parameter in model.parameters():
         parameter.data.zero_()
-    [found] = trains.validate(model, loaders()[1], ckpt_path=keeper.last_model_path, verbose=False)
+    [found] = trains.validate(
+        model, loaders()[1], ckpt_path=callback.last_model_path, verbose=False
+    )
     assert same(dict(model.state_dict()), saved)
     assert found["val"] > 0
     # So does the training, as it does from torch's files.
@@ -164,8 +166,8 @@ def test_killed_process_leaves_no_stale_checkpoint_pin(
 
 
 def test_load_from_checkpoint_builds_the_model(run: Path) -> None:
-    _, keeper, model = checkpointed(run)
-    made = load_from_checkpoint(Net, keeper.best_model_path, lr=0.5)
+    _, callback, model = checkpointed(run)
+    made = load_from_checkpoint(Net, callback.best_model_path, lr=0.5)
     assert (made.hparams["lr"], made.hparams["scheduler"]) == (0.5, "epoch")
     assert same(dict(made.state_dict()), dict(model.state_dict()))
 

@@ -27,10 +27,10 @@ def save(run: Path, *states: dict[str, Any], **options: Any) -> None:
         ckpt.close()
 
 
-def rows(whole: torch.Tensor, begin: int, end: int) -> Pieces:
+def rows(full: torch.Tensor, begin: int, end: int) -> Pieces:
     """The rows that one rank holds."""
-    part = Pieces(tuple(whole.shape), whole.dtype)
-    part.boxes.append(Box((begin, 0), whole[begin:end].clone(), ()))
+    part = Pieces(tuple(full.shape), full.dtype)
+    part.boxes.append(Box((begin, 0), full[begin:end].clone(), ()))
     return part
 
 
@@ -41,11 +41,11 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_load_joins_shards_of_several_ranks_into_full_tensors(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    whole = torch.arange(40.0).reshape(10, 4)
+    full = torch.arange(40.0).reshape(10, 4)
     cuts = [(0, 3), (3, 4), (4, 10)]
-    save(run, *({"w": rows(whole, *cut), "lr": 0.1} for cut in cuts))
+    save(run, *({"w": rows(full, *cut), "lr": 0.1} for cut in cuts))
     loaded = tierkeep.load(run)
-    assert torch.equal(loaded["w"], whole)
+    assert torch.equal(loaded["w"], full)
     assert loaded["lr"] == 0.1
     assert warnings(caplog) == []
 

@@ -122,8 +122,8 @@ def test_each_setup_survives_the_failures_that_the_docs_promise(loss):
             for name, found in asks.items():
                 assert f"{found[1]}=True" in str(results[name]), (name, results[name])
             if asks:
-                told = {name: {**jobs[name], found[1]: True} for name, found in asks.items()}
-                results |= launcher.run(nodes, "resume", told)
+                retried = {name: {**jobs[name], found[1]: True} for name, found in asks.items()}
+                results |= launcher.run(nodes, "resume", retried)
         finally:
             launcher.kill()
     assert results == {name: STEPS[cell.partition(",")[0]] for name, cell in cells.items()}

@@ -98,13 +98,13 @@ class Run(RuleBasedStateMachine):
             shutil.rmtree(self.ram, ignore_errors=True)
             self.keep(self.on_disk)
 
-    def start(self, options, fresh=False, **wish):
+    def start(self, options, fresh=False, **request):
         if self.contents and os.path.exists(self.ram) and not self.options["keep_every"]:
             # A new keep_every may rescue a deleted step from a slot, and the model has no slots.
             options = {**options, "keep_every": None}
         self.options, step = options, max(self.contents, default=None)
         expected = step and (step, self.contents[step], {self.contents[step]})
-        assert self.call("start", wish, fresh=fresh, **options) == expected
+        assert self.call("start", request, fresh=fresh, **options) == expected
         if step and step not in self.on_disk:
             self.write(step)
 

@@ -51,8 +51,8 @@ class Node:
     def status(self, *more: str) -> dict[str, Any]:
         assert self.agent is not None
         ask = [COMMAND, "status", "--json", "--agent", str(self.agent.socket), *more]
-        said: dict[str, Any] = json.loads(subprocess.check_output(ask))
-        return said
+        status: dict[str, Any] = json.loads(subprocess.check_output(ask))
+        return status
 
     def leaving(self) -> str | None:
         why: str | None = self.status()["leaving"]

@@ -56,13 +56,13 @@ class Doomed:
         env = os.environ | {"TIERKEEP_AGENT": str(self.node.agent.socket)}
         self.trainer = subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True)
         assert self.trainer.stdout is not None
-        self.said = self.trainer.stdout
-        assert self.said.readline() == "trains\n"
+        self.output = self.trainer.stdout
+        assert self.output.readline() == "trains\n"
 
     @functools.cached_property
     def last(self) -> int:
         """The step that the trainer saved last, when it has ended."""
-        return int(self.said.read().removeprefix("stopped after "))
+        return int(self.output.read().removeprefix("stopped after "))
 
     def ends(self, process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
         """A pod is told to end, and has time for it."""

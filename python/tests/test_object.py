@@ -282,10 +282,10 @@ def test_bucket_outage_is_reported_and_does_not_block_training(
         assert ckpt.last_error is None
         assert all(mib < 64 for mib in grown), grown
         assert away["object_step"] < away["ram_step"]
-        told = away["object_trouble"] is not None
+        has_error = away["object_trouble"] is not None
         # A minute is what one request may take, where a server takes it and does not answer.
-        assert told or OUTAGE_SECONDS < 150, away
-        assert told or away["sending"] is not None or away["object_next"] is not None, away
+        assert has_error or OUTAGE_SECONDS < 150, away
+        assert has_error or away["sending"] is not None or away["object_next"] is not None, away
         assert there["object_step"] == step and there["object_trouble"] is None, there
         ckpt.close(240)
         same(tierkeep.load(url, storage_options=options), step)

@@ -143,17 +143,17 @@ SHARDINGS = [((4,), ("a",)), ((2, 2), (None, "b")), ((2, 2), ("a", "b")), ((1,),
 
 
 def test_arrays_come_back_on_the_sharding_of_the_target(root: Path) -> None:
-    whole = jnp.arange(96.0).reshape(8, 12)
+    full = jnp.arange(96.0).reshape(8, 12)
     with manager(root) as one:
         for step, (shape, spec) in enumerate(SHARDINGS):
-            one.save(step, args=Save({"x": put(whole, mesh(*shape), *spec)}))
+            one.save(step, args=Save({"x": put(full, mesh(*shape), *spec)}))
         for step in range(len(SHARDINGS)):
             for shape, spec in SHARDINGS:
                 sharding = NamedSharding(mesh(*shape), PartitionSpec(*spec))
                 like = {"x": jax.ShapeDtypeStruct((8, 12), jnp.float32, sharding=sharding)}
                 x = one.restore(step, args=Restore(like))["x"]
                 assert x.sharding == sharding
-                assert np.array_equal(np.asarray(x), np.asarray(whole))
+                assert np.array_equal(np.asarray(x), np.asarray(full))
 
 
 def test_values_keep_their_saved_types_without_a_restore_target(root: Path) -> None:
@@ -198,9 +198,9 @@ def test_all_mismatches_are_reported_in_one_error(root: Path) -> None:
     saved(root, 1)
     wrong = {"params": {"w": jnp.ones((8, 11)), "b": jnp.ones(12, jnp.int32)}}
     with manager(root) as one:
-        with pytest.raises(tierkeep.MismatchError) as told:
+        with pytest.raises(tierkeep.MismatchError) as caught:
             one.restore(1, args=Restore(wrong))
-        places = [line.split(":")[0] for line in told.value.differences]
+        places = [line.split(":")[0] for line in caught.value.differences]
         assert places[:2] == ["params/w", "params/b"]
         part = {"params": {"b": jnp.zeros(12)}}
         with pytest.raises(tierkeep.MismatchError, match="params/w: in the checkpoint"):
@@ -512,8 +512,8 @@ JOB = """
 
 
 def test_several_processes_commit_their_shards_as_one_step(root: Path) -> None:
-    for world, told in ((2, "0 [2, 3]"), (1, "3 [5, 6]")):
+    for world, expected in ((2, "0 [2, 3]"), (1, "3 [5, 6]")):
         results = [ended(rank) for rank in start(world, JOB, root)]
         assert all(code == 0 for code, *_ in results), results
-        assert [out.splitlines()[-1] for _, out, _ in results] == [told] * world
+        assert [out.splitlines()[-1] for _, out, _ in results] == [expected] * world
     assert pinned(root / "tierkeep/default") == {5, 6}

@@ -107,8 +107,8 @@ def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
     tab = Tab(browser)
     try:
         data = tab.open(url)
-        said = tab.page.locator("#verdict")
-        expect(said).to_have_text("No runs")
+        banner = tab.page.locator("#verdict")
+        expect(banner).to_have_text("No runs")
         assert data["status"]["ranks"] == [] and data["cluster"] is None
         with tierkeep.Checkpointer(run, disk_every=2) as ckpt:
             ckpt.restore(state(0))
@@ -119,10 +119,10 @@ def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
             expect(box(tab, "ram")).to_have_text("step 3", timeout=PATIENCE_MS)
             expect(box(tab, "disk")).to_have_text("step 2", timeout=PATIENCE_MS)
             agrees(tab, tab.next(), run)
-            expect(said).to_contain_text("would lose the entire run", timeout=PATIENCE_MS)
+            expect(banner).to_contain_text("would lose the entire run", timeout=PATIENCE_MS)
             power = tab.page.locator("[data-loss=power] b")
             expect(power).to_have_text("step 2", timeout=PATIENCE_MS)
-            expect(said).to_have_class("verdict warn")
+            expect(banner).to_have_class("verdict warn")
             ckpt.save(4, state(4)).wait("disk", timeout_s=60)
             expect(box(tab, "disk")).to_have_text("step 4", timeout=PATIENCE_MS)
             # What is drawn over time has come meanwhile.
@@ -135,9 +135,9 @@ def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
             agent.stop(signal.SIGKILL)
             when = tab.page.locator("#when")
             expect(when).to_contain_text("no answer; as of", timeout=PATIENCE_MS)
-            expect(said).to_contain_text("The agent does not answer: ", timeout=PATIENCE_MS)
-            expect(said).to_contain_text("What is below is old")
-            expect(said).to_have_class("verdict bad")
+            expect(banner).to_contain_text("The agent does not answer: ", timeout=PATIENCE_MS)
+            expect(banner).to_contain_text("What is below is old")
+            expect(banner).to_have_class("verdict bad")
             expect(tab.page.locator("main")).to_have_class("stale")
             assert tab.page.title() == "tierkeep: no answer"
             tab.screenshot("real-node-gone")
@@ -145,7 +145,7 @@ def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
             agent.start()
             ckpt.save(5, state(5)).wait("ram", timeout_s=60)
             expect(box(tab, "ram")).to_have_text("step 5", timeout=PATIENCE_MS)
-            expect(said).to_have_class("verdict warn")
+            expect(banner).to_have_class("verdict warn")
             expect(when).not_to_contain_text("no answer")
             assert tab.page.locator(".stale").count() == 0
             assert tab.page.title().startswith("tierkeep: 127.0.0.1")
@@ -186,9 +186,9 @@ def test_status_page_shows_other_nodes_and_a_lost_node(
         with tierkeep.Checkpointer(run, replicas=1, **more) as ckpt:
             ckpt.restore(state(0))
             ckpt.save(1, state(1)).wait("peer", timeout_s=60)
-            said = tab.page.locator("#verdict")
+            banner = tab.page.locator("#verdict")
             in_ram = f"{run}: a power cut would lose the entire run: no disk has rank 0 of step 1"
-            expect(said).to_have_text(in_ram, timeout=PATIENCE_MS)
+            expect(banner).to_have_text(in_ram, timeout=PATIENCE_MS)
             expect(box(tab, "peer")).to_have_text("step 1", timeout=PATIENCE_MS)
             row = tab.page.locator("[data-node=n1] td")
             words = ["n1", "step 1 (1 shard)", "none", "newest steps survive", "host h1"]
@@ -215,7 +215,7 @@ def test_status_page_shows_other_nodes_and_a_lost_node(
 
             agents[1].stop(signal.SIGKILL)
             lost = f"{run}: losing n0 would lose the entire run. Lost: n1"
-            expect(said).to_have_text(lost, timeout=PATIENCE_MS)
+            expect(banner).to_have_text(lost, timeout=PATIENCE_MS)
             expect(tab.page.locator(".tier.peer")).to_contain_text("replicas missing")
             expect(nodes).to_contain_text("1 agent alive, 1 lost, as n0 sees it")
             expect(tab.page.locator("body")).to_contain_text(
@@ -223,7 +223,7 @@ def test_status_page_shows_other_nodes_and_a_lost_node(
             )
             tab.screenshot("real-nodes-one-lost")
             agents[1].start()
-            expect(said).to_have_text(in_ram, timeout=PATIENCE_MS)
+            expect(banner).to_have_text(in_ram, timeout=PATIENCE_MS)
             assert tab.complaints == []
     finally:
         tab.close()

@@ -246,9 +246,9 @@ def test_status_page_shows_the_expected_text_in_each_state(
     canned.data = data
     shared.requests.clear()
     shared.open(canned.url)
-    said = shared.page.locator("#verdict")
-    expect(said).to_have_text(verdict)
-    expect(said).to_have_class(f"verdict {how}")
+    banner = shared.page.locator("#verdict")
+    expect(banner).to_have_text(verdict)
+    expect(banner).to_have_class(f"verdict {how}")
     found = words(shared)
     assert all(text in found for text in more), found
     assert not any(word in found for word in ("undefined", "NaN", "null", "[object")), found
@@ -268,12 +268,12 @@ def test_status_page_shows_the_error_of_a_failing_agent(browser: Browser, canned
     canned.data = "the host did not answer within 5 s\n"
     tab = Tab(browser)
     tab.page.goto(canned.url)
-    said = tab.page.locator("#verdict")
-    expect(said).to_have_text("The agent does not answer: the host did not answer within 5 s")
+    banner = tab.page.locator("#verdict")
+    expect(banner).to_have_text("The agent does not answer: the host did not answer within 5 s")
     assert tab.text("main") == ""
     # It goes on asking.
     canned.data = one()
-    expect(said).to_have_text(STATES[2][3], timeout=60_000)
+    expect(banner).to_have_text(STATES[2][3], timeout=60_000)
     assert tab.page.title().startswith("tierkeep: 127.0.0.1")
     tab.close()
 

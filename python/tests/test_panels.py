@@ -40,12 +40,12 @@ WRONG_BY_ALERT: dict[str, str | None] = {
 @pytest.fixture(scope="module")
 def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     tool("prometheus")
-    with panels_story.told(tmp_path_factory.mktemp("panels")) as story:
+    with panels_story.played(tmp_path_factory.mktemp("panels")) as story:
         yield story
 
 
 @pytest.fixture(scope="module")
-def board() -> dict[str, Any]:
+def dashboard() -> dict[str, Any]:
     data = the(render(VALUES), "ConfigMap", "-dashboard")["data"]
     found: dict[str, Any] = json.loads(data["tierkeep.json"])
     return found
@@ -55,11 +55,11 @@ def has_numbers(series: list[Series]) -> bool:
     return any(math.isfinite(value) for _, points in series for _, value in points)
 
 
-def test_every_dashboard_query_returns_data(story: Story, board: dict[str, Any]) -> None:
-    values = panels.variables(board, story.server)
+def test_every_dashboard_query_returns_data(story: Story, dashboard: dict[str, Any]) -> None:
+    values = panels.variables(dashboard, story.server)
     assert values["job"] == f"({NAMESPACE}/tierkeep)"
     empty = set()
-    for panel in board["panels"]:
+    for panel in dashboard["panels"]:
         healthy = panels.ask(panel, story.server, values, story.began, story.healthy)
         ill = panels.ask(panel, story.server, values, story.began, story.ended)
         for letter, series in ill.items():
@@ -73,10 +73,12 @@ def test_every_dashboard_query_returns_data(story: Story, board: dict[str, Any])
     assert empty == set()
 
 
-def test_failures_are_visible_in_the_dashboard_metrics(story: Story, board: dict[str, Any]) -> None:
-    values = panels.variables(board, story.server)
+def test_failures_are_visible_in_the_dashboard_metrics(
+    story: Story, dashboard: dict[str, Any]
+) -> None:
+    values = panels.variables(dashboard, story.server)
     stats: dict[str, list[float]] = {}
-    for panel in board["panels"]:
+    for panel in dashboard["panels"]:
         if panel["type"] == "stat" and panel["title"] != WRONG:
             stats[panel["title"]] = []
             for end in (story.healthy, story.ended):
@@ -114,12 +116,12 @@ def test_alerts_fire_only_for_an_unhealthy_cluster(story: Story) -> None:
     assert sum("fewer copies on other nodes" in summary for summary in summaries) >= 2
 
 
-def test_dashboard_panels_render_legibly(story: Story, board: dict[str, Any]) -> None:
-    values = panels.variables(board, story.server)
+def test_dashboard_panels_render_legibly(story: Story, dashboard: dict[str, Any]) -> None:
+    values = panels.variables(dashboard, story.server)
     with chromium() as browser:
         for name, end in (("grafana-healthy", story.healthy), ("grafana-trouble", story.ended)):
             every = []
-            for panel in board["panels"]:
+            for panel in dashboard["panels"]:
                 answers = panels.ask(panel, story.server, values, story.began, end)
                 every.append(panels.drawn(panel, answers))
             tab = Tab(browser, viewport={"width": 1600, "height": 900})
@@ -127,7 +129,7 @@ def test_dashboard_panels_render_legibly(story: Story, board: dict[str, Any]) ->
                 tab.page.set_content(panels.page(every, story.began, end, name))
                 tab.screenshot(name)
                 assert tab.page.locator("h2").all_inner_texts() == [
-                    p["title"] for p in board["panels"]
+                    p["title"] for p in dashboard["panels"]
                 ]
                 wrong = tab.page.locator("section", has_text=WRONG).locator(".tile")
                 if end == story.healthy:
@@ -143,10 +145,10 @@ def test_dashboard_panels_render_legibly(story: Story, board: dict[str, Any]) ->
 
 
 def test_dashboard_panels_do_not_overlap_and_their_series_are_distinct(
-    board: dict[str, Any],
+    dashboard: dict[str, Any],
 ) -> None:
     taken: set[tuple[int, int]] = set()
-    for panel in board["panels"]:
+    for panel in dashboard["panels"]:
         at = panel["gridPos"]
         own = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
         assert at["x"] + at["w"] <= 24 and not own & taken, panel["title"]
@@ -159,7 +161,7 @@ def test_dashboard_panels_do_not_overlap_and_their_series_are_distinct(
             assert kept <= named, (panel["title"], target["refId"])
         legends = [target["legendFormat"] for target in panel["targets"]]
         assert len(set(legends)) == len(legends), panel["title"]
-    assert [p["title"] for p in board["panels"] if p["type"] == "stat"][-1] == WRONG
+    assert [p["title"] for p in dashboard["panels"] if p["type"] == "stat"][-1] == WRONG
 
 
 # -- alerts, with samples that are made up --------------------------------------------------------
@@ -256,7 +258,7 @@ def _expected(alert: str) -> dict[str, Any]:
 
 
 def test_each_alert_fires_when_it_should_and_only_then(
-    tmp_path: Path, board: dict[str, Any]
+    tmp_path: Path, dashboard: dict[str, Any]
 ) -> None:
     found = render(VALUES)
     rules = panels_story.rule_file(found, tmp_path)
@@ -265,7 +267,7 @@ def test_each_alert_fires_when_it_should_and_only_then(
     every = the(found, "PrometheusRule")["spec"]["groups"][0]["rules"]
     assert {rule["alert"] for rule in every} == {f"Tierkeep{name}" for name in ILL}
 
-    [wrong] = [panel for panel in board["panels"] if panel["title"] == WRONG]
+    [wrong] = [panel for panel in dashboard["panels"] if panel["title"] == WRONG]
     values = {"job": f"({NAMESPACE}/tierkeep)", "run": ".*"}
     cases = [{"interval": "1m", "input_series": WELL, "promql_expr_test": [_expected("")]}]
     for alert, (series, label) in ILL.items():

@@ -64,9 +64,9 @@ LOOP = """
 
 
 @pytest.fixture
-def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of a job whose other rank never comes."""
-    monkeypatch.setattr("tierkeep._run._saver._HURRY_SECONDS", 0.2)
+    monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
@@ -75,7 +75,7 @@ def test_docstring_example_resumes_after_a_kill_at_every_save(
 ) -> None:
     code, out, err = ended(python(LOOP, tmp_path / "whole", "live"))
     assert code == 0, err
-    whole = json.loads(out)
+    baseline = json.loads(out)
 
     for kills in range(5):
         code, _, err = ended(python(LOOP, run, "kill"))
@@ -91,8 +91,8 @@ def test_docstring_example_resumes_after_a_kill_at_every_save(
     assert code == 0, err
     last = json.loads(out)
     assert last["began"] == 5 or tier == "disk"
-    del whole["began"], last["began"]
-    assert last == whole
+    del baseline["began"], last["began"]
+    assert last == baseline
 
 
 # -- forked ----------------------------------------------------------------------------------
@@ -307,7 +307,7 @@ def interrupt() -> Iterator[None]:
         sender.join()
 
 
-def test_ctrl_c_interrupts_a_wait_for_durability(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_a_wait_for_durability(run: Path, short_timeouts: None) -> None:
     with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
         ckpt.restore({})
         save = ckpt.save(1, {})
@@ -345,7 +345,7 @@ def test_ctrl_c_ends_a_wait_for_a_lock(run: Path) -> None:
         ended(owner)
 
 
-def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, short_timeouts: None) -> None:
     with tierkeep.Checkpointer(run, rank=0, world_size=2) as ckpt:
         ckpt.restore({})
         ckpt.save(1, {})
@@ -355,7 +355,9 @@ def test_ctrl_c_interrupts_a_wait_for_a_free_ram_buffer(run: Path, hurry: None) 
         ckpt._saver.abort()
 
 
-def test_ctrl_c_interrupts_close_and_keeps_the_checkpoint_in_ram(run: Path, hurry: None) -> None:
+def test_ctrl_c_interrupts_close_and_keeps_the_checkpoint_in_ram(
+    run: Path, short_timeouts: None
+) -> None:
     ckpt = tierkeep.Checkpointer(run, rank=0, world_size=2)
     ckpt.restore({})
     ckpt.save(1, {})

@@ -61,17 +61,17 @@ def job(run: Path, stop: int, group: bool) -> list[dict[str, object]]:
 
 @pytest.mark.parametrize("group", [True, False], ids=["process group", "environment only"])
 def test_two_ranks_are_killed_and_resumed_together(run: Path, tmp_path: Path, group: bool) -> None:
-    whole = job(tmp_path / "whole", 0, group)
+    baseline = job(tmp_path / "whole", 0, group)
     job(run, 5, group)
     last = job(run, 0, group)
     assert [r["begin"] for r in last] == [4, 4]
-    assert [r["model"] for r in last] == [r["model"] for r in whole]
+    assert [r["model"] for r in last] == [r["model"] for r in baseline]
     source = "torch.distributed" if group else "RANK and WORLD_SIZE"
     assert f"rank 1 of 2 ({source})" in str(last[1]["repr"])
     if group:
-        assert last[0]["attempt"] == last[1]["attempt"] != whole[0]["attempt"]
+        assert last[0]["attempt"] == last[1]["attempt"] != baseline[0]["attempt"]
     for rank, loaded in ((0, tierkeep.load(run)), (1, tierkeep.load(run, rank=1))):
-        assert loaded["model"]["weight"].tolist() == whole[rank]["model"][0]
+        assert loaded["model"]["weight"].tolist() == baseline[rank]["model"][0]
 
 
 SWEEP = """
@@ -95,11 +95,11 @@ def test_independent_jobs_under_one_srun_get_advice_on_separating_them(
     trainings = [python(SWEEP, run, SLURM_PROCID=str(n), **slurm) for n, run in enumerate(runs)]
     for training, run, other in zip(trainings, runs, ("rank 1", "rank 0"), strict=True):
         assert training.stdout is not None
-        told = next((line for line in training.stdout if "waits for" in line), "")
+        logged = next((line for line in training.stdout if "waits for" in line), "")
         training.kill()
         _, _, errors = ended(training)
-        assert f"waits for {other}, not started yet in {run}" in told, (told, errors)
-        assert "if this process is the job's only one, give it rank=0, world_size=1" in told
+        assert f"waits for {other}, not started yet in {run}" in logged, (logged, errors)
+        assert "if this process is the job's only one, give it rank=0, world_size=1" in logged
 
 
 STOPPED = """
@@ -224,18 +224,18 @@ def test_all_ranks_restore_what_one_of_them_saved(
         assert ended_well == [not stop] * 3, results
         return [] if stop else [json.loads(out) for _, out, _ in results]
 
-    whole = job(tmp_path / "whole", 0)
+    baseline = job(tmp_path / "whole", 0)
     job(run, 6)
     last = job(run, 0)
     assert [r["begin"] for r in last] == [6] * 3
     for key in ("model", "moments"):
-        assert [r[key] for r in last] == [whole[0][key]] * 3
+        assert [r[key] for r in last] == [baseline[0][key]] * 3
     assert [r["saves"] for r in last] == [int(rank in savers) for rank in range(3)]
     assert [r["bytes"] > 0 for r in last] == [rank in savers for rank in range(3)]
     shards = {path.name[:11] for place in (run, ram) for path in place.rglob("rank-*.safetensors")}
     assert shards == {f"rank-{savers[0]:06}"}
     loaded: dict[str, Any] = tierkeep.load(run)
-    assert loaded["model"]["weight"].tolist() == whole[2]["model"][0]
+    assert loaded["model"]["weight"].tolist() == baseline[2]["model"][0]
 
 
 def test_wait_on_a_non_saving_rank_names_the_ranks_that_have_not_saved(run: Path) -> None:
@@ -365,12 +365,12 @@ def test_rank_that_never_calls_save_is_reported_before_the_job_times_out(
         assert ckpt.restore(state) is None
     made[0].save(1, state)
     end = time.monotonic() + 60
-    told: list[str] = []
-    while not told and time.monotonic() < end:
+    logged: list[str] = []
+    while not logged and time.monotonic() < end:
         time.sleep(0.1)
-        told = [row.getMessage() for row in caplog.records if "has waited" in row.getMessage()]
-    assert "step 1 has waited 1 s for rank 1" in told[0]
-    assert "call save on every rank" in told[0]
+        logged = [row.getMessage() for row in caplog.records if "has waited" in row.getMessage()]
+    assert "step 1 has waited 1 s for rank 1" in logged[0]
+    assert "call save on every rank" in logged[0]
     made[1].save(1, state).wait("disk", 60)  # It was only late.
     for ckpt in made:
         ckpt.close()

@@ -19,7 +19,7 @@ SAVERS = [0, 1, 2]
 
 
 @pytest.mark.parametrize(
-    ("said", "expected"),
+    ("replicated", "expected"),
     [
         (None, []),
         (False, []),
@@ -32,28 +32,30 @@ SAVERS = [0, 1, 2]
     ],
 )
 def test_replicated_argument_is_parsed_into_rules(
-    said: Any, expected: list[tuple[str, list[int]]]
+    replicated: Any, expected: list[tuple[str, list[int]]]
 ) -> None:
-    assert rules(said, SAVERS) == expected
+    assert rules(replicated, SAVERS) == expected
 
 
-@pytest.mark.parametrize("said", [3, [], ["a", 1], {1: True}, {"a": 3}, {"a": "b"}, [-1, 0]])
-def test_invalid_replicated_argument_is_rejected(said: Any, run: Path) -> None:
+@pytest.mark.parametrize("replicated", [3, [], ["a", 1], {1: True}, {"a": 3}, {"a": "b"}, [-1, 0]])
+def test_invalid_replicated_argument_is_rejected(replicated: Any, run: Path) -> None:
     with pytest.raises(tierkeep.InvalidError, match="replicated = "):
-        tierkeep.Checkpointer(run, rank=0, world_size=2, replicated=said)
+        tierkeep.Checkpointer(run, rank=0, world_size=2, replicated=replicated)
 
 
 def test_replication_group_with_non_saving_ranks_is_rejected(run: Path) -> None:
-    for said in ([0, 7], {"a": [1, 2], "*": [0, 3]}):
+    for replicated in ([0, 7], {"a": [1, 2], "*": [0, 3]}):
         with pytest.raises(tierkeep.InvalidError, match="among those that save"):
-            tierkeep.Checkpointer(run, rank=0, world_size=3, replicated=said)
+            tierkeep.Checkpointer(run, rank=0, world_size=3, replicated=replicated)
 
 
 def test_replicated_accepts_a_shared_mapping_and_an_unmatched_pattern(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    said = {"a": [0, 1], "b": [2, 3], "modle/*": True}
-    ckpts = [tierkeep.Checkpointer(run, rank=r, world_size=4, replicated=said) for r in range(4)]
+    replicated = {"a": [0, 1], "b": [2, 3], "modle/*": True}
+    ckpts = [
+        tierkeep.Checkpointer(run, rank=r, world_size=4, replicated=replicated) for r in range(4)
+    ]
     states = [{"a": np.full(3, r // 2), "b": np.full(3, r // 2)} for r in range(4)]
     for ckpt, state in zip(ckpts, states, strict=True):
         ckpt.restore(state)
@@ -109,8 +111,8 @@ def both(run: Path, **options: Any) -> list[tierkeep.Checkpointer]:
 @pytest.mark.parametrize("capture", ["now", "overlap"])
 @pytest.mark.parametrize("closed", [False, True], ids=["ram", "disk"])
 def test_replicas_come_back_bit_for_bit(run: Path, capture: Any, closed: bool) -> None:
-    said = {"mine": False, "*": True}
-    options: dict[str, Any] = {"replicated": said, "capture": capture}
+    replicated = {"mine": False, "*": True}
+    options: dict[str, Any] = {"replicated": replicated, "capture": capture}
     states = [replica() for _ in range(2)]
     ckpts = both(run, **options)
     for rank, (ckpt, (state, train)) in enumerate(zip(ckpts, states, strict=True)):

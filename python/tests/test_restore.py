@@ -99,12 +99,12 @@ def test_every_shape_and_stride_comes_back_in_place(run: Path) -> None:
 def test_restoring_a_view_leaves_the_rest_of_its_base_tensor_unchanged(run: Path) -> None:
     state = {"part": torch.randn(4, 5)}
     save(run, state)
-    whole = torch.zeros(8, 9)
-    live = {"part": whole[2:6, 3:8]}
+    full = torch.zeros(8, 9)
+    live = {"part": full[2:6, 3:8]}
     restore(run, live)
-    assert torch.equal(whole[2:6, 3:8], state["part"])
-    whole[2:6, 3:8] = 0
-    assert not whole.any()
+    assert torch.equal(full[2:6, 3:8], state["part"])
+    full[2:6, 3:8] = 0
+    assert not full.any()
 
 
 def test_views_sharing_storage_are_all_restored(run: Path) -> None:

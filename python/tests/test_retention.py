@@ -30,20 +30,20 @@ def test_permanently_kept_steps_are_saved_regardless_of_the_time_interval(run):
     assert durable(run) == [100, 200, 300]
 
 
-@pytest.mark.parametrize(("keep_every", "told"), [(100, 1), (90, 0), (1, 0)])
+@pytest.mark.parametrize(("keep_every", "warning_count"), [(100, 1), (90, 0), (1, 0)])
 def test_keep_every_that_misses_the_save_interval_warns_at_the_first_step(
-    run, caplog, keep_every, told
+    run, caplog, keep_every, warning_count
 ):
     with tierkeep.Checkpointer(run, every=30, keep_every=keep_every) as ckpt:
         train(ckpt, 2)
-        assert caplog.text.count("keeps only the multiples of") == told
+        assert caplog.text.count("keeps only the multiples of") == warning_count
 
 
-@pytest.mark.parametrize(("evaluates_every", "told"), [(7, 1), (10, 0), (1, 0)])
-def test_metric_for_an_unsaved_step_warns_once(run, caplog, evaluates_every, told):
+@pytest.mark.parametrize(("evaluates_every", "warning_count"), [(7, 1), (10, 0), (1, 0)])
+def test_metric_for_an_unsaved_step_warns_once(run, caplog, evaluates_every, warning_count):
     with tierkeep.Checkpointer(run, every=5, **BEST) as ckpt:
         train(ckpt, 30, lambda step: {"val loss": None if step % evaluates_every else 1.0})
-    assert caplog.text.count("keep_best cannot keep it") == told
+    assert caplog.text.count("keep_best cannot keep it") == warning_count
 
 
 @pytest.mark.parametrize("total", [230, 234])

@@ -127,9 +127,9 @@ def test_mistyped_path_error_suggests_the_similar_run(
     caplog.clear()
     with tierkeep.Checkpointer(tmp_path / typed, agent=False) as ckpt:
         ckpt.restore(state())
-    said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    messages = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     begins = " has no checkpoint yet: training starts at step 0. Is the path right? "
-    assert said == ([f"{tmp_path}/{line.format(tmp_path, begins)}"] if line else [])
+    assert messages == ([f"{tmp_path}/{line.format(tmp_path, begins)}"] if line else [])
 
 
 def test_step_copied_out_of_its_run_can_be_read_exported_and_resumed(

@@ -18,11 +18,11 @@ from torch.optim import lr_scheduler
 
 import tierkeep
 
-Told = Callable[[], list[str]]
+Logged = Callable[[], list[str]]
 
 
 @pytest.fixture
-def told(caplog: pytest.LogCaptureFixture) -> Told:
+def logged(caplog: pytest.LogCaptureFixture) -> Logged:
     """The lines about settings since the last call."""
 
     def lines() -> list[str]:
@@ -81,37 +81,37 @@ def life(run: Path, state: dict[str, Any], **how: Any) -> dict[str, Any]:
     return state
 
 
-def test_ordinary_resumes_are_silent(run: Path, told: Told) -> None:
+def test_ordinary_resumes_are_silent(run: Path, logged: Logged) -> None:
     for _ in range(4):
         life(run, job())
-    assert told() == []
+    assert logged() == []
 
 
-def test_changed_learning_rate_is_logged_once_per_restart(run: Path, told: Told) -> None:
+def test_changed_learning_rate_is_logged_once_per_restart(run: Path, logged: Logged) -> None:
     life(run, job())
     for _ in range(2):
         state = life(run, job(lr=0.01))
         assert state["sched"].state_dict()["_schedulers"][1]["base_lrs"] == [0.1]
-        (line,) = told()
+        (line,) = logged()
         assert "0.01 -> 0.1" in line
         assert "more" not in line
     life(run, job())
-    assert told() == []
+    assert logged() == []
 
 
-def test_changed_hyperparameters_are_logged_in_one_line(run: Path, told: Told) -> None:
+def test_changed_hyperparameters_are_logged_in_one_line(run: Path, logged: Logged) -> None:
     life(run, job(batch=4, flags=["a"]))
     state = job(length=20, batch=8, flags=["b"])
     state["args"]["epochs"] = 6
     state["config"].width = 16
     life(run, state)
     assert state["args"]["epochs"] == 3
-    (line,) = told()
+    (line,) = logged()
     for change in ("T_max 20 -> 10", "args/epochs 6 -> 3", "args/batch 8 -> 4", " and 1 more"):
         assert change in line
 
 
-def test_exclude_keeps_the_current_value_without_a_warning(run: Path, told: Told) -> None:
+def test_exclude_keeps_the_current_value_without_a_warning(run: Path, logged: Logged) -> None:
     life(run, job())
     state = job(lr=0.01)
     state["args"]["epochs"] = 6
@@ -120,11 +120,11 @@ def test_exclude_keeps_the_current_value_without_a_warning(run: Path, told: Told
     assert state["args"]["epochs"] == 6
     assert state["optim"].param_groups[0]["initial_lr"] == 0.01
     assert state["optim"].state[state["model"].weight]["step"] == 6
-    assert told() == []
+    assert logged() == []
     state = job(lr=0.01)
     state["args"]["epochs"] = 6
     life(run, state)
-    assert (state["args"]["epochs"], told()) == (6, [])
+    assert (state["args"]["epochs"], logged()) == (6, [])
 
 
 SCHEDULES: list[Callable[[Any], Any]] = [
@@ -145,7 +145,7 @@ SCHEDULES: list[Callable[[Any], Any]] = [
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_scheduler_continues_with_an_excluded_learning_rate(
-    run: Path, schedule: Callable[[Any], Any], told: Told
+    run: Path, schedule: Callable[[Any], Any], logged: Logged
 ) -> None:
     def rates(ckpt: tierkeep.Checkpointer, lr: float, count: int, **how: Any) -> list[float]:
         optimizer = torch.optim.SGD([torch.ones(1)], lr=lr)
@@ -165,10 +165,10 @@ def test_scheduler_continues_with_an_excluded_learning_rate(
         then = rates(ckpt, 0.5, 4, read_only=True)
         slow = rates(ckpt, 0.05, 4, read_only=True, exclude=["optim/param_groups/*/lr"])
     assert slow == pytest.approx([lr / 10 for lr in then])
-    assert told() == []
+    assert logged() == []
 
 
-def test_second_restore_logs_no_changed_settings(run: Path, told: Told) -> None:
+def test_second_restore_logs_no_changed_settings(run: Path, logged: Logged) -> None:
     state = job()
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)
@@ -180,7 +180,7 @@ def test_second_restore_logs_no_changed_settings(run: Path, told: Told) -> None:
         assert state["progress"]["epoch"] == 2
         ckpt.save(2, state)
     life(run, job())
-    assert told() == []
+    assert logged() == []
 
 
 def test_options_missing_from_the_checkpoint_keep_their_script_values(run: Path) -> None:

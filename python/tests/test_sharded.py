@@ -38,10 +38,10 @@ def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None
     assert set(itertools.pairwise(jobs)) >= set(itertools.permutations(JOBS, 2))
     results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "checkpointer")]
     assert all(code == 0 for code, _, _ in results), results
-    told = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
-    assert [line for line in told if line["differences"]] == []
-    assert len(told) == sum(world for _, world in jobs)
-    assert all(line["step"] == line["turn"] for line in told)
+    reports = [json.loads(line) for _, out, _ in results for line in out.splitlines()]
+    assert [line for line in reports if line["differences"]] == []
+    assert len(reports) == sum(world for _, world in jobs)
+    assert all(line["step"] == line["turn"] for line in reports)
 
 
 SILENT = """
@@ -147,9 +147,9 @@ SOME = """
 def test_shards_on_non_saving_ranks_are_rejected(run: Path) -> None:
     results = [ended(rank) for rank in start(2, SOME, run)]
     assert all(code == 0 for code, *_ in results), results
-    said = results[0][1].splitlines()
-    assert "w: ranks [0, 1] hold parts of it (shape [4]), but only [0] save" in said[0]
-    assert "w: ranks [0] hold it, but this Checkpointer has rank 1" in said[1]
+    lines = results[0][1].splitlines()
+    assert "w: ranks [0, 1] hold parts of it (shape [4]), but only [0] save" in lines[0]
+    assert "w: ranks [0] hold it, but this Checkpointer has rank 1" in lines[1]
     assert tierkeep.load(run)["w"].tolist() == [1.0] * 4
 
 

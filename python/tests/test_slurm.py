@@ -98,7 +98,7 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     assert "per-node=8" in text
     text = text.replace("per-node=8", "per-node=1")
     job = slurm.submit(script(tmp_path, text, disk / "run"), "--nodes=2")
-    job.says("rank 1 at 100")
+    job.wait_for_output("rank 1 at 100")
     urgent = tmp_path / "urgent.sh"
     urgent.write_text("#!/bin/sh\nsleep 1\n")
     slurm.submit(urgent, "--partition=high", "--exclusive")
@@ -106,10 +106,10 @@ def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     if not is_released:
         assert_nothing_is_left(slurm.lab.nodes)
     job.start_again()
-    [[step, other]] = [re.findall(r"rank \d stopped after (\d+)", job.said())]
+    [[step, other]] = [re.findall(r"rank \d stopped after (\d+)", job.output())]
     assert step == other and int(step) >= 100
-    job.says(f"rank 0 from {step}")
-    job.says(f"rank 1 from {step}")
+    job.wait_for_output(f"rank 0 from {step}")
+    job.wait_for_output(f"rank 1 from {step}")
     slurm.ask("scancel", job.number)
     slurm.until(lambda: job.state() == "", "a job that is cancelled stays so")
 
@@ -126,12 +126,12 @@ def test_a_job_that_crashed_and_is_queued_again_finds_its_state_in_the_memory_of
     job = slurm.submit(
         script(tmp_path, text, slurm.lab.here / "disk/run"), "--nodes=2", "--requeue"
     )
-    job.says("rank 0 at 100")
-    job.says("rank 1 at 100")
+    job.wait_for_output("rank 0 at 100")
+    job.wait_for_output("rank 1 at 100")
     job.crash()
     slurm.until(lambda: job.state() == "PENDING", "the job is queued again")
     assert not list(slurm.lab.root.glob("n?/disk/run/0*")), "no disk has a step to resume from"
     job.start_again()
-    slurm.until(lambda: len(re.findall(r"from \d+", job.said())) == 4, "both ranks are back")
-    steps = [int(step) for step in re.findall(r"from (\d+)", job.said())]
-    assert steps[2] == steps[3] >= 90, job.said()
+    slurm.until(lambda: len(re.findall(r"from \d+", job.output())) == 4, "both ranks are back")
+    steps = [int(step) for step in re.findall(r"from (\d+)", job.output())]
+    assert steps[2] == steps[3] >= 90, job.output()

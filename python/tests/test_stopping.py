@@ -15,7 +15,7 @@ STATE = {"x": torch.arange(1000), "n": 1}
 
 
 def test_stop_is_requested_by_sigterm(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierkeep._run._saver._HURRY_SECONDS", 0.2)
+    monkeypatch.setattr("tierkeep._run._saver._ABORT_SECONDS", 0.2)
     seen: list[int] = []
     signal.signal(signal.SIGTERM, lambda *_: seen.append(1))
     with tierkeep.Checkpointer(run, disk_every=1000) as ckpt:

@@ -169,10 +169,10 @@ def test_dead_trainer_in_another_pid_namespace_can_restart_in_place(
     first = node.train(token, 2001, fork=True)
     assert first.stdout == "0 0\n", first.stderr
     status = [COMMAND, "status", "--json", "--agent", str(node.agent.socket)]
-    end, said = time.monotonic() + 30, ""
-    while not said and time.monotonic() < end:
-        said = subprocess.run(status, capture_output=True, text=True).stdout
-    shown = json.loads(said)["ranks"]
+    end, output = time.monotonic() + 30, ""
+    while not output and time.monotonic() < end:
+        output = subprocess.run(status, capture_output=True, text=True).stdout
+    shown = json.loads(output)["ranks"]
     assert [rank["pid"] for rank in shown] == [None], shown
     assert node.train(token, 2001).stdout == "1 1\n"
 
@@ -191,7 +191,7 @@ def test_client_without_a_valid_token_is_rejected(node: Node) -> None:
     vault = cluster.token("team-a", "trainer", aud=["vault"])
     head, body, _ = cluster.token("team-a", "trainer").split(".")
     signed = cluster.token("team-b", "trainer").split(".")[2]
-    for token, said in [
+    for token, output in [
         ("", "neither root nor this user"),
         ("nonsense", "valid service account token"),
         (past, "the token has expired"),
@@ -199,7 +199,7 @@ def test_client_without_a_valid_token_is_rejected(node: Node) -> None:
         (f"{head}.{body}.{signed}", "signature does not match"),
     ]:
         refused = node.train(token, 2001)
-        assert refused.returncode != 0 and said in refused.stderr, refused.stderr
+        assert refused.returncode != 0 and output in refused.stderr, refused.stderr
         # No token is in the log, whatever it was worth.
         assert not token or token not in node.agent.log.read_text()
     # The agent's own user is nobody here without one.
@@ -239,7 +239,7 @@ def test_pod_on_a_node_without_an_agent_gets_setup_advice(ram: Path, tmp_path: P
     trainer = [sys.executable, "-c", script, str(tmp_path / "run")]
     log = subprocess.run(trainer, env=env, capture_output=True, text=True).stderr
     doctor = subprocess.run([COMMAND, "doctor"], env=env, capture_output=True, text=True).stdout
-    for said in (log, doctor):
-        assert "kubectl get daemonsets,pods" in said and "`extraTolerations`" in said, said
+    for output in (log, doctor):
+        assert "kubectl get daemonsets,pods" in output and "`extraTolerations`" in output, output
     del env["TIERKEEP_TOKEN_FILE"]
     assert subprocess.run(trainer, env=env, capture_output=True, check=True).stderr == b""

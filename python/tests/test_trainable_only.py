@@ -104,10 +104,10 @@ def test_transformers_trainer_saves_only_adapters_and_resumes(run, tmp_path):
         trainer.train(resume_from_checkpoint=callbacks[0].newest(trainer) if callbacks else None)
         return fingerprint(model)
 
-    keeper = CheckpointCallback(run, trainable_only=True)
+    callback = CheckpointCallback(run, trainable_only=True)
     with pytest.raises(Killed):
-        train(keeper, Kill(3))
-    keeper.ckpt.close()
+        train(callback, Kill(3))
+    callback.ckpt.close()
     assert "net.3.weight" not in saved_names(run)
     assert train(CheckpointCallback(run, trainable_only=True)) == train()
     AcceleratorState._reset_state(reset_partial_state=True)

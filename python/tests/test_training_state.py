@@ -204,9 +204,9 @@ def test_repartitioned_pipeline_restores_its_optimizer_moments(run: Path) -> Non
     def life(order: list[list[str]]) -> dict[str, Any]:
         results = [ended(rank) for rank in start(len(order), STAGES, run, json.dumps(order))]
         assert all(code == 0 for code, *_ in results), results
-        told = [json.loads(out) for _, out, _ in results]
-        assert all(lr == 0.125 for _, lr in told)
-        return {name: x for stage, _ in told for name, x in stage.items()}
+        reports = [json.loads(out) for _, out, _ in results]
+        assert all(lr == 0.125 for _, lr in reports)
+        return {name: x for stage, _ in reports for name, x in stage.items()}
 
     layers = [f"layer{i}" for i in range(4)]
     first = life([layers[:2], layers[2:]])

@@ -138,12 +138,12 @@ def all_of(trainer: Trainer) -> Any:
 
 
 def killed(run: Path, output: Path, at: int, seed: int = 0, **options: Any) -> None:
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(output, seed, keeper, Kill(at), **options)
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(output, seed, callback, Kill(at), **options)
     with pytest.raises(Killed):
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert callback.ckpt is not None
+    callback.ckpt.close()
 
 
 SHUFFLES: dict[str, dict[str, Any]] = {
@@ -158,18 +158,18 @@ SHUFFLES: dict[str, dict[str, Any]] = {
 def test_training_resumes_mid_epoch_bit_for_bit(
     run: Path, tmp_path: Path, at: int, shuffle: str
 ) -> None:
-    whole = make(tmp_path / "whole", 0, **SHUFFLES[shuffle])
-    whole.train()
+    baseline = make(tmp_path / "whole", 0, **SHUFFLES[shuffle])
+    baseline.train()
     killed(run, tmp_path / "out", at, **SHUFFLES[shuffle])
     # The step that it died in had not begun to be saved. What another seed draws gives way.
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 1, keeper, **SHUFFLES[shuffle])
-    path = keeper.newest(trainer)
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 1, callback, **SHUFFLES[shuffle])
+    path = callback.newest(trainer)
     assert path is not None
     assert path.endswith(f"/checkpoint-{at - 1}")
     trainer.train(resume_from_checkpoint=path)
     assert trainer.state.global_step == 3 * STEPS
-    assert all_of(trainer) == all_of(whole)
+    assert all_of(trainer) == all_of(baseline)
     assert not Path(path).exists()
     # The last step of all is saved too.
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 15
@@ -189,33 +189,33 @@ def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> 
             train_dataset=[{"input_ids": row, "labels": row} for row in text],
         )  # fmt: skip
 
-    whole = language(tmp_path / "whole", 0)
-    whole.train()
-    assert whole.state.total_flos > 0
-    keeper = CheckpointCallback(run, every=1)
-    trainer = language(tmp_path / "out", 0, keeper, Kill(4))
+    baseline = language(tmp_path / "whole", 0)
+    baseline.train()
+    assert baseline.state.total_flos > 0
+    callback = CheckpointCallback(run, every=1)
+    trainer = language(tmp_path / "out", 0, callback, Kill(4))
     with pytest.raises(Killed):
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
-    keeper = CheckpointCallback(run, every=1)
-    trainer = language(tmp_path / "out", 1, keeper)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert callback.ckpt is not None
+    callback.ckpt.close()
+    callback = CheckpointCallback(run, every=1)
+    trainer = language(tmp_path / "out", 1, callback)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert trainer.model.lm_head.weight is trainer.model.transformer.wte.weight
-    assert all_of(trainer) == all_of(whole)
+    assert all_of(trainer) == all_of(baseline)
 
 
 def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"logging_steps": 1, "lr_scheduler_type": "linear"}
     options["lr_scheduler_kwargs"] = {}
-    whole = make(tmp_path / "whole", 0, **options)
-    whole.train()
-    losses = [row["loss"] for row in whole.state.log_history if "loss" in row]
+    baseline = make(tmp_path / "whole", 0, **options)
+    baseline.train()
+    losses = [row["loss"] for row in baseline.state.log_history if "loss" in row]
     options["logging_steps"] = 4
     killed(run, tmp_path / "out", 7, **options)
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 0, keeper, **options)
-    done = trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 0, callback, **options)
+    done = trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert done.training_loss == pytest.approx(sum(losses[6:]) / len(losses[6:]), rel=1e-6)
 
 
@@ -224,50 +224,50 @@ def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
 ) -> None:
     own = {"save_strategy": "steps", "save_steps": 4}
     killed(run, tmp_path / "out", 7, **own)
-    keeper = CheckpointCallback(run, every=3)
-    trainer = make(tmp_path / "out", 0, keeper, Kill(10), **own)
+    callback = CheckpointCallback(run, every=3)
+    trainer = make(tmp_path / "out", 0, callback, Kill(10), **own)
     # The run has step 6, the Trainer 4.
-    path = keeper.newest(trainer)
+    path = callback.newest(trainer)
     assert path is not None and path.endswith("/checkpoint-6")
     with pytest.raises(Killed):
         trainer.train(resume_from_checkpoint=path)
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
+    assert callback.ckpt is not None
+    callback.ckpt.close()
     # Now it has 9, the Trainer 8; and then 12.
-    keeper = CheckpointCallback(run, every=100)
-    trainer = make(tmp_path / "out", 0, keeper, Kill(14), **own)
-    path = keeper.newest(trainer)
+    callback = CheckpointCallback(run, every=100)
+    trainer = make(tmp_path / "out", 0, callback, Kill(14), **own)
+    path = callback.newest(trainer)
     assert path is not None and path.endswith("/checkpoint-9")
     with pytest.raises(Killed):
         trainer.train(resume_from_checkpoint=path)
     theirs = tmp_path / "out" / "checkpoint-12"
     scheduler = (theirs / "scheduler.pt").read_bytes()
     (theirs / "scheduler.pt").unlink()
-    path = keeper.newest(trainer)
+    path = callback.newest(trainer)
     assert path is not None and path.endswith("/checkpoint-9")
     (theirs / "scheduler.pt").write_bytes(scheduler)
-    assert keeper.newest(trainer) == str(theirs)
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 1, keeper, **own)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    assert callback.newest(trainer) == str(theirs)
+    assert callback.ckpt is not None
+    callback.ckpt.close()
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 1, callback, **own)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert trainer._initial_global_step == 12
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.latest_step() == 15
 
 
 def test_second_train_call_after_sigterm_runs_to_completion(run, tmp_path):
-    class Ask(TrainerCallback):
+    class RequestStop(TrainerCallback):
         def on_step_end(self, args, state, control, **more):
             if state.global_step == 3:
                 signal.raise_signal(signal.SIGTERM)
 
-    keeper, ends = CheckpointCallback(run, every=100), []
+    callback, ends = CheckpointCallback(run, every=100), []
     for _ in range(2):
-        trainer = make(tmp_path / "out", 0, Ask(), keeper)
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-        ends.append((keeper.stopped, trainer.state.global_step))
+        trainer = make(tmp_path / "out", 0, RequestStop(), callback)
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+        ends.append((callback.stopped, trainer.state.global_step))
     assert ends == [(True, 3), (False, trainer.state.max_steps)]
 
 
@@ -276,25 +276,25 @@ def test_sigterm_mid_epoch_saves_and_stops_training(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     options = SHUFFLES["no seed"]
-    whole = make(tmp_path / "whole", 0, **options)
-    whole.train()
+    baseline = make(tmp_path / "whole", 0, **options)
+    baseline.train()
     asked: list[int] = []
     monkeypatch.setattr(_stop, "requested", lambda _: len(asked) == at)
 
-    class Ask(TrainerCallback):  # type: ignore[misc]
+    class RequestStop(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
             asked.append(state.global_step)
 
-    keeper = CheckpointCallback(run, every=100)
-    trainer = make(tmp_path / "out", 0, Ask(), keeper, **options)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    assert (keeper.stopped, trainer.state.global_step) == (True, at)
+    callback = CheckpointCallback(run, every=100)
+    trainer = make(tmp_path / "out", 0, RequestStop(), callback, **options)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert (callback.stopped, trainer.state.global_step) == (True, at)
     monkeypatch.setattr(_stop, "requested", lambda _: False)
-    keeper = CheckpointCallback(run, every=100)
-    trainer = make(tmp_path / "out", 1, keeper, **options)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    assert not keeper.stopped
-    assert all_of(trainer) == all_of(whole)
+    callback = CheckpointCallback(run, every=100)
+    trainer = make(tmp_path / "out", 1, callback, **options)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert not callback.stopped
+    assert all_of(trainer) == all_of(baseline)
 
 
 @pytest.mark.parametrize("at", [7, 2 * STEPS], ids=["within", "end of"])
@@ -308,17 +308,17 @@ def test_job_stopped_mid_epoch_keeps_its_best_model(
         # The first epochs end with the best model.
         "learning_rate": 0.3,
     }
-    whole = make(tmp_path / "whole", 0, **options)
-    whole.train()
+    baseline = make(tmp_path / "whole", 0, **options)
+    baseline.train()
     monkeypatch.setattr(_stop, "requested", lambda _: trainer.state.global_step == at)
     for seed in (0, 1):
-        keeper = CheckpointCallback(run, every=1)
-        trainer = make(tmp_path / "out", seed, keeper, **options)
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+        callback = CheckpointCallback(run, every=1)
+        trainer = make(tmp_path / "out", seed, callback, **options)
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
         monkeypatch.setattr(_stop, "requested", lambda _: False)
     assert trainer.state.global_step == 3 * STEPS
-    assert trainer.state.best_global_step == whole.state.best_global_step
-    assert all_of(trainer) == all_of(whole)
+    assert trainer.state.best_global_step == baseline.state.best_global_step
+    assert all_of(trainer) == all_of(baseline)
 
 
 @pytest.mark.parametrize(
@@ -327,8 +327,8 @@ def test_job_stopped_mid_epoch_keeps_its_best_model(
 def test_long_log_history_is_stored_as_one_tensor_and_restored(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, kind: type
 ) -> None:
-    whole = make(tmp_path / "whole", 0)
-    whole.train()
+    baseline = make(tmp_path / "whole", 0)
+    baseline.train()
     monkeypatch.setattr(_trainer_log, "_ROWS_MAX", rows)
     killed(run, tmp_path / "out", 7)
     log = tierkeep.load(run)["trainer"]["state"]["log_history"]
@@ -336,10 +336,10 @@ def test_long_log_history_is_stored_as_one_tensor_and_restored(
     is_tensor = any("log_history" in name for name in Reader(str(run)).choose_for(0).tensors)
     assert is_tensor == (kind is numpy.ndarray)
     monkeypatch.setattr(_trainer_log, "_ROWS_MAX", 1)
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 1, keeper)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    assert all_of(trainer) == all_of(whole)
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 1, callback)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert all_of(trainer) == all_of(baseline)
 
 
 def test_a_save_encodes_only_the_new_rows_of_a_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,18 +356,18 @@ def test_a_save_encodes_only_the_new_rows_of_a_log(monkeypatch: pytest.MonkeyPat
 
 def test_train_call_that_would_not_resume_is_refused(run: Path, tmp_path: Path) -> None:
     killed(run, tmp_path / "out", 4)
-    keeper = CheckpointCallback(run)
-    trainer = make(tmp_path / "out", 0, keeper)
+    callback = CheckpointCallback(run)
+    trainer = make(tmp_path / "out", 0, callback)
     with pytest.raises(tierkeep.InvalidError, match="does not know the Trainer"):
         trainer.train()
-    keeper.newest(trainer)
+    callback.newest(trainer)
     with pytest.raises(tierkeep.InvalidError, match="begins at step 0, the run has step 3"):
         trainer.train()
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
-    keeper = CheckpointCallback(run, every=1, fresh=True)
+    assert callback.ckpt is not None
+    callback.ckpt.close()
+    callback = CheckpointCallback(run, every=1, fresh=True)
     trainer = make(tmp_path / "out", 0, max_steps=2)
-    assert keeper.newest(trainer) is None
+    assert callback.newest(trainer) is None
     trainer.train()
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 2
 
@@ -378,9 +378,9 @@ def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     killed(run, tmp_path / "out", 4)
     # With a directory of its own, and its agent: only the decision knows the other nodes.
     monkeypatch.setattr(tierkeep.Checkpointer, "steps", lambda _: [])
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 1, keeper, Kill(5))
-    path = keeper.newest(trainer)
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 1, callback, Kill(5))
+    path = callback.newest(trainer)
     assert path is not None and path.endswith("/checkpoint-3")
     with pytest.raises(Killed):
         trainer.train(resume_from_checkpoint=path)
@@ -388,8 +388,8 @@ def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     # It has begun: what the run has now is not what that path says.
     with pytest.raises(tierkeep.InvalidError, match="once for each call of train"):
         trainer.train(resume_from_checkpoint=path)
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
+    assert callback.ckpt is not None
+    callback.ckpt.close()
 
 
 def test_trainer_that_restarts_training_by_itself_is_refused(run: Path, tmp_path: Path) -> None:
@@ -410,10 +410,10 @@ def test_the_last_step_is_saved_whatever_ends_the_training(
     run: Path, tmp_path: Path, why: str
 ) -> None:
     ends = EarlyStoppingCallback(1) if why == "evaluation" else Stop()
-    keeper = CheckpointCallback(run, every=100)
+    callback = CheckpointCallback(run, every=100)
     options: dict[str, Any] = {"learning_rate": 0.0, "eval_strategy": "epoch"}
-    trainer = make(tmp_path / "out", 0, keeper, ends, **options)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    trainer = make(tmp_path / "out", 0, callback, ends, **options)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
     step = trainer.state.global_step
     assert step == (2 * STEPS if why == "evaluation" else 3 * 3)
     saved = tierkeep.load(run)["trainer"]["state"]
@@ -438,8 +438,8 @@ def test_weights_swapped_in_after_training_are_not_saved_as_the_last_step(
 ) -> None:
     options: dict[str, Any] = {"optim": "sgd", "max_steps": 1, "eval_strategy": "no"}
     options |= {"lr_scheduler_type": "constant", "lr_scheduler_kwargs": {}, "max_grad_norm": 0}
-    keeper = CheckpointCallback(run, every=1, capture="overlap", threads=1)
-    trainer = make(tmp_path / "out", 0, keeper, **options)
+    callback = CheckpointCallback(run, every=1, capture="overlap", threads=1)
+    trainer = make(tmp_path / "out", 0, callback, **options)
     trainer.model = Wide()
     finalize = trainer._finalize_training
 
@@ -449,15 +449,15 @@ def test_weights_swapped_in_after_training_are_not_saved_as_the_last_step(
         return finalize(*arguments)
 
     monkeypatch.setattr(trainer, "_finalize_training", others)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert (tierkeep.load(run)["model"]["weight"] == 1).all()
 
 
 class Fence(TrainerCallback):  # type: ignore[misc]
     """Leaves a note of what waits for the copy, and when."""
 
-    def __init__(self, keeper: CheckpointCallback) -> None:
-        self.keeper, self.waited = keeper, 0
+    def __init__(self, callback: CheckpointCallback) -> None:
+        self.keeper, self.waited = callback, 0
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         assert self.keeper.ckpt is not None
@@ -476,10 +476,10 @@ class Fence(TrainerCallback):  # type: ignore[misc]
 
 
 def test_step_skipped_by_the_grad_scaler_also_waits_for_the_copy(run: Path, tmp_path: Path) -> None:
-    keeper = CheckpointCallback(run, every=100, capture="overlap")
-    fence = Fence(keeper)
-    trainer = make(tmp_path / "out", 0, keeper, fence, max_steps=2)
-    trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    callback = CheckpointCallback(run, every=100, capture="overlap")
+    fence = Fence(callback)
+    trainer = make(tmp_path / "out", 0, callback, fence, max_steps=2)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
     assert fence.waited == 4
 
 
@@ -496,16 +496,16 @@ def test_metrics_of_numpy_come_back_as_numbers(run: Path, tmp_path: Path) -> Non
         def on_step_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
             state.log_history.append({"odd": numpy.float32(0.5), "even": torch.tensor(2)})
 
-    keeper = CheckpointCallback(run, every=1)
-    trainer = make(tmp_path / "out", 0, keeper, Odd(), Kill(3))
+    callback = CheckpointCallback(run, every=1)
+    trainer = make(tmp_path / "out", 0, callback, Odd(), Kill(3))
     with pytest.raises(Killed):
-        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
-    path = keeper.newest(trainer)
+        trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    path = callback.newest(trainer)
     assert path is not None
     log = json.loads((Path(path) / "trainer_state.json").read_text())["log_history"]
     assert {"odd": 0.5, "even": 2} in log
-    assert keeper.ckpt is not None
-    keeper.ckpt.close()
+    assert callback.ckpt is not None
+    callback.ckpt.close()
 
 
 RANKS = """
@@ -556,7 +556,7 @@ RANKS = """
 """
 
 
-def said(out: str) -> Any:
+def parse_report(out: str) -> Any:
     """The first line that is JSON: the Trainer prints its log as Python."""
     return json.loads(next(line for line in out.splitlines() if line.startswith('{"')))
 
@@ -565,13 +565,13 @@ def said(out: str) -> Any:
 def test_two_ranks_resume_and_only_rank_0_saves_replicated_state(run: Path, kind: str) -> None:
     results = [ended(rank) for rank in start(2, RANKS, run, 7, kind)]
     assert [code for code, *_ in results] == [-signal.SIGKILL] * 2, results
-    whole = [said(out) for _, out, _ in results]
+    baseline = [parse_report(out) for _, out, _ in results]
     results = [ended(rank) for rank in start(2, RANKS, run, 0, kind)]
     assert [code for code, *_ in results] == [0, 0], results
-    again = [said(out) for _, out, _ in results]
-    assert again == whole
-    assert whole[0]["net"] == whole[1]["net"]
-    assert whole[0]["rng"] != whole[1]["rng"]
+    again = [parse_report(out) for _, out, _ in results]
+    assert again == baseline
+    assert baseline[0]["net"] == baseline[1]["net"]
+    assert baseline[0]["rng"] != baseline[1]["rng"]
     assert "model" in tierkeep.load(run, rank=0)
     own = {"trainer", "scheduler", "order", "rng", "epoch_rng"}
     second = set(tierkeep.load(run, rank=1))

@@ -56,9 +56,9 @@ def test_step_numbers_that_reset_each_epoch_warn_once(
             for batch in range(1, 5):
                 train(state)
                 ckpt.step(batch, state)
-    told = [text for text in warnings(caplog) if "over all epochs and starts" in text]
-    assert len(told) == 1
-    assert "step 1 after step 4" in told[0]
+    logged = [text for text in warnings(caplog) if "over all epochs and starts" in text]
+    assert len(logged) == 1
+    assert "step 1 after step 4" in logged[0]
 
 
 def test_optimizer_state_copy_is_distinguished_from_the_optimizer(
@@ -135,9 +135,9 @@ def test_resume_from_nan_weights_explains_how_to_roll_back(
     caplog.clear()
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         assert ckpt.restore(job()).step == 3
-    (told,) = warnings(caplog)
-    assert "the run resumes from step 3, which has NaN or infinity" in told
-    assert "restore(state, step=2, rollback=True)" in told
+    (logged,) = warnings(caplog)
+    assert "the run resumes from step 3, which has NaN or infinity" in logged
+    assert "restore(state, step=2, rollback=True)" in logged
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         assert ckpt.restore(job(), step=2, rollback=True).step == 2
 
@@ -150,8 +150,8 @@ def test_checkpoints_abandoned_by_a_fresh_start_can_be_recovered(
     with tierkeep.Checkpointer(run, fresh=True, **CLOSED) as ckpt:
         assert ckpt.restore(job()) is None
         ckpt.save(1, job()).wait("disk")
-    (told,) = warnings(caplog)
-    assert "to go back, call restore(state, step=2, attempt=1, rollback=True)" in told
+    (logged,) = warnings(caplog)
+    assert "to go back, call restore(state, step=2, attempt=1, rollback=True)" in logged
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         assert ckpt.restore(job(), step=2, attempt=1, rollback=True).step == 2
 
@@ -173,9 +173,9 @@ def test_metric_for_a_deleted_step_warns(run: Path, caplog: pytest.LogCaptureFix
             ckpt.save(step, state).wait("disk")
         ckpt.wait_all()
         ckpt.save(1, state, metrics={"val_loss": 1.0})
-    told = [text for text in warnings(caplog) if "raise keep_last" in text]
-    assert len(told) == 1
-    assert "step 1" in told[0]
+    logged = [text for text in warnings(caplog) if "raise keep_last" in text]
+    assert len(logged) == 1
+    assert "step 1" in logged[0]
 
 
 def test_larger_vocabulary_is_restored_with_the_saved_rows(
@@ -237,9 +237,9 @@ def test_keys_skipped_by_strict_false_are_reported(
     caplog.clear()
     with tierkeep.Checkpointer(run, **CLOSED) as ckpt:
         ckpt.restore({"model": nn.Sequential(nn.Linear(2, 2))}, strict=False, read_only=True)
-    (told,) = warnings(caplog)
-    assert "2 names that only the state has (model/0.weight, model/0.bias)" in told
-    assert "only the checkpoint has (model/weight, model/bias, optim)" in told
+    (logged,) = warnings(caplog)
+    assert "2 names that only the state has (model/0.weight, model/0.bias)" in logged
+    assert "only the checkpoint has (model/weight, model/bias, optim)" in logged
 
 
 @pytest.mark.parametrize(
@@ -271,8 +271,8 @@ def test_load_reports_a_newer_step_that_it_skipped(
         file.truncate(100)
     caplog.clear()
     assert tierkeep.load(run)["optim"]["state"][0]["step"] == 1
-    (told,) = warnings(caplog)
-    assert told.startswith("load read step 1 and skipped step 2")
+    (logged,) = warnings(caplog)
+    assert logged.startswith("load read step 1 and skipped step 2")
 
 
 def test_last_step_reaches_disk_without_close(run: Path) -> None:
@@ -313,8 +313,8 @@ def test_save_between_backward_and_optimizer_step_warns_about_gradients(
 
     assert trained("after", late=False) == []
     assert trained("after-with-zeros", late=False, to_none=False) == []
-    (told,) = trained("before", late=True)
-    assert "step 3 was saved between a backward pass and optimizer.step()" in told
+    (logged,) = trained("before", late=True)
+    assert "step 3 was saved between a backward pass and optimizer.step()" in logged
 
 
 def test_stale_optimizer_state_copy_warns_at_the_first_save(
@@ -327,9 +327,9 @@ def test_stale_optimizer_state_copy_warns_at_the_first_save(
         for step in range(1, 4):
             train(objects)
             ckpt.save(step, state)
-    told = [text for text in warnings(caplog) if "does not follow it" in text]
-    assert len(told) == 1
-    assert told[0].startswith("optim in the state is a copy")
+    logged = [text for text in warnings(caplog) if "does not follow it" in text]
+    assert len(logged) == 1
+    assert logged[0].startswith("optim in the state is a copy")
     caplog.clear()
     with tierkeep.Checkpointer(run.with_name("anew"), **CLOSED) as ckpt:
         ckpt.restore({name: part.state_dict() for name, part in objects.items()})
@@ -440,7 +440,7 @@ def test_growing_array_does_not_trigger_the_unchanged_weights_warning(
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         ({"every": 10.0}, "every = 10.0: must be a whole number"),
         ({"keep_last": "2"}, "keep_last = '2': 'str' object"),
@@ -448,9 +448,9 @@ def test_growing_array_does_not_trigger_the_unchanged_weights_warning(
     ],
 )
 def test_argument_of_a_wrong_type_is_named_in_the_error(
-    run: Path, given: dict[str, Any], said: str
+    run: Path, given: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(TypeError, match=re.escape(said)):
+    with pytest.raises(TypeError, match=re.escape(message)):
         tierkeep.Checkpointer(run, **given)
 
 

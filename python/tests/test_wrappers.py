@@ -67,8 +67,8 @@ def test_floats_are_cast_on_request(run: Path, caplog: pytest.LogCaptureFixture)
     save(run, saved)
 
     def live(dtype: torch.dtype) -> dict[str, Any]:
-        whole = torch.zeros(5, 3, dtype=dtype)
-        return {"m": layers().to(dtype), "w": whole.t(), "n": torch.zeros(2, dtype=torch.int32)}
+        full = torch.zeros(5, 3, dtype=dtype)
+        return {"m": layers().to(dtype), "w": full.t(), "n": torch.zeros(2, dtype=torch.int32)}
 
     half = live(torch.bfloat16)
     with pytest.raises(tierkeep.MismatchError, match=r"m/0\.weight: saved as F32"):

@@ -22,8 +22,8 @@ class Cluster:
         self.keys = place / "keys.json"
         self._key = place / "key.pem"
         self._openssl("genrsa", "-out", str(self._key), "2048")
-        said = self._openssl("rsa", "-in", str(self._key), "-noout", "-modulus")
-        modulus = bytes.fromhex(said.decode().strip().removeprefix("Modulus="))
+        text = self._openssl("rsa", "-in", str(self._key), "-noout", "-modulus")
+        modulus = bytes.fromhex(text.decode().strip().removeprefix("Modulus="))
         key = {"kty": "RSA", "alg": "RS256", "use": "sig", "kid": "k1"}
         key |= {"n": _b64(modulus), "e": _b64(b"\1\0\1")}
         self.keys.write_text(json.dumps({"keys": [key]}))
@@ -45,6 +45,6 @@ class Cluster:
         body = {"aud": ["tierkeep"], "iat": now, "nbf": now, "exp": now + 3600}
         body |= {"iss": "https://kubernetes.default.svc", "kubernetes.io": bound} | claims
         parts = [{"alg": "RS256", "kid": "k1"}, body]
-        said = ".".join(_b64(json.dumps(part).encode()) for part in parts)
-        signed = self._openssl("dgst", "-sha256", "-sign", str(self._key), data=said.encode())
-        return f"{said}.{_b64(signed)}"
+        text = ".".join(_b64(json.dumps(part).encode()) for part in parts)
+        signed = self._openssl("dgst", "-sha256", "-sign", str(self._key), data=text.encode())
+        return f"{text}.{_b64(signed)}"

@@ -183,7 +183,7 @@ class Checkpointer:
         replicated: Replicated | None = None,
         job: str | None = None,
         attempt_id: str | None = None,
-        agent: _agent.Wish = None,
+        agent: _agent.AgentOption = None,
         ram_dir: str | os.PathLike[str] | None = None,
         ram_bytes_max: int | str | None = None,
         replicas: int | None = None,
@@ -216,17 +216,17 @@ class Checkpointer:
         allow_pickle: Iterable[str] = (),
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
-        said = dict(locals())
-        counts(said)
+        arguments = dict(locals())
+        counts(arguments)
         path, url = places(destination, disk)
-        policy = Policy.of(said)
+        policy = Policy.of(arguments)
         pickled = names(allow_pickle)
         found = _ranks.detect(rank, world_size)
         savers = _ranks.savers(ranks, found)
-        settings = core_settings(said, (path, url), found, savers, policy.skip_if_busy)
+        settings = core_settings(arguments, (path, url), found, savers, policy.skip_if_busy)
         origin = None if init_from is None else absolute(expanded(os.fsdecode(init_from)))
         old = None if resume_from is None else absolute(expanded(os.fsdecode(resume_from)))
-        session = Session(path, settings, pickled, _agent.said(agent), fresh)
+        session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)
         if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
             session.nodes.meet(found)
         runs = [path] if url in (None, path) else [path, url]

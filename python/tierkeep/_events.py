@@ -44,7 +44,7 @@ class Event:
 Callback = Callable[[Event], object]
 
 
-class Teller:
+class EventDispatcher:
     """The thread that reports the events of one handle. It calls each of `callbacks`, also
     those that are added later.
     """
@@ -54,7 +54,7 @@ class Teller:
     ) -> None:
         arguments = (events, callbacks, rank, f"rank {rank}: " if world_size > 1 else "")
         self._thread = threading.Thread(
-            target=_tell_all, args=arguments, name="tierkeep-events", daemon=True
+            target=_dispatch_all, args=arguments, name="tierkeep-events", daemon=True
         )
         self._thread.start()
 
@@ -64,7 +64,7 @@ class Teller:
             self._thread.join(timeout_s)
 
 
-def _tell_all(events: Events, callbacks: list[Callback], rank: int, prefix: str) -> None:
+def _dispatch_all(events: Events, callbacks: list[Callback], rank: int, prefix: str) -> None:
     while True:
         try:
             row = events.next(_SECONDS)

@@ -108,12 +108,12 @@ def look(array: Any, sizes_only: bool = False, defers: bool = False) -> Any:
         raise InvalidError("its memory was donated to a function: save before that call")
     if is_key(array):
         return None
-    whole, ranks, holders = _layout(array.sharding, tuple(array.shape))
+    is_unsharded, ranks, holders = _layout(array.sharding, tuple(array.shape))
     shards = {_offset(shard.index): shard for shard in array.addressable_shards}
     local = _host
     if sizes_only or (defers and not _is_on_cpu(array)):
         local = functools.partial(Shard, device=None if sizes_only else "jax")
-    if whole and len(ranks) == 1:
+    if is_unsharded and len(ranks) == 1:
         return local(next(iter(shards.values())).data)
     if not sizes_only and any(len(holders[offset]) > 1 for offset in shards):
         local = _host  # The processes compare their copies, which needs them on the host.
@@ -171,12 +171,12 @@ def _layout(
     of each box).
     """
     holders: dict[Offset, set[int]] = {}
-    whole = True
+    is_unsharded = True
     for device, index in sharding.devices_indices_map(shape).items():
         holders.setdefault(_offset(index), set()).add(device.process_index)
-        whole = whole and _size(index, shape) == shape
+        is_unsharded = is_unsharded and _size(index, shape) == shape
     ranks = sorted(set().union(*holders.values()))
-    return whole, tuple(ranks), {at: tuple(sorted(who)) for at, who in holders.items()}
+    return is_unsharded, tuple(ranks), {at: tuple(sorted(who)) for at, who in holders.items()}
 
 
 def _offset(index: tuple[slice, ...]) -> Offset:
@@ -394,5 +394,5 @@ def shared(name: str, drawn: str | None, timeout_s: float = 120.0) -> str:
     if drawn is not None:
         client.key_value_set(name, drawn)
         return drawn
-    told: str = client.blocking_key_value_get(name, int(timeout_s * 1000))
-    return told
+    value: str = client.blocking_key_value_get(name, int(timeout_s * 1000))
+    return value

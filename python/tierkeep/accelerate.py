@@ -42,7 +42,7 @@ from accelerate import Accelerator
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _accelerate_common
-from tierkeep._hosts._accelerate_common import Held, Order, State, numbered
+from tierkeep._hosts._accelerate_common import Order, RankState, State, numbered
 from tierkeep._hosts._accelerate_hooks import FILES, Hooks
 from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
@@ -97,7 +97,7 @@ class Keeper:
         self._trained: dict[int, State] | None = {} if trainable_only else None
         self.ckpt = Checkpointer(destination, every=every, **options)
         self._hooks = Hooks(accelerator)
-        self._held: Held | None = None
+        self._held: RankState | None = None
         self._parts: list[int] = []
 
     def restore(
@@ -172,7 +172,7 @@ class Keeper:
 
     # -- the state ---------------------------------------------------------------------------
 
-    def _all(self) -> Held:
+    def _all(self) -> RankState:
         """The state of everything that is prepared now. Made again if the script
         has prepared more since.
         """
@@ -193,7 +193,7 @@ class Keeper:
                 rest["scaler"] = acc.scaler
             big = _accelerate_common.named(acc._models, acc._optimizers, self._trained)
             internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
-            self._held, self._parts = Held(self.ckpt, big, rest, internal), parts
+            self._held, self._parts = RankState(self.ckpt, big, rest, internal), parts
             self.ckpt.guard(*map(_accelerate_common.own, acc._optimizers))
         return self._held
 

@@ -49,9 +49,9 @@ def bar(
 
 
 def _draws(out: TextIO, disable: bool | None, rank: int) -> bool:
-    wish = os.environ.get("TIERKEEP_PROGRESS", "")
-    if wish in ("0", "1"):
-        return wish == "1"
+    setting = os.environ.get("TIERKEEP_PROGRESS", "")
+    if setting in ("0", "1"):
+        return setting == "1"
     if disable is not None:
         return not disable
     return rank == 0 and out.isatty()

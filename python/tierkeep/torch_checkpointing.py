@@ -215,7 +215,7 @@ class Storage(host.Storage):
                 "ram_dir": self._config.ram_dir,
                 "storage_options": self._config.storage_options,
             }
-            ckpt = _runs.handle(at.run, *who, None, options, told=False).ckpt
+            ckpt = _runs.handle(at.run, *who, None, options, explicit=False).ckpt
             _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
             save = ckpt.save(at.step, {_FILES: {n: _tensor(data) for n, data in files.items()}})
             level = self._config.level or ("object" if not save.is_due_for_disk else "disk")
@@ -402,12 +402,12 @@ class _Folder:
             )
         return self.files[name][2]
 
-    def open(self, name: str) -> _Read:
+    def open(self, name: str) -> _LazyFile:
         self.size(name)
-        return _Read(*self.files[name])
+        return _LazyFile(*self.files[name])
 
 
-class _Read(io.RawIOBase):
+class _LazyFile(io.RawIOBase):
     """An open file. Reads only the bytes that a caller asks for."""
 
     def __init__(self, found: Found, stored: str, size: int) -> None:

@@ -49,7 +49,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import _accelerate_common
-from tierkeep._hosts._accelerate_common import Held, Order, State
+from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
@@ -100,7 +100,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._trainable_only = trainable_only
         self._log = Log()
         self._trainer: Trainer | None = None
-        self._held: Held | None = None
+        self._held: RankState | None = None
         self._exclude: Iterable[str] | None = None
         self._rng, self._epoch_rng = _Numbers(), _Numbers()
         #: The run's newest checkpoint, which all ranks have agreed on.
@@ -149,9 +149,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if group is not None and ckpt.world_size > 1:
             # Each node may have an `output_dir` of its own, so all ranks use
             # what the first rank sees.
-            told: list[Any] = [theirs]
-            group.broadcast_object_list(told, src=0)
-            [theirs] = told
+            broadcast: list[Any] = [theirs]
+            group.broadcast_object_list(broadcast, src=0)
+            [theirs] = broadcast
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         self._found = found = driver(ckpt).find()
         if theirs is not None and theirs[0] > _step_of(found):
@@ -219,7 +219,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if scaler is not None:
             rest["scaler"] = scaler
         big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
-        self._held = Held(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
+        self._held = RankState(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
         ckpt.guard(optimizer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.

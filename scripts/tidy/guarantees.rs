@@ -39,7 +39,7 @@ fn every_documented_guarantee_names_an_existing_test() {
     assert!(!promises.is_empty(), "{} promises nothing", page.display());
     let mut faults = Vec::new();
     for promise in &promises {
-        let Some((names, said)) = tests_of(promise) else {
+        let Some((names, listed)) = tests_of(promise) else {
             faults.push(format!("does not end with (`tests`) **kinds**: {promise}"));
             continue;
         };
@@ -49,7 +49,7 @@ fn every_documented_guarantee_names_an_existing_test() {
         let found: Vec<&str> = names.into_iter().filter_map(kind_of).collect();
         let kinds: Vec<&str> =
             KINDS.iter().map(|(kind, _)| *kind).filter(|k| found.contains(k)).collect();
-        if kinds.join(", ") != said {
+        if kinds.join(", ") != listed {
             faults.push(format!("its tests are **{}**: {promise}", kinds.join(", ")));
         }
     }

@@ -181,15 +181,15 @@ impl Shared {
     fn set_reported(&self, steps: &[u64]) {
         let mut state = locked(&self.state);
         for step in steps {
-            state.failed.entry(*step).and_modify(|told| *told = true);
+            state.failed.entry(*step).and_modify(|is_reported| *is_reported = true);
         }
         drop(state);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     fn has_unreported(&self) -> bool {
         let state = locked(&self.state);
-        state.fenced.is_none() && state.failed.values().any(|told| !told)
+        state.fenced.is_none() && state.failed.values().any(|is_reported| !is_reported)
     }
 
     fn follow(&self, save: &Save) {
@@ -202,10 +202,10 @@ impl Shared {
 
     /// Notes how far a save is, if `answer` says that. An older agent only says that it is done.
     fn learn_from(&self, answer: Answer) {
-        let Answer::Published(wire::Published { save: Some(said) }) = answer else { return };
-        let save = locked(&self.state).saves.get(&said.step).cloned();
+        let Answer::Published(wire::Published { save: Some(published) }) = answer else { return };
+        let save = locked(&self.state).saves.get(&published.step).cloned();
         if let Some(save) = save {
-            save.learn(said);
+            save.learn(published);
         }
     }
 
@@ -225,8 +225,8 @@ impl Shared {
     }
 
     /// Ends this handle's rights to the rank, because another process or handle has it now. All open
-    /// saves fail. `tell`: report an event.
-    fn fence(&self, why: &str, tell: bool) {
+    /// saves fail. `should_report`: report an event.
+    fn fence(&self, why: &str, should_report: bool) {
         let mut state = locked(&self.state);
         if state.fenced.is_some() {
             return;
@@ -236,18 +236,18 @@ impl Shared {
         state.unpublished.clear();
         drop(state);
         let error = Error::Fenced { why: why.into() };
-        if tell {
-            self.context.observer.error("fenced", None, why);
+        if should_report {
+            self.context.event_log.error("fenced", None, why);
         }
         saves.iter().for_each(|save| save.fail(crate::persist::save::Level::Ram, &error));
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 }
 
 /// A session whose rank belongs to an agent.
 pub(crate) struct AgentSession {
     shared: Arc<Shared>,
-    dial: Arc<AgentConnection>,
+    connection: Arc<AgentConnection>,
     tiers: Vec<Arc<dyn Tier>>,
 }
 
@@ -262,7 +262,7 @@ impl AgentSession {
         let start = config.attempt_id.or(config.start).map_or_else(Id::random, Ok)?;
         let nonce = Id::random()?;
         let open = convert::with_extra(convert::open(&config, start, nonce), &extra);
-        let dial = AgentConnection::new(
+        let connection = AgentConnection::new(
             socket.clone(),
             (open, extra.job.clone(), extra.numa_node),
             config.token_file.clone(),
@@ -273,7 +273,7 @@ impl AgentSession {
         let is_pod = token.is_some() || discover::is_mounted_in_pod();
         let for_pod = if is_pod { config.attempt_wait } else { Duration::ZERO };
         let wait = config.lock_wait.max(for_pod);
-        let (stream, opened) = match (dial.first(wait), extra.disk_replicas) {
+        let (stream, opened) = match (connection.first(wait), extra.disk_replicas) {
             (Err(e), Some(false)) if convert::is_extra_refused(&e) => {
                 // That agent makes none anyway.
                 return Self::open(config, ExtraConfig { disk_replicas: None, ..extra }, socket);
@@ -295,9 +295,9 @@ impl AgentSession {
         config.ram_root = discover::ram_root(&opened, config.ram_root);
         let context = SessionContext {
             config,
-            observer: EventLog::default(),
+            event_log: EventLog::default(),
             clock,
-            signal: Arc::new(Notifier::default()),
+            notifier: Arc::new(Notifier::default()),
             closed: AtomicBool::new(false),
             is_awaited: Arc::default(),
             has_agent_now: OnceLock::new(),
@@ -314,37 +314,41 @@ impl AgentSession {
             resumed: Mutex::default(),
         });
         let tier = |kind, address: &str| -> Arc<dyn Tier> {
-            Arc::new(AgentTier::new(dial.clone(), kind, address.into()))
+            Arc::new(AgentTier::new(connection.clone(), kind, address.into()))
         };
         let tiers = vec![
             tier(TierKind::Ram, &opened.ram_address),
             tier(TierKind::Disk, &opened.disk_address),
         ];
-        events::begin(&shared, &dial, stream)?;
-        Ok(Self { shared, dial, tiers })
+        events::begin(&shared, &connection, stream)?;
+        Ok(Self { shared, connection, tiers })
     }
 
     fn repair_service(&self) -> Arc<dyn RepairService> {
-        Arc::new(AgentRepair { dial: self.dial.clone() })
+        Arc::new(AgentRepair { connection: self.connection.clone() })
     }
 
     /// Finds other ranks' shards, which may be on other nodes. The agent copies those that are read to
     /// this node.
     fn rest(&self) -> OtherShards {
-        let (dial, care, observer) =
-            (self.dial.clone(), self.repair_service(), self.shared.context.observer.clone());
+        let (connection, repair_service, event_log) =
+            (self.connection.clone(), self.repair_service(), self.shared.context.event_log.clone());
         let mut tiers = self.tiers.clone();
-        tiers.push(Arc::new(AgentTier::new(dial.clone(), TierKind::Peer, "other nodes".into())));
+        tiers.push(Arc::new(AgentTier::new(
+            connection.clone(),
+            TierKind::Peer,
+            "other nodes".into(),
+        )));
         OtherShards::new(move |ranks| {
             let mut shards = Vec::with_capacity(ranks.len());
             for some in ranks.chunks(RANKS_AT_ONCE) {
                 let ranks = some.iter().map(|rank| rank.0).collect();
-                let (answer, _) = dial.ask(Call::Shards(wire::Shards { ranks }), FETCH)?;
+                let (answer, _) = connection.ask(Call::Shards(wire::Shards { ranks }), FETCH)?;
                 let Answer::Shards(found) = answer else {
                     return Err(connection::unexpected_answer("Shards"));
                 };
                 for shard in &found.shards {
-                    shards.push(convert::restorable(shard, &tiers, &observer, &care)?);
+                    shards.push(convert::restorable(shard, &tiers, &event_log, &repair_service)?);
                 }
             }
             Ok(shards)
@@ -354,9 +358,9 @@ impl AgentSession {
     /// Sends the agent a message when a restore no longer needs its shard. Until then the agent delays
     /// its own copies.
     fn over(&self) -> Arc<RestoreEnd> {
-        let dial = self.dial.clone();
+        let connection = self.connection.clone();
         RestoreEnd::new(move || {
-            if let Err(e) = dial.ask_now(Call::Restored(wire::Restored {}), SHORT) {
+            if let Err(e) = connection.ask_now(Call::Restored(wire::Restored {}), SHORT) {
                 tracing::debug!(
                     "could not notify the agent that a restore has ended: {}",
                     e.chain()
@@ -379,7 +383,7 @@ impl Session for AgentSession {
 
     fn begin(
         &self,
-        how: &StartOptions,
+        options: &StartOptions,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
@@ -388,7 +392,8 @@ impl Session for AgentSession {
         // The agent has shorter deadlines of its own, except when it fetches the shard from other
         // nodes.
         let away = self.shared.context.config.attempt_wait;
-        let answer = self.dial.ask_long(Call::Begin(convert::begin(how)), away + FETCH, away)?;
+        let answer =
+            self.connection.ask_long(Call::Begin(convert::begin(options)), away + FETCH, away)?;
         let (Answer::Begun(begun), _) = answer else {
             return Err(connection::unexpected_answer("Begin"));
         };
@@ -406,9 +411,9 @@ impl Session for AgentSession {
         drop(state);
         self.shared.context.check_closed()?;
         let shard = begun.shard.as_ref();
-        let observer = &self.shared.context.observer;
+        let event_log = &self.shared.context.event_log;
         let found =
-            shard.map(|s| convert::restorable(s, &self.tiers, observer, &self.repair_service()));
+            shard.map(|s| convert::restorable(s, &self.tiers, event_log, &self.repair_service()));
         Ok(found.transpose()?.map(|found| ShardReader {
             restore_end: Some(self.over()),
             other_shards: Some(self.rest()),
@@ -416,14 +421,14 @@ impl Session for AgentSession {
         }))
     }
 
-    fn going(&self) -> Option<Arc<dyn RunningAttempt>> {
+    fn running_attempt(&self) -> Option<Arc<dyn RunningAttempt>> {
         let record = locked(&self.shared.state).record.clone()?;
-        Some(Arc::new(AgentAttempt::new(self.shared.clone(), self.dial.clone(), record)))
+        Some(Arc::new(AgentAttempt::new(self.shared.clone(), self.connection.clone(), record)))
     }
 
     fn prepare(&self, len: u64) -> Result<()> {
-        self.dial.ask(Call::Prepare(wire::Prepare { bytes: len }), SHORT)?;
-        slots::fetch(&self.shared, &self.dial)
+        self.connection.ask(Call::Prepare(wire::Prepare { bytes: len }), SHORT)?;
+        slots::fetch(&self.shared, &self.connection)
     }
 
     fn map_resumed(&self, shard: &ShardReader) -> Result<Option<Arc<SlotMap>>> {
@@ -439,13 +444,13 @@ impl Session for AgentSession {
     }
 
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
-        self.dial.ask(Call::Pin(wire::Pin { step, pinned }), SHORT).map(drop)
+        self.connection.ask(Call::Pin(wire::Pin { step, pinned }), SHORT).map(drop)
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {
         let meta = serde_json::to_vec(meta).map_err(|e| Error::Bug(format!("a note: {e}")))?;
         let (answer, _) =
-            self.dial.ask(Call::Note(wire::Note { step: key.step.0, meta }), SHORT)?;
+            self.connection.ask(Call::Note(wire::Note { step: key.step.0, meta }), SHORT)?;
         self.shared.learn_from(answer);
         Ok(())
     }
@@ -455,7 +460,7 @@ impl Session for AgentSession {
     }
 
     fn shut(&self, how: CloseMode) {
-        let has_agent = self.dial.away().is_none() && self.shared.check_fenced().is_ok();
+        let has_agent = self.connection.away().is_none() && self.shared.check_fenced().is_ok();
         let record = {
             let state = locked(&self.shared.state);
             let has_saved_nothing = state.saves.is_empty() && !state.busy;
@@ -469,15 +474,15 @@ impl Session for AgentSession {
             return;
         }
         let taken_over = self.shared.check_fenced().is_err();
-        if !taken_over || self.dial.away().is_none() {
+        if !taken_over || self.connection.away().is_none() {
             let close = Call::Close(wire::Close { clean: how == CloseMode::Done });
-            if let Err(e) = self.dial.ask_now(close, SHORT) {
+            if let Err(e) = self.connection.ask_now(close, SHORT) {
                 let text =
                     format!("could not notify the agent that this rank is done: {}", e.chain());
-                self.shared.context.observer.warn("stop_failed", None, text);
+                self.shared.context.event_log.warn("stop_failed", None, text);
             }
         }
-        self.dial.close();
+        self.connection.close();
         let mut state = locked(&self.shared.state);
         let slots = (std::mem::take(&mut state.slots), self.shared.take_resumed());
         for save in state.saves.values() {
@@ -487,7 +492,7 @@ impl Session for AgentSession {
         }
         drop(state);
         drop(slots); // Unmaps the slots, and unregisters them from a device.
-        self.shared.context.observer.close();
+        self.shared.context.event_log.close();
     }
 }
 
@@ -515,21 +520,21 @@ fn damage(damaged: &[BTreeSet<usize>]) -> Vec<wire::Damage> {
 /// Asks the agent to repair damaged shards.
 #[derive(Debug)]
 struct AgentRepair {
-    dial: Arc<AgentConnection>,
+    connection: Arc<AgentConnection>,
 }
 
 impl RepairService for AgentRepair {
     fn repair(&self, rank: Rank, damaged: &[BTreeSet<usize>]) {
-        let mend = wire::Mend { rank: rank.0, damage: damage(damaged), ..Default::default() };
-        if let Err(e) = self.dial.ask(Call::Mend(mend), 10 * SHORT) {
+        let repair = wire::Mend { rank: rank.0, damage: damage(damaged), ..Default::default() };
+        if let Err(e) = self.connection.ask(Call::Mend(repair), 10 * SHORT) {
             tracing::warn!("could not ask the agent to repair {rank}'s shard: {}", e.chain());
         }
     }
 
     fn fetch(&self, rank: Rank, damaged: &[BTreeSet<usize>]) -> bool {
         let damage = damage(damaged);
-        let mend = wire::Mend { rank: rank.0, damage, from_peers: true, ..Default::default() };
-        match self.dial.ask_long(Call::Mend(mend), FETCH, FETCH) {
+        let repair = wire::Mend { rank: rank.0, damage, from_peers: true, ..Default::default() };
+        match self.connection.ask_long(Call::Mend(repair), FETCH, FETCH) {
             Ok(_) => true,
             Err(e) => {
                 tracing::debug!("could not repair {rank}'s shard from other nodes: {}", e.chain());
@@ -539,8 +544,8 @@ impl RepairService for AgentRepair {
     }
 
     fn lost(&self, rank: Rank) {
-        let mend = wire::Mend { rank: rank.0, lost: true, ..Default::default() };
-        if let Err(e) = self.dial.ask(Call::Mend(mend), SHORT) {
+        let repair = wire::Mend { rank: rank.0, lost: true, ..Default::default() };
+        if let Err(e) = self.connection.ask(Call::Mend(repair), SHORT) {
             tracing::warn!("could not notify the agent that {rank}'s shard is lost: {}", e.chain());
         }
     }

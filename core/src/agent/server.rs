@@ -56,7 +56,7 @@ use std::{
 use self::{
     connection::Connection,
     peers::PeerService,
-    process::{Peer, Who},
+    process::{Peer, UserIds},
     ram::RamManager,
     rank::HostedRank,
     rank_slot::RankEntry,
@@ -191,9 +191,9 @@ impl AgentServer {
         let clock = SystemClock;
         let users = Users::new(&settings);
         if settings.ram_bytes_max.is_none() {
-            settings.ram_bytes_max = Some(Budget::whole_share(&users.own_root())?);
+            settings.ram_bytes_max = Some(Budget::share_of_total(&users.own_root())?);
         }
-        users.whole_budget(&settings)?.check_ground()?; // Creates the directory, too.
+        users.total_budget(&settings)?.check_ground()?; // Creates the directory, too.
         let lock =
             |path: &Path, what: &str| Ownership::take(path, what, Duration::from_secs(5), &clock);
         let ram_root = users.own_root();
@@ -267,7 +267,7 @@ impl AgentServer {
         listener.set_nonblocking(true).at("set up", socket)?;
         let host = self.clone();
         let rounds = std::thread::Builder::new().name("tierkeep-rounds".into());
-        rounds.spawn(move || host.maintain()).doing(|| "start a thread".into())?;
+        rounds.spawn(move || host.maintain()).with_context(|| "start a thread".into())?;
         while !self.is_ending() {
             if !process::readable(listener, ROUND).at("wait for connections at", socket)? {
                 continue;
@@ -320,7 +320,7 @@ impl AgentServer {
     fn session(
         &self,
         (config, extra): (Config, ExtraConfig),
-        who: &Who,
+        who: &UserIds,
         start: Id,
         nonce: Id,
     ) -> Result<LocalSession> {
@@ -328,14 +328,15 @@ impl AgentServer {
         if let Some(bucket) = &config.bucket {
             self.node.users.check_bucket(who.uid, bucket, &self.node.settings.buckets)?;
         }
-        let Who { uid, gid, groups } = who.clone();
-        let site = RunLocation { destination: config.destination.clone(), uid, gid, groups };
-        self.node.ram.touch(&self.node, &site);
-        let (budget, disk_quotas) = (self.node.budget(&site, true)?, self.node.disk_quotas(&site));
-        let disk_replicas = self.node.disk_replicas_of(&site);
+        let UserIds { uid, gid, groups } = who.clone();
+        let location = RunLocation { destination: config.destination.clone(), uid, gid, groups };
+        self.node.ram.touch(&self.node, &location);
+        let (budget, disk_quotas) =
+            (self.node.budget(&location, true)?, self.node.disk_quotas(&location));
+        let disk_replicas = self.node.disk_replicas_of(&location);
         let peers = self.node.network.get().map(|network| Peers {
             network: network.clone(),
-            site,
+            location,
             cluster: self.node.cluster.clone(),
         });
         let ground = SessionMode::Agent { budget: budget.into(), disk_quotas, start, nonce, peers };
@@ -393,7 +394,7 @@ impl AgentServer {
     /// # Errors
     /// The file system did not answer.
     pub fn memory(&self) -> Result<(u64, u64)> {
-        let budget = self.node.users.whole_budget(&self.node.settings)?;
+        let budget = self.node.users.total_budget(&self.node.settings)?;
         let used = budget.used()?;
         Ok((used, budget.limit(used)?.0))
     }
@@ -475,17 +476,17 @@ impl NodeState {
     }
 
     /// From now on, this thread accesses files as the run's user.
-    fn act_as(&self, site: &RunLocation) -> Result<()> {
-        let (uid, gid, groups) = (site.uid, site.gid, site.groups.clone());
-        self.users.act_as(&Who { uid, gid, groups })
+    fn act_as(&self, location: &RunLocation) -> Result<()> {
+        let (uid, gid, groups) = (location.uid, location.gid, location.groups.clone());
+        self.users.act_as(&UserIds { uid, gid, groups })
     }
 
-    fn ram_dir(&self, site: &RunLocation) -> PathBuf {
-        crate::config::ram_dir(&self.users.root_of(site.uid), &site.destination)
+    fn ram_dir(&self, location: &RunLocation) -> PathBuf {
+        crate::config::ram_dir(&self.users.root_of(location.uid), &location.destination)
     }
 
     /// The directory of this node with the run's records.
-    fn home(&self, site: &RunLocation) -> PathBuf {
-        crate::config::home(&self.users.root_of(site.uid), &site.destination)
+    fn home(&self, location: &RunLocation) -> PathBuf {
+        crate::config::home(&self.users.root_of(location.uid), &location.destination)
     }
 }

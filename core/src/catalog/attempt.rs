@@ -516,8 +516,8 @@ pub fn is_claimed_by(
     rank: Rank,
     nonce: &Id,
 ) -> Result<bool> {
-    let said = find_record(tier, &claim_name(attempt, rank))?;
-    Ok(said.is_some_and(|text| text == format!("{nonce}\n").as_bytes()))
+    let recorded = find_record(tier, &claim_name(attempt, rank))?;
+    Ok(recorded.is_some_and(|text| text == format!("{nonce}\n").as_bytes()))
 }
 
 /// Whether any process has claimed this rank of the attempt.

@@ -22,7 +22,7 @@ use crate::{
             Meta, ShardManifest,
             facts::ShardFacts,
             manifest_label,
-            replicated::{differences, differences_in_words, say_the_same},
+            replicated::{differences, differences_in_words, digests_match},
         },
         paths::CheckpointKey,
         ranks,
@@ -280,7 +280,7 @@ fn decide(
     let reach = match (missing.is_empty(), found.sealed()) {
         (true, _) => {
             let words = shards.values().flatten().map(|facts| &*facts.replicated);
-            match if say_the_same(words) { Vec::new() } else { differences()? } {
+            match if digests_match(words) { Vec::new() } else { differences()? } {
                 list if list.is_empty() => Availability::Whole(savers),
                 list => Availability::Broken(vec![differences_in_words(&list)]),
             }

@@ -32,11 +32,11 @@ use crate::{
             Identity, Seal, SealedShard, ShardManifest,
             facts::ShardFacts,
             outline,
-            replicated::{differences, say_the_same},
+            replicated::{differences, digests_match},
         },
         packed::decode_any,
         paths::{
-            CheckpointKey, NON_FINITE, SEAL, TOMBSTONE, WHOLE, parse_manifest_name,
+            COMPLETE_MARK, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE, parse_manifest_name,
             parse_payload_name,
         },
         ranks::ranges,
@@ -74,7 +74,7 @@ impl TierListing {
         let mut found = Self::default();
         for entry in tier.list(&key.dir())? {
             match entry.name.as_str() {
-                SEAL | WHOLE => found.sealed = true,
+                SEAL | COMPLETE_MARK => found.sealed = true,
                 TOMBSTONE => found.deleted = true,
                 NON_FINITE => found.non_finite = true,
                 name => {
@@ -141,9 +141,9 @@ pub fn publish_shard(
 ///
 /// # Errors
 /// The tier did not answer.
-pub(crate) fn mark_whole(tier: &dyn Tier, key: &CheckpointKey) -> Result<()> {
+pub(crate) fn mark_complete(tier: &dyn Tier, key: &CheckpointKey) -> Result<()> {
     let body = format!("{{\"format\":{}}}", crate::format::record::FORMAT);
-    tier.create(&key.file(WHOLE), &crate::format::record::seal(body.as_bytes())).map(drop)
+    tier.create(&key.file(COMPLETE_MARK), &crate::format::record::seal(body.as_bytes())).map(drop)
 }
 
 /// Marks a checkpoint whose weights contain NaN or infinity. Retention then keeps the
@@ -244,7 +244,7 @@ pub fn gather(tier: &dyn Tier, key: &CheckpointKey, savers: &[u32]) -> Result<Ga
     for shard in &shards {
         shard.facts.fits(&expected).map_err(|why| Error::damaged(&shard.file, why))?;
     }
-    if !say_the_same(shards.iter().map(|shard| &*shard.facts.replicated)) {
+    if !digests_match(shards.iter().map(|shard| &*shard.facts.replicated)) {
         let differences = differences_in(tier, key, savers)?;
         if !differences.is_empty() {
             return Ok(Gathered::Differ(differences));

@@ -59,17 +59,17 @@ pub fn decide(
     tiers: &[&dyn Tier],
     marks: &dyn Tier,
     attempts: &Attempts,
-    wish: &ResumeRequest,
+    request: &ResumeRequest,
 ) -> Result<ResumePoint> {
-    decide_once(tiers, marks, attempts, wish, &mut Wholes::default())
+    decide_once(tiers, marks, attempts, request, &mut RestorableCache::default())
 }
 
 /// Checkpoints found to be restorable during one decision, with their run and their saving ranks. One
 /// decision asks about the same checkpoint several times.
 #[derive(Debug, Default)]
-pub(crate) struct Wholes(BTreeMap<CheckpointKey, (Option<Id>, Vec<u32>)>);
+pub(crate) struct RestorableCache(BTreeMap<CheckpointKey, (Option<Id>, Vec<u32>)>);
 
-impl Wholes {
+impl RestorableCache {
     fn reach(
         &mut self,
         tiers: &[&dyn Tier],
@@ -88,17 +88,17 @@ impl Wholes {
     }
 }
 
-/// Same as [`decide`], for callers that make several decisions over the same tiers and share `wholes`.
+/// Same as [`decide`], for callers that make several decisions over the same tiers and share `restorable`.
 pub(crate) fn decide_once(
     tiers: &[&dyn Tier],
     marks: &dyn Tier,
     attempts: &Attempts,
-    wish: &ResumeRequest,
-    wholes: &mut Wholes,
+    request: &ResumeRequest,
+    restorable: &mut RestorableCache,
 ) -> Result<ResumePoint> {
     let mut decision =
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
-    let answering = answering(tiers, wish, &mut decision.passed_over)?;
+    let answering = answering(tiers, request, &mut decision.passed_over)?;
     let found = survey(&answering)?;
     let mut bad = bad_marks(marks)?;
     // Ranks on other nodes leave their marks in their own tiers.
@@ -107,8 +107,8 @@ pub(crate) fn decide_once(
     }
     decision.has_history = !found.is_empty() || attempts.newest().is_some();
     let run_id = attempts.newest().map(|r| r.run_id);
-    let lineage = lineage_once(&answering, &found, attempts, wholes)?;
-    let wished = |f: &&CheckpointListing| match (wish.step, wish.attempt) {
+    let lineage = lineage_once(&answering, &found, attempts, restorable)?;
+    let requested = |f: &&CheckpointListing| match (request.step, request.attempt) {
         (None, None) => lineage.contains(&f.key),
         (step, number) => {
             step.is_none_or(|s| s == f.key.step)
@@ -117,7 +117,7 @@ pub(crate) fn decide_once(
     };
     let mut broken = Vec::new();
     // Try the highest step first and, within one step, the newest attempt.
-    for found in found.iter().rev().filter(wished) {
+    for found in found.iter().rev().filter(requested) {
         let mut pass = |why: String| {
             decision.passed_over.push(format!("{}: {why}", found.key));
             broken.push((found.key.clone(), why));
@@ -131,7 +131,7 @@ pub(crate) fn decide_once(
             ));
             continue;
         }
-        match wholes.reach(&answering, found, run_id.as_ref())? {
+        match restorable.reach(&answering, found, run_id.as_ref())? {
             Availability::Whole(savers) => {
                 decision.parent = Some(parent_of(attempts, &found.key)?);
                 decision.savers = savers;
@@ -144,8 +144,8 @@ pub(crate) fn decide_once(
             Availability::Deleted => {}
         }
     }
-    if decision.parent.is_none() && (wish.step.is_some() || wish.attempt.is_some()) {
-        return Err(not_there(wish, &broken, &decision, &found, &lineage));
+    if decision.parent.is_none() && (request.step.is_some() || request.attempt.is_some()) {
+        return Err(not_there(request, &broken, &decision, &found, &lineage));
     }
     Ok(decision)
 }
@@ -159,35 +159,35 @@ pub(crate) fn decide_before(
     marks: &dyn Tier,
     attempts: &Attempts,
     step: Step,
-    wholes: &mut Wholes,
+    restorable: &mut RestorableCache,
 ) -> Result<ResumePoint> {
-    let newest = decide_once(tiers, marks, attempts, &ResumeRequest::default(), wholes)?;
+    let newest = decide_once(tiers, marks, attempts, &ResumeRequest::default(), restorable)?;
     let mut chosen = newest.parent.map(|parent| parent.key());
     while let Some(later) = chosen.take_if(|key| key.step >= step) {
-        chosen = whole_before(tiers, attempts, &later, wholes)?;
+        chosen = complete_before(tiers, attempts, &later, restorable)?;
     }
     let Some(key) = chosen else {
         return Ok(ResumePoint { parent: None, savers: vec![], ..newest });
     };
-    let wish = ResumeRequest { step: Some(key.step), ..ResumeRequest::default() };
-    decide_once(tiers, marks, attempts, &wish, wholes)
+    let request = ResumeRequest { step: Some(key.step), ..ResumeRequest::default() };
+    decide_once(tiers, marks, attempts, &request, restorable)
 }
 
 /// The newest restorable checkpoint of the lineage before `parent`.
 ///
 /// # Errors
 /// A tier did not answer.
-pub(crate) fn whole_before(
+pub(crate) fn complete_before(
     tiers: &[&dyn Tier],
     attempts: &Attempts,
     parent: &CheckpointKey,
-    wholes: &mut Wholes,
+    restorable: &mut RestorableCache,
 ) -> Result<Option<CheckpointKey>> {
     let found = survey(tiers)?;
-    let lineage = lineage_once(tiers, &found, attempts, wholes)?;
+    let lineage = lineage_once(tiers, &found, attempts, restorable)?;
     let run_id = attempts.newest().map(|r| r.run_id);
     for found in found.iter().rev().filter(|f| f.key < *parent && lineage.contains(&f.key)) {
-        if matches!(wholes.reach(tiers, found, run_id.as_ref())?, Availability::Whole(_)) {
+        if matches!(restorable.reach(tiers, found, run_id.as_ref())?, Availability::Whole(_)) {
             return Ok(Some(found.key.clone()));
         }
     }
@@ -198,8 +198,8 @@ pub(crate) fn whole_before(
 /// caller accepts an older one.
 pub(crate) fn answering<'a>(
     tiers: &[&'a dyn Tier],
-    wish: &ResumeRequest,
-    passed_over: &mut Vec<String>,
+    request: &ResumeRequest,
+    skipped: &mut Vec<String>,
 ) -> Result<Vec<&'a dyn Tier>> {
     let mut good = Vec::new();
     for tier in tiers {
@@ -211,8 +211,8 @@ pub(crate) fn answering<'a>(
             Err(e) if tier.kind() == TierKind::Object && e.kind() == ErrorKind::Invalid => {
                 return Err(e);
             }
-            Err(e) if wish.accept_older => {
-                passed_over.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()))
+            Err(e) if request.accept_older => {
+                skipped.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()))
             }
             Err(e) => {
                 let silent = Error::Io {
@@ -240,14 +240,14 @@ pub fn lineage_of(
     found: &[CheckpointListing],
     attempts: &Attempts,
 ) -> Result<Lineage> {
-    lineage_once(tiers, found, attempts, &mut Wholes::default())
+    lineage_once(tiers, found, attempts, &mut RestorableCache::default())
 }
 
 fn lineage_once(
     tiers: &[&dyn Tier],
     found: &[CheckpointListing],
     attempts: &Attempts,
-    wholes: &mut Wholes,
+    restorable: &mut RestorableCache,
 ) -> Result<Lineage> {
     // Each attempt needs only one complete checkpoint to lead the lineage. So look at the newest attempt
     // first, stop at its first complete checkpoint, and stop at the first attempt that leads.
@@ -259,7 +259,7 @@ fn lineage_once(
         let of_it = found.iter().rev().filter(|f| f.key.attempt.is(&attempt));
         for candidate in of_it {
             if candidate.sealed() && !candidate.deleted()
-                || matches!(wholes.reach(tiers, candidate, None)?, Availability::Whole(_))
+                || matches!(restorable.reach(tiers, candidate, None)?, Availability::Whole(_))
             {
                 lineage = attempts.lineage_of(&attempt);
                 break;
@@ -280,13 +280,13 @@ fn parent_of(attempts: &Attempts, key: &CheckpointKey) -> Result<Parent> {
 /// Explains why the requested checkpoint cannot be resumed. `broken` lists the checkpoints that match the
 /// request but cannot be restored.
 fn not_there(
-    wish: &ResumeRequest,
+    request: &ResumeRequest,
     broken: &[(CheckpointKey, String)],
     decision: &ResumePoint,
     found: &[CheckpointListing],
     lineage: &Lineage,
 ) -> Error {
-    let wished = match (wish.step, wish.attempt) {
+    let requested = match (request.step, request.attempt) {
         (Some(step), None) => step.to_string(),
         (Some(step), Some(attempt)) => format!("{step} of attempt {attempt}"),
         (None, Some(attempt)) => format!("a checkpoint of attempt {attempt}"),
@@ -297,7 +297,8 @@ fn not_there(
         [(key, why)] => return Error::Broken { what: key.to_string(), why: why.clone() },
         several => {
             let why: Vec<String> = several.iter().map(|(k, why)| format!("{k}: {why}")).collect();
-            let what = wish.attempt.map_or(wished, |n| format!("the checkpoints of attempt {n}"));
+            let what =
+                request.attempt.map_or(requested, |n| format!("the checkpoints of attempt {n}"));
             return Error::Broken { what, why: why.join("; ") };
         }
     }
@@ -305,18 +306,18 @@ fn not_there(
     let mut notes = decision.passed_over.clone();
     let mut elsewhere = found
         .iter()
-        .filter(|f| Some(f.key.step) == wish.step && !lineage.contains(&f.key))
+        .filter(|f| Some(f.key.step) == request.step && !lineage.contains(&f.key))
         .map(|f| f.key.attempt.number);
     notes.extend(
         elsewhere
             .clone()
             .map(|n| format!("attempt {n} has it, but a rollback or fresh=True abandoned it")),
     );
-    if wish.step.is_some() {
+    if request.step.is_some() {
         notes.extend(newest_steps(found, lineage));
     }
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) };
-    let error = Error::NotFound { what: wished + &notes };
+    let error = Error::NotFound { what: requested + &notes };
     match elsewhere.next_back() {
         Some(newest) => error.with_hint(Hint::NameAttempt(newest)),
         None => error,

@@ -29,8 +29,8 @@ use crate::{
     error::{ErrorKind, Result},
     format::{
         paths::{
-            ATTEMPTS, AttemptDir, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE, WHOLE, manifest_name,
-            step_dir,
+            ATTEMPTS, AttemptDir, COMPLETE_MARK, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE,
+            manifest_name, step_dir,
         },
         record,
     },
@@ -67,7 +67,7 @@ pub struct Victim {
 
 /// The facts that a plan is based on.
 #[derive(Debug)]
-pub struct Known<'a> {
+pub struct RetentionFacts<'a> {
     /// Every checkpoint in this tier, oldest first.
     pub found: &'a [CheckpointListing],
     /// The run's lineage.
@@ -83,6 +83,9 @@ pub struct Known<'a> {
     /// When checkpoints were saved, in ms since 1970. Only needed for `keep_hours`.
     pub saved: &'a Saved,
 }
+
+#[doc(hidden)] // The released name.
+pub use RetentionFacts as Known;
 
 /// When checkpoints were saved, in ms since 1970.
 pub type Saved = BTreeMap<CheckpointKey, u64>;
@@ -128,12 +131,12 @@ fn of_hours<'a>(
 
 /// Chooses the checkpoints to delete. Reads no tier.
 #[must_use]
-pub fn plan(policy: &Policy, known: &Known<'_>) -> Vec<Victim> {
-    let whole = |f: &&CheckpointListing| f.sealed() && !f.deleted();
+pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
+    let complete = |f: &&CheckpointListing| f.sealed() && !f.deleted();
     let on_line = |f: &&CheckpointListing| known.lineage.contains(&f.key);
     let mut kept: BTreeSet<&CheckpointKey> = BTreeSet::new();
     let sealed: Vec<&CheckpointKey> =
-        known.found.iter().rev().filter(whole).filter(on_line).map(|f| &f.key).collect();
+        known.found.iter().rev().filter(complete).filter(on_line).map(|f| &f.key).collect();
     let counts = |(index, key): &(usize, &&CheckpointKey)| {
         *index == 0 || key.step.0.is_multiple_of(policy.every.max(1))
     };
@@ -177,7 +180,7 @@ pub fn plan(policy: &Policy, known: &Known<'_>) -> Vec<Victim> {
 }
 
 /// The checkpoints that attempts resumed from, as long as those attempts have no complete checkpoint here.
-fn parents(known: &Known<'_>) -> BTreeSet<CheckpointKey> {
+fn parents(known: &RetentionFacts<'_>) -> BTreeSet<CheckpointKey> {
     let has_own = |number: u32| {
         known.found.iter().any(|f| f.key.attempt.number == number && f.sealed() && !f.deleted())
     };
@@ -275,7 +278,7 @@ pub fn collect(
             tracing::info!("deleting {key}: {}", victim.why);
         }
         tier.delete(&key.file(SEAL))?;
-        tier.delete(&key.file(WHOLE))?;
+        tier.delete(&key.file(COMPLETE_MARK))?;
         let listing = TierListing::of(tier, key)?;
         if listing.non_finite {
             tier.delete(&key.file(NON_FINITE))?;
@@ -376,7 +379,7 @@ mod tests {
 
     /// One checkpoint: of attempt 1 up to step 10, of attempt 2, or of attempt 1 after step 10 (abandoned).
     #[derive(Clone, Copy, Debug)]
-    struct One {
+    struct TestCheckpoint {
         sealed: bool,
         deleted: bool,
         pinned: bool,
@@ -387,11 +390,11 @@ mod tests {
         metric: Option<f64>,
     }
 
-    fn one() -> impl Strategy<Value = One> {
+    fn one() -> impl Strategy<Value = TestCheckpoint> {
         let metric = prop::option::of(prop::sample::select(vec![f64::NAN, 1.0, 2.0, 3.0]));
         let words = (prop::bool::weighted(0.1), prop::bool::weighted(0.2), any::<(u8, u8)>());
         (any::<bool>(), words, prop::bool::weighted(0.3), metric).prop_map(
-            |(sealed, (deleted, pinned, (a, b)), non_finite, metric)| One {
+            |(sealed, (deleted, pinned, (a, b)), non_finite, metric)| TestCheckpoint {
                 sealed,
                 deleted,
                 pinned,
@@ -416,7 +419,7 @@ mod tests {
             lapse in 0_u64..7_200_000,
             best in prop::option::of((1_usize..4, any::<bool>())),
         ) {
-            let all: Vec<(CheckpointKey, One)> = (1..)
+            let all: Vec<(CheckpointKey, TestCheckpoint)> = (1..)
                 .zip(first)
                 .map(|(step, one)| (key(1, step), one))
                 .chain((11..).zip(second).map(|(step, one)| (key(2, step), one)))
@@ -438,7 +441,7 @@ mod tests {
             let attempts =
                 Attempts::of(vec![record(1, None, false), record(2, Some((1, 10)), true)]);
             let lineage = attempts.lineage(&[]);
-            let that = |is: fn(&One) -> bool| -> BTreeSet<CheckpointKey> {
+            let that = |is: fn(&TestCheckpoint) -> bool| -> BTreeSet<CheckpointKey> {
                 all.iter().filter(|(_, one)| is(one)).map(|(key, _)| key.clone()).collect()
             };
             let (pins, in_flight) = (that(|o| o.pinned), that(|o| o.in_flight));
@@ -451,7 +454,7 @@ mod tests {
             let values: Values =
                 all.iter().filter_map(|(key, one)| Some((key.clone(), one.metric?))).collect();
             let stays = merit::stays(keep_best.as_ref(), &found, &lineage, &values);
-            let known = Known {
+            let known = RetentionFacts {
                 saved: &saved,
                 found: &found,
                 lineage: &lineage,
@@ -465,9 +468,9 @@ mod tests {
             let gone: BTreeSet<CheckpointKey> =
                 plan(&policy, &known).into_iter().map(|v| v.key).collect();
 
-            let whole = that(|o| o.sealed && !o.deleted);
+            let complete = that(|o| o.sealed && !o.deleted);
             let mut line: Vec<&CheckpointKey> =
-                whole.iter().filter(|k| lineage.contains(k)).collect();
+                complete.iter().filter(|k| lineage.contains(k)).collect();
             line.sort_by_key(|k| std::cmp::Reverse(k.step));
             let own_complete = line.iter().any(|k| k.attempt.number == 2);
             // An unscheduled step counts only if it is the newest of all, and no other rule keeps it.

@@ -277,11 +277,11 @@ pub fn bad_mark_name(key: &CheckpointKey, rank: Rank) -> String {
 }
 
 /// Marks a shard as bad, so that the next resume skips this checkpoint.
-pub(crate) fn mark_bad(tier: &dyn Tier, observer: &EventLog, key: &CheckpointKey, rank: Rank) {
+pub(crate) fn mark_bad(tier: &dyn Tier, event_log: &EventLog, key: &CheckpointKey, rank: Rank) {
     let body = format!("{{\"format\":{},\"host\":{:?}}}", record::FORMAT, host());
     let name = bad_mark_name(key, rank);
     if let Err(e) = tier.create(&name, &record::seal(body.as_bytes())) {
         let text = format!("could not record that this shard of {key} is bad: {}", e.chain());
-        observer.error("mark_failed", Some(key.step.0), text);
+        event_log.error("mark_failed", Some(key.step.0), text);
     }
 }

@@ -39,22 +39,23 @@ impl Checkpointer {
         let place = self.inner.context();
         place.check_pid()?;
         let deadline = Deadline::after(&*place.clock, timeout);
-        let going = self.inner.owner.going();
+        let running = self.inner.owner.running_attempt();
         self.inner.give_up_failed(u64::MAX);
         // A restore that failed may still be in somebody's hands, as in the traceback of a notebook.
         if let Some(reading) = locked(&self.inner.reading).upgrade() {
             reading.report();
         }
         loop {
-            let seen = place.signal.seen();
+            let seen = place.notifier.seen();
             let publishing = self.inner.publishing.load(Ordering::Acquire) > 0;
             if !publishing
-                && (how == CloseMode::Now || going.as_ref().is_none_or(|going| !going.is_busy()))
+                && (how == CloseMode::Now
+                    || running.as_ref().is_none_or(|running| !running.is_busy()))
             {
                 break;
             }
             let Some(left) = deadline.left(&*place.clock) else { return Ok(false) };
-            place.signal.wait(seen, left.min(Duration::from_millis(50)));
+            place.notifier.wait(seen, left.min(Duration::from_millis(50)));
         }
         self.inner.shut(how);
         Ok(true)
@@ -67,14 +68,14 @@ impl Inner {
         let context = self.context();
         let deadline = Deadline::after(&*context.clock, wait);
         loop {
-            let seen = context.signal.seen();
+            let seen = context.notifier.seen();
             if self.publishing.load(Ordering::Acquire) == 0 {
                 return Ok(());
             }
             let Some(left) = deadline.left(&*context.clock) else {
                 return Err(deadline.passed("the copy of the state to end", ""));
             };
-            context.signal.wait(seen, left);
+            context.notifier.wait(seen, left);
         }
     }
 
@@ -90,13 +91,14 @@ impl Inner {
     /// Reports the steps before `end` whose saves failed here and will not be tried again. The other ranks
     /// wait for them and keep a slot in use.
     pub(super) fn give_up_failed(&self, end: u64) {
-        let Some(going) = self.owner.going().filter(|_| self.context().config.saves()) else {
+        let Some(running) = self.owner.running_attempt().filter(|_| self.context().config.saves())
+        else {
             return;
         };
         let unreported = |(step, save): (&u64, &Save)| save.take_unreported().then_some(*step);
         let failed: Vec<u64> = locked(&self.saves).range(..end).filter_map(unreported).collect();
         if !failed.is_empty() {
-            going.give_up(&failed);
+            running.give_up(&failed);
         }
     }
 

@@ -10,9 +10,9 @@
 //!
 //! # Invariants
 //!
-//! - After a copy has begun, the slot is neither read nor reused before the copy has ended: a [`Flight`]
-//!   that is dropped waits for it, however often Ctrl-C interrupts the wait. Only if the device itself has
-//!   failed [`FAILURES_MAX`] times does it count as dead.
+//! - After a copy has begun, the slot is neither read nor reused before the copy has ended: a
+//!   [`CopiesInFlight`] that is dropped waits for it, however often Ctrl-C interrupts the wait. Only if the
+//!   device itself has failed [`FAILURES_MAX`] times does it count as dead.
 //! - A slot is unpinned before it is unmapped. Otherwise the device would write to the old pages, and the
 //!   checksum would be taken from new ones.
 //! - Bytes from a device are checksummed in the slot, after they have arrived there.
@@ -39,7 +39,7 @@ pub struct Placement {
 }
 
 /// Starts the copies from devices for one save.
-pub trait Bring: Send {
+pub trait DeviceCopier: Send {
     /// A number that changes when somebody writes to the tensors in place. `None`: the device cannot tell.
     fn version(&self) -> Option<u64> {
         None
@@ -56,6 +56,9 @@ pub trait Bring: Send {
         places: &[Placement],
     ) -> Result<Box<dyn PendingCopy>>;
 }
+
+#[doc(hidden)] // The released name.
+pub use DeviceCopier as Bring;
 
 /// Copies that are running.
 pub trait PendingCopy: Send {
@@ -77,7 +80,7 @@ pub trait PendingCopy: Send {
 }
 
 /// Copies into a slot that may still be running. This keeps the slot mapped.
-pub(crate) struct Flight {
+pub(crate) struct CopiesInFlight {
     landing: Option<Box<dyn PendingCopy>>,
     len: usize,
     /// The result of [`PendingCopy::changed`], after the last byte has arrived.
@@ -85,13 +88,13 @@ pub(crate) struct Flight {
     _slot: Arc<SlotMap>,
 }
 
-impl Flight {
+impl CopiesInFlight {
     /// Starts the copies of `bring` into `slot`.
     ///
     /// # Errors
-    /// As [`Bring::begin`].
+    /// As [`DeviceCopier::begin`].
     pub(crate) fn begin(
-        bring: Option<Box<dyn Bring>>,
+        bring: Option<Box<dyn DeviceCopier>>,
         slot: &Arc<SlotMap>,
         len: usize,
         places: &[Placement],
@@ -119,7 +122,7 @@ impl Flight {
     }
 }
 
-impl Drop for Flight {
+impl Drop for CopiesInFlight {
     fn drop(&mut self) {
         if let Some(landing) = &mut self.landing {
             wait_for_end(&mut **landing, self.len);

@@ -37,7 +37,7 @@ use std::{
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::AttemptRecord,
-    checkpointer::device::Bring,
+    checkpointer::device::DeviceCopier,
     config::{Config, extra::ExtraConfig},
     error::{Error, Result},
     format::{layout::Layout, manifest::Meta},
@@ -78,7 +78,7 @@ pub struct SaveRequest {
     /// Copies the tensors that lie on a device into the slot ([`Memory::InSlot`]).
     ///
     /// [`Memory::InSlot`]: crate::state::Memory::InSlot
-    pub bring: Option<Box<dyn Bring>>,
+    pub bring: Option<Box<dyn DeviceCopier>>,
     /// Skip the step if every slot is in use, instead of waiting for one.
     pub skip_if_busy: bool,
     /// Dropped after the copy. It holds whatever keeps the state's memory alive.
@@ -96,9 +96,9 @@ struct Inner {
     saves: Mutex<BTreeMap<u64, Save>>,
     layout: Mutex<Option<Arc<Layout>>>,
     /// A pattern that matches no tensor was reported. That happens only once.
-    told_unused: AtomicBool,
+    warned_unused: AtomicBool,
     /// A second save of an older step was reported. That happens only once.
-    told_older: AtomicBool,
+    warned_older: AtomicBool,
     stopping: Mutex<stop::Stopping>,
     /// How many copies run in the background. While there are any, tensors must not change.
     copying: AtomicUsize,
@@ -191,9 +191,9 @@ impl Checkpointer {
     /// without one.
     ///
     /// # Errors
-    /// As [`open`](Self::open), or the agent that `wish` names does not answer.
-    pub fn find(config: Config, wish: Option<&OsStr>) -> Result<Self> {
-        Self::find_with(config, ExtraConfig::from_env()?, wish)
+    /// As [`open`](Self::open), or the agent that `requested` names does not answer.
+    pub fn find(config: Config, requested: Option<&OsStr>) -> Result<Self> {
+        Self::find_with(config, ExtraConfig::from_env()?, requested)
     }
 
     /// The same as [`find`](Self::find), with further settings.
@@ -201,8 +201,12 @@ impl Checkpointer {
     /// # Errors
     /// As [`find`](Self::find).
     #[doc(hidden)]
-    pub fn find_with(mut config: Config, extra: ExtraConfig, wish: Option<&OsStr>) -> Result<Self> {
-        let found = wait_for_agent_of(&config, wish)?;
+    pub fn find_with(
+        mut config: Config,
+        extra: ExtraConfig,
+        requested: Option<&OsStr>,
+    ) -> Result<Self> {
+        let found = wait_for_agent_of(&config, requested)?;
         if let Agent::At { socket, .. } = &found {
             config.agent = Some(socket.clone());
         }
@@ -210,7 +214,7 @@ impl Checkpointer {
         if matches!(found, Agent::None { .. }) {
             handle.inner.context().has_agent_now.get_or_init(|| has_default_agent);
         }
-        found.report(handle.observer());
+        found.report(handle.event_log());
         Ok(handle)
     }
 
@@ -261,8 +265,8 @@ impl Checkpointer {
             owner,
             saves: Mutex::new(BTreeMap::new()),
             layout: Mutex::new(None),
-            told_older: AtomicBool::new(false),
-            told_unused: AtomicBool::new(false),
+            warned_older: AtomicBool::new(false),
+            warned_unused: AtomicBool::new(false),
             stopping: Mutex::default(),
             copying: AtomicUsize::new(0),
             copying_host: AtomicUsize::new(0),
@@ -281,10 +285,10 @@ impl Checkpointer {
     /// # Errors
     /// A tier did not answer, the leader's record did not appear in time, another process has claimed the
     /// rank, or no good copy of this rank's shard was found.
-    pub fn begin(&self, how: &StartOptions) -> Result<Option<ShardReader>> {
+    pub fn begin(&self, options: &StartOptions) -> Result<Option<ShardReader>> {
         let inner = &self.inner;
         let quiet = || inner.wait_for_copies(self.config().slot_wait);
-        let found = inner.owner.begin(how, &quiet, &|| locked(&inner.saves).clear())?;
+        let found = inner.owner.begin(options, &quiet, &|| locked(&inner.saves).clear())?;
         let reading = found.as_ref().and_then(|found| found.restore_end.as_ref());
         *locked(&inner.reading) = reading.map_or_else(Weak::new, Arc::downgrade);
         Ok(found.map(|found| {
@@ -328,13 +332,13 @@ impl Checkpointer {
     }
 
     /// The checkpoint of another run that all ranks of this start begin with. The first rank that asks
-    /// decides, by its `wish`, so the answer stays the same if the other run goes on meanwhile.
+    /// decides, by its `proposal`, so the answer stays the same if the other run goes on meanwhile.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn agree_on_init(&self, wish: &str) -> Result<String> {
+    pub fn agree_on_init(&self, proposal: &str) -> Result<String> {
         self.check_open()?;
-        self.going()?.init(wish)
+        self.running_attempt()?.init(proposal)
     }
 
     /// Registers slots with a device from now on: new ones before they are used, existing ones at the next
@@ -365,22 +369,22 @@ impl Checkpointer {
         place.check_pid()?;
         let deadline = Deadline::after(&*place.clock, timeout);
         loop {
-            let seen = place.signal.seen();
+            let seen = place.notifier.seen();
             if copying.load(Ordering::Acquire) == 0 {
                 return Ok(true);
             }
             let Some(left) = deadline.left(&*place.clock) else { return Ok(false) };
-            place.signal.wait(seen, left);
+            place.notifier.wait(seen, left);
         }
     }
 
-    fn going(&self) -> Result<Arc<dyn RunningAttempt>> {
-        if let Some(going) = self.inner.owner.going() {
-            return Ok(going);
+    fn running_attempt(&self) -> Result<Arc<dyn RunningAttempt>> {
+        if let Some(running) = self.inner.owner.running_attempt() {
+            return Ok(running);
         }
         // The first save came without `restore`. That is right for a new run, and an error for any other.
         self.begin(&StartOptions { only_new: true, ..StartOptions::default() })?;
-        self.inner.owner.going().ok_or_else(|| {
+        self.inner.owner.running_attempt().ok_or_else(|| {
             Error::Bug("the run is not open although it has just been started".into())
         })
     }
@@ -391,8 +395,8 @@ impl Checkpointer {
 
     /// Events and counters.
     #[must_use]
-    pub fn observer(&self) -> &EventLog {
-        &self.inner.context().observer
+    pub fn event_log(&self) -> &EventLog {
+        &self.inner.context().event_log
     }
 
     /// The settings.
@@ -411,7 +415,7 @@ impl Checkpointer {
     /// The record of this start of the job, once it has begun.
     #[must_use]
     pub fn attempt(&self) -> Option<AttemptRecord> {
-        self.inner.owner.going().map(|going| going.record().clone())
+        self.inner.owner.running_attempt().map(|running| running.record().clone())
     }
 
     /// The tiers, nearest first.
@@ -434,7 +438,7 @@ impl Checkpointer {
                  pinned: copy it, as in `tierkeep restore {run} --step {step} --to kept/gpt`. It \
                  is not on disk because of disk_every, or because the disk was too slow or failed"
             );
-            self.inner.context().observer.warn("pin_in_memory", Some(step), text);
+            self.inner.context().event_log.warn("pin_in_memory", Some(step), text);
         }
         self.inner.owner.pin(step, pinned)
     }

@@ -14,8 +14,8 @@ use std::{
 use super::{Checkpointer, Inner, SAVES_KEPT, SaveRequest};
 use crate::{
     checkpointer::{
-        device::Flight,
-        snapshot::{Snapshot, Taken},
+        device::CopiesInFlight,
+        snapshot::{CopyChecksums, Snapshot},
     },
     error::{Error, ErrorKind, Hint, Result},
     format::manifest::{Identity, Meta},
@@ -40,21 +40,21 @@ impl Checkpointer {
     /// to it meanwhile.
     pub unsafe fn save(&self, request: SaveRequest) -> Result<Save> {
         self.check_open()?;
-        let going = self.going()?;
-        let record = going.record();
-        let is_said = !request.meta.metrics.is_empty() || !request.meta.tags.is_empty();
+        let running = self.running_attempt()?;
+        let record = running.record();
+        let has_metadata = !request.meta.metrics.is_empty() || !request.meta.tags.is_empty();
         if let Some(parent) = record.parent.filter(|parent| self.is_there(parent, request.step)) {
             return self.save_resumed(&parent.key(), &request.meta);
         }
         let (save, was_skipped) = self.earlier(request.step)?;
         if let Some(save) = save {
             // SAFETY: the caller's promise.
-            unsafe { self.save_second_time(&save, request, &*going) }?;
+            unsafe { self.save_second_time(&save, request, &*running) }?;
             return Ok(save);
         }
         // With metrics or tags, or after the step was skipped once, the user wants this very step.
         // Then wait for a slot.
-        let skip_if_busy = request.skip_if_busy && !is_said && !was_skipped;
+        let skip_if_busy = request.skip_if_busy && !has_metadata && !was_skipped;
         let request = SaveRequest { skip_if_busy, ..request };
         if record.parent.is_some_and(|p| request.step <= p.step) {
             return Err(Error::invalid(format!(
@@ -65,17 +65,17 @@ impl Checkpointer {
             )));
         }
         let save = Save::new(request.step);
-        going.mark_due(&save);
+        running.mark_due(&save);
         save.remembered().meta = request.meta.clone();
         locked(&self.inner.saves).insert(request.step, save.clone());
         if !self.config().saves() {
-            going.follow(&save);
+            running.follow(&save);
             return Ok(save);
         }
         // Steps increase, so no earlier step can be saved again after this one.
         self.inner.give_up_failed(request.step);
         // SAFETY: the caller's promise.
-        match unsafe { self.take(&save, request, &*going) } {
+        match unsafe { self.take(&save, request, &*running) } {
             Ok(()) => Ok(save),
             // The wait for a slot was interrupted. The caller knows that, and may save the step later.
             Err(e @ Error::Skipped { .. }) => {
@@ -128,7 +128,7 @@ impl Checkpointer {
         &self,
         save: &Save,
         request: SaveRequest,
-        going: &dyn RunningAttempt,
+        running: &dyn RunningAttempt,
     ) -> Result<()> {
         let inner = &self.inner;
         let context = inner.context();
@@ -143,16 +143,16 @@ impl Checkpointer {
             interrupted,
         } = request;
         let layout = self.layout(state.tensors.iter().map(|t| &t.spec))?;
-        if !layout.unused.is_empty() && !inner.told_unused.swap(true, Ordering::Relaxed) {
+        if !layout.unused.is_empty() && !inner.warned_unused.swap(true, Ordering::Relaxed) {
             let patterns = layout.unused.join(", ");
             let text = format!("replicated: no tensor matches {patterns}, so tierkeep ignores it");
-            context.observer.warn("replicated_unused", Some(step), text);
+            context.event_log.warn("replicated_unused", Some(step), text);
         }
         let snapshot = Snapshot::new(state, layout, context.config.threads)?;
         save.set_bytes(snapshot.len());
-        let lease = going.lease(save, snapshot.len(), skip_if_busy, interrupted.as_deref())?;
+        let lease = running.lease(save, snapshot.len(), skip_if_busy, interrupted.as_deref())?;
         let Some(lease) = lease else { return Ok(()) };
-        let record = going.record();
+        let record = running.record();
         let identity = Identity {
             run_id: record.run_id,
             attempt: record.attempt,
@@ -170,7 +170,7 @@ impl Checkpointer {
         save.remembered().version = bring.as_ref().and_then(|bring| bring.version());
         let begun = context.clock.monotonic();
         let len = usize::try_from(snapshot.len()).unwrap_or(usize::MAX);
-        let flight = Flight::begin(bring, lease.map(), len, snapshot.on_device())?;
+        let flight = CopiesInFlight::begin(bring, lease.map(), len, snapshot.on_device())?;
         let mut job = Job { flight, snapshot, lease, identity, meta, save: save.clone() };
         let overlap = overlap && !job.snapshot.is_all_now();
         let done = if overlap {
@@ -194,7 +194,7 @@ impl Checkpointer {
             }
         };
         let took = context.clock.monotonic().saturating_sub(begun);
-        add(&context.observer.counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));
+        add(&context.event_log.counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));
         done
     }
 }
@@ -223,7 +223,7 @@ impl BackgroundCopy {
         if self.copying.swap(false, Ordering::AcqRel) {
             self.inner.copying.fetch_sub(1, Ordering::AcqRel);
             self.inner.copying_host.fetch_sub(usize::from(self.host), Ordering::AcqRel);
-            self.inner.context().signal.notify();
+            self.inner.context().notifier.notify();
         }
     }
 }
@@ -236,7 +236,7 @@ impl Drop for BackgroundCopy {
         }
         self.copied();
         self.inner.publishing.fetch_sub(1, Ordering::AcqRel);
-        self.inner.context().signal.notify();
+        self.inner.context().notifier.notify();
     }
 }
 
@@ -245,7 +245,7 @@ pub(super) type Work = Box<dyn FnOnce() + Send>;
 
 struct Job {
     /// The first field, so that it is dropped before the slot is free for another save.
-    flight: Flight,
+    flight: CopiesInFlight,
     snapshot: Snapshot,
     lease: Box<dyn SlotLease>,
     identity: Identity,
@@ -254,7 +254,7 @@ struct Job {
 }
 
 impl Inner {
-    fn publish(&self, job: Job, taken: Taken) -> Result<()> {
+    fn publish(&self, job: Job, taken: CopyChecksums) -> Result<()> {
         let Job { snapshot, lease, identity, meta, save, .. } = job;
         let described = snapshot.manifest(&identity, &meta, taken)?;
         let len = snapshot.len();
@@ -318,9 +318,9 @@ impl Inner {
 
     fn failed(&self, save: &Save, error: &Error) {
         // Report the failure before the waiters are woken, because they may read the events at once.
-        add(&self.context().observer.counters.saves_failed, 1);
+        add(&self.context().event_log.counters.saves_failed, 1);
         let text = format!("step {} was not saved: {}", save.step(), error.chain());
-        self.context().observer.error("save_failed", Some(save.step()), text);
+        self.context().event_log.error("save_failed", Some(save.step()), text);
         save.fail(Level::Staged, error);
     }
 }

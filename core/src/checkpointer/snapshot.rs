@@ -11,7 +11,7 @@ use std::{
 };
 
 use self::samples::Samples;
-use super::device::{Flight, Placement};
+use super::device::{CopiesInFlight, Placement};
 use crate::{
     error::{Error, Result},
     format::{
@@ -19,7 +19,7 @@ use crate::{
         floats::Floats,
         layout::Layout,
         manifest::{
-            Described, Identity, Meta, Parts, PayloadInfo, combine, encode_judged,
+            Identity, Meta, Parts, PayloadInfo, SlotDescription, combine, encode_judged,
             replicated::{NOTHING, Replicated, words},
         },
     },
@@ -27,9 +27,10 @@ use crate::{
         Memory, State, Tensor,
         copy::{
             Part, Piece, Plan, Sums, capture_chunks, capture_now, capture_rest_of,
-            checksum::{Seen, Witness},
+            checksum::{UnstoredTensor, Witness},
+            combine_parts,
             floats::{Numbers, inspect},
-            threads_for, whole,
+            threads_for,
         },
         packed,
         strided::Address,
@@ -65,7 +66,7 @@ pub struct Snapshot {
 
 /// The checksums that were taken during the copy.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct CopyChecksums {
     chunks: Vec<u32>,
     /// The checksums of the replicated tensors, in the order of the layout's table.
     replicas: Vec<Option<u32>>,
@@ -145,7 +146,7 @@ impl Snapshot {
             let Some(tag) = layout.tags[*index] else { continue };
             let len = size(*bytes)?;
             late_bytes += if tensor.late { len } else { 0 };
-            seen.push(Seen { tag, len, memory, now: !tensor.late });
+            seen.push(UnstoredTensor { tag, len, memory, now: !tensor.late });
         }
         let plan = Plan::new(pieces, size(layout.len)?, size(CHUNK_BYTES)?)?;
         let plan = plan.with_floats(floats);
@@ -218,7 +219,11 @@ impl Snapshot {
     /// # Safety
     /// The state's memory is readable, and nobody writes to it until this returns. Only this caller and
     /// `flight` write to the slot.
-    pub(crate) unsafe fn take(&mut self, slot: &SlotMap, flight: &mut Flight) -> Result<Taken> {
+    pub(crate) unsafe fn take(
+        &mut self,
+        slot: &SlotMap,
+        flight: &mut CopiesInFlight,
+    ) -> Result<CopyChecksums> {
         self.check(slot);
         let threads = self.threads();
         for now in [true, false] {
@@ -235,7 +240,7 @@ impl Snapshot {
     /// Calls `capture` for each range of chunks, as soon as its bytes from a device have arrived.
     fn in_stages(
         &self,
-        flight: &mut Flight,
+        flight: &mut CopiesInFlight,
         threads: usize,
         capture: impl Fn(Range<usize>) -> Sums,
     ) -> Result<Sums> {
@@ -279,7 +284,11 @@ impl Snapshot {
     ///
     /// # Safety
     /// As [`take`](Self::take), for the tensors that are `late`. [`begin`](Self::begin) was called before.
-    pub(crate) unsafe fn finish(&mut self, slot: &SlotMap, flight: &mut Flight) -> Result<Taken> {
+    pub(crate) unsafe fn finish(
+        &mut self,
+        slot: &SlotMap,
+        flight: &mut CopiesInFlight,
+    ) -> Result<CopyChecksums> {
         self.check(slot);
         // Training on the CPU needs the other cores, so use one thread. Training on a device leaves more.
         let device_bytes = self.on_device.iter().map(|place| place.len).sum();
@@ -304,15 +313,15 @@ impl Snapshot {
         Ok(self.taken(sums))
     }
 
-    fn taken(&mut self, mut sums: Sums) -> Taken {
+    fn taken(&mut self, mut sums: Sums) -> CopyChecksums {
         sums.parts.append(&mut self.seen);
         let tags = self.layout.replicated.as_ref().map_or(0, |table| table.tensors.len());
-        let mut replicas: Vec<_> = whole(sums.parts, tags).into_iter().map(Some).collect();
+        let mut replicas: Vec<_> = combine_parts(sums.parts, tags).into_iter().map(Some).collect();
         self.unseen.iter().for_each(|tag| replicas[*tag] = None);
         let mut seen = vec![Numbers::default(); self.layout.floats.len()];
         sums.numbers.into_iter().for_each(|(piece, numbers)| seen[piece].add(numbers));
         let floats = Floats::of(&self.layout, seen.into_iter().map(Some));
-        Taken { chunks: sums.chunks, replicas, floats, non_finite: Vec::new() }
+        CopyChecksums { chunks: sums.chunks, replicas, floats, non_finite: Vec::new() }
     }
 
     /// What a copy would find in the floats that lie in host memory.
@@ -333,8 +342,8 @@ impl Snapshot {
         &self,
         identity: &Identity,
         meta: &Meta,
-        taken: Taken,
-    ) -> Result<Described> {
+        taken: CopyChecksums,
+    ) -> Result<SlotDescription> {
         let crcs = taken.chunks;
         let payload = PayloadInfo {
             file: identity.payload_name(),
@@ -361,7 +370,7 @@ impl Snapshot {
         };
         let manifest = encode_judged(&parts, &taken.non_finite)?;
         let words = replicated.as_ref().map_or_else(|| NOTHING.into(), words);
-        Ok(Described { manifest, chunks: payload.chunks, words })
+        Ok(SlotDescription { manifest, chunks: payload.chunks, words })
     }
 }
 

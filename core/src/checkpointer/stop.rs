@@ -55,11 +55,11 @@ impl Checkpointer {
             return false;
         }
         let lone = context.config.is_lone();
-        let Some(going) = inner.owner.going() else { return lone && asked };
-        let attempt = going.record().attempt;
+        let Some(running) = inner.owner.running_attempt() else { return lone && asked };
+        let attempt = running.record().attempt;
         if lone {
             if asked {
-                going.stop_after(step);
+                running.stop_after(step);
             }
             return asked;
         }
@@ -67,9 +67,10 @@ impl Checkpointer {
         if known.attempt != Some(attempt) {
             *known = Stopping { attempt: Some(attempt), ..Stopping::default() };
         }
-        let stops = known.ask(&|wish| going.stop(wish), &context.observer, step, every, asked);
+        let stops =
+            known.ask(&|proposal| running.stop(proposal), &context.event_log, step, every, asked);
         if let Some(last) = known.last {
-            going.stop_after(last);
+            running.stop_after(last);
         }
         stops
     }
@@ -77,34 +78,34 @@ impl Checkpointer {
     /// Sends `step`, the last one, to every tier whatever the schedules say. All ranks must call this.
     #[doc(hidden)]
     pub fn end_with(&self, step: u64) {
-        self.inner.owner.going().inspect(|going| going.stop_after(step));
+        self.inner.owner.running_attempt().inspect(|running| running.stop_after(step));
     }
 }
 
 impl Checkpointer {
     /// Whether all ranks save `step`, which is due by the clock. The first rank that asks decides, by
-    /// its `wish`. Before the start of the job is recorded, the answer is `wish`, because there is
+    /// its `proposal`. Before the start of the job is recorded, the answer is `proposal`, because there is
     /// nobody to agree with.
     ///
     /// # Errors
     /// The directory, or the agent, did not answer.
-    pub fn is_due(&self, step: u64, wish: bool) -> Result<bool> {
+    pub fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
         self.inner.context().check_pid()?;
-        match self.inner.owner.going() {
-            Some(going) if !self.config().is_lone() => going.is_due(step, wish),
-            _ => Ok(wish),
+        match self.inner.owner.running_attempt() {
+            Some(running) if !self.config().is_lone() => running.is_due(step, proposal),
+            _ => Ok(proposal),
         }
     }
 }
 
 /// Returns the recorded step after which the job stops. If there is none, records the argument.
-type Ask<'a> = &'a dyn Fn(Option<u64>) -> Result<Option<u64>>;
+type ProposeStop<'a> = &'a dyn Fn(Option<u64>) -> Result<Option<u64>>;
 
 impl Stopping {
     fn ask(
         &mut self,
-        stop: Ask<'_>,
-        observer: &EventLog,
+        stop: ProposeStop<'_>,
+        event_log: &EventLog,
         step: u64,
         every: u64,
         asked: bool,
@@ -113,8 +114,8 @@ impl Stopping {
         let period = step / every.max(1);
         if self.last.is_none() && self.looked != Some(period) {
             self.looked = Some(period);
-            let wish = asked.then(|| period.saturating_add(2).saturating_mul(every.max(1)));
-            self.learn(stop(wish), observer, (before, step), asked);
+            let proposal = asked.then(|| period.saturating_add(2).saturating_mul(every.max(1)));
+            self.learn(stop(proposal), event_log, (before, step), asked);
         }
         self.last.is_some_and(|last| step >= last)
     }
@@ -123,7 +124,7 @@ impl Stopping {
     fn learn(
         &mut self,
         answer: Result<Option<u64>>,
-        observer: &EventLog,
+        event_log: &EventLog,
         (before, step): (Option<u64>, u64),
         asked: bool,
     ) {
@@ -137,21 +138,21 @@ impl Stopping {
                         "the job stops after step {last}; this rank learned that too late and \
                          stops after step {step}"
                     );
-                    observer.warn("stopping_late", Some(last), text);
+                    event_log.warn("stopping_late", Some(last), text);
                 } else {
                     let text = format!("the job was asked to stop: it ends after step {last}");
-                    observer.info("stopping", Some(last), text);
+                    event_log.info("stopping", Some(last), text);
                 }
             }
-            Err(e) if self.silent.is_none_or(|told| asked && !told) => {
+            Err(e) if self.silent.is_none_or(|reported| asked && !reported) => {
                 self.silent = Some(asked);
-                self.report_silent(&e, observer, step, asked);
+                self.report_silent(&e, event_log, step, asked);
             }
             Err(_) => {}
         }
     }
 
-    fn report_silent(&self, error: &Error, observer: &EventLog, step: u64, asked: bool) {
+    fn report_silent(&self, error: &Error, event_log: &EventLog, step: u64, asked: bool) {
         let why = error.chain();
         if asked {
             let text = format!(
@@ -159,12 +160,12 @@ impl Stopping {
                  training continues, and tierkeep notifies them once the run's directory is \
                  accessible"
             );
-            observer.error("stop_unknown", Some(step), text);
+            event_log.error("stop_unknown", Some(step), text);
         } else {
             let text = format!(
                 "could not find out whether the job was asked to stop: {why}; training continues"
             );
-            observer.warn("stop_unknown", Some(step), text);
+            event_log.warn("stop_unknown", Some(step), text);
         }
     }
 }
@@ -184,7 +185,7 @@ mod tests {
 
     struct Rank {
         decisions: Decisions,
-        observer: EventLog,
+        event_log: EventLog,
         stopping: Stopping,
         step: u64,
         /// The step after which this rank stopped.
@@ -195,7 +196,7 @@ mod tests {
         fn new(shared: &Path) -> Self {
             Self {
                 decisions: Decisions::new(shared, &attempt(1), false),
-                observer: EventLog::default(),
+                event_log: EventLog::default(),
                 stopping: Stopping::default(),
                 step: 0,
                 stopped: None,
@@ -204,16 +205,16 @@ mod tests {
 
         fn ask(&mut self, step: u64, every: u64, asked: bool) -> bool {
             self.step = step;
-            let stop = |wish| self.decisions.stop(wish);
-            let stops = self.stopping.ask(&stop, &self.observer, step, every, asked);
+            let stop = |proposal| self.decisions.stop(proposal);
+            let stops = self.stopping.ask(&stop, &self.event_log, step, every, asked);
             if stops {
                 self.stopped.get_or_insert(step);
             }
             stops
         }
 
-        fn told(&self) -> Vec<String> {
-            std::iter::from_fn(|| self.observer.next(Duration::ZERO).ok().flatten())
+        fn logged(&self) -> Vec<String> {
+            std::iter::from_fn(|| self.event_log.next(Duration::ZERO).ok().flatten())
                 .map(|e| format!("{}: {}", e.kind, e.text))
                 .collect()
         }
@@ -242,8 +243,8 @@ mod tests {
                     continue;
                 }
                 let step = rank.step + stride;
-                let signal = asked.iter().any(|(r, at)| *r == turn && step >= at * stride);
-                rank.ask(step, every, signal);
+                let notifier = asked.iter().any(|(r, at)| *r == turn && step >= at * stride);
+                rank.ask(step, every, notifier);
                 proposed |= rank.stopping.last.is_some();
                 if proposed && dies == Some(turn) {
                     rank.stopped = Some(u64::MAX); // This rank is killed, whoever made the proposal.
@@ -256,7 +257,7 @@ mod tests {
             // If the loop calls at every due step, the job stops after a due step.
             prop_assert!(!every.is_multiple_of(stride) || alive[0].is_multiple_of(every));
             for rank in &ranks {
-                prop_assert!(rank.told().iter().all(|e| e.starts_with("stopping: ")));
+                prop_assert!(rank.logged().iter().all(|e| e.starts_with("stopping: ")));
             }
         }
     }
@@ -277,7 +278,10 @@ mod tests {
         assert_eq!(ranks[0].stopping.last, Some(40));
         for rank in &mut ranks {
             assert!(!rank.ask(39, 10, true) && rank.ask(40, 10, true) && rank.ask(41, 10, true));
-            assert_eq!(rank.told(), ["stopping: the job was asked to stop: it ends after step 40"]);
+            assert_eq!(
+                rank.logged(),
+                ["stopping: the job was asked to stop: it ends after step 40"]
+            );
         }
     }
 
@@ -290,7 +294,7 @@ mod tests {
         (58..60).for_each(|step| assert!(!ranks[0].ask(step, 10, false)));
         assert!(ranks[0].ask(60, 10, false));
         assert_eq!(
-            ranks[0].told(),
+            ranks[0].logged(),
             [
                 "stopping_late: the job stops after step 30; this rank learned that too late and stops \
                  after step 60"
@@ -306,18 +310,22 @@ mod tests {
         std::fs::File::create(&shared).unwrap();
         let mut rank = Rank::new(&shared);
         (1..=5).for_each(|step| assert!(!rank.ask(step, 1, false)));
-        let told = rank.told();
+        let reported = rank.logged();
         assert!(
-            told.len() == 1 && told[0].starts_with("stop_unknown: could not find out whether"),
-            "{told:?}"
+            reported.len() == 1
+                && reported[0].starts_with("stop_unknown: could not find out whether"),
+            "{reported:?}"
         );
         (6..=9).for_each(|step| assert!(!rank.ask(step, 1, true)));
-        let told = rank.told();
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].contains("cannot notify the other ranks: could not record"), "{told:?}");
+        let reported = rank.logged();
+        assert_eq!(reported.len(), 1, "{reported:?}");
+        assert!(
+            reported[0].contains("cannot notify the other ranks: could not record"),
+            "{reported:?}"
+        );
         std::fs::remove_file(&shared).unwrap();
         assert!(!rank.ask(10, 1, true) && !rank.ask(11, 1, true) && rank.ask(12, 1, true));
-        assert_eq!(rank.told(), ["stopping: the job was asked to stop: it ends after step 12"]);
+        assert_eq!(rank.logged(), ["stopping: the job was asked to stop: it ends after step 12"]);
     }
 
     #[test]
@@ -341,7 +349,10 @@ mod tests {
         std::fs::create_dir_all(&decisions).unwrap();
         std::os::unix::fs::symlink("soon", decisions.join("stop")).unwrap();
         assert!(!rank.ask(1, 1, true));
-        let told = rank.told();
-        assert!(told.len() == 1 && told[0].contains("unexpected value \"soon\""), "{told:?}");
+        let reported = rank.logged();
+        assert!(
+            reported.len() == 1 && reported[0].contains("unexpected value \"soon\""),
+            "{reported:?}"
+        );
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - A request waits for at most one message, and for its [`Company`], before it is sent.
+//! - A request waits for at most one message, and for its [`BatchWait`], before it is sent.
 //! - Each request gets its own answer. If a message fails, all its requests fail.
 
 use std::{
@@ -24,13 +24,13 @@ use crate::{
 
 /// Whom a request waits for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Company {
+pub(crate) struct BatchWait {
     /// How many requests about this topic will come in all. The last of them waits for nobody.
     pub(crate) count: usize,
     pub(crate) within: Duration,
 }
 
-impl Company {
+impl BatchWait {
     pub(crate) const NONE: Self = Self { count: 0, within: Duration::ZERO };
 }
 
@@ -47,11 +47,11 @@ struct Queue {
     is_sending: bool,
     /// How many requests have come so far.
     count: usize,
-    waiting: Vec<Waiting>,
+    waiting: Vec<QueuedRequest>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedRequest {
     ask: Ask,
     /// Filled by the thread that sends the batch.
     answer: Arc<Mutex<Option<Result<Answer>>>>,
@@ -62,20 +62,20 @@ impl Batcher {
     pub(super) fn ask(
         &self,
         ask: Ask,
-        company: Company,
+        company: BatchWait,
         send: impl FnOnce(Vec<Ask>) -> Vec<Result<Answer>>,
     ) -> Result<Answer> {
         let answer = Arc::new(Mutex::new(None));
         let mut queue = locked(&self.queue);
-        queue.waiting.push(Waiting { ask, answer: answer.clone() });
+        queue.waiting.push(QueuedRequest { ask, answer: answer.clone() });
         queue.count += 1;
         if queue.count >= company.count {
             self.complete.notify_one();
         }
         while queue.is_sending {
             queue = self.answered.wait(queue).unwrap_or_else(PoisonError::into_inner);
-            if let Some(said) = locked(&answer).take() {
-                return said;
+            if let Some(reply) = locked(&answer).take() {
+                return reply;
             }
         }
         queue.is_sending = true;
@@ -85,11 +85,11 @@ impl Batcher {
         queue = waited.unwrap_or_else(PoisonError::into_inner).0;
         let batch = mem::take(&mut queue.waiting);
         drop(queue);
-        let sending = Sending(self);
+        let sending = InFlightGuard(self);
         let (asks, answers): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|waiting| (waiting.ask, waiting.answer)).unzip();
-        for (answer, said) in answers.into_iter().zip(send(asks)) {
-            *locked(&answer) = Some(said);
+        for (answer, reply) in answers.into_iter().zip(send(asks)) {
+            *locked(&answer) = Some(reply);
         }
         drop(sending);
         let lost = || Err(Error::Bug("a batch of requests returned too few replies".into()));
@@ -98,9 +98,9 @@ impl Batcher {
 }
 
 /// A message that is on its way. Dropped when it is answered, or when its thread panics.
-struct Sending<'a>(&'a Batcher);
+struct InFlightGuard<'a>(&'a Batcher);
 
-impl Drop for Sending<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         locked(&self.0.queue).is_sending = false;
         self.0.answered.notify_all();
@@ -114,11 +114,11 @@ impl Peers {
         &self,
         node: &str,
         topic: String,
-        company: Company,
+        company: BatchWait,
         ask: Ask,
     ) -> Result<Answer> {
         self.cluster
-            .batcher(&self.site, node, topic)
+            .batcher(&self.location, node, topic)
             .ask(ask, company, |asks| self.ask_all(node, asks))
     }
 
@@ -127,8 +127,12 @@ impl Peers {
             let request = |ask: &Ask| Request { ask: Some(ask.clone()), ..Request::default() };
             let requests = asks.iter().map(request).collect();
             match self.ask(node, Ask::Batch(Batch { requests })) {
-                Ok(Answer::Replies(said)) if said.replies.len() == asks.len() => {
-                    return said.replies.into_iter().map(|reply| answer_of(node, reply)).collect();
+                Ok(Answer::Replies(response)) if response.replies.len() == asks.len() => {
+                    return response
+                        .replies
+                        .into_iter()
+                        .map(|reply| answer_of(node, reply))
+                        .collect();
                 }
                 // An older agent refuses a batch, so it gets the requests one by one.
                 Ok(_) => {}
@@ -181,7 +185,7 @@ mod tests {
                     may_end.wait();
                     note(asks)
                 };
-                batcher.ask(decide("first"), Company::NONE, slow).expect("an answer")
+                batcher.ask(decide("first"), BatchWait::NONE, slow).expect("an answer")
             });
             begun.wait();
             for index in 0..7 {
@@ -189,7 +193,7 @@ mod tests {
                 scope.spawn(move || {
                     let name = format!("rank {index}");
                     let answer =
-                        batcher.ask(decide(&name), Company::NONE, note).expect("an answer");
+                        batcher.ask(decide(&name), BatchWait::NONE, note).expect("an answer");
                     assert_eq!(answer, Answer::Decided(Decided { text: Some(name) }));
                 });
             }
@@ -215,7 +219,7 @@ mod tests {
         let peers = double::peers(older);
         let answers = peers.ask_all("old", vec![decide("a"), decide("b")]);
         let texts = answers.into_iter().map(|answer| match answer {
-            Ok(Answer::Decided(said)) => said.text,
+            Ok(Answer::Decided(reply)) => reply.text,
             other => panic!("{other:?}"),
         });
         assert_eq!(texts.collect::<Vec<_>>(), [Some("a".into()), Some("b".into())]);
@@ -225,9 +229,9 @@ mod tests {
     fn panicking_thread_does_not_block_other_requests() {
         let batcher = Batcher::default();
         let panics = std::panic::AssertUnwindSafe(|| {
-            batcher.ask(decide("x"), Company::NONE, |_| panic!("a test of a panic"))
+            batcher.ask(decide("x"), BatchWait::NONE, |_| panic!("a test of a panic"))
         });
         assert!(std::panic::catch_unwind(panics).is_err());
-        assert!(batcher.ask(decide("y"), Company::NONE, |asks| echo(&asks)).is_ok());
+        assert!(batcher.ask(decide("y"), BatchWait::NONE, |asks| echo(&asks)).is_ok());
     }
 }

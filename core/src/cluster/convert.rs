@@ -19,7 +19,7 @@ use crate::{
 
 /// An error as a message.
 pub(crate) fn failure(error: &Error) -> wire::Failure {
-    use failure::{Detail, Hint as Said, Kind};
+    use failure::{Detail, Hint as WireHint, Kind};
     let kind = match error.kind() {
         ErrorKind::Unavailable => Kind::Unavailable,
         ErrorKind::Corrupt => Kind::Corrupt,
@@ -42,18 +42,18 @@ pub(crate) fn failure(error: &Error) -> wire::Failure {
         _ => None,
     };
     let hint = error.hint().map(|hint| match hint {
-        Hint::AcceptOlder => Said::AcceptOlder(true),
-        Hint::NameAttempt(number) => Said::NameAttempt(number),
-        Hint::RestoreFirst => Said::RestoreFirst(true),
-        Hint::Rollback => Said::Rollback(true),
+        Hint::AcceptOlder => WireHint::AcceptOlder(true),
+        Hint::NameAttempt(number) => WireHint::NameAttempt(number),
+        Hint::RestoreFirst => WireHint::RestoreFirst(true),
+        Hint::Rollback => WireHint::Rollback(true),
     });
     wire::Failure { kind: kind.into(), message: error.chain(), detail, hint }
 }
 
 /// The error that the other side reported.
-pub(crate) fn error(said: wire::Failure) -> Error {
-    use failure::{Detail, Hint as Said, Kind};
-    let kind = match said.kind() {
+pub(crate) fn error(message: wire::Failure) -> Error {
+    use failure::{Detail, Hint as WireHint, Kind};
+    let kind = match message.kind() {
         Kind::Corrupt => ErrorKind::Corrupt,
         Kind::Fenced => ErrorKind::Fenced,
         Kind::NotFound => ErrorKind::NotFound,
@@ -63,7 +63,7 @@ pub(crate) fn error(said: wire::Failure) -> Error {
         // may try again later.
         Kind::Unavailable | Kind::Unknown => ErrorKind::Unavailable,
     };
-    let plain = match said.detail {
+    let plain = match message.detail {
         Some(Detail::Deadline(wire::Deadline { what, seconds, missing })) => {
             Error::Deadline { what, seconds, missing }
         }
@@ -72,13 +72,13 @@ pub(crate) fn error(said: wire::Failure) -> Error {
         Some(Detail::Skipped(wire::Skipped { step, why })) => {
             Error::Skipped { step: Step(step), why }
         }
-        None => Error::Shared { kind, message: said.message },
+        None => Error::Shared { kind, message: message.message },
     };
-    match said.hint {
-        Some(Said::AcceptOlder(_)) => plain.with_hint(Hint::AcceptOlder),
-        Some(Said::NameAttempt(number)) => plain.with_hint(Hint::NameAttempt(number)),
-        Some(Said::RestoreFirst(_)) => plain.with_hint(Hint::RestoreFirst),
-        Some(Said::Rollback(_)) => plain.with_hint(Hint::Rollback),
+    match message.hint {
+        Some(WireHint::AcceptOlder(_)) => plain.with_hint(Hint::AcceptOlder),
+        Some(WireHint::NameAttempt(number)) => plain.with_hint(Hint::NameAttempt(number)),
+        Some(WireHint::RestoreFirst(_)) => plain.with_hint(Hint::RestoreFirst),
+        Some(WireHint::Rollback(_)) => plain.with_hint(Hint::Rollback),
         None => plain,
     }
 }
@@ -103,7 +103,7 @@ pub(crate) fn record_of(bytes: &[u8]) -> Result<AttemptRecord> {
 /// The nodes of a roster, as they travel.
 pub(crate) fn nodes_bytes(nodes: Vec<NodeRanks>) -> Result<Vec<u8>> {
     zstd::bulk::compress(&NodeList { nodes }.encode_to_vec(), 1)
-        .doing(|| "compress the list of the job's nodes".into())
+        .with_context(|| "compress the list of the job's nodes".into())
 }
 
 pub(crate) fn nodes_of(bytes: &[u8]) -> Result<Vec<NodeRanks>> {
@@ -126,14 +126,14 @@ pub(crate) fn tier(kind: TierKind) -> wire::Tier {
     }
 }
 
-pub(crate) fn tier_kind(said: i32) -> Result<TierKind> {
-    match wire::Tier::try_from(said) {
+pub(crate) fn tier_kind(code: i32) -> Result<TierKind> {
+    match wire::Tier::try_from(code) {
         Ok(wire::Tier::Ram) => Ok(TierKind::Ram),
         Ok(wire::Tier::Disk) => Ok(TierKind::Disk),
         Ok(wire::Tier::Peer) => Ok(TierKind::Peer),
         Ok(wire::Tier::Object) => Ok(TierKind::Object),
         _ => Err(Error::invalid(format!(
-            "another agent named the unknown storage tier {said}: run the same version of \
+            "another agent named the unknown storage tier {code}: run the same version of \
              tierkeep on all nodes"
         ))),
     }

@@ -42,12 +42,12 @@ use crate::{
 const CARRY: &str = "carry";
 const PASS: &str = "pass";
 /// The text for a step that is complete, and for a report that has no other content.
-const WHOLE: &str = "whole";
+const COMPLETE: &str = "whole";
 
 /// The decisions of one start of the job.
 #[derive(Debug)]
 pub struct Decisions {
-    at: At,
+    at: Backend,
     /// The ranks run on several nodes and do not see each other's shards.
     spread: bool,
     /// Set on a running rank, if the ranks share a directory.
@@ -55,7 +55,7 @@ pub struct Decisions {
 }
 
 #[derive(Debug)]
-enum At {
+enum Backend {
     /// The job has a single rank, so there is nobody to agree with.
     Nobody,
     /// The decisions lie in a directory that this process can read.
@@ -114,13 +114,13 @@ pub enum StepOutcome {
 impl StepOutcome {
     fn word(&self) -> String {
         match self {
-            Self::Whole => WHOLE.into(),
+            Self::Whole => COMPLETE.into(),
             Self::GivenUp(why) => reason(why),
         }
     }
 
     fn of(word: &str) -> Self {
-        if word == WHOLE { Self::Whole } else { Self::GivenUp(reason_in(word)) }
+        if word == COMPLETE { Self::Whole } else { Self::GivenUp(reason_in(word)) }
     }
 }
 
@@ -129,15 +129,15 @@ impl Decisions {
     /// `lone`, none are recorded.
     #[must_use]
     pub fn new(shared: &Path, attempt: &AttemptRef, lone: bool) -> Self {
-        let board = || Arc::new(LocalDecisions::new(LocalDecisions::dir(shared, attempt)));
-        let at = if lone { At::Nobody } else { At::Here(board()) };
+        let decisions = || Arc::new(LocalDecisions::new(LocalDecisions::dir(shared, attempt)));
+        let at = if lone { Backend::Nobody } else { Backend::Here(decisions()) };
         Self { at, spread: false, node: None }
     }
 
     /// The same for a running rank, which shares its reads and reports with the others of its node.
     pub(crate) fn of_rank(config: &Config, attempt: &AttemptRef) -> Self {
         let mut all = Self::new(&config.home(), attempt, config.is_lone());
-        if let At::Here(shared) = &all.at {
+        if let Backend::Here(shared) = &all.at {
             all.node = Some(NodeView::join(shared.clone(), config, attempt));
         }
         all
@@ -149,13 +149,13 @@ impl Decisions {
     }
 
     /// Decisions for ranks on several nodes. This node is the leader's and keeps them.
-    pub(crate) fn spread_from(board: Arc<LocalDecisions>) -> Self {
-        Self { at: At::Here(board), spread: true, node: None }
+    pub(crate) fn spread_from(decisions: Arc<LocalDecisions>) -> Self {
+        Self { at: Backend::Here(decisions), spread: true, node: None }
     }
 
     /// Decisions for ranks on several nodes. The agent of another node keeps them.
     pub(crate) fn at_home(home: RemoteDecisions) -> Self {
-        Self { at: At::Home(home), spread: true, node: None }
+        Self { at: Backend::Home(home), spread: true, node: None }
     }
 
     /// True if the ranks run on several nodes and do not see each other's shards.
@@ -168,7 +168,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn seal(&self, step: u64) -> Result<()> {
-        self.record(&Topic::Sealed.at(step), WHOLE).map(drop)
+        self.record(&Topic::Sealed.at(step), COMPLETE).map(drop)
     }
 
     /// Whether the leader has recorded that `step` is sealed on disk.
@@ -179,31 +179,31 @@ impl Decisions {
         Ok(self.get(&Topic::Sealed.at(step))?.is_some())
     }
 
-    /// Whether all ranks save `step`. The first rank that asks decides, by its `wish`.
+    /// Whether all ranks save `step`. The first rank that asks decides, by its `proposal`.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn saving(&self, step: u64, wish: Saving) -> Result<Saving> {
-        let word = match wish {
+    pub fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
+        let word = match proposal {
             Saving::Save => "save",
             Saving::Skip => "skip",
         };
         match self.record(&Topic::Saving.at(step), word)?.as_deref() {
-            None => Ok(wish),
+            None => Ok(proposal),
             Some("save") => Ok(Saving::Save),
             Some("skip") => Ok(Saving::Skip),
             Some(other) => Err(Error::damaged("a decision", format!("unexpected value {other:?}"))),
         }
     }
 
-    /// Whether `step` is due by the clock. The first rank that asks decides, by its `wish`. A save that the
-    /// user asks for explicitly does not depend on this.
+    /// Whether `step` is due by the clock. The first rank that asks decides, by its `proposal`. A save that
+    /// the user asks for explicitly does not depend on this.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub(crate) fn due(&self, step: u64, wish: bool) -> Result<bool> {
-        let word = if wish { "save" } else { "skip" };
-        Ok(self.record(&Topic::Due.at(step), word)?.map_or(wish, |said| said == "save"))
+    pub(crate) fn due(&self, step: u64, proposal: bool) -> Result<bool> {
+        let word = if proposal { "save" } else { "skip" };
+        Ok(self.record(&Topic::Due.at(step), word)?.map_or(proposal, |recorded| recorded == "save"))
     }
 
     /// Records `seen` as the outcome of `step` in RAM, and returns the outcome that counts: if another rank
@@ -213,8 +213,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_ram(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&Topic::InRam.at(step), &seen.word())?;
-        Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
+        let recorded = self.record(&Topic::InRam.at(step), &seen.word())?;
+        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
     /// Whether `step` was saved, if a rank has decided that.
@@ -222,8 +222,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn was_saving(&self, step: u64) -> Result<Option<Saving>> {
-        let said = self.get(&Topic::Saving.at(step))?;
-        Ok(said.map(|word| if word == "skip" { Saving::Skip } else { Saving::Save }))
+        let recorded = self.get(&Topic::Saving.at(step))?;
+        Ok(recorded.map(|word| if word == "skip" { Saving::Skip } else { Saving::Save }))
     }
 
     /// The outcome that [`in_ram`](Self::in_ram) has recorded, if any rank has.
@@ -238,10 +238,10 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn say_alike(&self, step: u64, rank: u32, words: &str) -> Result<()> {
+    pub fn record_digest(&self, step: u64, rank: u32, words: &str) -> Result<()> {
         let (name, text) = (Topic::Digest.at(step).with(rank), format!("!{words}"));
-        let said = self.record(&name, &text)?;
-        if said.is_some_and(|said| said != text) {
+        let recorded = self.record(&name, &text)?;
+        if recorded.is_some_and(|recorded| recorded != text) {
             // An earlier save of this step failed and is tried again. Nobody has relied on the old digest.
             self.remove(&name)?;
             self.record(&name, &text)?;
@@ -253,9 +253,9 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn said_alike(&self, step: u64, rank: u32) -> Result<Option<String>> {
-        let said = self.get(&Topic::Digest.at(step).with(rank))?;
-        Ok(said.map(|text| reason_in(&text)))
+    pub fn recorded_digest(&self, step: u64, rank: u32) -> Result<Option<String>> {
+        let recorded = self.get(&Topic::Digest.at(step).with(rank))?;
+        Ok(recorded.map(|text| reason_in(&text)))
     }
 
     /// For the leader: records that `step` is the next one on this lane. False: a rank
@@ -264,8 +264,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn choose(&self, lane: Lane, step: u64) -> Result<bool> {
-        let said = self.record(&Topic::Chosen(lane).at(step), CARRY)?;
-        Ok(said.is_none_or(|word| word == CARRY))
+        let recorded = self.record(&Topic::Chosen(lane).at(step), CARRY)?;
+        Ok(recorded.is_none_or(|word| word == CARRY))
     }
 
     /// Records that this lane skips `step`, because a rank needs its slot. False: the
@@ -273,16 +273,16 @@ impl Decisions {
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn pass_over(&self, lane: Lane, step: u64) -> Result<bool> {
-        let said = self.record(&Topic::Chosen(lane).at(step), PASS)?;
-        Ok(said.is_none_or(|word| word == PASS))
+    pub fn skip_step(&self, lane: Lane, step: u64) -> Result<bool> {
+        let recorded = self.record(&Topic::Chosen(lane).at(step), PASS)?;
+        Ok(recorded.is_none_or(|word| word == PASS))
     }
 
     /// Whether a rank has recorded that this lane skips `step`.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn was_passed_over(&self, lane: Lane, step: u64) -> Result<bool> {
+    pub fn was_step_skipped(&self, lane: Lane, step: u64) -> Result<bool> {
         Ok(self.get(&Topic::Chosen(lane).at(step))?.as_deref() == Some(PASS))
     }
 
@@ -348,8 +348,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn on_peers(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&Topic::OnPeers.at(step), &seen.word())?;
-        Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
+        let recorded = self.record(&Topic::OnPeers.at(step), &seen.word())?;
+        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
     /// The outcome that [`on_peers`](Self::on_peers) has recorded, if any rank has.
@@ -362,9 +362,9 @@ impl Decisions {
 
     /// The newest step that is recorded as complete on other nodes.
     pub(crate) fn newest_on_peers(&self) -> Result<Option<u64>> {
-        let is_whole =
+        let is_complete =
             |step: &u64| matches!(self.was_on_peers(*step), Ok(Some(StepOutcome::Whole)));
-        Ok(self.steps(Topic::OnPeers)?.into_iter().rfind(is_whole))
+        Ok(self.steps(Topic::OnPeers)?.into_iter().rfind(is_complete))
     }
 
     /// Deletes the decisions about other nodes for steps before `step`.
@@ -381,8 +381,8 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub fn in_bucket(&self, step: u64, seen: StepOutcome) -> Result<StepOutcome> {
-        let said = self.record(&Topic::InBucket.at(step), &seen.word())?;
-        Ok(said.map_or(seen, |word| StepOutcome::of(&word)))
+        let recorded = self.record(&Topic::InBucket.at(step), &seen.word())?;
+        Ok(recorded.map_or(seen, |word| StepOutcome::of(&word)))
     }
 
     /// The outcome that [`in_bucket`](Self::in_bucket) has recorded, if any rank has.
@@ -401,37 +401,37 @@ impl Decisions {
         self.forget(&[Expiry::Bucket], step)
     }
 
-    /// The step after which all ranks stop. If none is recorded, records `wish`, unless that is `None`.
+    /// The step after which all ranks stop. If none is recorded, records `proposal`, unless that is `None`.
     /// This decision is kept for as long as its start of the job.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn stop(&self, wish: Option<u64>) -> Result<Option<u64>> {
-        let said = match (&self.at, wish) {
-            (At::Nobody, wish) => return Ok(wish),
+    pub fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
+        let recorded = match (&self.at, proposal) {
+            (Backend::Nobody, proposal) => return Ok(proposal),
             (_, Some(step)) => self.record(&Topic::Stop.name(), &step.to_string())?,
-            (At::Here(_), None) => {
+            (Backend::Here(_), None) => {
                 self.view().inspect(|node| node.before_stop_check());
                 self.get(&Topic::Stop.name())?
             }
             // Ask the leader's agent instead of the copy here, so that ranks which ask one
             // after the other agree.
-            (At::Home(home), None) => home.ask_for(&Topic::Stop.name())?,
+            (Backend::Home(home), None) => home.ask_for(&Topic::Stop.name())?,
         };
         let step = |text: String| {
             let step = text.parse();
             step.map_err(|_| Error::damaged("a decision", format!("unexpected value {text:?}")))
         };
-        said.map(step).transpose()
+        recorded.map(step).transpose()
     }
 
     /// The checkpoint that a run without own checkpoints begins with. The first rank that asks
-    /// decides, by its `wish`.
+    /// decides, by its `proposal`.
     ///
     /// # Errors
     /// The directory did not answer.
-    pub fn init(&self, wish: &str) -> Result<String> {
-        Ok(self.record(&Topic::Init.name(), wish)?.unwrap_or_else(|| wish.to_owned()))
+    pub fn init(&self, proposal: &str) -> Result<String> {
+        Ok(self.record(&Topic::Init.name(), proposal)?.unwrap_or_else(|| proposal.to_owned()))
     }
 
     /// Deletes the decisions about steps before `step`. The decision where the job stops is kept.
@@ -454,9 +454,9 @@ impl Decisions {
         }
         let old = |names: Vec<String>| names.into_iter().filter(|name| is_old(name));
         match &self.at {
-            At::Nobody => Ok(()),
-            At::Here(local) => old(local.names("")?).try_for_each(|name| local.forget(&name)),
-            At::Home(home) => old(home.names("")).try_for_each(|name| home.remove(&name)),
+            Backend::Nobody => Ok(()),
+            Backend::Here(local) => old(local.names("")?).try_for_each(|name| local.forget(&name)),
+            Backend::Home(home) => old(home.names("")).try_for_each(|name| home.remove(&name)),
         }
     }
 
@@ -471,9 +471,9 @@ impl Decisions {
                 .filter(|it| it.starts_with(prefix))
                 .cloned()
                 .collect()),
-            (At::Nobody, _) => Ok(Vec::new()),
-            (At::Here(local), _) => local.names(prefix),
-            (At::Home(home), _) => Ok(home.names(prefix)),
+            (Backend::Nobody, _) => Ok(Vec::new()),
+            (Backend::Here(local), _) => local.names(prefix),
+            (Backend::Home(home), _) => Ok(home.names(prefix)),
         }
     }
 
@@ -495,9 +495,9 @@ impl Decisions {
             }
         }
         match &self.at {
-            At::Nobody => Ok(None),
-            At::Here(local) => local.get(name),
-            At::Home(home) => Ok(home.get(name)),
+            Backend::Nobody => Ok(None),
+            Backend::Here(local) => local.get(name),
+            Backend::Home(home) => Ok(home.get(name)),
         }
     }
 
@@ -505,19 +505,19 @@ impl Decisions {
     /// `None`: the job has a single rank, so nothing is recorded.
     fn record(&self, name: &Name, text: &str) -> Result<Option<String>> {
         match &self.at {
-            At::Nobody => Ok(None),
-            At::Here(local) => {
+            Backend::Nobody => Ok(None),
+            Backend::Here(local) => {
                 local.record(name, text).inspect(|_| self.was_changed(name)).map(Some)
             }
-            At::Home(home) => home.record(name, text).map(Some),
+            Backend::Home(home) => home.record(name, text).map(Some),
         }
     }
 
     fn remove(&self, name: &Name) -> Result<()> {
         match &self.at {
-            At::Nobody => Ok(()),
-            At::Here(local) => local.remove(name).inspect(|()| self.was_changed(name)),
-            At::Home(home) => home.remove(name),
+            Backend::Nobody => Ok(()),
+            Backend::Here(local) => local.remove(name).inspect(|()| self.was_changed(name)),
+            Backend::Home(home) => home.remove(name),
         }
     }
 
@@ -554,19 +554,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempt = AttemptRef { number: 1, id: Id([1; 16]) };
         let all = Decisions::new(dir.path(), &attempt, false);
-        assert_eq!(all.said_alike(5, 0).unwrap(), None);
+        assert_eq!(all.recorded_digest(5, 0).unwrap(), None);
         for words in ["2:aa:bb", "2:aa:cc", ""] {
-            all.say_alike(5, 0, words).unwrap();
-            assert_eq!(all.said_alike(5, 0).unwrap().as_deref(), Some(words));
+            all.record_digest(5, 0, words).unwrap();
+            assert_eq!(all.recorded_digest(5, 0).unwrap().as_deref(), Some(words));
         }
-        all.say_alike(6, 0, "x").unwrap();
+        all.record_digest(6, 0, "x").unwrap();
         assert_eq!(
             all.in_ram(5, StepOutcome::GivenUp("why".into())).unwrap(),
             StepOutcome::GivenUp("why".into())
         );
         assert_eq!(all.in_ram(5, StepOutcome::Whole).unwrap(), StepOutcome::GivenUp("why".into()));
         all.forget_before(6).unwrap();
-        assert_eq!((all.said_alike(5, 0).unwrap(), all.was_in_ram(5).unwrap()), (None, None));
-        assert_eq!(all.said_alike(6, 0).unwrap().as_deref(), Some("x"));
+        assert_eq!((all.recorded_digest(5, 0).unwrap(), all.was_in_ram(5).unwrap()), (None, None));
+        assert_eq!(all.recorded_digest(6, 0).unwrap().as_deref(), Some("x"));
     }
 }

@@ -7,24 +7,24 @@ use tierkeep_proto::peer::{Reply, Request};
 use super::{ChunkSink, Chunks, Network, Peers, RunLocation, Ticket, placement::Node};
 use crate::{error::Result, tier::Source};
 
-struct Double<F>(F);
+struct FakeNetwork<F>(F);
 
 /// Peers whose requests go to `answer`, with the name of the node.
 pub(super) fn peers<F>(answer: F) -> Peers
 where
     F: Fn(&str, Request) -> Result<Reply> + Send + Sync + 'static,
 {
-    let site = RunLocation::new("/runs/gpt".into(), 0, 0, vec![]).expect("a run");
-    Peers { network: Arc::new(Double(answer)), site, cluster: Arc::default() }
+    let location = RunLocation::new("/runs/gpt".into(), 0, 0, vec![]).expect("a run");
+    Peers { network: Arc::new(FakeNetwork(answer)), location, cluster: Arc::default() }
 }
 
-impl<F> fmt::Debug for Double<F> {
+impl<F> fmt::Debug for FakeNetwork<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a network for a test")
     }
 }
 
-impl<F: Fn(&str, Request) -> Result<Reply> + Send + Sync> Network for Double<F> {
+impl<F: Fn(&str, Request) -> Result<Reply> + Send + Sync> Network for FakeNetwork<F> {
     fn me(&self) -> String {
         "me".into()
     }

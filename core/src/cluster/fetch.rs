@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::{
-    Arriving, Broken, ChunkSink, Chunks, Flow, IncomingShard, Peers, remote_tier::PeerTier,
+    Broken, ChunkSink, Chunks, Flow, IncomingChunk, IncomingShard, Peers, remote_tier::PeerTier,
 };
 use crate::{
     error::{Error, ErrorKind, Result},
@@ -28,7 +28,7 @@ use crate::{
 const FAILURES_MAX: usize = 2;
 
 /// Called with the length of each good chunk.
-type Arrived<'a> = &'a (dyn Fn(u64) + Sync);
+type OnChunk<'a> = &'a (dyn Fn(u64) + Sync);
 
 /// A node that holds the shard.
 struct Holder<'a> {
@@ -54,12 +54,12 @@ pub(crate) fn fetch(
     key: &CheckpointKey,
     holders: &[Arc<PeerTier>],
     into: &IncomingShard,
-    arrived: Arrived<'_>,
+    arrived: OnChunk<'_>,
 ) -> Result<Fetched> {
     let name = key.file(&into.manifest.payload.file);
     let chunk_bytes = into.manifest.payload.chunk_bytes;
     let mut holders: Vec<Holder<'_>> = holders.iter().map(|remote| Holder::new(remote)).collect();
-    let (mut told, all) = (Fetched::default(), holders.len());
+    let (mut fetched, all) = (Fetched::default(), holders.len());
     // Chunks that came damaged from every holder. That may have happened on the way, so each is
     // requested once more.
     let mut again = BTreeSet::new();
@@ -69,7 +69,7 @@ pub(crate) fn fetch(
     loop {
         let missing = into.missing();
         if missing.is_empty() {
-            return Ok(told);
+            return Ok(fetched);
         }
         let parts: Vec<Arc<Chunks<'_>>> = if shared {
             let all = Arc::new(Chunks::new(missing.iter().copied(), chunk_bytes));
@@ -80,7 +80,7 @@ pub(crate) fn fetch(
                 let why = format!(
                     "could not fetch {} chunks: {}",
                     missing.len(),
-                    told.trouble.join("; ")
+                    fetched.trouble.join("; ")
                 );
                 // A holder that stopped answering may have good bytes.
                 match holders.len() == all && holders.iter().all(|holder| holder.failures == 0) {
@@ -101,12 +101,12 @@ pub(crate) fn fetch(
             let node = &holder.remote.node;
             if let Err(e) = pulled {
                 holder.failures += 1;
-                told.trouble.push(format!("{node}: {}", e.chain()));
+                fetched.trouble.push(format!("{node}: {}", e.chain()));
             } else if !locked(&holder.bad).is_empty() {
-                told.trouble.push(format!("{node}: a chunk was damaged"));
+                fetched.trouble.push(format!("{node}: a chunk was damaged"));
             }
         }
-        told.trouble.dedup();
+        fetched.trouble.dedup();
         holders.retain(|holder| holder.failures < FAILURES_MAX);
     }
 }
@@ -145,7 +145,7 @@ fn pull(
     holders: &[Holder<'_>],
     parts: &[Arc<Chunks<'_>>],
     into: &IncomingShard,
-    arrived: Arrived<'_>,
+    arrived: OnChunk<'_>,
 ) -> Vec<Result<()>> {
     let payload = &into.manifest.payload;
     let one = |holder: &Holder<'_>, chunks: &Chunks<'_>| {
@@ -156,7 +156,7 @@ fn pull(
                 format!("it has an unexpected size of {length} bytes"),
             ));
         }
-        let landing = Watching { inner: into, bad: &holder.bad, arrived };
+        let landing = DamageTracker { inner: into, bad: &holder.bad, arrived };
         peers.network.pull(&holder.remote.node, &ticket, &landing, chunks)
     };
     std::thread::scope(|scope| {
@@ -178,15 +178,15 @@ fn pull(
 }
 
 /// Notes which chunks from a holder were damaged.
-struct Watching<'a> {
+struct DamageTracker<'a> {
     inner: &'a IncomingShard,
     bad: &'a Mutex<BTreeSet<usize>>,
-    arrived: Arrived<'a>,
+    arrived: OnChunk<'a>,
 }
 
-impl ChunkSink for Watching<'_> {
-    fn chunk(&self, index: usize) -> Result<Box<dyn Arriving + '_>> {
-        Ok(Box::new(Watched {
+impl ChunkSink for DamageTracker<'_> {
+    fn chunk(&self, index: usize) -> Result<Box<dyn IncomingChunk + '_>> {
+        Ok(Box::new(TrackedChunk {
             inner: self.inner.chunk(index)?,
             index,
             bad: self.bad,
@@ -195,14 +195,14 @@ impl ChunkSink for Watching<'_> {
     }
 }
 
-struct Watched<'a> {
-    inner: Box<dyn Arriving + 'a>,
+struct TrackedChunk<'a> {
+    inner: Box<dyn IncomingChunk + 'a>,
     index: usize,
     bad: &'a Mutex<BTreeSet<usize>>,
-    arrived: Arrived<'a>,
+    arrived: OnChunk<'a>,
 }
 
-impl Arriving for Watched<'_> {
+impl IncomingChunk for TrackedChunk<'_> {
     fn len(&self) -> u64 {
         self.inner.len()
     }

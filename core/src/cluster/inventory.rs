@@ -97,8 +97,8 @@ struct TierReport {
 }
 
 impl TierReport {
-    fn of(said: wire::TierInventory) -> Result<Self> {
-        let is_ram = match convert::tier_kind(said.tier)? {
+    fn of(message: wire::TierInventory) -> Result<Self> {
+        let is_ram = match convert::tier_kind(message.tier)? {
             TierKind::Ram => true,
             TierKind::Disk => false,
             other => {
@@ -108,15 +108,15 @@ impl TierReport {
                 )));
             }
         };
-        let checkpoint = |said: wire::CheckpointInventory| {
-            Ok((key_of(said.key.as_ref())?, numbers(&said.ranks)?, said))
+        let checkpoint = |message: wire::CheckpointInventory| {
+            Ok((key_of(message.key.as_ref())?, numbers(&message.ranks)?, message))
         };
         Ok(Self {
             is_ram,
-            records: numbers(&said.records)?,
-            joined: numbers(&said.joined)?,
-            files: said.files,
-            checkpoints: said.checkpoints.into_iter().map(checkpoint).collect::<Result<_>>()?,
+            records: numbers(&message.records)?,
+            joined: numbers(&message.joined)?,
+            files: message.files,
+            checkpoints: message.checkpoints.into_iter().map(checkpoint).collect::<Result<_>>()?,
         })
     }
 }
@@ -149,7 +149,7 @@ impl Inventory {
         let answers = peers.ask_each(nodes, &Ask::TakeInventory(TakeInventory {}), within);
         for (node, answer) in nodes.iter().zip(answers) {
             let tiers = match answer {
-                Ok(Answer::Inventory(said)) => Ok(said.tiers),
+                Ok(Answer::Inventory(message)) => Ok(message.tiers),
                 Ok(_) => Err(unexpected_answer(node)),
                 Err(e) if e.kind() == ErrorKind::Invalid => {
                     all.may_have_older = true;
@@ -183,7 +183,7 @@ impl Inventory {
             for file in report.files {
                 contents.files.entry(file).or_default().push(node);
             }
-            for (key, ranks, said) in report.checkpoints {
+            for (key, ranks, message) in report.checkpoints {
                 let found = contents.checkpoints.entry(key).or_default();
                 for rank in ranks {
                     let holders = found.shards.entry(Rank(rank)).or_default();
@@ -191,9 +191,9 @@ impl Inventory {
                         holders.push(node);
                     }
                 }
-                found.sealed |= said.sealed;
-                found.deleted |= said.deleted;
-                found.non_finite |= said.non_finite;
+                found.sealed |= message.sealed;
+                found.deleted |= message.deleted;
+                found.non_finite |= message.non_finite;
             }
         }
     }
@@ -314,7 +314,7 @@ impl Inventory {
         };
         let answers = self.peers.ask_each(&names, &Ask::CheckShards(question), ANSWER_WITHIN);
         let answers = names.iter().zip(answers).map(|(node, answer)| match answer {
-            Ok(Answer::CheckedShards(said)) => checked_of(said),
+            Ok(Answer::CheckedShards(message)) => checked_of(message),
             Ok(_) => Err(unexpected_answer(node)),
             Err(e) if e.kind() == ErrorKind::Invalid => {
                 let tier = PeerTier::list_files(&self.peers, node, kind, Some(key))?;

@@ -52,7 +52,7 @@ use std::{
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 pub(crate) use self::transfer::some_of;
-pub use self::transfer::{Arriving, Broken, ChunkSink, Chunks, Flow, IncomingShard};
+pub use self::transfer::{Arriving, Broken, ChunkSink, Chunks, Flow, IncomingChunk, IncomingShard};
 use self::{members::Members, shared::ClusterState};
 use crate::{
     cluster::placement::Node,
@@ -157,9 +157,9 @@ pub(crate) struct RunLocation {
 const GROUPS_MAX: usize = 1024;
 
 impl RunLocation {
-    pub(crate) fn of(said: wire::Site) -> Result<Self> {
-        let destination = PathBuf::from(std::ffi::OsString::from_vec(said.destination));
-        Self::new(destination, said.uid, said.gid, said.groups)
+    pub(crate) fn of(message: wire::Site) -> Result<Self> {
+        let destination = PathBuf::from(std::ffi::OsString::from_vec(message.destination));
+        Self::new(destination, message.uid, message.gid, message.groups)
     }
 
     pub(crate) fn new(destination: PathBuf, uid: u32, gid: u32, groups: Vec<u32>) -> Result<Self> {
@@ -199,7 +199,7 @@ impl RunLocation {
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
     pub(crate) network: Arc<dyn Network>,
-    pub(crate) site: RunLocation,
+    pub(crate) location: RunLocation,
     pub(crate) cluster: Arc<ClusterState>,
 }
 
@@ -215,7 +215,7 @@ impl Peers {
 
     /// Asks in the name of the node `from`.
     fn ask_for(&self, from: String, node: &str, ask: Ask, within: Duration) -> Result<Answer> {
-        let request = wire::Request { from, site: Some(self.site.wire()), ask: Some(ask) };
+        let request = wire::Request { from, site: Some(self.location.wire()), ask: Some(ask) };
         answer_of(node, self.network.ask(node, request, within)?)
     }
 
@@ -261,10 +261,10 @@ pub(crate) fn ticket(node: &str, bytes: &[u8]) -> Result<Ticket> {
     bytes.try_into().map_err(|_| unexpected_answer(node))
 }
 
-pub(crate) fn key_of(said: Option<&wire::Key>) -> Result<CheckpointKey> {
-    let key = said.and_then(|said| {
-        let attempt = AttemptDir::parse(&said.attempt)?;
-        Some(CheckpointKey { step: Step(said.step), attempt })
+pub(crate) fn key_of(message: Option<&wire::Key>) -> Result<CheckpointKey> {
+    let key = message.and_then(|message| {
+        let attempt = AttemptDir::parse(&message.attempt)?;
+        Some(CheckpointKey { step: Step(message.step), attempt })
     });
     key.ok_or_else(|| {
         Error::invalid("another agent sent a step, but not the launch of the job that saved it")

@@ -97,7 +97,7 @@ impl Notice {
     pub(crate) fn receive(
         self,
         cluster: &ClusterState,
-        site: &RunLocation,
+        location: &RunLocation,
         (ram, disk): (&Path, &Path),
     ) -> Result<()> {
         let now = SystemClock.monotonic();
@@ -126,7 +126,7 @@ impl Notice {
                 StartNews::Failed { start, failure, received: now, raised_by }
             }
         };
-        cluster.with_start_news(site, |last| *last = Some(news));
+        cluster.with_start_news(location, |last| *last = Some(news));
         Ok(())
     }
 }

@@ -43,7 +43,7 @@ impl Peers {
         within: Duration,
     ) -> Vec<Result<Answer>> {
         let from = self.network.me();
-        let request = Request { from, site: Some(self.site.wire()), ask: Some(ask.clone()) };
+        let request = Request { from, site: Some(self.location.wire()), ask: Some(ask.clone()) };
         match self.network.ask_all(nodes, &request) {
             Some(Ok(all)) => {
                 nodes.iter().zip(all).map(|(node, reply)| answer_of(node, reply)).collect()
@@ -86,8 +86,8 @@ impl Peers {
         );
         match group.first().map(|node| self.ask_for(from.into(), node, relay, within + within / 4))
         {
-            Some(Ok(Answer::Relayed(said))) if said.replies.len() == group.len() => {
-                let answers = group.iter().zip(said.replies);
+            Some(Ok(Answer::Relayed(response))) if response.replies.len() == group.len() => {
+                let answers = group.iter().zip(response.replies);
                 answers.map(|(node, reply)| answer_of(node, reply)).collect()
             }
             _ => parallel_map(WITHOUT_RELAY, group, |node| {
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(answers.len(), nodes.len());
         for (node, answer) in nodes.iter().zip(answers) {
             match answer {
-                Ok(Answer::CheckedShards(said)) => assert_eq!(said.bad[0].why, *node),
+                Ok(Answer::CheckedShards(reply)) => assert_eq!(reply.bad[0].why, *node),
                 Ok(other) => panic!("{node}: {other:?}"),
                 Err(e) => assert!(is_lost(node), "{node}: {e}"),
             }

@@ -16,7 +16,7 @@ use std::{
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{
-    ASKED_AT_ONCE, Arriving, Broken, ChunkSink, Chunks, Flow, Peers, SMALL_BYTES, ticket,
+    ASKED_AT_ONCE, Broken, ChunkSink, Chunks, Flow, IncomingChunk, Peers, SMALL_BYTES, ticket,
     transfer::some_of, unexpected_answer, wire_key,
 };
 use crate::{
@@ -43,14 +43,14 @@ pub(crate) struct PeerTier {
     pub(crate) node: String,
     pub(crate) kind: TierKind,
     address: String,
-    files: BTreeMap<String, Told>,
+    files: BTreeMap<String, RemoteFileInfo>,
     /// The tiers that were listed together with this one.
-    crowd: OnceLock<Arc<Crowd>>,
+    crowd: OnceLock<Arc<TierGroup>>,
 }
 
 /// A file of another agent.
 #[derive(Debug)]
-struct Told {
+struct RemoteFileInfo {
     length: u64,
     /// The content of the file, once it was read.
     bytes: OnceLock<Arc<Vec<u8>>>,
@@ -58,18 +58,18 @@ struct Told {
 
 /// Tiers of other agents that were listed together.
 #[derive(Debug)]
-struct Crowd {
+struct TierGroup {
     members: Vec<Weak<PeerTier>>,
     /// The checkpoints whose manifests were requested.
-    brought: Mutex<BTreeSet<String>>,
+    fetched: Mutex<BTreeSet<String>>,
 }
 
-impl Crowd {
+impl TierGroup {
     /// Reads the manifests of a checkpoint, each from the first tier that has it. A manifest that does not
     /// arrive is requested again when it is opened, and an error is reported then.
     fn bring(&self, dir: &str) {
-        let mut brought = locked(&self.brought);
-        if !brought.insert(dir.into()) {
+        let mut fetched = locked(&self.fetched);
+        if !fetched.insert(dir.into()) {
             return;
         }
         let (mut wanted, mut known) = (Vec::new(), BTreeSet::new());
@@ -77,7 +77,7 @@ impl Crowd {
         for member in self.members.iter().filter_map(Weak::upgrade) {
             let there = member.below(&prefix).filter(|(_, rest, _)| is_manifest(rest));
             let new = there.filter(|(name, ..)| known.insert((*name).to_owned()));
-            let new = new.filter(|(_, _, told)| told.length <= SMALL_BYTES);
+            let new = new.filter(|(_, _, info)| info.length <= SMALL_BYTES);
             let new: Vec<String> = new.map(|(name, ..)| name.to_owned()).collect();
             if !new.is_empty() {
                 wanted.push((member, new));
@@ -108,11 +108,11 @@ impl PeerTier {
         let Answer::Seen(seen) = peers.ask(node, Ask::Look(look))? else {
             return Err(unexpected_answer(node));
         };
-        let told = |file: wire::File| {
+        let entry_of = |file: wire::File| {
             let bytes = file.bytes.map(Arc::new).map_or_else(OnceLock::new, OnceLock::from);
-            (file.name, Told { length: file.length, bytes })
+            (file.name, RemoteFileInfo { length: file.length, bytes })
         };
-        let files = seen.files.into_iter().map(told).collect();
+        let files = seen.files.into_iter().map(entry_of).collect();
         let address = format!("{node}:{}", seen.address);
         let crowd = OnceLock::new();
         Ok(Self { peers: peers.clone(), node: node.into(), kind, address, files, crowd })
@@ -126,9 +126,9 @@ impl PeerTier {
     fn below<'a>(
         &'a self,
         prefix: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a str, &'a Told)> + 'a {
+    ) -> impl Iterator<Item = (&'a str, &'a str, &'a RemoteFileInfo)> + 'a {
         let from = self.files.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        from.map_while(move |(name, told)| Some((name.as_str(), name.strip_prefix(prefix)?, told)))
+        from.map_while(move |(name, info)| Some((name.as_str(), name.strip_prefix(prefix)?, info)))
     }
 
     /// Reads the content of these files. False: one of them is gone.
@@ -136,8 +136,8 @@ impl PeerTier {
         let mut found = 0;
         for file in look_at(&self.peers, &self.node, self.kind, names)? {
             found += 1;
-            if let (Some(told), Some(bytes)) = (self.files.get(&file.name), file.bytes) {
-                let _ = told.bytes.set(bytes.into()); // No effect if it is known: a name is never reused.
+            if let (Some(info), Some(bytes)) = (self.files.get(&file.name), file.bytes) {
+                let _ = info.bytes.set(bytes.into()); // No effect if it is known: a name is never reused.
             }
         }
         Ok(found == names.len())
@@ -192,7 +192,7 @@ impl Tier for PeerTier {
             }
         }
         if let Some(bytes) = file.bytes.get() {
-            return Ok(Box::new(Small(bytes.clone())));
+            return Ok(Box::new(InlineFile(bytes.clone())));
         }
         if parse_payload_name(last).is_none() && file.length > FRAME_BYTES_MAX as u64 {
             // The reader of a record allocates memory for all of it, so refuse a large one.
@@ -259,9 +259,9 @@ impl Tier for PeerTier {
 }
 
 /// A small file, whose content was received.
-pub(crate) struct Small(pub(crate) Arc<Vec<u8>>);
+pub(crate) struct InlineFile(pub(crate) Arc<Vec<u8>>);
 
-impl Source for Small {
+impl Source for InlineFile {
     fn len(&self) -> u64 {
         self.0.len() as u64
     }
@@ -352,7 +352,7 @@ struct Memory<'a> {
 }
 
 impl ChunkSink for Memory<'_> {
-    fn chunk(&self, index: usize) -> Result<Box<dyn Arriving + '_>> {
+    fn chunk(&self, index: usize) -> Result<Box<dyn IncomingChunk + '_>> {
         let len = chunk_len(self.length, CHUNK_BYTES, index);
         let at = index as u64 * CHUNK_BYTES;
         Ok(Box::new(Part { memory: self, index, at, len }))
@@ -369,7 +369,7 @@ struct Part<'a, 'b> {
 /// How many bytes are received at a time.
 const PIECE_BYTES: usize = 128 << 10;
 
-impl Arriving for Part<'_, '_> {
+impl IncomingChunk for Part<'_, '_> {
     fn len(&self) -> u64 {
         self.len
     }
@@ -434,7 +434,7 @@ pub(crate) fn open_file(
     let found = look_at(peers, node, kind, &[name.to_owned()])?;
     let file = found.into_iter().next().ok_or_else(absent)?;
     if let Some(bytes) = file.bytes {
-        return Ok(Box::new(Small(bytes.into())));
+        return Ok(Box::new(InlineFile(bytes.into())));
     }
     Ok(known_file(peers, (node, kind), file.name, file.length))
 }
@@ -480,7 +480,7 @@ pub(crate) fn list_all(peers: &Peers) -> (Vec<Arc<PeerTier>>, Vec<(String, Error
     let all: Vec<_> = nodes.flat_map(|node| tiers.map(|kind| (node.name.clone(), kind))).collect();
     let (found, silent) = list_places(peers, &all, None);
     let members = found.iter().map(Arc::downgrade).collect();
-    let crowd = Arc::new(Crowd { members, brought: Mutex::default() });
+    let crowd = Arc::new(TierGroup { members, fetched: Mutex::default() });
     for remote in &found {
         let _ = remote.crowd.set(crowd.clone()); // The tier is new, so it has none yet.
     }

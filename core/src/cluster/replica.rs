@@ -89,8 +89,8 @@ impl ReplicaStore {
     ) -> Result<Self> {
         let ram: Arc<dyn Tier> = Arc::new(MemoryTier::open(&ram_dir, budget.clone())?);
         let store = store(&*ram)?;
-        let signal = Arc::new(Notifier::default());
-        let pool = SlotPool::new(ram.clone(), ram_dir, rank, SLOTS, budget, signal, false);
+        let notifier = Arc::new(Notifier::default());
+        let pool = SlotPool::new(ram.clone(), ram_dir, rank, SLOTS, budget, notifier, false);
         pool.adopt()?;
         let (over, owner, noted) = (Mutex::default(), Mutex::default(), Mutex::default());
         let (arriving, fetched_from) = Default::default();

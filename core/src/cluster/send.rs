@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{Chunks, Peers, batch::Company, ticket, unexpected_answer, wire_key};
+use super::{Chunks, Peers, batch::BatchWait, ticket, unexpected_answer, wire_key};
 use crate::{
     catalog::attempt::{self, Attempts},
     error::{Error, Result},
@@ -78,7 +78,7 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
     };
     let together = |what: &str, within, ask| {
         let topic = format!("{what} {} in {}", shard.key, shard.attempt);
-        peers.ask_batched(node, topic, Company { count: shard.senders, within }, ask)
+        peers.ask_batched(node, topic, BatchWait { count: shard.senders, within }, ask)
     };
     let offered = match shard.manifest.len() * shard.senders <= BATCH_BYTES_MAX {
         true => together("offer", TOGETHER_WITHIN, Ask::Offer(offer)),
@@ -94,10 +94,11 @@ pub(crate) fn send(peers: &Peers, node: &str, shard: &Outbound<'_>) -> Result<Pe
     let ticket = ticket(node, &taken.ticket)?;
     let count = shard.payload.chunks.len();
     let mut missing: Vec<usize> = (0..count).collect();
-    let tell = |chunk| (shard.arrived)(shard.payload.chunk_len(chunk));
+    let on_chunk = |chunk| (shard.arrived)(shard.payload.chunk_len(chunk));
     let mut trouble = None;
     for _ in 0..TRIES {
-        let chunks = Chunks::new(missing.iter().copied(), shard.payload.chunk_bytes).telling(&tell);
+        let chunks = Chunks::new(missing.iter().copied(), shard.payload.chunk_bytes)
+            .with_progress(&on_chunk);
         let pushed = peers.network.push(node, &ticket, shard.source, &chunks);
         for chunk in chunks.take_refused() {
             check_own(shard, chunk)?;

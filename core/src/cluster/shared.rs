@@ -51,7 +51,7 @@ type FeedKey = (Run, String, String);
 /// What all ranks of one agent share about the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterState {
-    boards: Mutex<HashMap<PathBuf, Weak<LocalDecisions>>>,
+    decisions_by_dir: Mutex<HashMap<PathBuf, Weak<LocalDecisions>>>,
     lines: Mutex<HashMap<FeedKey, Weak<DecisionFeed>>>,
     leads: Mutex<HashMap<Run, Arc<LeaderInfo>>>,
     /// What leaders have reported that have no attempt yet.
@@ -112,29 +112,33 @@ pub(crate) enum Protection {
 
 impl ClusterState {
     /// The decisions of an attempt that this node keeps. Only this agent writes to them.
-    pub(crate) fn board(&self, config: &Config, record: &AttemptRecord) -> Arc<LocalDecisions> {
+    pub(crate) fn local_decisions(
+        &self,
+        config: &Config,
+        record: &AttemptRecord,
+    ) -> Arc<LocalDecisions> {
         let shared = real(&config.home());
         let dir = LocalDecisions::dir(&shared, &record.attempt);
-        let mut boards = locked(&self.boards);
-        if let Some(board) = boards.get(&dir).and_then(Weak::upgrade) {
-            return board;
+        let mut decisions_by_dir = locked(&self.decisions_by_dir);
+        if let Some(decisions) = decisions_by_dir.get(&dir).and_then(Weak::upgrade) {
+            return decisions;
         }
-        boards.retain(|_, board| board.strong_count() > 0);
+        decisions_by_dir.retain(|_, decisions| decisions.strong_count() > 0);
         let roots = [shared.as_path(), &config.ram_dir()];
-        let board = Arc::new(LocalDecisions::sole(roots, &record.attempt, record.savers.len()));
-        boards.insert(dir, Arc::downgrade(&board));
-        board
+        let decisions = Arc::new(LocalDecisions::sole(roots, &record.attempt, record.savers.len()));
+        decisions_by_dir.insert(dir, Arc::downgrade(&decisions));
+        decisions
     }
 
     /// The feed of the decisions of `attempt` that `node` keeps. `begin` creates it if there is none.
     pub(crate) fn line(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         node: String,
         attempt: String,
         begin: impl FnOnce(String, String) -> DecisionFeed,
     ) -> Arc<DecisionFeed> {
-        let far = (run(site), node.clone(), attempt.clone());
+        let far = (run(location), node.clone(), attempt.clone());
         let mut lines = locked(&self.lines);
         if let Some(line) = lines.get(&far).and_then(Weak::upgrade) {
             return line;
@@ -146,12 +150,17 @@ impl ClusterState {
     }
 
     /// The short requests about a topic that wait for `node`.
-    pub(super) fn batcher(&self, site: &RunLocation, node: &str, topic: String) -> Arc<Batcher> {
-        locked(&self.batchers).entry((topic, node.into(), site.clone())).clone()
+    pub(super) fn batcher(
+        &self,
+        location: &RunLocation,
+        node: &str,
+        topic: String,
+    ) -> Arc<Batcher> {
+        locked(&self.batchers).entry((topic, node.into(), location.clone())).clone()
     }
 
-    pub(super) fn tree(&self, site: &RunLocation, attempt: &str) -> Arc<Tree> {
-        locked(&self.trees).entry((site.clone(), attempt.into())).clone()
+    pub(super) fn tree(&self, location: &RunLocation, attempt: &str) -> Arc<Tree> {
+        locked(&self.trees).entry((location.clone(), attempt.into())).clone()
     }
 
     pub(crate) fn members(&self, network: &dyn Network) -> Arc<Members> {
@@ -159,8 +168,8 @@ impl ClusterState {
     }
 
     /// Counts a saving rank of the attempt on this node, until the result is dropped.
-    pub(crate) fn add_saver(&self, site: &RunLocation, attempt: String) -> Arc<LocalSavers> {
-        let key = (run(site), attempt);
+    pub(crate) fn add_saver(&self, location: &RunLocation, attempt: String) -> Arc<LocalSavers> {
+        let key = (run(location), attempt);
         let mut all = locked(&self.savers);
         all.retain(|_, savers| savers.strong_count() > 0);
         let savers = all.get(&key).and_then(Weak::upgrade).unwrap_or_default();
@@ -169,23 +178,23 @@ impl ClusterState {
     }
 
     /// How many ranks of the attempt save on this node.
-    pub(super) fn local_savers(&self, site: &RunLocation, attempt: &str) -> usize {
-        let key = (run(site), attempt.into());
+    pub(super) fn local_savers(&self, location: &RunLocation, attempt: &str) -> usize {
+        let key = (run(location), attempt.into());
         locked(&self.savers).get(&key).map_or(0, Weak::strong_count)
     }
 
     /// Reads or replaces the last notice of the run's starting leader.
     pub(crate) fn with_start_news<T>(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         work: impl FnOnce(&mut Option<StartNews>) -> T,
     ) -> T {
-        let run = run(site);
+        let run = run(location);
         work(locked(&self.starts).entry(run))
     }
 
-    pub(crate) fn led(&self, site: &RunLocation) -> Option<Arc<LeaderInfo>> {
-        let (real, uid) = run(site);
+    pub(crate) fn led(&self, location: &RunLocation) -> Option<Arc<LeaderInfo>> {
+        let (real, uid) = run(location);
         self.led_at(&real, uid)
     }
 
@@ -195,19 +204,20 @@ impl ClusterState {
     }
 
     /// Forgets the leader of a run that was removed.
-    pub(crate) fn forget(&self, site: &RunLocation) {
-        let run = run(site);
+    pub(crate) fn forget(&self, location: &RunLocation) {
+        let run = run(location);
         locked(&self.leads).remove(&run);
     }
 
     /// Notes who leads a run, unless the leader of a newer start is known. The numbers of another run that
     /// had this path say nothing.
-    pub(crate) fn lead(&self, site: &RunLocation, led: LeaderInfo) {
+    pub(crate) fn lead(&self, location: &RunLocation, led: LeaderInfo) {
         let mut leads = locked(&self.leads);
-        let known = leads.get(&run(site)).filter(|known| known.record.run_id == led.record.run_id);
+        let known =
+            leads.get(&run(location)).filter(|known| known.record.run_id == led.record.run_id);
         let known = known.map_or(0, |led| led.record.attempt.number);
         if led.record.attempt.number >= known {
-            leads.insert(run(site), led.into());
+            leads.insert(run(location), led.into());
         }
     }
 }
@@ -220,23 +230,23 @@ const WHO_LEADS_WITHIN: Duration = Duration::from_secs(1);
 /// # Errors
 /// The agent does not answer, or does not know.
 pub(crate) fn ask_who_leads(peers: &Peers, node: &str) -> Result<()> {
-    let Answer::Led(said) =
+    let Answer::Led(reply) =
         peers.ask_within(node, Ask::WhoLeads(wire::WhoLeads {}), WHO_LEADS_WITHIN)?
     else {
         return Err(unexpected_answer(node));
     };
-    let record = convert::record_of(&said.record)?;
+    let record = convert::record_of(&reply.record)?;
     // That agent may still remember an earlier run with this path.
-    if peers.cluster.led(&peers.site).is_some_and(|led| led.record.run_id != record.run_id) {
+    if peers.cluster.led(&peers.location).is_some_and(|led| led.record.run_id != record.run_id) {
         return Ok(());
     }
     peers.cluster.lead(
-        &peers.site,
-        LeaderInfo { node: said.node, relay: said.relay, record, bytes: said.record },
+        &peers.location,
+        LeaderInfo { node: reply.node, relay: reply.relay, record, bytes: reply.record },
     );
     Ok(())
 }
 
-fn run(site: &RunLocation) -> Run {
-    (real(&site.destination), site.uid)
+fn run(location: &RunLocation) -> Run {
+    (real(&location.destination), location.uid)
 }

@@ -29,7 +29,7 @@ pub struct Chunks<'a> {
     todo: Mutex<VecDeque<usize>>,
     refused: Mutex<BTreeSet<usize>>,
     chunk_bytes: u64,
-    tell: Option<&'a (dyn Fn(usize) + Sync)>,
+    on_chunk: Option<&'a (dyn Fn(usize) + Sync)>,
 }
 
 impl std::fmt::Debug for Chunks<'_> {
@@ -43,19 +43,19 @@ impl<'a> Chunks<'a> {
     #[must_use]
     pub fn new(todo: impl IntoIterator<Item = usize>, chunk_bytes: u64) -> Self {
         let todo = Mutex::new(todo.into_iter().collect());
-        Self { todo, refused: Mutex::default(), chunk_bytes, tell: None }
+        Self { todo, refused: Mutex::default(), chunk_bytes, on_chunk: None }
     }
 
-    /// Calls `tell` for each chunk that got through.
+    /// Calls `on_chunk` for each chunk that got through.
     #[must_use]
-    pub fn telling(self, tell: &'a (dyn Fn(usize) + Sync)) -> Self {
-        Self { tell: Some(tell), ..self }
+    pub fn with_progress(self, on_chunk: &'a (dyn Fn(usize) + Sync)) -> Self {
+        Self { on_chunk: Some(on_chunk), ..self }
     }
 
     /// The chunk got through undamaged.
     pub fn carried(&self, chunk: usize) {
-        if let Some(tell) = self.tell {
-            tell(chunk);
+        if let Some(on_chunk) = self.on_chunk {
+            on_chunk(chunk);
         }
     }
 
@@ -108,11 +108,11 @@ pub trait ChunkSink: Send + Sync {
     ///
     /// # Errors
     /// There is no such chunk, or it is being received over another connection.
-    fn chunk(&self, index: usize) -> Result<Box<dyn Arriving + '_>>;
+    fn chunk(&self, index: usize) -> Result<Box<dyn IncomingChunk + '_>>;
 }
 
 /// A chunk that is being received. If this is dropped before the end, nothing of the chunk counts.
-pub trait Arriving: Send {
+pub trait IncomingChunk: Send {
     /// The size of the chunk in bytes.
     fn len(&self) -> u64;
     /// True if the chunk has no bytes.
@@ -125,6 +125,9 @@ pub trait Arriving: Send {
     /// The bytes did not arrive, or could not be stored.
     fn take(self: Box<Self>, from: &mut dyn Flow) -> Result<bool, Broken>;
 }
+
+#[doc(hidden)] // The released name.
+pub use IncomingChunk as Arriving;
 
 /// Bytes as they come over a network.
 pub trait Flow {
@@ -252,19 +255,19 @@ impl IncomingShard {
         locked(&self.filling).take()
     }
 
-    /// Calls `deed`, which writes to the slot, unless the transfer has ended.
-    fn writing<T>(&self, deed: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
+    /// Calls `operation`, which writes to the slot, unless the transfer has ended.
+    fn writing<T>(&self, operation: impl FnOnce() -> Result<T, Broken>) -> Result<T, Broken> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         if *ended {
             let why = "the transfer of this replica has already ended".into();
             return Err(Broken::Place(Error::Fenced { why }));
         }
-        deed()
+        operation()
     }
 }
 
 impl ChunkSink for IncomingShard {
-    fn chunk(&self, index: usize) -> Result<Box<dyn Arriving + '_>> {
+    fn chunk(&self, index: usize) -> Result<Box<dyn IncomingChunk + '_>> {
         let count = self.chunks.len();
         let state = self.chunks.get(index).ok_or_else(|| {
             Error::invalid(format!(
@@ -350,7 +353,7 @@ impl Chunk<'_> {
     }
 }
 
-impl Arriving for Chunk<'_> {
+impl IncomingChunk for Chunk<'_> {
     fn len(&self) -> u64 {
         self.len
     }

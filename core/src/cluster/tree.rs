@@ -25,7 +25,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{
     Peers, answer_of,
-    batch::Company,
+    batch::BatchWait,
     inventory::{numbers, numbers_text},
     reply_of, unexpected_answer,
 };
@@ -70,7 +70,7 @@ impl Peers {
     /// Asks the leader's agent, which is on `leader`, together with the other ranks of this node.
     pub(crate) fn ask_leader(&self, leader: &str, ask: Ask) -> Result<Answer> {
         let attempt = attempt_of(&ask)?.to_owned();
-        let savers = self.cluster.local_savers(&self.site, &attempt);
+        let savers = self.cluster.local_savers(&self.location, &attempt);
         let company = company(&ask, savers, Duration::ZERO);
         self.combine(("ranks", leader), ask, company, |ask| {
             let through = self.ask_relay(leader, &attempt, &ask, savers > 0);
@@ -86,18 +86,18 @@ impl Peers {
         ask: &Ask,
         saves: bool,
     ) -> Option<Result<Answer>> {
-        let led = self.cluster.led(&self.site).filter(|led| led.node == leader)?;
+        let led = self.cluster.led(&self.location).filter(|led| led.node == leader)?;
         let relay =
             led.relay.as_ref().filter(|_| led.record.savers.len() > self.network.fan_out())?;
-        let tree = self.cluster.tree(&self.site, attempt);
+        let tree = self.cluster.tree(&self.location, attempt);
         if SystemClock.monotonic() < *locked(&tree.avoids_relay_until) {
             return None;
         }
         let request = Some(wire::Request { ask: Some(ask.clone()), ..Default::default() }.into());
         let forward = wire::Forward { leader: leader.into(), request, saves };
         let trouble = match self.ask(relay, Ask::Forward(forward.into())) {
-            Ok(Answer::Relayed(mut said)) => {
-                match answer_of(leader, said.replies.pop().unwrap_or_default()) {
+            Ok(Answer::Relayed(mut relayed)) => {
+                match answer_of(leader, relayed.replies.pop().unwrap_or_default()) {
                     Err(e) if e.kind() == ErrorKind::Unavailable => e,
                     answer => return Some(answer),
                 }
@@ -117,7 +117,7 @@ impl Peers {
     pub(crate) fn forward(&self, from: &str, forward: wire::Forward) -> Result<wire::Reply> {
         let ask = forward.request.and_then(|request| request.ask).ok_or_else(not_for_a_leader)?;
         let (leader, now) = (forward.leader.as_str(), SystemClock.monotonic());
-        let tree = self.cluster.tree(&self.site, attempt_of(&ask)?);
+        let tree = self.cluster.tree(&self.location, attempt_of(&ask)?);
         let children = {
             let mut children = locked(&tree.children);
             children.extend(forward.saves.then(|| (from.to_owned(), now)));
@@ -140,7 +140,7 @@ impl Peers {
         &self,
         (level, leader): (&str, &str),
         ask: Ask,
-        company: Company,
+        company: BatchWait,
         send: impl FnOnce(Ask) -> Result<Answer>,
     ) -> Result<Answer> {
         let topic = match &ask {
@@ -150,7 +150,7 @@ impl Peers {
             Ask::Joins(joins) => format!("{level} {} joins", joins.attempt),
             same => format!("{level} {same:?}"),
         };
-        self.cluster.batcher(&self.site, leader, topic).ask(ask, company, |asks| {
+        self.cluster.batcher(&self.location, leader, topic).ask(ask, company, |asks| {
             let mut reply = reply_of(merge(&asks).and_then(send));
             asks.iter().map(|ask| answer_of(leader, next_part(&mut reply, ask))).collect()
         })
@@ -168,7 +168,7 @@ impl Tree {
         let (reply, _) = shared.get_or_init(|| {
             let answer = send();
             let is_final = match &answer {
-                Ok(Answer::Heard(heard)) => !heard.words.is_empty(),
+                Ok(Answer::Heard(update)) => !update.words.is_empty(),
                 Ok(Answer::Ranks(roster)) => !roster.nodes.is_empty(),
                 _ => false,
             };
@@ -181,11 +181,11 @@ impl Tree {
 }
 
 /// Whom a request waits for, at a level where `reporters` make reports.
-fn company(ask: &Ask, reporters: usize, joins_wait: Duration) -> Company {
+fn company(ask: &Ask, reporters: usize, joins_wait: Duration) -> BatchWait {
     match ask {
-        Ask::Report(_) => Company { count: reporters, within: REPORTS_WAIT },
-        Ask::Joins(_) => Company { count: usize::MAX, within: joins_wait },
-        _ => Company::NONE,
+        Ask::Report(_) => BatchWait { count: reporters, within: REPORTS_WAIT },
+        Ask::Joins(_) => BatchWait { count: usize::MAX, within: joins_wait },
+        _ => BatchWait::NONE,
     }
 }
 
@@ -224,7 +224,7 @@ fn merge(asks: &[Ask]) -> Result<Ask> {
         }
     }
     if let Ask::Report(report) = &mut merged {
-        let mut alike: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+        let mut grouped: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
         let mut count = 0;
         for entry in report.entries.drain(..) {
             let ranks = numbers(&entry.ranks)?;
@@ -235,11 +235,11 @@ fn merge(asks: &[Ask]) -> Result<Ask> {
                      {RANKS_MAX} ranks"
                 )));
             }
-            alike.entry((entry.topic, entry.text)).or_default().extend(ranks);
+            grouped.entry((entry.topic, entry.text)).or_default().extend(ranks);
         }
         let entry =
             |((topic, text), ranks)| wire::Reported { topic, text, ranks: numbers_text(ranks) };
-        report.entries = alike.into_iter().map(entry).collect();
+        report.entries = grouped.into_iter().map(entry).collect();
     }
     Ok(merged)
 }

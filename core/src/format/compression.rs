@@ -135,13 +135,13 @@ pub fn parts_of(tensors: &[TensorEntry], chunk: Range<u64>) -> Vec<Part> {
         let Some(dtype) = Dtype::parse(&tensor.dtype).filter(|_| at < end) else { continue };
         let element = Part::of(dtype, 0).width as u64;
         // The chunk begins inside this tensor, perhaps inside an element of it.
-        let whole = match begin < at {
+        let boundary = match begin < at {
             true => tensor.at[0] + (at - tensor.at[0]).next_multiple_of(element),
             false => begin,
         };
-        let whole = whole.min(end);
-        parts.push(Part::plain((whole - at) as usize));
-        parts.push(Part::of(dtype, (end - whole) as usize));
+        let boundary = boundary.min(end);
+        parts.push(Part::plain((boundary - at) as usize));
+        parts.push(Part::of(dtype, (end - boundary) as usize));
         at = end;
     }
     parts.push(Part::plain((chunk.end - at) as usize));

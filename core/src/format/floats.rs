@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use super::layout::Layout;
 use crate::state::{
-    copy::floats::{Numbers, Worst},
+    copy::floats::{FloatClass, Numbers},
     dtype::Dtype,
 };
 
@@ -25,13 +25,13 @@ impl Floats {
     }
 
     /// The tensors that have NaN or infinity, each with the worst value found.
-    pub(crate) fn non_finite(&self) -> impl Iterator<Item = (&Arc<str>, Worst)> {
+    pub(crate) fn non_finite(&self) -> impl Iterator<Item = (&Arc<str>, FloatClass)> {
         let tensors = self.layout.with_floats().zip(&self.numbers);
         // Single numbers are not weights: a loss scale or a best loss may start as infinity.
         let tensors = tensors.filter(|((_, spec), _)| !spec.shape.is_empty());
         tensors.filter_map(|((float, spec), numbers)| {
             let worst = (*numbers)?.worst(float);
-            (worst != Worst::Finite).then_some((&spec.name, worst))
+            (worst != FloatClass::Finite).then_some((&spec.name, worst))
         })
     }
 

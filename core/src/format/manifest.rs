@@ -119,7 +119,7 @@ pub struct PayloadInfo {
     pub chunks: Vec<u32>,
     /// How the payload is stored if it is compressed. All other fields describe the decompressed bytes.
     #[serde(skip)]
-    pub stored: Option<Stored>,
+    pub stored: Option<CompressionInfo>,
 }
 
 impl PayloadInfo {
@@ -134,8 +134,8 @@ impl PayloadInfo {
     #[must_use]
     pub fn crc32(&self, offset: u64, len: u64) -> Option<u32> {
         let end = offset.checked_add(len).filter(|end| *end <= self.length)?;
-        let whole = |at: u64| at.is_multiple_of(self.chunk_bytes);
-        if !whole(offset) || (!whole(end) && end != self.length) {
+        let is_aligned = |at: u64| at.is_multiple_of(self.chunk_bytes);
+        if !is_aligned(offset) || (!is_aligned(end) && end != self.length) {
             return None;
         }
         let index = |at: u64| usize::try_from(at.div_ceil(self.chunk_bytes)).ok();
@@ -174,10 +174,10 @@ impl PayloadInfo {
 /// Combines the CRC-32 of the chunks of `length` bytes into the CRC-32 of all of them.
 #[must_use]
 pub fn combine(chunks: &[u32], length: u64, chunk_bytes: u64) -> u32 {
-    let whole = |crc, len| crc32fast::Hasher::new_with_initial_len(crc, len);
+    let hasher_of = |crc, len| crc32fast::Hasher::new_with_initial_len(crc, len);
     let joined = |before: u32, crc: u32, len: u64| {
-        let mut both = whole(before, 0);
-        both.combine(&whole(crc, len));
+        let mut both = hasher_of(before, 0);
+        both.combine(&hasher_of(crc, len));
         both.finalize()
     };
     let Some((last, full)) = chunks.split_last() else { return crc32fast::hash(&[]) };
@@ -486,7 +486,7 @@ mod metrics_json {
 }
 
 /// The description of a filled slot, made before its shard is published.
-pub(crate) struct Described {
+pub(crate) struct SlotDescription {
     pub(crate) manifest: Vec<u8>,
     /// The checksum of each chunk.
     pub(crate) chunks: Vec<u32>,
@@ -496,7 +496,7 @@ pub(crate) struct Described {
 
 /// How a compressed payload is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
+pub struct CompressionInfo {
     /// File name of the compressed payload, in the directory of the manifest.
     pub file: String,
     /// The codec of all chunks that are compressed.
@@ -508,7 +508,10 @@ pub struct Stored {
     pub lengths: Vec<u64>,
 }
 
-impl Stored {
+#[doc(hidden)] // The released name.
+pub use CompressionInfo as Stored;
+
+impl CompressionInfo {
     /// Length of the compressed file in bytes.
     #[must_use]
     pub fn length(&self) -> u64 {
@@ -529,8 +532,8 @@ impl Stored {
                 self.lengths.len()
             ));
         }
-        let whole = |index| chunk_len(payload.length, payload.chunk_bytes, index);
-        match self.lengths.iter().enumerate().find(|(i, len)| **len == 0 || **len > whole(*i)) {
+        let len_of = |index| chunk_len(payload.length, payload.chunk_bytes, index);
+        match self.lengths.iter().enumerate().find(|(i, len)| **len == 0 || **len > len_of(*i)) {
             Some((index, length)) => {
                 Err(format!("chunk {index} has an invalid compressed size of {length} bytes"))
             }

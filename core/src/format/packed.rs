@@ -22,7 +22,7 @@
 //!   file.
 //! - One build of tierkeep compresses the same shard to the same bytes.
 
-pub use crate::format::manifest::Stored;
+pub use crate::format::manifest::{CompressionInfo, Stored};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -42,13 +42,13 @@ pub(crate) const FEATURE: &str = "packed";
 /// The content of the manifest's file if the payload is compressed.
 #[derive(Deserialize)]
 struct Wrapped {
-    stored: Stored,
+    stored: CompressionInfo,
     shard: Box<RawValue>,
 }
 
 /// Makes the file of the manifest for a payload that is stored as `stored`. `plain` is the manifest's
 /// file for the uncompressed payload.
-pub(crate) fn wrap(plain: &[u8], stored: &Stored) -> Result<Vec<u8>> {
+pub(crate) fn wrap(plain: &[u8], stored: &CompressionInfo) -> Result<Vec<u8>> {
     let json = |e: serde_json::Error| Error::Bug(format!("manifest: {e}"));
     let mut body = format!("{{\"format\":{},\"required_features\":", record::FORMAT).into_bytes();
     serde_json::to_writer(&mut body, &[FEATURE]).map_err(json)?;

@@ -97,7 +97,9 @@ pub const SEAL: &str = "CHECKPOINT.json";
 pub const TOMBSTONE: &str = "DELETED.json";
 /// The mark that replaces the seal on a node-local disk, which has only the shards of this node's ranks.
 /// When the mark was written, all ranks had their shards on their nodes' disks.
-pub const WHOLE: &str = "_whole";
+pub const COMPLETE_MARK: &str = "_whole";
+#[doc(hidden)] // The released name.
+pub use COMPLETE_MARK as WHOLE;
 /// The mark of a checkpoint that has NaN, or infinity where the attempt's first save had none. Names the
 /// tensors.
 pub const NON_FINITE: &str = "_nonfinite";

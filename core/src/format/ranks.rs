@@ -36,12 +36,12 @@ pub(crate) fn serialize<S: Serializer>(ranks: &[u32], s: S) -> Result<S::Ok, S::
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Written {
+enum StoredRanks {
     List(Vec<u32>),
     Ranges(String),
 }
 
-impl Written {
+impl StoredRanks {
     fn ranks<E: Error>(self) -> Result<Vec<u32>, E> {
         match self {
             Self::List(ranks) => Ok(ranks),
@@ -53,7 +53,7 @@ impl Written {
 }
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Vec<u32>, D::Error> {
-    Written::deserialize(d)?.ranks()
+    StoredRanks::deserialize(d)?.ranks()
 }
 
 /// The same for a list of sets.
@@ -65,7 +65,7 @@ pub(crate) mod sets {
         de::{Error, SeqAccess, Visitor},
     };
 
-    use super::{RANKS_MAX, Written};
+    use super::{RANKS_MAX, StoredRanks};
 
     #[derive(Serialize)]
     struct Set<'a>(#[serde(serialize_with = "super::serialize")] &'a [u32]);
@@ -89,7 +89,7 @@ pub(crate) mod sets {
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
             let (mut sets, mut total) = (Vec::new(), 0);
-            while let Some(written) = seq.next_element::<Written>()? {
+            while let Some(written) = seq.next_element::<StoredRanks>()? {
                 let set = written.ranks()?;
                 total += set.len();
                 if total > 16 * RANKS_MAX {
@@ -178,8 +178,8 @@ mod tests {
         ] {
             assert_eq!(parse(text), None, "{text:?}");
         }
-        let whole = "0-600000,".repeat(1000);
-        assert_eq!(parse(&whole[..whole.len() - 1]), None);
+        let repeated = "0-600000,".repeat(1000);
+        assert_eq!(parse(&repeated[..repeated.len() - 1]), None);
     }
 
     proptest! {

@@ -37,7 +37,7 @@ pub(super) fn meter(
 ) -> impl Fn(u64) + Sync {
     let (wait, what) = lane(context, towards);
     let wait = wait.min(SLOT_WAIT); // Saves and `close` wait for heartbeats too.
-    let meter = Meter::new((&*context.clock, &context.observer), (step, what), total, wait);
+    let meter = Meter::new((&*context.clock, &context.event_log), (step, what), total, wait);
     let seen = AtomicUsize::new(0);
     move |bytes| {
         if meter.add(bytes) {

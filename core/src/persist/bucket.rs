@@ -118,7 +118,7 @@ impl BucketLane {
 
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
     pub(super) fn run(&self) {
-        let report = |text| self.context.observer.warn("object_away", None, text);
+        let report = |text| self.context.event_log.warn("object_away", None, text);
         self.with_collector(|collect| {
             self.context.run(report, || {
                 collect();
@@ -190,7 +190,7 @@ impl BucketLane {
             // Ranks whose own disks have it have offered it already, and wait for the leader's choice.
             || (context.is_parent(step) && context.decisions.is_spread());
         match context.is_bucket_only() {
-            true => is_chosen || context.is_parent(step) || schedule.is_hurried(step),
+            true => is_chosen || context.is_parent(step) || schedule.is_expedited(step),
             false => (is_chosen || schedule.is_draining()) && context.is_due_for_disk(step),
         }
     }
@@ -202,7 +202,7 @@ impl BucketLane {
         let is_needed = !self.context.is_bucket_only() && self.context.schedule.is_draining();
         if is_needed || self.is_due(step) {
             self.enqueue(step);
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
     }
 
@@ -259,8 +259,8 @@ impl BucketLane {
         let decisions = &self.context.decisions;
         let is_held = !is_away && self.why_kept(step).is_some() && self.context.holds_slot(step);
         let is_skipped = match (is_busy || self.settings.every_minutes.is_some()) && !is_held {
-            true => decisions.pass_over(Lane::Bucket, step),
-            false => decisions.was_passed_over(Lane::Bucket, step),
+            true => decisions.skip_step(Lane::Bucket, step),
+            false => decisions.was_step_skipped(Lane::Bucket, step),
         };
         !is_skipped.unwrap_or(false)
     }
@@ -280,7 +280,7 @@ impl BucketLane {
         let (minutes, schedule) = (self.settings.every_minutes, &self.context.schedule);
         if minutes.is_none()
             || schedule.is_last(step)
-            || schedule.is_hurried(step)
+            || schedule.is_expedited(step)
             || schedule.is_draining()
         {
             return true;
@@ -383,7 +383,7 @@ impl BucketLane {
             if is_there {
                 save.reach(Level::Object, false);
             } else {
-                let counters = &self.context.observer.counters;
+                let counters = &self.context.event_log.counters;
                 match has_failed {
                     true => add(&counters.object_failed, 1),
                     false => add(&counters.object_passed_over, u64::from(is_due)),
@@ -465,11 +465,11 @@ impl BucketLane {
             }
             state.saves.remove(&step)
         };
-        let counters = &self.context.observer.counters;
+        let counters = &self.context.event_log.counters;
         match outcome {
             StepOutcome::Whole => {
                 add(&counters.object_sealed, 1);
-                self.failures.end(&self.context.observer, step, "in the bucket");
+                self.failures.end(&self.context.event_log, step, "in the bucket");
                 tracing::info!("{} is committed in the bucket", self.context.key_of(step));
                 if let Some(save) = save {
                     save.reach(Level::Object, false);
@@ -484,7 +484,7 @@ impl BucketLane {
                 }
             }
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
         if !self.context.config.leads() {
             return;
         }

@@ -51,9 +51,9 @@ pub(crate) struct PersistContext {
     pub(crate) ram_dir: PathBuf,
     pub(crate) disk: Arc<dyn Tier>,
     pub(crate) decisions: Decisions,
-    pub(crate) observer: EventLog,
+    pub(crate) event_log: EventLog,
     pub(crate) clock: SharedClock,
-    pub(crate) signal: Arc<Notifier>,
+    pub(crate) notifier: Arc<Notifier>,
     /// This is the trainer's own process, not an agent.
     pub(crate) is_embedded: bool,
     pub(crate) schedule: Schedule,
@@ -80,15 +80,15 @@ pub(crate) struct Schedule {
     /// The job stops after this step; `u64::MAX` if it was not asked to stop.
     last: AtomicU64,
     /// This step goes ahead of the schedule; `u64::MAX` if there is none.
-    hurried: AtomicU64,
+    expedited: AtomicU64,
     /// A node of this run is being drained.
     is_draining: AtomicBool,
 }
 
 impl Default for Schedule {
     fn default() -> Self {
-        let (last, hurried) = (AtomicU64::new(u64::MAX), AtomicU64::new(u64::MAX));
-        Self { last, hurried, is_draining: AtomicBool::new(false) }
+        let (last, expedited) = (AtomicU64::new(u64::MAX), AtomicU64::new(u64::MAX));
+        Self { last, expedited, is_draining: AtomicBool::new(false) }
     }
 }
 
@@ -104,16 +104,16 @@ impl Schedule {
     }
 
     /// `step` goes ahead of the schedule, and no other one does. False if that was known.
-    pub(super) fn hurry(&self, step: u64) -> bool {
-        self.hurried.swap(step, Ordering::AcqRel) != step
+    pub(super) fn expedite(&self, step: u64) -> bool {
+        self.expedited.swap(step, Ordering::AcqRel) != step
     }
 
-    pub(super) fn hurry_none(&self) {
-        self.hurried.store(u64::MAX, Ordering::Release);
+    pub(super) fn clear_expedited(&self) {
+        self.expedited.store(u64::MAX, Ordering::Release);
     }
 
-    pub(super) fn is_hurried(&self, step: u64) -> bool {
-        step == self.hurried.load(Ordering::Acquire)
+    pub(super) fn is_expedited(&self, step: u64) -> bool {
+        step == self.expedited.load(Ordering::Acquire)
     }
 
     /// Returns what was set before.
@@ -199,7 +199,7 @@ impl PersistContext {
     pub(super) fn run(&self, report: impl Fn(String), turn: impl Fn() -> Result<Turn>) {
         let (mut reported, mut waited) = (None::<String>, Duration::ZERO);
         loop {
-            let seen = self.signal.seen();
+            let seen = self.notifier.seen();
             if self.lifecycle.is_stopped() {
                 return;
             }
@@ -228,8 +228,8 @@ impl PersistContext {
                     IDLE
                 }
             };
-            self.signal.wait(seen, pause);
-            waited = if self.signal.seen() == seen { waited + pause } else { Duration::ZERO };
+            self.notifier.wait(seen, pause);
+            waited = if self.notifier.seen() == seen { waited + pause } else { Duration::ZERO };
         }
     }
 
@@ -280,7 +280,7 @@ impl PersistContext {
 
     /// Whether the leader may choose `step` for disk: by the schedule, or because this rank asked for it.
     pub(super) fn is_due_for_disk(&self, step: u64) -> bool {
-        self.is_scheduled(step) || (!self.is_bucket_only() && self.schedule.is_hurried(step))
+        self.is_scheduled(step) || (!self.is_bucket_only() && self.schedule.is_expedited(step))
     }
 
     /// The same by the schedule alone, which is equal on all ranks.
@@ -310,7 +310,7 @@ impl PersistContext {
     /// The part of `waited` that counts against `slot_wait`.
     pub(super) fn counted(&self, waited: Duration) -> Duration {
         match self.config.extends_slot_wait() {
-            true => waited.min(self.observer.idle_for(&*self.clock)),
+            true => waited.min(self.event_log.idle_for(&*self.clock)),
             false => waited,
         }
     }
@@ -319,7 +319,7 @@ impl PersistContext {
     pub(super) fn warn_not_kept(&self, step: u64, reason: Reason, what: &str) {
         if self.config.leads() {
             let text = format!("step {step} {}, but {what}", reason.in_words());
-            self.observer.warn("not_kept", Some(step), text);
+            self.event_log.warn("not_kept", Some(step), text);
         }
     }
 
@@ -330,7 +330,7 @@ impl PersistContext {
             return;
         }
         let why = if self.is_due_for_disk(save.step()) {
-            add(&self.observer.counters.disk_passed_over, 1);
+            add(&self.event_log.counters.disk_passed_over, 1);
             if let Some(reason) = self.why_kept(Lane::Disk, save.step()) {
                 let what = format!(
                     "the disk skips it, because step {newer} could not wait any longer: check the \

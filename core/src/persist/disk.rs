@@ -104,7 +104,7 @@ struct DiskState {
     metas: Metas,
     survey: RepeatedSurvey,
     /// The same for the disks of other nodes, once the leader has asked them.
-    elsewhere: Option<Arc<elsewhere::Elsewhere>>,
+    elsewhere: Option<Arc<elsewhere::RemoteSteps>>,
     /// The newest step that the leader's decision covered, if retention has found newer ones.
     decided_upto: Option<Step>,
     /// Why the last turn failed, if it did; most often the disk does not answer. While this is set, no slot
@@ -284,7 +284,7 @@ impl DiskLane {
             bucket.fail_all(Some(&error));
         }
         if !by_us {
-            self.context.observer.error("fenced", None, error.to_string());
+            self.context.event_log.error("fenced", None, error.to_string());
         }
         Ok(())
     }
@@ -329,12 +329,12 @@ impl DiskLane {
     fn leave_in_ram(&self, step: u64, why: &str) {
         locked(&self.state).now.take_if(|now| now.step == step);
         let text = format!("step {step} is in RAM only: {why}");
-        self.context.observer.warn("in_ram_only", Some(step), text);
+        self.context.event_log.warn("in_ram_only", Some(step), text);
         if let Some(shard) = self.shards.get(step) {
             let why = why.to_owned();
             shard.save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// Writes the shards of `step` that this rank is in charge of.
@@ -397,7 +397,7 @@ impl DiskLane {
             }
             publish_shard(disk, &shard.identity, &shard.manifest, receipt)?;
             let took = self.context.clock.monotonic().saturating_sub(begun);
-            let counters = &self.context.observer.counters;
+            let counters = &self.context.event_log.counters;
             add(&counters.disk_bytes, shard.payload.len);
             add(&counters.disk_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
@@ -570,10 +570,10 @@ impl DiskLane {
             (before, std::mem::replace(&mut shards.shards, kept), newest)
         };
         removed.values().for_each(|shard| self.shards.report_removed(shard, newest));
-        add(&self.context.observer.counters.disk_sealed, 1);
+        add(&self.context.event_log.counters.disk_sealed, 1);
         tracing::info!("{key} is committed on disk");
-        self.failures.end(&self.context.observer, step, "on disk");
-        self.context.signal.notify();
+        self.failures.end(&self.context.event_log, step, "on disk");
+        self.context.notifier.notify();
         // Other ranks' memory may have the only copy of the checkpoint that this start resumed from.
         let replaces_parent = self.context.is_parent(step) || !self.context.is_earlier(step);
         if config.leads() {

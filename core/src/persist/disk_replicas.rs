@@ -74,9 +74,9 @@ impl DiskReplicas {
         ram_root: &Path,
         quotas: Arc<[Quota]>,
     ) -> Arc<RunReplicas> {
-        let key = (real(&peers.site.destination), peers.site.uid);
+        let key = (real(&peers.location.destination), peers.location.uid);
         let create = || RunReplicas {
-            folder: Folder::new(peers.site.clone(), ram_root.into(), quotas, self.list.clone()),
+            folder: Folder::new(peers.location.clone(), ram_root.into(), quotas, self.list.clone()),
             peers,
             client: Client::default(),
             holder: Holder::default(),
@@ -114,8 +114,8 @@ impl DiskReplicas {
     }
 
     /// Forgets a run, and waits until no thread works on it.
-    pub(crate) fn remove(&self, site: &RunLocation) -> Result<()> {
-        let key = (real(&site.destination), site.uid);
+    pub(crate) fn remove(&self, location: &RunLocation) -> Result<()> {
+        let key = (real(&location.destination), location.uid);
         let Some(run) = locked(&self.runs).remove(&key) else { return Ok(()) };
         run.is_removed.store(true, Ordering::Release);
         let deadline = Deadline::after(&SystemClock, 3 * ANSWER_WITHIN);
@@ -150,7 +150,7 @@ pub(crate) struct RunReplicas {
 
 impl RunReplicas {
     pub(crate) fn location(&self) -> &RunLocation {
-        &self.peers.site
+        &self.peers.location
     }
 
     /// Compares this node's disk with those of its peers, deletes what has expired, and replaces lost copies.

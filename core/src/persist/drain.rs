@@ -19,7 +19,7 @@ const PAUSE: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// The last such step, and since when it has been wanted.
-    hurried: Option<(u64, Duration)>,
+    expedited: Option<(u64, Duration)>,
     /// No other step before this time.
     not_before: Duration,
 }
@@ -31,7 +31,7 @@ impl Persister {
     pub(crate) fn flush_now(&self) {
         let Some(newest) = self.newest() else { return };
         let step = newest.step.0;
-        let is_new = self.context.schedule.hurry(step);
+        let is_new = self.context.schedule.expedite(step);
         self.context.resuming.end();
         if let Some(older) = self.disk.protected_in_slot().filter(|key| key.step < newest.step) {
             self.disk.want_slot_of(older);
@@ -39,7 +39,7 @@ impl Persister {
         self.shards.lock().shards.get(&step).iter().for_each(|shard| self.mark_due(&shard.save));
         if self.disk.ask_for_retry(step) || is_new {
             self.offer_from_ram(step);
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
     }
 
@@ -55,8 +55,8 @@ impl Persister {
         if !is_draining {
             if before {
                 *locked(&self.pace) = Pace::default();
-                self.context.schedule.hurry_none();
-                self.context.signal.notify();
+                self.context.schedule.clear_expedited();
+                self.context.notifier.notify();
             }
             return;
         }
@@ -71,14 +71,14 @@ impl Persister {
         };
         let Some(newest) = self.newest().map(|key| key.step.0) else { return };
         let mut pace = locked(&self.pace);
-        if let Some((_, since)) = pace.hurried.filter(|(step, _)| there >= Some(*step)) {
-            (pace.hurried, pace.not_before) = (None, now + PAUSE * now.saturating_sub(since));
+        if let Some((_, since)) = pace.expedited.filter(|(step, _)| there >= Some(*step)) {
+            (pace.expedited, pace.not_before) = (None, now + PAUSE * now.saturating_sub(since));
         }
         if now < pace.not_before || is_busy || there >= Some(newest) {
             return;
         }
-        if pace.hurried.is_none_or(|(step, _)| step != newest) {
-            pace.hurried = Some((newest, now));
+        if pace.expedited.is_none_or(|(step, _)| step != newest) {
+            pace.expedited = Some((newest, now));
         }
         drop(pace);
         self.flush_now();

@@ -40,7 +40,7 @@ impl Persister {
             let why = format!("this process already waits for {WATCHED_MAX} newer steps");
             old.fail(Level::Ram, &Error::Skipped { step: Step(step), why });
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// Checks every save that is waited for; true if one of them changed.
@@ -166,7 +166,7 @@ impl Persister {
             }
             return Ok(true);
         }
-        if self.context.decisions.was_passed_over(Lane::Disk, step)? {
+        if self.context.decisions.was_step_skipped(Lane::Disk, step)? {
             self.context.skip_disk(save, self.newest().map_or(step, |newest| newest.step.0));
             return Ok(true);
         }

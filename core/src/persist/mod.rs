@@ -90,7 +90,7 @@ pub(crate) struct Persister {
     /// How often steps go ahead of the schedule. No other lock is taken while this one is held.
     pace: Mutex<drain::Pace>,
     own_write: Mutex<only_slot::OwnWrite>,
-    heard: Mutex<slot_wait::Heard>,
+    received: Mutex<slot_wait::DecisionUpdate>,
 }
 
 impl std::fmt::Debug for Persister {
@@ -114,8 +114,8 @@ impl Persister {
         let lanes = (peers.clone(), bucket.clone());
         let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
         let disk = disk.with_replicas(start.disk_replicas);
-        let (pace, own_write, heard) = Default::default();
-        let persister = Self { context, shards, disk, peers, bucket, pace, own_write, heard };
+        let (pace, own_write, received) = Default::default();
+        let persister = Self { context, shards, disk, peers, bucket, pace, own_write, received };
         if persister.context.config.saves() {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save
             // copies nothing, and closing would wait for a copy that never ends.
@@ -149,18 +149,18 @@ impl Persister {
         &self.context.decisions
     }
 
-    /// Whether all ranks save or skip `step`. The first rank that asks decides, by its `wish`.
-    pub(crate) fn saving(&self, step: u64, wish: Saving) -> Result<Saving> {
+    /// Whether all ranks save or skip `step`. The first rank that asks decides, by its `proposal`.
+    pub(crate) fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
         match self.context.record.never_skips {
             true => Ok(Saving::Save),
-            false => self.context.decisions.saving(step, wish),
+            false => self.context.decisions.saving(step, proposal),
         }
     }
 
     /// Whether all ranks save `step`, which is due by the clock. The first rank that asks decides. This rank
-    /// proposes `wish`, but always proposes to save the step that the job stops after.
-    pub(crate) fn is_due_by_clock(&self, step: u64, wish: bool) -> Result<bool> {
-        self.context.decisions.due(step, wish || self.is_last(step))
+    /// proposes `proposal`, but always proposes to save the step that the job stops after.
+    pub(crate) fn is_due_by_clock(&self, step: u64, proposal: bool) -> Result<bool> {
+        self.context.decisions.due(step, proposal || self.is_last(step))
     }
 
     /// The job stops after `step`, which all ranks know or will learn from the same record. That step and
@@ -179,7 +179,7 @@ impl Persister {
             // The step may not have been due for the bucket when it was sealed.
             self.bucket.iter().for_each(|bucket| bucket.offer(step));
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// True for the step that the job stops after, and for any later one.
@@ -243,13 +243,13 @@ impl Persister {
             // main thread tries again.
             tracing::warn!("could not record that step {step} is in RAM: {}", e.chain());
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// The announced shard could not be published in RAM.
     pub(crate) fn withdraw(&self, step: u64) {
         self.shards.lock().shards.remove(&step);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// All ranks have their shards of `step` in RAM.
@@ -327,7 +327,7 @@ impl Persister {
         let moved = stages.iter().any(|stage| matches!(stage, Ok(true)));
         let failed = stages.into_iter().find_map(Result::err);
         if self.disk.set_trouble(failed.as_ref().map(Error::chain)) {
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
         let Some(error) = failed else { return Ok(moved) };
         if self.context.lifecycle.is_handed_over() {
@@ -358,7 +358,7 @@ impl Persister {
         while let Some(shard) = open.pop() {
             let step = shard.key.step;
             let completeness = self.shards.completeness(&shard.key)?;
-            if matches!(completeness, Completeness::Whole)
+            if matches!(completeness, Completeness::Complete)
                 && oldest.is_some()
                 && repeated < Some(step)
             {
@@ -376,7 +376,7 @@ impl Persister {
                 }
             }
             match completeness {
-                Completeness::Whole => {
+                Completeness::Complete => {
                     self.was_completed(step.0);
                     self.bucket.iter().for_each(|bucket| bucket.was_completed(step.0));
                 }
@@ -399,7 +399,7 @@ impl Persister {
         }
         self.shards.report_missing(oldest)?;
         if moved {
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
         Ok(moved)
     }

@@ -69,7 +69,7 @@ impl Persister {
             return true;
         }
         *locked(&self.own_write) = OwnWrite::Wanted(key.clone());
-        self.context.signal.notify();
+        self.context.notifier.notify();
         false
     }
 
@@ -86,7 +86,7 @@ impl Persister {
             Err(e) => OwnWrite::Failed(refusal(&key, &e.chain())),
         };
         *locked(&self.own_write) = outcome;
-        self.context.signal.notify();
+        self.context.notifier.notify();
         true
     }
 

@@ -55,7 +55,7 @@ use crate::{
     },
     error::{Error, Result},
     format::{
-        manifest::{ShardManifest, decode, replicated::say_the_same},
+        manifest::{ShardManifest, decode, replicated::digests_match},
         paths::{CheckpointKey, ranks},
     },
     ids::Rank,
@@ -87,13 +87,13 @@ struct ReplicaProgress {
     /// The newest step that was ever chosen for other nodes.
     chosen: Option<u64>,
     /// The newest step of which all ranks have their replicas.
-    whole: Option<CheckpointKey>,
+    complete: Option<CheckpointKey>,
     /// The receipts for the shard that this rank sent last.
     receipts: Vec<PeerReceipt>,
     adopted: adopted::AdoptedReceipts,
     has_released_adopted: bool,
-    /// The step before `whole`, and the nodes that have confirmed that they hold `whole`. It is set while
-    /// some holder has not confirmed it: until then the others keep the older step.
+    /// The step before `complete`, and the nodes that have confirmed that they hold `complete`. It is set
+    /// while some holder has not confirmed it: until then the others keep the older step.
     unsure: Option<(CheckpointKey, BTreeSet<String>)>,
     /// There are too few nodes, or they do not answer, so no slot is kept for replicas.
     trouble: bool,
@@ -101,9 +101,9 @@ struct ReplicaProgress {
     holders: BTreeSet<String>,
     /// The last step has parity, and no receipts.
     has_parity: bool,
-    /// Set while the slot of `whole` may have the last copy.
+    /// Set while the slot of `complete` may have the last copy.
     refusal: Option<last_copy::Refusal>,
-    /// Since when a holder of `whole` is known to be lost.
+    /// Since when a holder of `complete` is known to be lost.
     below: Option<Duration>,
     /// A save waits for the only slot, which holds this step.
     wanted: Option<u64>,
@@ -151,8 +151,8 @@ impl PeerLane {
         let marked = marked_on_peers(&[&*context.ram]).unwrap_or_default();
         let own = marked.into_iter().rfind(|key| context.is_own(key));
         let recorded = context.decisions.newest_on_peers().unwrap_or_default();
-        let whole = recorded.map(|step| context.key_of(step)).max(own);
-        let state = Mutex::new(ReplicaProgress { holders, whole, ..ReplicaProgress::default() });
+        let complete = recorded.map(|step| context.key_of(step)).max(own);
+        let state = Mutex::new(ReplicaProgress { holders, complete, ..ReplicaProgress::default() });
         Self {
             context,
             shards,
@@ -170,7 +170,7 @@ impl PeerLane {
 
     /// The loop of the thread that sends replicas. It returns after the `Persister` was stopped.
     pub(super) fn run(&self) {
-        let report = |text| self.context.observer.warn("peers_failed", None, text);
+        let report = |text| self.context.event_log.warn("peers_failed", None, text);
         self.context.run(report, || {
             Ok(match self.turn()? {
                 true => Turn::Moved,
@@ -206,7 +206,7 @@ impl PeerLane {
 
     /// The newest step of which all ranks have their replicas.
     pub(super) fn complete(&self) -> Option<CheckpointKey> {
-        locked(&self.state).whole.clone()
+        locked(&self.state).complete.clone()
     }
 
     /// Whether `step` or a newer one is about to get its replicas.
@@ -224,13 +224,13 @@ impl PeerLane {
     /// How many of the nodes in `alive` hold each of the shards that were sent last. Parity counts as one.
     pub(super) fn copies(&self, alive: &BTreeSet<String>) -> usize {
         let state = locked(&self.state);
-        let parity = usize::from(state.has_parity && state.whole.is_some() && !state.trouble);
+        let parity = usize::from(state.has_parity && state.complete.is_some() && !state.trouble);
         let count = |all: &Vec<PeerReceipt>| all.iter().filter(|r| alive.contains(&r.node)).count();
         let sent = state.adopted.values().chain([&state.receipts]).filter(|all| !all.is_empty());
         // A new rank has no shard of the step that it resumed from, so it lacks no replica.
         let is_new = self.context.earlier.parent_has_other_savers
             && !state.has_parity
-            && state.whole.as_ref().is_some_and(|key| !self.context.is_own(key));
+            && state.complete.as_ref().is_some_and(|key| !self.context.is_own(key));
         parity + sent.map(count).min().unwrap_or(if is_new { self.replicas } else { 0 })
     }
 
@@ -369,7 +369,7 @@ impl PeerLane {
                             "{node} did not accept the replica of {key}, {rank}: {}",
                             e.chain()
                         );
-                        add(&self.context.observer.counters.peer_refused, 1);
+                        add(&self.context.event_log.counters.peer_refused, 1);
                         trouble.push(format!("{node}: {}", e.chain()));
                         refused.insert(node);
                     }
@@ -378,7 +378,7 @@ impl PeerLane {
             if receipts.len() >= self.replicas {
                 let took = self.context.clock.monotonic().saturating_sub(begun);
                 let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-                add(&self.context.observer.counters.peer_ns, took);
+                add(&self.context.event_log.counters.peer_ns, took);
                 return Ok(receipts);
             }
             self.context.lifecycle.check()?;
@@ -424,7 +424,7 @@ impl PeerLane {
         let arrived = |bytes| {
             moved(bytes);
             shard.save.add_bytes(Level::Peer, bytes);
-            add(&self.context.observer.counters.peer_bytes, bytes);
+            add(&self.context.event_log.counters.peer_bytes, bytes);
         };
         parallel_map(nodes.len(), nodes, |node| {
             self.inform(node)?;
@@ -494,7 +494,7 @@ impl PeerLane {
             let digests = decisions.parity_digests(step)?;
             let why = "the nodes disagree about their parity groups: give all ranks the same \
                        `redundancy`";
-            let outcome = match say_the_same(digests.iter().map(String::as_str)) {
+            let outcome = match digests_match(digests.iter().map(String::as_str)) {
                 true => StepOutcome::Whole,
                 false => StepOutcome::GivenUp(why.into()),
             };
@@ -541,15 +541,15 @@ impl PeerLane {
             state.now.take_if(|now| now.step == step);
             (state.trouble, state.refusal) = (false, None);
             let parent = self.context.record.parent.map(|parent| parent.key());
-            let before = state.whole.replace(key.clone()).or(parent);
+            let before = state.complete.replace(key.clone()).or(parent);
             // If an older step was still kept, it remains the one to keep: every holder was asked to keep it
             // until now.
             state.unsure.take().map(|(older, _)| older).or(before)
         };
-        add(&self.context.observer.counters.peer_whole, 1);
+        add(&self.context.event_log.counters.peer_whole, 1);
         tracing::info!("{key} is complete on other nodes");
-        self.failures.end(&self.context.observer, step, "on other nodes");
-        self.context.signal.notify();
+        self.failures.end(&self.context.event_log, step, "on other nodes");
+        self.context.notifier.notify();
         // The first ranks got their receipts a while ago, so ask their holders again.
         let (confirmed, all) = self.confirm_copies(&key);
         if all {
@@ -570,7 +570,7 @@ impl PeerLane {
     fn set_trouble(&self, trouble: bool) {
         let before = std::mem::replace(&mut locked(&self.state).trouble, trouble);
         if before != trouble {
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
     }
 
@@ -581,9 +581,9 @@ impl PeerLane {
             *locked(&self.node.protection) = None; // A new agent of the leader may have other groups.
         }
         let error = Level::Peer.not_reached(step, why);
-        add(&self.context.observer.counters.peer_failed, 1);
+        add(&self.context.event_log.counters.peer_failed, 1);
         self.failures.report(
-            &self.context.observer,
+            &self.context.event_log,
             "peers_failed",
             Some(step),
             &error.to_string(),
@@ -591,6 +591,6 @@ impl PeerLane {
         if let Some(shard) = self.shards.get(step) {
             shard.save.fail(Level::Peer, &error);
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 }

@@ -48,7 +48,7 @@ impl Persister {
             if let Some(newer) = newer {
                 self.context.skip_disk(save, newer); // No effect if the step is on disk.
             }
-            self.context.signal.notify();
+            self.context.notifier.notify();
             return Ok(());
         }
         if is_sealed {

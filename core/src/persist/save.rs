@@ -75,7 +75,7 @@ enum Stage {
 #[derive(Debug, Default)]
 struct LevelState {
     /// Of the whole checkpoint.
-    whole: Stage,
+    complete: Stage,
     /// Of this rank's shard.
     own: Stage,
     /// Bytes that were copied there.
@@ -109,12 +109,12 @@ impl Stages {
 
     fn stage(&self, level: Level, own: bool) -> &Stage {
         let state = self.at(level);
-        if own && level != Level::Staged { &state.own } else { &state.whole }
+        if own && level != Level::Staged { &state.own } else { &state.complete }
     }
 
     fn stage_mut(&mut self, level: Level, own: bool) -> &mut Stage {
         let state = self.at_mut(level);
-        if own && level != Level::Staged { &mut state.own } else { &mut state.whole }
+        if own && level != Level::Staged { &mut state.own } else { &mut state.complete }
     }
 }
 
@@ -148,7 +148,7 @@ pub struct Progress {
 /// What the copy of a save found about NaN, infinity and unchanged weights. The next save
 /// is compared with it.
 #[derive(Clone, Debug)]
-pub(crate) struct Judged {
+pub(crate) struct WeightCheck {
     /// Tensors in which infinity is normal, such as a mask: they had some at the first save of this start.
     pub(crate) infinite: Arc<HashSet<Arc<str>>>,
     /// Another tensor has infinity, or any tensor has NaN.
@@ -165,33 +165,33 @@ struct Shared {
     stages: Mutex<Stages>,
     changed: Condvar,
     /// Notified of each change too, for a thread that passes changes on to another process.
-    signal: Option<Arc<Notifier>>,
-    remembered: Mutex<Remembered>,
+    notifier: Option<Arc<Notifier>>,
+    remembered: Mutex<SaveSummary>,
 }
 
 /// What the trainer's process remembers of a save, to compare it with the next save or with a second
 /// save of the same step.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Remembered {
+pub(crate) struct SaveSummary {
     /// The metrics and tags that came with the save.
     pub(crate) meta: Meta,
     /// What the copy found in the floats. Only the newest save keeps this.
     pub(crate) floats: Option<Floats>,
-    /// The version of the tensors that lie on a device ([`Bring::version`]).
+    /// The version of the tensors that lie on a device ([`DeviceCopier::version`]).
     ///
-    /// [`Bring::version`]: crate::checkpointer::device::Bring::version
+    /// [`DeviceCopier::version`]: crate::checkpointer::device::DeviceCopier::version
     pub(crate) version: Option<u64>,
     /// Whether the weights have NaN or infinity.
-    pub(crate) judged: Option<Judged>,
+    pub(crate) judged: Option<WeightCheck>,
     /// Reported that a second save of the step had other weights. That happens only once.
-    pub(crate) told_changed: bool,
+    pub(crate) reported_changed: bool,
 }
 
 impl Shared {
     fn notify(&self) {
         self.changed.notify_all();
-        if let Some(signal) = &self.signal {
-            signal.notify();
+        if let Some(notifier) = &self.notifier {
+            notifier.notify();
         }
     }
 }
@@ -230,17 +230,17 @@ impl Save {
         Self::make(step, None)
     }
 
-    /// A save that notifies `signal` of each change.
-    pub(crate) fn notifying(step: u64, signal: Arc<Notifier>) -> Self {
-        Self::make(step, Some(signal))
+    /// A save that notifies `notifier` of each change.
+    pub(crate) fn notifying(step: u64, notifier: Arc<Notifier>) -> Self {
+        Self::make(step, Some(notifier))
     }
 
-    fn make(step: u64, signal: Option<Arc<Notifier>>) -> Self {
+    fn make(step: u64, notifier: Option<Arc<Notifier>>) -> Self {
         let shared = Shared {
             step,
             stages: Mutex::default(),
             changed: Condvar::new(),
-            signal,
+            notifier,
             remembered: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -256,7 +256,7 @@ impl Save {
         self.shared.step
     }
 
-    pub(crate) fn remembered(&self) -> MutexGuard<'_, Remembered> {
+    pub(crate) fn remembered(&self) -> MutexGuard<'_, SaveSummary> {
         locked(&self.shared.remembered)
     }
 
@@ -284,8 +284,8 @@ impl Save {
 
     pub(crate) fn set_due(&self, level: Level) {
         let before = std::mem::replace(&mut self.lock().at_mut(level).is_due, true);
-        if !before && let Some(signal) = &self.shared.signal {
-            signal.notify();
+        if !before && let Some(notifier) = &self.shared.notifier {
+            notifier.notify();
         }
     }
 

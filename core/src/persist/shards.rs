@@ -216,7 +216,7 @@ impl RamShards {
     pub(super) fn report_removed(&self, shard: &Shard, newer: u64) {
         if !shard.complete {
             let why = match self.completeness(&shard.key) {
-                Ok(Completeness::Whole) => None,
+                Ok(Completeness::Complete) => None,
                 Ok(Completeness::GivenUp(why)) => Some(why),
                 Ok(Completeness::Missing(missing)) => {
                     Some(format!("{} did not save the step", name_ranks(&missing)))
@@ -264,12 +264,12 @@ impl RamShards {
         // Use the shard as it is now: a trainer that has reconnected may wait for it with another `Save`.
         let removed = self.lock().shards.remove(&shard.key.step.0);
         self.fail_save(removed.as_ref().unwrap_or(shard), why);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     fn fail_save(&self, shard: &Shard, why: String) {
         let error = Error::Skipped { step: shard.key.step, why };
-        self.context.observer.error("incomplete", Some(shard.key.step.0), error.to_string());
+        self.context.event_log.error("incomplete", Some(shard.key.step.0), error.to_string());
         shard.save.fail(Level::Ram, &error);
     }
 

@@ -48,7 +48,7 @@ impl Persister {
         // Nothing is locked here. If a directory does not answer, this save waits, but not the callers that
         // ask for this rank's status.
         let is_complete =
-            shard.complete || matches!(self.shards.completeness(key), Ok(Completeness::Whole));
+            shard.complete || matches!(self.shards.completeness(key), Ok(Completeness::Complete));
         // The leader may be choosing the step at this moment.
         if is_complete && (self.may_go_to_disk(step) || self.may_go_to_bucket(step)) {
             return false;
@@ -118,7 +118,7 @@ impl Persister {
             return false;
         }
         if self.disk.trouble().is_some() {
-            let _ = decisions.pass_over(Lane::Disk, step);
+            let _ = decisions.skip_step(Lane::Disk, step);
             return false; // No slot is kept for a disk that does not answer.
         }
         let is_held =
@@ -126,10 +126,10 @@ impl Persister {
         // The leader may never choose a step that only this rank wants ahead of the schedule. It chooses the
         // step that this start resumed from at once, or never if it has restored that step from its disk.
         let is_doubtful = !self.context.is_scheduled(step) || self.context.is_parent(step);
-        let is_own_wish = !self.context.config.leads() && is_doubtful;
-        let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_wish {
-            true => decisions.pass_over(Lane::Disk, step),
-            false => decisions.was_passed_over(Lane::Disk, step),
+        let is_own_proposal = !self.context.config.leads() && is_doubtful;
+        let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_proposal {
+            true => decisions.skip_step(Lane::Disk, step),
+            false => decisions.was_step_skipped(Lane::Disk, step),
         };
         !is_skipped.unwrap_or(false)
     }

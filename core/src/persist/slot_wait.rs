@@ -21,7 +21,7 @@ const CAPTURE_BYTES_PER_SECOND: u64 = 1 << 30;
 
 /// The heartbeats that the lanes' steps had at the last look.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct DecisionUpdate {
     at: Option<Duration>,
     beats: [Option<(u64, usize)>; 3],
 }
@@ -30,11 +30,11 @@ impl Persister {
     /// Notes the progress of other ranks, from time to time while this rank is busy.
     pub(super) fn watch_heartbeats(&self) {
         let (clock, decisions) = (&*self.context.clock, &self.context.decisions);
-        let (mut heard, now) = (locked(&self.heard), clock.monotonic());
-        if now < *heard.at.get_or_insert(now) + SLOT_WAIT / 8 {
+        let (mut received, now) = (locked(&self.received), clock.monotonic());
+        if now < *received.at.get_or_insert(now) + SLOT_WAIT / 8 {
             return;
         }
-        heard.at = Some(now);
+        received.at = Some(now);
         if !self.is_busy() {
             return;
         }
@@ -43,12 +43,12 @@ impl Persister {
             (decisions.copied(), RankProgress::Held),
             (decisions.chosen(Lane::Bucket), RankProgress::InBucket),
         ];
-        for ((step, towards), before) in steps.into_iter().zip(&mut heard.beats) {
+        for ((step, towards), before) in steps.into_iter().zip(&mut received.beats) {
             if let Ok(Some(step)) = step
                 && let Ok(count @ 1..) = decisions.heartbeats(step, towards)
                 && before.replace((step, count)) != Some((step, count))
             {
-                self.context.observer.note_progress(clock);
+                self.context.event_log.note_progress(clock);
             }
         }
     }
@@ -92,7 +92,7 @@ impl<'a> SlotWait<'a> {
     pub(crate) fn beat(&mut self) {
         let (context, (seen, at)) = (&self.persister.context, self.own);
         if self.since(at) >= context.config.stragglers_wait / 4
-            && context.observer.progress_at() > Some(at)
+            && context.event_log.progress_at() > Some(at)
         {
             let count = context.decisions.beat(self.step, RankProgress::InRam, seen);
             self.own = (count.unwrap_or(seen), context.clock.monotonic());
@@ -111,7 +111,7 @@ impl<'a> SlotWait<'a> {
             step.and_then(|step| context.decisions.heartbeats(step, RankProgress::InRam).ok());
         let Some(count) = count.filter(|count| *count > self.theirs.0) else { return true };
         self.theirs = (count, context.clock.monotonic());
-        context.observer.note_progress(&*context.clock);
+        context.event_log.note_progress(&*context.clock);
         false
     }
 }

@@ -43,7 +43,7 @@ impl Persister {
     /// The trainer has read the checkpoint that it resumes from, or will not read it.
     pub(crate) fn was_read(&self) {
         if self.context.resuming.end() {
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
     }
 
@@ -51,7 +51,7 @@ impl Persister {
     /// and no waiter is notified.
     pub(crate) fn hand_over(&self) {
         self.context.lifecycle.stop(true);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// Stops the threads at their next block, and fails every save that somebody still waits for. `fenced`:
@@ -60,7 +60,7 @@ impl Persister {
         self.context.lifecycle.stop(false);
         self.shards.fail_all(fenced);
         self.bucket.iter().for_each(|bucket| bucket.fail_all(fenced));
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     pub(crate) fn is_fenced_by_us(&self) -> bool {
@@ -161,7 +161,7 @@ impl Persister {
     /// wait.
     pub(crate) fn give_up_steps(&self, failed: &[u64]) {
         self.shards.add_failed(failed);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// The checkpoint of `step`, if all ranks have saved it and this one still has it in RAM.

@@ -43,7 +43,7 @@ use crate::{
 const VIEWS_MAX: usize = 4;
 
 /// A checkpoint, the ranks that saved it, and the newer checkpoints that were skipped.
-type Chosen = (CheckpointKey, Vec<u32>, Vec<String>);
+type ChosenCheckpoint = (CheckpointKey, Vec<u32>, Vec<String>);
 
 impl StepInfo {
     /// Whether the checkpoint was complete, and its missing shards are on nodes that were not reached.
@@ -112,16 +112,16 @@ impl Reader {
     }
 
     /// The same as [`choose`](Self::choose), from all nodes. Also returns the reader for that checkpoint.
-    pub fn choose_now(&self, wish: &ResumeRequest) -> Result<(Self, Chosen)> {
+    pub fn choose_now(&self, request: &ResumeRequest) -> Result<(Self, ChosenCheckpoint)> {
         // All ranks of a job may read a step by name, and should not each ask all nodes.
         let is_common = |tier: &Arc<dyn Tier>| tier.kind() == TierKind::Object || tier.is_shared();
-        if wish.step.is_some()
-            && (wish.attempt.is_some() || self.local.iter().any(is_common))
-            && let Ok(chosen) = self.choose(wish)
+        if request.step.is_some()
+            && (request.attempt.is_some() || self.local.iter().any(is_common))
+            && let Ok(chosen) = self.choose(request)
         {
             return Ok((self.clone(), chosen));
         }
-        self.settled(|reader| reader.choose(wish), |chosen| chosen.2.is_empty())
+        self.settled(|reader| reader.choose(request), |chosen| chosen.2.is_empty())
     }
 
     /// The newest complete step of the lineage, even if it needs nodes that were not reached.
@@ -271,7 +271,7 @@ impl Reader {
     pub(super) fn review(
         &self,
         attempts: &Attempts,
-        wish: &ResumeRequest,
+        request: &ResumeRequest,
         decision: Result<ResumePoint>,
     ) -> Result<ResumePoint> {
         let explain = |what: &str, why: &str| {
@@ -290,11 +290,11 @@ impl Reader {
         }
         let chosen = decision.parent.map(|parent| parent.key());
         match (self.objection(attempts, chosen.as_ref())?, chosen) {
-            _ if wish.attempt.is_some() => {}
-            (Some(Objection::Refused(e)), _) if wish.step.is_none() || !e.is_not_found() => {
+            _ if request.attempt.is_some() => {}
+            (Some(Objection::Refused(e)), _) if request.step.is_none() || !e.is_not_found() => {
                 return Err(e);
             }
-            (Some(Objection::Absent { key, why }), chosen) if wish.step.is_none() => {
+            (Some(Objection::Absent { key, why }), chosen) if request.step.is_none() => {
                 match (key, chosen) {
                     (_, None) => return Err(unavailable(why)),
                     (None, Some(_)) => decision.passed_over.push(format!("any newer step: {why}")),

@@ -49,13 +49,13 @@ struct Read {
     good: usize,
     bad: BTreeSet<usize>,
     /// Chunks of `bad` that other nodes' replicas have repaired meanwhile.
-    mended: BTreeSet<usize>,
+    repaired: BTreeSet<usize>,
     /// The reason, if the whole copy is bad for one reason.
     trouble: Option<String>,
 }
 
 /// The chunks that are still missing after all copies were read.
-struct Left {
+struct MissingChunks {
     chunks: Vec<usize>,
     /// True if the job has reused the slot meanwhile.
     retired: bool,
@@ -78,13 +78,13 @@ pub struct ShardRestore {
     pub(super) catalog: Option<Catalog>,
     /// The index of each tensor in the manifest, by name. Built when parts of a tensor are first read.
     pub(super) places: Option<HashMap<String, usize>>,
-    _ends: Ends,
+    _ends: RestoreEndGuard,
 }
 
 /// Reports that the restore has ended, even if it failed.
-struct Ends(Option<Arc<RestoreEnd>>);
+struct RestoreEndGuard(Option<Arc<RestoreEnd>>);
 
-impl Drop for Ends {
+impl Drop for RestoreEndGuard {
     fn drop(&mut self) {
         self.0.iter().for_each(|over| over.report());
     }
@@ -120,7 +120,7 @@ impl ShardRestore {
         let elsewhere = from.manifest().replicated.iter().flat_map(|r| r.elsewhere(from.rank.0));
         let left = elsewhere.map(|tensor| (tensor.name.clone(), Rank(tensor.saver))).collect();
         let others = from.others.iter().map(|other| Self::of_other(&from, other.clone())).collect();
-        let _ends = Ends(from.restore_end.clone());
+        let _ends = RestoreEndGuard(from.restore_end.clone());
         Self { from, read, others, left, catalog: None, places: None, _ends }
     }
 
@@ -217,13 +217,13 @@ impl ShardRestore {
     /// Asks the agent to repair chunks that no copy on this node has, from other nodes or the bucket. The
     /// shard may be another rank's, of which this node holds a replica.
     fn fetch(&mut self) -> bool {
-        let Some(care) = &self.from.repair_service else { return false };
-        let damaged: Vec<_> = self.read.iter().map(|copy| &copy.bad - &copy.mended).collect();
-        if !care.fetch(self.from.rank, &damaged) {
+        let Some(repair_service) = &self.from.repair_service else { return false };
+        let damaged: Vec<_> = self.read.iter().map(|copy| &copy.bad - &copy.repaired).collect();
+        if !repair_service.fetch(self.from.rank, &damaged) {
             return false;
         }
-        for (copy, mended) in self.read.iter_mut().zip(damaged) {
-            copy.mended.extend(mended);
+        for (copy, repaired) in self.read.iter_mut().zip(damaged) {
+            copy.repaired.extend(repaired);
         }
         true
     }
@@ -252,7 +252,7 @@ impl ShardRestore {
         plan: &Plan,
         mut left: Vec<usize>,
         threads: Option<usize>,
-    ) -> Left {
+    ) -> MissingChunks {
         let _restoring = RESTORES.begin();
         let (mut retired, mut unanswered) = (false, None);
         for index in 0..self.read.len() {
@@ -271,7 +271,7 @@ impl ShardRestore {
             } else if !bad.is_empty() {
                 let before = &mut self.read[index];
                 let new = bad.iter().filter(|chunk| before.bad.insert(**chunk)).count();
-                add(&self.from.observer.counters.checksum_failures, new as u64);
+                add(&self.from.event_log.counters.checksum_failures, new as u64);
                 if let Some(e) = trouble {
                     before.trouble.get_or_insert_with(|| e.chain());
                     // The copy is neither damaged nor missing: the tier did not answer, or there was
@@ -283,7 +283,7 @@ impl ShardRestore {
             }
             left = bad;
         }
-        Left { chunks: left, retired, unanswered }
+        MissingChunks { chunks: left, retired, unanswered }
     }
 
     /// Ends the restore: reports damaged copies, once, and repairs them.
@@ -311,7 +311,7 @@ impl ShardRestore {
         let report = ReadReport { tier: self.from.tier(nearest).kind(), damaged: self.sentences() };
         self.from.report(&report);
         if self.from.repairs {
-            let bad: Vec<_> = self.read.iter().map(|copy| &copy.bad - &copy.mended).collect();
+            let bad: Vec<_> = self.read.iter().map(|copy| &copy.bad - &copy.repaired).collect();
             self.from.repair(&bad);
         }
         (most, report)

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
     use crate::state::{
         dtype::Dtype,
-        value::{Lib, Whole},
+        value::{GlobalTensor, Lib},
     };
 
     fn text(text: &str) -> Value {
@@ -314,9 +314,10 @@ mod tests {
         Value::Dict(rows.iter().map(|(key, value)| (text(key), value.clone())).collect())
     }
 
-    fn tensor(name: &str, whole: Option<&[u64]>) -> Value {
-        let whole = whole.map(|shape| Arc::new(Whole { dtype: Dtype::F32, shape: shape.to_vec() }));
-        Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, whole })
+    fn tensor(name: &str, global: Option<&[u64]>) -> Value {
+        let global =
+            global.map(|shape| Arc::new(GlobalTensor { dtype: Dtype::F32, shape: shape.to_vec() }));
+        Value::Tensor(TensorRef { name: name.into(), lib: Lib::Torch, param: false, whole: global })
     }
 
     /// Merges the trees of ranks 0, 1, ...
@@ -363,8 +364,8 @@ mod tests {
     #[test]
     fn tensors_with_different_shapes_or_sharding_count_as_different() {
         let state = |a: Option<&[u64]>, b: Option<&[u64]>| {
-            let name = |name: &str, whole: Option<&[u64]>| match whole {
-                Some(_) => tensor(&format!("{name}#"), whole),
+            let name = |name: &str, global: Option<&[u64]>| match global {
+                Some(_) => tensor(&format!("{name}#"), global),
                 None => tensor(name, None),
             };
             dict(&[("a", name("a", a)), ("b", name("b", b)), ("c", name("c", None))])

@@ -11,7 +11,7 @@ use crate::{
         nodes::ROSTER,
         resume_point::{ResumeRequest, decide, lineage_of},
         retention::{
-            self, Collected, Grace, Known, Policy, Victim,
+            self, Collected, Grace, Policy, RetentionFacts, Victim,
             merit::{Metas, Values, learn_values, stays},
         },
         survey::{CheckpointListing, bad_marks, look_for_seals, survey},
@@ -149,7 +149,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     if policy.keep_hours.is_some() {
         retention::learn_times(disk, &found, &mut saved)?;
     }
-    let known = Known {
+    let known = RetentionFacts {
         saved: &saved,
         found: &found,
         lineage: &lineage,

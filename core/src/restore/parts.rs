@@ -91,9 +91,11 @@ impl ShardRestore {
     /// Finds the tensors, and their ranks, that contain a part.
     fn find(&mut self, part: &Wanted) -> Result<Vec<(Rank, TensorEntry, Region)>> {
         let refuse = |dtype: &str, shape: &[u64]| {
-            let (name, wish) = (&part.name, (part.dtype, &part.shape));
-            let line =
-                format!("{name}: saved as {dtype} {shape:?}, wanted as {} {:?}", wish.0, wish.1);
+            let (name, requested) = (&part.name, (part.dtype, &part.shape));
+            let line = format!(
+                "{name}: saved as {dtype} {shape:?}, wanted as {} {:?}",
+                requested.0, requested.1
+            );
             Err(Error::Mismatch(vec![line]))
         };
         let (path, is_cut) = path_of(&part.name);

@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - Restores delay one payload by [`GivingWay`]'s limit at most, however many follow each other. So a thread
-//!   that reads checkpoints without a pause does not keep a step from the disk.
+//! - Restores delay one payload by [`YieldingPayload`]'s limit at most, however many follow each other. So a
+//!   thread that reads checkpoints without a pause does not keep a step from the disk.
 
 use std::{
     sync::{
@@ -39,8 +39,8 @@ impl Restores {
     }
 
     /// For the threads that must write one payload within `allowed`. They wait for a quarter of that at most.
-    pub(crate) fn giving_way(&self, allowed: Duration) -> GivingWay<'_> {
-        GivingWay { restores: self, limit: wait_within(allowed), until: OnceLock::new() }
+    pub(crate) fn giving_way(&self, allowed: Duration) -> YieldingPayload<'_> {
+        YieldingPayload { restores: self, limit: wait_within(allowed), until: OnceLock::new() }
     }
 }
 
@@ -88,13 +88,13 @@ impl Drop for Restoring<'_> {
 }
 
 /// See [`Restores::giving_way`].
-pub(crate) struct GivingWay<'a> {
+pub(crate) struct YieldingPayload<'a> {
     restores: &'a Restores,
     limit: Duration,
     until: OnceLock<Deadline>,
 }
 
-impl GivingWay<'_> {
+impl YieldingPayload<'_> {
     /// Called before each block is written.
     pub(crate) fn wait(&self, clock: &dyn Clock) {
         while self.restores.0.load(Ordering::Relaxed) > 0

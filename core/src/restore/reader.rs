@@ -325,13 +325,16 @@ impl Reader {
         of_it.map(|(.., rank)| home.delete(&bad_mark_name(key, rank)).map(|()| rank)).collect()
     }
 
-    /// The checkpoint that a resume would choose, or the one that `wish` asks for. Also returns the ranks
+    /// The checkpoint that a resume would choose, or the one that `request` asks for. Also returns the ranks
     /// that saved it, and the newer checkpoints that were skipped.
     ///
     /// # Errors
     /// There is no such checkpoint, or a tier did not answer.
-    pub fn choose(&self, wish: &ResumeRequest) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
-        let decision = self.decide(&self.attempts()?, wish)?;
+    pub fn choose(
+        &self,
+        request: &ResumeRequest,
+    ) -> Result<(CheckpointKey, Vec<u32>, Vec<String>)> {
+        let decision = self.decide(&self.attempts()?, request)?;
         let parent = decision.parent.ok_or_else(|| Error::NotFound {
             what: if decision.passed_over.is_empty() {
                 format!("a complete checkpoint in {}", self.home().address())
@@ -346,8 +349,8 @@ impl Reader {
         Ok((parent.key(), decision.savers, decision.passed_over))
     }
 
-    fn decide(&self, attempts: &Attempts, wish: &ResumeRequest) -> Result<ResumePoint> {
-        self.review(attempts, wish, decide(&self.tiers(), self.home(), attempts, wish))
+    fn decide(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
+        self.review(attempts, request, decide(&self.tiers(), self.home(), attempts, request))
     }
 
     /// Everything that one rank restores: its own shard, with the shards of other ranks
@@ -440,8 +443,8 @@ impl Reader {
             }
             return Ok(());
         }
-        let wish = ResumeRequest { step: Some(step), attempt, accept_older: false };
-        let (key, ..) = self.choose(&wish)?;
+        let request = ResumeRequest { step: Some(step), attempt, accept_older: false };
+        let (key, ..) = self.choose(&request)?;
         homes.into_iter().try_for_each(|home| retention::pin(home, &key))
     }
 }

@@ -126,8 +126,8 @@ impl Catalog {
     /// rank's own boxes come first.
     #[must_use]
     pub fn boxes(&self, path: &str) -> Vec<(Rank, &TensorEntry)> {
-        let is_whole = self.is_whole();
-        let of = |rank: &Rank| (*rank != self.own && !is_whole, *rank);
+        let is_complete = self.is_complete();
+        let of = |rank: &Rank| (*rank != self.own && !is_complete, *rank);
         let mut ranks: Vec<&Rank> = self.shards.keys().collect();
         ranks.sort_by_key(|rank| of(rank));
         let boxes = |rank: &&Rank| {
@@ -137,7 +137,7 @@ impl Catalog {
         ranks.iter().flat_map(boxes).collect()
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.unknown().is_empty()
     }
 
@@ -284,8 +284,8 @@ mod tests {
         fn resharding_reports_regions_that_no_rank_saved((shape, from, _) in tensors(), gone in 0_usize..64) {
             let mut saved = mesh(&shape, &from);
             let gone = saved.remove(gone % saved.len());
-            let whole = Region::whole(&shape);
-            match cover(&whole, &saved) {
+            let full = Region::full(&shape);
+            match cover(&full, &saved) {
                 Ok(_) => prop_assert!(gone.is_empty()),
                 Err(left) => prop_assert_eq!(left, vec![gone]),
             }
@@ -294,9 +294,9 @@ mod tests {
 
     #[test]
     fn resharding_reads_from_the_first_shard_that_has_the_region() {
-        let whole = region(&[(0, 8)]);
+        let full = region(&[(0, 8)]);
         let saved = [region(&[(4, 4)]), region(&[(0, 8)]), region(&[(0, 4)])];
-        let parts = cover(&whole, &saved).unwrap();
+        let parts = cover(&full, &saved).unwrap();
         assert_eq!(parts, [(0, region(&[(4, 4)])), (1, region(&[(0, 4)]))]);
         // A tensor without dimensions has one element, which every box contains.
         assert_eq!(cover(&region(&[]), &[region(&[])]), Ok(vec![(0, region(&[]))]));

@@ -63,7 +63,7 @@ pub struct ShardReader {
     pub(crate) bad: Vec<BadCopy>,
     /// The mapped slot of this process, if it holds the shard.
     pub(crate) slot: Option<Arc<SlotMap>>,
-    pub(crate) observer: EventLog,
+    pub(crate) event_log: EventLog,
     /// True if damaged copies are to be repaired. False for readers outside the job, which never write.
     pub(crate) repairs: bool,
     /// True if a shard without a good copy is to be marked as bad, so that the next
@@ -121,7 +121,7 @@ impl ShardReader {
         rank: Rank,
         tiers: Vec<Arc<dyn Tier>>,
         (copies, bad): (Vec<ShardCopy>, Vec<BadCopy>),
-        observer: EventLog,
+        event_log: EventLog,
     ) -> Self {
         Self {
             key,
@@ -130,7 +130,7 @@ impl ShardReader {
             copies,
             bad,
             slot: None,
-            observer,
+            event_log,
             repairs: false,
             marks: false,
             repair_service: None,
@@ -273,15 +273,15 @@ impl ShardReader {
         let home = self.tiers.iter().rev().find(|tier| tier.kind() != TierKind::Object);
         match (&self.repair_service, home) {
             _ if !self.marks => {}
-            (Some(care), _) => care.lost(self.rank),
-            (None, Some(home)) => mark_bad(&**home, &self.observer, &self.key, self.rank),
+            (Some(repair_service), _) => repair_service.lost(self.rank),
+            (None, Some(home)) => mark_bad(&**home, &self.event_log, &self.key, self.rank),
             (None, None) => {}
         }
     }
 
     pub(super) fn report(&self, report: &ReadReport) {
         for why in &report.damaged {
-            self.observer.warn(
+            self.event_log.warn(
                 "damaged_copy",
                 Some(self.key.step.0),
                 format!("{}: {why}; the restore used another copy", self.key.step),
@@ -292,15 +292,15 @@ impl ShardReader {
     /// Repairs damaged chunks and bad copies. `damaged` has the chunks of each copy. Reports each repair;
     /// copies that cannot be repaired stay as they are.
     pub(crate) fn repair(&self, damaged: &[BTreeSet<usize>]) {
-        if let Some(care) = &self.repair_service {
+        if let Some(repair_service) = &self.repair_service {
             if !self.bad.is_empty() || damaged.iter().any(|chunks| !chunks.is_empty()) {
-                care.repair(self.rank, damaged);
+                repair_service.repair(self.rank, damaged);
             }
             return;
         }
         for (copy, chunks) in damaged.iter().enumerate().filter(|(_, chunks)| !chunks.is_empty()) {
-            let mended = chunks.iter().try_for_each(|chunk| self.repair_chunk(copy, *chunk));
-            self.report_repair(self.copies[copy].tier, mended);
+            let repaired = chunks.iter().try_for_each(|chunk| self.repair_chunk(copy, *chunk));
+            self.report_repair(self.copies[copy].tier, repaired);
         }
         // Rebuild copies whose manifest is bad, or whose payload is missing or has the wrong length.
         for bad in &self.bad {
@@ -315,7 +315,7 @@ impl ShardReader {
     /// No copy has good bytes for a chunk, or a repair could not be written.
     pub(crate) fn repair_all(&self, damaged: &[BTreeSet<usize>]) -> Result<()> {
         let what = (self.key.step.0, "repairing");
-        let meter = Meter::new((&SystemClock, &self.observer), what, 0, std::time::Duration::MAX);
+        let meter = Meter::new((&SystemClock, &self.event_log), what, 0, std::time::Duration::MAX);
         for (copy, chunks) in damaged.iter().enumerate().filter(|(_, chunks)| !chunks.is_empty()) {
             for chunk in chunks {
                 self.repair_chunk(copy, *chunk)?;
@@ -326,14 +326,14 @@ impl ShardReader {
         Ok(())
     }
 
-    fn report_repair(&self, tier: usize, mended: Result<()>) {
+    fn report_repair(&self, tier: usize, repaired: Result<()>) {
         let (step, tier) = (Some(self.key.step.0), &self.tiers[tier]);
-        match mended {
+        match repaired {
             Ok(()) => {
-                add(&self.observer.counters.repairs, 1);
+                add(&self.event_log.counters.repairs, 1);
                 let text =
                     format!("{}: repaired the copy in the {} tier", self.key.step, tier.kind());
-                self.observer.info("repaired", step, text);
+                self.event_log.info("repaired", step, text);
             }
             Err(e) => {
                 let text = format!(
@@ -342,7 +342,7 @@ impl ShardReader {
                     tier.kind(),
                     e.chain()
                 );
-                self.observer.warn("repair_failed", step, text);
+                self.event_log.warn("repair_failed", step, text);
             }
         }
     }

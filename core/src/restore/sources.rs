@@ -13,12 +13,12 @@ use crate::{catalog::copies::ShardCopy, error::Result, ids::Rank, tier::Tier};
 
 /// Finds further copies of a shard on demand, as in a bucket.
 #[derive(Clone)]
-pub(crate) struct MoreCopies(Arc<Look>);
+pub(crate) struct MoreCopies(Arc<FindCopies>);
 
 /// Tiers, and copies whose `tier` is an index into them.
 pub(crate) type Copies = (Vec<Arc<dyn Tier>>, Vec<ShardCopy>);
 
-type Look = dyn Fn() -> Result<Copies> + Send + Sync;
+type FindCopies = dyn Fn() -> Result<Copies> + Send + Sync;
 
 impl MoreCopies {
     pub(crate) fn new(look: impl Fn() -> Result<Copies> + Send + Sync + 'static) -> Self {
@@ -39,18 +39,18 @@ impl std::fmt::Debug for MoreCopies {
 /// Notifies the owner of the rank, once, that a restore no longer needs its shard: after the read, or when
 /// the last `ShardReader` is dropped.
 pub(crate) struct RestoreEnd {
-    told: AtomicBool,
-    tell: Box<dyn Fn() + Send + Sync>,
+    is_reported: AtomicBool,
+    callback: Box<dyn Fn() + Send + Sync>,
 }
 
 impl RestoreEnd {
-    pub(crate) fn new(tell: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { told: AtomicBool::new(false), tell: Box::new(tell) })
+    pub(crate) fn new(callback: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { is_reported: AtomicBool::new(false), callback: Box::new(callback) })
     }
 
     pub(crate) fn report(&self) {
-        if !self.told.swap(true, Ordering::AcqRel) {
-            (self.tell)();
+        if !self.is_reported.swap(true, Ordering::AcqRel) {
+            (self.callback)();
         }
     }
 }
@@ -63,7 +63,7 @@ impl Drop for RestoreEnd {
 
 impl std::fmt::Debug for RestoreEnd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Over").field("told", &self.told).finish_non_exhaustive()
+        f.debug_struct("Over").field("is_reported", &self.is_reported).finish_non_exhaustive()
     }
 }
 

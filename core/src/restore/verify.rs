@@ -43,7 +43,7 @@ use crate::{
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Gravity {
+pub enum Severity {
     /// No problem, but worth a line: an unfinished step, or a file that a dead process left.
     Note,
     /// The file could not be read or has a newer format, so nothing is known about its bytes.
@@ -52,11 +52,14 @@ pub enum Gravity {
     Damage,
 }
 
+#[doc(hidden)] // The released name.
+pub use Severity as Gravity;
+
 /// One problem or remark.
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// The severity.
-    pub gravity: Gravity,
+    pub gravity: Severity,
     /// The tier that has the file.
     pub tier: TierKind,
     /// The full path of the file or directory.
@@ -86,7 +89,7 @@ impl Verdict {
     /// True if all ranks' shards are there and every copy has the bytes that were written.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        self.restorable && self.findings.iter().all(|f| f.gravity == Gravity::Note)
+        self.restorable && self.findings.iter().all(|f| f.gravity == Severity::Note)
     }
 }
 
@@ -148,7 +151,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
         }
         records.good.push(first.clone());
     }
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for f in &found {
         let known = records.good.iter().any(|r| {
             f.key.attempt.is(&r.attempt)
@@ -156,7 +159,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
         });
         let name = attempt_file(f.key.attempt.number);
         let bad = records.findings.iter().any(|x| x.file.ends_with(&name));
-        if !known && !bad && told.insert(name.clone()) {
+        if !known && !bad && reported.insert(name.clone()) {
             let why = format!("it is missing, although {} needs it", f.key);
             records.findings.push(damage(reader.home(), &name, &why));
         }
@@ -226,7 +229,7 @@ struct Work<'a> {
 
 impl Work<'_> {
     fn note(&mut self, tier: &dyn Tier, name: &str, why: &str) {
-        let found = Finding { gravity: Gravity::Note, ..damage(tier, name, why) };
+        let found = Finding { gravity: Severity::Note, ..damage(tier, name, why) };
         self.verdict.findings.push(found);
     }
 
@@ -343,15 +346,15 @@ impl Work<'_> {
             self.verdict.findings.push(damage(tier, name, &why));
         }
         if self.depth == Depth::Told
-            && let Some(told) = source.crc32()
+            && let Some(reported) = source.crc32()
         {
             (self.progress)(info.length);
-            if told == info.stored_crc() {
+            if reported == info.stored_crc() {
                 self.verdict.told_bytes = self.verdict.told_bytes.saturating_add(info.length);
                 return BTreeSet::new();
             }
             let why = format!(
-                "the bucket reports its CRC-32 as {told:08x}, but it should be {:08x}",
+                "the bucket reports its CRC-32 as {reported:08x}, but it should be {:08x}",
                 info.stored_crc()
             );
             self.verdict.findings.push(damage(tier, name, &why));
@@ -387,7 +390,8 @@ impl Work<'_> {
         info: &PayloadInfo,
         bad: &BTreeMap<usize, Option<Error>>,
     ) {
-        let is_io = |e: &Option<Error>| e.as_ref().is_some_and(|e| gravity(e) != Gravity::Damage);
+        let is_io =
+            |e: &Option<Error>| e.as_ref().is_some_and(|e| severity_of(e) != Severity::Damage);
         let damaged: Vec<usize> =
             bad.iter().filter(|(_, e)| !is_io(e)).map(|(chunk, _)| *chunk).collect();
         if !damaged.is_empty() {
@@ -399,7 +403,7 @@ impl Work<'_> {
         if let Some(Some(e)) = unread.first().and_then(|chunk| bad.get(chunk)) {
             let why = format!("{}: {}", chunks_in_words(&unread), e.chain());
             let found = damage(tier, name, &why);
-            let found = Finding { gravity: Gravity::Unreadable, chunks: unread, ..found };
+            let found = Finding { gravity: Severity::Unreadable, chunks: unread, ..found };
             self.verdict.findings.push(found);
         }
     }
@@ -422,16 +426,17 @@ impl Work<'_> {
                 format!("it is not complete: {} missing", crate::format::paths::ranks(&missing));
             self.note(reader.home(), &self.key.dir(), &why);
         }
-        let is_reported = self.verdict.findings.iter().any(|found| found.gravity != Gravity::Note);
+        let is_reported = self.verdict.findings.iter().any(|found| found.gravity != Severity::Note);
         if !missing.is_empty() && sealed && !is_reported {
             let lost = || {
-                (Gravity::Damage, format!("no node has {}", crate::format::paths::ranks(&missing)))
+                (Severity::Damage, format!("no node has {}", crate::format::paths::ranks(&missing)))
             };
-            let (gravity, why) =
-                reader.elsewhere(self.key).map_or_else(lost, |why| (Gravity::Unreadable, why));
-            self.verdict
-                .findings
-                .push(Finding { gravity, ..damage(reader.home(), &self.key.dir(), &why) });
+            let (severity, why) =
+                reader.elsewhere(self.key).map_or_else(lost, |why| (Severity::Unreadable, why));
+            self.verdict.findings.push(Finding {
+                gravity: severity,
+                ..damage(reader.home(), &self.key.dir(), &why)
+            });
         }
         let differences = self.differences();
         if let (true, false) = (missing.is_empty(), differences.is_empty()) {
@@ -463,7 +468,7 @@ fn chunks_in_words(bad: &[usize]) -> String {
 
 fn damage(tier: &dyn Tier, name: &str, why: &str) -> Finding {
     Finding {
-        gravity: Gravity::Damage,
+        gravity: Severity::Damage,
         tier: tier.kind(),
         file: label(tier, name),
         chunks: Vec::new(),
@@ -479,16 +484,16 @@ fn finding(tier: &dyn Tier, name: &str, error: &Error) -> Option<Finding> {
             Some(Finding { file: file.clone(), why: why.clone(), ..found })
         }
         e if e.is_not_found() => None,
-        e => Some(Finding { gravity: gravity(e), why: e.chain(), ..found }),
+        e => Some(Finding { gravity: severity_of(e), why: e.chain(), ..found }),
     }
 }
 
 /// An I/O error of the medium (`EIO`) counts as damage, because the bytes are lost. Other errors, such as a
 /// missing permission, say nothing about the bytes.
-fn gravity(error: &Error) -> Gravity {
+fn severity_of(error: &Error) -> Severity {
     match error {
-        Error::Damaged { .. } => Gravity::Damage,
-        Error::Io { source, .. } if source.raw_os_error() == Some(libc::EIO) => Gravity::Damage,
-        _ => Gravity::Unreadable,
+        Error::Damaged { .. } => Severity::Damage,
+        Error::Io { source, .. } if source.raw_os_error() == Some(libc::EIO) => Severity::Damage,
+        _ => Severity::Unreadable,
     }
 }

@@ -29,9 +29,9 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct SessionContext {
     pub(crate) config: Config,
-    pub(crate) observer: EventLog,
+    pub(crate) event_log: EventLog,
     pub(crate) clock: SharedClock,
-    pub(crate) signal: Arc<Notifier>,
+    pub(crate) notifier: Arc<Notifier>,
     pub(crate) closed: AtomicBool,
     /// True while somebody waits until this session has ended or is recovered. It then asks no agent again
     /// that does not answer.

@@ -33,7 +33,7 @@ use std::{
 pub(crate) use self::adapter::LocalAttempt;
 use self::{
     home::Home,
-    leading::{Leading, Starting},
+    leading::{Leading, StartingGuard},
     run::{ResumeState, Running},
 };
 use crate::{
@@ -149,25 +149,25 @@ impl LocalSession {
         let disk = wrap(home.into_tier(&config, &clock));
         let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
-        let signal = Arc::new(Notifier::default());
+        let notifier = Arc::new(Notifier::default());
         let pool = SlotPool::new(
             ram.clone(),
             config.ram_dir(),
             Rank(config.rank),
             config.slots,
             budget,
-            signal.clone(),
+            notifier.clone(),
             mapped,
         );
         pool.adopt()?;
-        let observer = EventLog::notifying(signal.clone());
+        let event_log = EventLog::notifying(notifier.clone());
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
         let context = Arc::new(SessionContext {
             config,
-            observer,
+            event_log,
             clock,
-            signal,
+            notifier,
             closed,
             is_awaited,
             has_agent_now,
@@ -224,16 +224,16 @@ impl LocalSession {
     /// the rank, or no good copy of the shard was found.
     pub(crate) fn begin(
         &self,
-        how: &StartOptions,
+        options: &StartOptions,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
         self.check_open(true)?;
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
-        let _starting = Starting(storage);
+        let _starting = StartingGuard(storage);
         // The old attempt keeps running until the new one is recorded.
-        let started = begin(storage, how, *decisions);
+        let started = begin(storage, options, *decisions);
         *locked(&storage.fetched_into) = None;
         let started = started?;
         *decisions += 1;
@@ -251,7 +251,7 @@ impl LocalSession {
             let needed: Vec<_> = backlog.chain(keep.clone()).collect();
             clear_strangers(&*storage.ram, &storage.config, &*storage.clock, &needed);
         }
-        let is_durable = started.stands.on_disk || started.stands.whole_in_bucket;
+        let is_durable = started.stands.on_disk || started.stands.complete_in_bucket;
         // A rank that does not save may have the only copy of the resumed checkpoint from an earlier attempt.
         let keeps_slot = storage.config.saves() || !is_durable;
         forget();
@@ -260,12 +260,12 @@ impl LocalSession {
             found.slot = slot.and_then(|slot| slot.map().cloned());
             found
         });
-        let ParentDurability { on_disk, in_bucket, whole_in_bucket, is_others, stays } =
+        let ParentDurability { on_disk, in_bucket, complete_in_bucket, is_others, stays } =
             started.stands;
         let on_disk =
             on_disk && !started.elsewhere.has_shard_on_no_disk(started.record.savers.len());
         // A checkpoint in the bucket is durable, so no slot waits to bring it to disk.
-        let in_ram = keep.is_some() && !on_disk && !whole_in_bucket && !stays;
+        let in_ram = keep.is_some() && !on_disk && !complete_in_bucket && !stays;
         let waits = in_ram && !storage.config.is_bucket_only();
         let step = keep.as_ref().map(|key| key.step.0);
         // A shard that is not durable goes to disk from its slot. Replicas are sent from the slot in
@@ -311,7 +311,8 @@ impl LocalSession {
         let Some(peers) = storage.peers.as_ref().filter(|_| !lone) else {
             return Ok(Decisions::of_rank(&storage.config, &record.attempt));
         };
-        let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == record.attempt);
+        let led =
+            peers.cluster.led(&peers.location).filter(|led| led.record.attempt == record.attempt);
         let node = match led {
             Some(led) => led.node.clone(),
             None if storage.config.leads() => peers.network.me(),
@@ -320,16 +321,16 @@ impl LocalSession {
             }
         };
         if node == peers.network.me() {
-            let board = peers.cluster.board(&storage.config, record);
-            board.notify_of_changes(&storage.signal);
-            return Ok(Decisions::spread_from(board));
+            let decisions = peers.cluster.local_decisions(&storage.config, record);
+            decisions.notify_of_changes(&storage.notifier);
+            return Ok(Decisions::spread_from(decisions));
         }
         let home = RemoteDecisions::new(
             peers,
             node,
             record.attempt.dir(),
             &storage.clock,
-            &storage.signal,
+            &storage.notifier,
             &storage.is_awaited,
         )?;
         Ok(Decisions::at_home(home))
@@ -340,7 +341,7 @@ impl LocalSession {
     /// # Errors
     /// [`Error::Budget`] at once, with the sum for all slots.
     pub(crate) fn prepare(&self, len: u64) -> Result<()> {
-        let (pool, observer) = (self.storage.pool.clone(), self.storage.observer.clone());
+        let (pool, event_log) = (self.storage.pool.clone(), self.storage.event_log.clone());
         match self.with_room(|| pool.check_budget(len)) {
             Err(e) if is_temporary(&e) => return Ok(()), // The save that needs the slot waits for it.
             checked => checked?,
@@ -360,7 +361,7 @@ impl LocalSession {
             if let Some(before) = before
                 && before.join().is_err()
             {
-                observer.error(
+                event_log.error(
                     "prepare_failed",
                     None,
                     "the thread that reserves shared memory panicked",
@@ -369,7 +370,7 @@ impl LocalSession {
             if let Err(e) = pool.prepare(len)
                 && !matches!(e, Error::Fenced { .. })
             {
-                observer.warn(
+                event_log.warn(
                     "prepare_failed",
                     None,
                     format!("could not reserve shared memory for saves: {}", e.chain()),
@@ -395,7 +396,7 @@ impl LocalSession {
         if freed.is_empty() && !has_moved {
             return done;
         }
-        freed.into_iter().for_each(|text| self.storage.observer.info("memory_freed", None, text));
+        freed.into_iter().for_each(|text| self.storage.event_log.info("memory_freed", None, text));
         work()
     }
 

@@ -21,7 +21,7 @@ use crate::{
     catalog::attempt::{self, AttemptRecord},
     error::Result,
     format::{
-        manifest::{Described, Identity, Meta},
+        manifest::{Identity, Meta, SlotDescription},
         paths::CheckpointKey,
     },
     ids::Rank,
@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Called about every 100 ms while a save waits for a slot. Return true to cancel the save.
-pub(crate) type Asked<'a> = Option<&'a (dyn Fn() -> bool + Send + Sync)>;
+pub(crate) type CancelCheck<'a> = Option<&'a (dyn Fn() -> bool + Send + Sync)>;
 
 /// Owns one rank of a run.
 pub(crate) trait Session: Send + Sync {
@@ -52,12 +52,12 @@ pub(crate) trait Session: Send + Sync {
     /// attempt, and `forget` drops its saves.
     fn begin(
         &self,
-        how: &StartOptions,
+        options: &StartOptions,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>>;
     /// The attempt that is running, if one has started.
-    fn going(&self) -> Option<Arc<dyn RunningAttempt>>;
+    fn running_attempt(&self) -> Option<Arc<dyn RunningAttempt>>;
     /// Prepares every slot for `len` bytes, in the background.
     fn prepare(&self, len: u64) -> Result<()>;
     /// From now on registers the slots with a device, so that the device can write to them directly.
@@ -135,7 +135,7 @@ pub(crate) fn wait_for_late_ranks(
                     LATE_WAIT.as_secs(),
                     if_alone(config)
                 );
-                context.observer.warn("waiting", None, text);
+                context.event_log.warn("waiting", None, text);
             }
             context.clock.pause(Duration::from_millis(20));
         }
@@ -156,18 +156,18 @@ pub(crate) trait RunningAttempt: Send + Sync {
         save: &Save,
         len: u64,
         skip_if_busy: bool,
-        interrupted: Asked<'_>,
+        interrupted: CancelCheck<'_>,
     ) -> Result<Option<Box<dyn SlotLease>>>;
-    /// Whether the ranks save `step`. `wish` is what this rank's clock suggests. The first rank that
+    /// Whether the ranks save `step`. `proposal` is what this rank's clock suggests. The first rank that
     /// asks decides for all.
-    fn is_due(&self, step: u64, wish: bool) -> Result<bool>;
-    /// The step after which all ranks stop. If none is recorded, records `wish`.
-    fn stop(&self, wish: Option<u64>) -> Result<Option<u64>>;
+    fn is_due(&self, step: u64, proposal: bool) -> Result<bool>;
+    /// The step after which all ranks stop. If none is recorded, records `proposal`.
+    fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>>;
     /// The job stops after `step`, so that step goes to disk.
     fn stop_after(&self, step: u64);
     /// What a run without checkpoints starts from. The first rank that asks decides for all, with its
-    /// `wish`.
-    fn init(&self, wish: &str) -> Result<String>;
+    /// `proposal`.
+    fn init(&self, proposal: &str) -> Result<String>;
     /// Saves of these steps failed on this rank for good. The other ranks need not wait for its shards.
     fn give_up(&self, failed: &[u64]);
     /// True until the newest step that can still reach disk is there or has failed.
@@ -188,6 +188,6 @@ pub(crate) struct FilledSlot {
     pub(crate) identity: Identity,
     /// Exact length of the payload in bytes.
     pub(crate) len: u64,
-    pub(crate) described: Described,
+    pub(crate) described: SlotDescription,
     pub(crate) save: Save,
 }

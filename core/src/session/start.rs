@@ -43,7 +43,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use self::{
     fetch::KnownLocations,
-    follower::{Asking, join_elsewhere, leader_waits, leaders_error},
+    follower::{LeaderPoll, join_elsewhere, leader_waits, leaders_error},
     leader::{own_record, record_decision, withdraw, withdraw_dead},
     locate::{locate_shard, savers_of},
     long_fetch::EarlyFetch,
@@ -96,8 +96,8 @@ impl StartOptions {
     #[must_use]
     pub fn replacing(step: Step) -> Self {
         // No field of its own: an agent of release 0.1 would ignore that, and it refuses this.
-        let wish = ResumeRequest { step: Some(step), ..ResumeRequest::default() };
-        Self { wish, only_new: true, ..Self::default() }
+        let request = ResumeRequest { step: Some(step), ..ResumeRequest::default() };
+        Self { wish: request, only_new: true, ..Self::default() }
     }
 
     /// These options, or those of a fresh start.
@@ -151,12 +151,16 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// The same if the leader is on another node. Its agent then sends the record, so looking is only a
 /// fallback.
-const POLL_TOLD: Duration = Duration::from_millis(50);
+const POLL_NOTIFIED: Duration = Duration::from_millis(50);
 
-pub(crate) fn begin(storage: &RankStorage, how: &StartOptions, decision: u32) -> Result<Started> {
+pub(crate) fn begin(
+    storage: &RankStorage,
+    options: &StartOptions,
+    decision: u32,
+) -> Result<Started> {
     let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return failure::recording(storage, || lead(storage, how, decision, &deadline))
+        return failure::recording(storage, || lead(storage, options, decision, &deadline))
             .inspect_err(|e| {
                 if storage.check_closed().is_ok() {
                     notify_ranks(storage, Notice::failed(storage.start, e));
@@ -176,14 +180,14 @@ fn follow<'a>(
     early: &mut EarlyFetch<'_, 'a>,
 ) -> Result<Started> {
     let begun = storage.clock.monotonic();
-    let (mut refused, mut asking) = (None, Asking::default());
+    let (mut refused, mut asking) = (None, LeaderPoll::default());
     let mut responder = Responder::default();
     let mut silence = Some(Deadline::after(&*storage.clock, REPORT_AFTER));
     let mut report =
-        crate::util::meter::wait_reporter(&*storage.clock, &storage.observer, "the leader");
+        crate::util::meter::wait_reporter(&*storage.clock, &storage.event_log, "the leader");
     loop {
         report();
-        let seen = storage.signal.seen();
+        let seen = storage.notifier.seen();
         let joined = match storage.peers.as_ref().filter(|_| storage.is_spread()) {
             Some(peers) => {
                 early.poll(peers);
@@ -227,7 +231,7 @@ fn follow<'a>(
             report_absent_leader(storage);
         }
         match storage.is_spread() {
-            true => storage.signal.wait(seen, POLL_TOLD),
+            true => storage.notifier.wait(seen, POLL_NOTIFIED),
             false => {
                 let waited = storage.clock.monotonic().saturating_sub(begun);
                 storage.clock.pause((waited / 8).clamp(POLL, 50 * POLL));
@@ -241,18 +245,18 @@ fn follow<'a>(
 /// The start on the leader.
 fn lead(
     storage: &RankStorage,
-    how: &StartOptions,
+    options: &StartOptions,
     decision: u32,
     deadline: &Deadline,
 ) -> Result<Started> {
-    withdraw_dead(storage, &how.wish)?;
+    withdraw_dead(storage, &options.wish)?;
     let mut earlier = own_record(storage, decision);
     let mut tries = 0;
     // The chosen checkpoint may be deleted in the meantime. Then choose again.
     loop {
         let decided = match earlier.take() {
             Some(record) => Ok((record, KnownReplicas::default())),
-            None => record_decision(storage, how, decision),
+            None => record_decision(storage, options, decision),
         };
         let (record, mut elsewhere) = match decided {
             // A node that answered a moment ago is gone. Ask the other nodes again.
@@ -285,11 +289,11 @@ fn lead(
                 }
                 if e.is_not_found()
                     && record.rollback
-                    && let Err(e) = withdraw(storage, &how.wish, &record)
+                    && let Err(e) = withdraw(storage, &options.wish, &record)
                 {
                     let text =
                         format!("could not undo the rollback of {}: {}", record.attempt, e.chain());
-                    storage.observer.error("not_withdrawn", None, text);
+                    storage.event_log.error("not_withdrawn", None, text);
                 }
                 if !e.is_not_found() || deadline.left(&*storage.clock).is_none() {
                     return Err(e);
@@ -321,7 +325,7 @@ fn report_absent_leader(storage: &RankStorage) {
             if_alone(config)
         )
     };
-    storage.observer.warn("waiting", None, text);
+    storage.event_log.warn("waiting", None, text);
 }
 
 /// Ends the wait of a rank without an agent if one has started since, and no leader uses this directory.
@@ -458,7 +462,7 @@ pub(crate) struct ParentDurability {
     pub(crate) in_bucket: bool,
     /// The bucket has the shards of all ranks. The seal may be missing, because the process that sent
     /// the last shard may have died before it wrote the seal.
-    pub(crate) whole_in_bucket: bool,
+    pub(crate) complete_in_bucket: bool,
     /// The ranks that save now are not those that saved this checkpoint.
     pub(crate) is_others: bool,
     /// The same in a job without other nodes. No rank copies the checkpoint to other tiers then: it stays
@@ -479,12 +483,12 @@ impl ParentDurability {
         let in_bucket = bucket == Some(InBucket::Sealed);
         let disk = TierListing::of(&*storage.disk, &key)?;
         let on_disk = disk.sealed && !disk.deleted;
-        let whole_in_bucket = in_bucket || bucket == Some(InBucket::Complete);
+        let complete_in_bucket = in_bucket || bucket == Some(InBucket::Complete);
         let is_others = savers != record.savers;
         let stays = is_others && storage.peers.is_none();
         // The mark on a node's own disk says nothing about the shards that its ranks adopt.
         let on_disk = on_disk && (stays || !is_others);
-        Ok(Self { on_disk, in_bucket, whole_in_bucket, is_others, stays })
+        Ok(Self { on_disk, in_bucket, complete_in_bucket, is_others, stays })
     }
 }
 
@@ -517,7 +521,7 @@ impl RankStorage {
     /// True if the checkpoint that the attempt resumes from has to go to the bucket, as far as it is
     /// known.
     pub(crate) fn lacks_in_bucket(&self, stands: ParentDurability) -> bool {
-        let is_source = stands.on_disk || stands.whole_in_bucket || self.config.is_bucket_only();
+        let is_source = stands.on_disk || stands.complete_in_bucket || self.config.is_bucket_only();
         self.bucket.is_some() && is_source && !stands.in_bucket && !stands.stays
     }
 }

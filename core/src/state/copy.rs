@@ -140,7 +140,7 @@ pub struct Part {
 ///
 /// If a piece has a gap between its parts, or a tag is not below `tags`.
 #[must_use]
-pub fn whole(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
+pub fn combine_parts(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
     parts.sort_unstable();
     let mut sums: Vec<(Hasher, usize)> = vec![(Hasher::new(), 0); tags];
     for part in parts {
@@ -151,6 +151,9 @@ pub fn whole(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
     }
     sums.into_iter().map(|(sum, _)| sum.finalize()).collect()
 }
+
+#[doc(hidden)] // The released name.
+pub use combine_parts as whole;
 
 /// Copies the whole state into the slot and returns the checksums.
 ///
@@ -187,7 +190,7 @@ pub unsafe fn capture_chunks(
     chunks: Range<usize>,
     threads: usize,
 ) -> Sums {
-    let work = Work { to_slot: true, moved: Moved::All, checksum: true };
+    let work = Work { to_slot: true, moved: CopySelection::All, checksum: true };
     // SAFETY: the caller's promise is that of `capture_all`.
     unsafe { capture_all(plan, slot, chunks, threads, work) }
 }
@@ -202,7 +205,7 @@ pub unsafe fn capture_chunks(
 ///
 /// As [`capture`], but only for the pieces marked `now`.
 pub unsafe fn capture_now(plan: &Plan, slot: *mut u8, threads: usize) {
-    let work = Work { to_slot: true, moved: Moved::Now, checksum: false };
+    let work = Work { to_slot: true, moved: CopySelection::Now, checksum: false };
     // SAFETY: only pieces marked `now` are touched, in memory and in the slot.
     let _ = unsafe { capture_all(plan, slot, 0..plan.chunks(), threads, work) };
 }
@@ -233,7 +236,7 @@ pub(crate) unsafe fn capture_rest_of(
     chunks: Range<usize>,
     threads: usize,
 ) -> Sums {
-    let work = Work { to_slot: true, moved: Moved::Rest, checksum: true };
+    let work = Work { to_slot: true, moved: CopySelection::Rest, checksum: true };
     // SAFETY: only pieces not marked `now` are read outside the slot.
     unsafe { capture_all(plan, slot, chunks, threads, work) }
 }
@@ -297,12 +300,12 @@ fn threads_among(bytes: usize, cores: usize) -> usize {
 #[derive(Clone, Copy)]
 struct Work {
     to_slot: bool,
-    moved: Moved,
+    moved: CopySelection,
     checksum: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Moved {
+enum CopySelection {
     All,
     Now,
     Rest,
@@ -311,9 +314,9 @@ enum Moved {
 impl Work {
     fn moves(self, piece: &Piece) -> bool {
         match self.moved {
-            Moved::All => true,
-            Moved::Now => piece.now,
-            Moved::Rest => !piece.now,
+            CopySelection::All => true,
+            CopySelection::Now => piece.now,
+            CopySelection::Rest => !piece.now,
         }
     }
 }
@@ -376,7 +379,7 @@ impl Checksum {
 }
 
 /// The result of one pass.
-struct Passed {
+struct PassResult {
     /// The CRC-32 of the range.
     crc: u32,
     /// The checksums of the tagged pieces in the range.
@@ -394,7 +397,7 @@ struct Passed {
 /// The range's bytes in `slot` are readable, and writable if `work.to_slot`. The memory of the pieces
 /// that `work` moves is readable, or writable if not `work.to_slot`. The two do not overlap. No other
 /// thread accesses what this writes, or writes to what this reads.
-unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> Passed {
+unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> PassResult {
     let hasher = work.checksum.then(Hasher::new);
     let mut checksum = Checksum { hasher, before: None, slot, done: 0 };
     let (mut parts, mut all) = (Vec::new(), Vec::new());
@@ -477,7 +480,7 @@ unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> P
     }
     // SAFETY: all bytes of the range have been moved or were in place.
     unsafe { checksum.follow(range.len(), 1) };
-    Passed { crc: checksum.finish(), parts, numbers: all }
+    PassResult { crc: checksum.finish(), parts, numbers: all }
 }
 
 /// Moves `n` bytes block by block, and updates the checksum after each block.

@@ -19,7 +19,7 @@ pub struct Region {
 impl Region {
     /// The box that is the whole tensor.
     #[must_use]
-    pub fn whole(shape: &[u64]) -> Self {
+    pub fn full(shape: &[u64]) -> Self {
         Self { offset: vec![0; shape.len()], shape: shape.into() }
     }
 
@@ -150,10 +150,10 @@ impl Runs {
         }
         let dims: Vec<(u64, u64)> =
             shape.iter().copied().zip(strides.iter().map(|s| s / 8)).take(cut).collect();
-        let whole_bytes = run.is_multiple_of(8)
+        let is_byte_aligned = run.is_multiple_of(8)
             && start.is_multiple_of(8)
             && strides[..cut].iter().all(|s| s.is_multiple_of(8));
-        whole_bytes.then_some(Self { run: run / 8, dims, start: start / 8 })
+        is_byte_aligned.then_some(Self { run: run / 8, dims, start: start / 8 })
     }
 
     /// Length of the box in bytes.

@@ -160,17 +160,20 @@ pub struct TensorRef {
     /// True if the tensor was a `Parameter`.
     pub param: bool,
     /// Type and shape of the whole tensor, if it is cut into boxes.
-    pub whole: Option<Arc<Whole>>,
+    pub whole: Option<Arc<GlobalTensor>>,
 }
 
 /// Type and shape of a tensor that is cut into boxes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Whole {
+pub struct GlobalTensor {
     /// Element type.
     pub dtype: Dtype,
     /// Shape in elements.
     pub shape: Vec<u64>,
 }
+
+#[doc(hidden)] // The released name.
+pub use GlobalTensor as Whole;
 
 /// The library that a tensor belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

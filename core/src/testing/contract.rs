@@ -66,13 +66,13 @@ pub fn holds(open: &dyn Fn() -> Box<dyn Tier>) {
 /// The tier breaks the rest of the contract, or has a feature that `lacks` names. Then remove it from
 /// `lacks`.
 pub fn holds_but(open: &dyn Fn() -> Box<dyn Tier>, lacks: &[Lack]) {
-    what_was_put_comes_back(open);
+    written_bytes_are_read_back(open);
     a_put_that_failed_left_nothing(open);
-    a_name_is_given_once(open);
+    file_creation_is_exclusive(open);
     several_parts_become_one(open, lacks.contains(&Lack::Parts));
     a_listing_is_sorted_and_an_absent_directory_is_empty(open);
     deleting_what_is_not_there_is_success(open);
-    what_was_mended_comes_back(open);
+    repaired_bytes_are_read_back(open);
     an_open_file_outlives_its_name(open);
     names_do_not_leave_the_tier(open);
 }
@@ -81,7 +81,7 @@ fn payload_name(n: u32) -> String {
     format!("00000000000000000001/00000001-aabbccdd/rank-{n:06}-01020304.safetensors")
 }
 
-fn what_was_put_comes_back(open: &dyn Fn() -> Box<dyn Tier>) {
+fn written_bytes_are_read_back(open: &dyn Fn() -> Box<dyn Tier>) {
     for (n, len) in (0..).zip([1, 4095, 4096, 4097, 3 << 20, (9 << 20) + 13]) {
         let bytes = pattern(len, u64::from(n) + 1);
         let name = payload_name(n);
@@ -108,9 +108,9 @@ fn what_was_put_comes_back(open: &dyn Fn() -> Box<dyn Tier>) {
     }
 }
 
-struct Breaks;
+struct FailingPayload;
 
-impl Payload for Breaks {
+impl Payload for FailingPayload {
     fn len(&self) -> u64 {
         32 << 20
     }
@@ -131,7 +131,7 @@ impl Payload for Breaks {
 fn a_put_that_failed_left_nothing(open: &dyn Fn() -> Box<dyn Tier>) {
     let tier = open();
     let name = payload_name(77);
-    assert!(tier.put(&name, &Breaks).is_err());
+    assert!(tier.put(&name, &FailingPayload).is_err());
     assert!(tier.open(&name).is_err_and(|e| e.is_not_found()));
     tier.put(&name, &Bytes(vec![7; 5])).map(drop).expect("the name is still free");
     tier.delete(&name).expect("delete");
@@ -151,7 +151,7 @@ fn several_parts_become_one(open: &dyn Fn() -> Box<dyn Tier>, lacks: bool) {
     }
 }
 
-fn a_name_is_given_once(open: &dyn Fn() -> Box<dyn Tier>) {
+fn file_creation_is_exclusive(open: &dyn Fn() -> Box<dyn Tier>) {
     let tier = open();
     assert_eq!(tier.create("a/record.json", b"first").expect("create"), Created::New);
     assert_eq!(tier.create("a/record.json", b"second").expect("create"), Created::Exists);
@@ -199,7 +199,7 @@ fn deleting_what_is_not_there_is_success(open: &dyn Fn() -> Box<dyn Tier>) {
     assert_eq!(read_record(&*tier, "full/record").expect("read"), b"x");
 }
 
-fn what_was_mended_comes_back(open: &dyn Fn() -> Box<dyn Tier>) {
+fn repaired_bytes_are_read_back(open: &dyn Fn() -> Box<dyn Tier>) {
     let tier = open();
     let name = payload_name(6);
     tier.put(&name, &Bytes(vec![1; 9000])).map(drop).expect("put");

@@ -83,10 +83,10 @@ impl Faulty {
         }
     }
 
-    fn around<T>(&self, deed: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn around<T>(&self, operation: impl FnOnce() -> Result<T>) -> Result<T> {
         match self.turn()? {
-            Turn::LoseAnswer => deed().and_then(|_| Err(broken("the answer was lost"))),
-            Turn::Well | Turn::Full => deed(),
+            Turn::LoseAnswer => operation().and_then(|_| Err(broken("the answer was lost"))),
+            Turn::Well | Turn::Full => operation(),
         }
     }
 }
@@ -100,9 +100,9 @@ fn full() -> Error {
 }
 
 /// A payload whose second half fails with a full disk.
-struct Half<'a>(&'a dyn Payload);
+struct HalfWrittenPayload<'a>(&'a dyn Payload);
 
-impl Payload for Half<'_> {
+impl Payload for HalfWrittenPayload<'_> {
     fn len(&self) -> u64 {
         self.0.len()
     }
@@ -122,9 +122,9 @@ impl Payload for Half<'_> {
     }
 }
 
-struct Liar(Box<dyn Source>);
+struct CorruptingSource(Box<dyn Source>);
 
-impl Source for Liar {
+impl Source for CorruptingSource {
     fn len(&self) -> u64 {
         self.0.len()
     }
@@ -154,7 +154,9 @@ impl Tier for Faulty {
     fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
         match self.turn()? {
             Turn::Well => self.inner.put(name, payload),
-            Turn::Full => self.inner.put(name, &Half(payload)).and_then(|_| Err(full())),
+            Turn::Full => {
+                self.inner.put(name, &HalfWrittenPayload(payload)).and_then(|_| Err(full()))
+            }
             Turn::LoseAnswer => {
                 self.inner.put(name, payload).and_then(|_| Err(broken("the answer was lost")))
             }
@@ -171,7 +173,11 @@ impl Tier for Faulty {
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let source = self.around(|| self.inner.open(name))?;
-        Ok(if matches!(self.fault, Fault::Lies) { Box::new(Liar(source)) } else { source })
+        Ok(if matches!(self.fault, Fault::Lies) {
+            Box::new(CorruptingSource(source))
+        } else {
+            source
+        })
     }
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         self.around(|| self.inner.list(dir))

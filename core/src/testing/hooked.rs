@@ -69,10 +69,10 @@ impl Hooked {
         Self { inner, before: Box::new(|_| Ok(())), after: Box::new(after) }
     }
 
-    fn around<T>(&self, op: Op, name: &str, deed: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn around<T>(&self, op: Op, name: &str, operation: impl FnOnce() -> Result<T>) -> Result<T> {
         let call = Call { kind: self.inner.kind(), op, name };
         (self.before)(call)?;
-        let done = deed()?;
+        let done = operation()?;
         (self.after)(call)?;
         Ok(done)
     }

@@ -28,8 +28,8 @@ pub fn frame(bytes: &[u8]) {
     if let Ok(Some((reply, _))) = receive::<Reply>(&socket(), GREETING_BYTES_MAX) {
         match reply.answer {
             Some(Answer::Failure(failure)) => drop(convert::error(failure).chain()),
-            Some(Answer::Told(told)) => {
-                told.events.into_iter().map(convert::event_of).for_each(drop)
+            Some(Answer::Told(update)) => {
+                update.events.into_iter().map(convert::event_of).for_each(drop)
             }
             _ => {}
         }

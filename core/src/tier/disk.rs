@@ -40,7 +40,7 @@ use crate::{
     error::{Context, Error, Result},
     format::{
         chunk::CHUNK_BYTES,
-        paths::{SEAL, TOMBSTONE, WHOLE, parse_payload_name},
+        paths::{COMPLETE_MARK, SEAL, TOMBSTONE, parse_payload_name},
     },
     util::{
         buffer::{AlignedBuf, padded},
@@ -235,7 +235,8 @@ impl DiskTier {
         if files.iter().any(|entry| entry.name == TOMBSTONE) {
             return Ok(Some(Created::Exists));
         }
-        let is_record = |entry: &&Entry| entry.name == WHOLE || entry.name.ends_with(".json");
+        let is_record =
+            |entry: &&Entry| entry.name == COMPLETE_MARK || entry.name.ends_with(".json");
         let seal = files.iter().find(|entry| entry.name == SEAL);
         let Some(file) = seal.or(files.iter().find(is_record)).or(files.first()) else {
             return Ok(None);

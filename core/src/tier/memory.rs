@@ -52,7 +52,7 @@ pub(crate) fn write_payload(
         let len = usize::try_from((payload.len() - offset).min(CHUNK_BYTES)).unwrap_or(0);
         let block = payload.block(offset, padded(len), &mut scratch)?;
         file.write_all_at(&block[..len], offset)
-            .doing(|| "write a shard to the RAM tier".into())?;
+            .with_context(|| "write a shard to the RAM tier".into())?;
         locked(&buffers).push(scratch);
         Ok(())
     });

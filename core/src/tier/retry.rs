@@ -42,9 +42,9 @@ impl<T: Tier> RetryTier<T> {
         Self { inner, clock }
     }
 
-    fn again<R>(&self, deed: impl Fn() -> Result<R>) -> Result<R> {
+    fn again<R>(&self, operation: impl Fn() -> Result<R>) -> Result<R> {
         for pause in PAUSES_MS {
-            match deed() {
+            match operation() {
                 Err(e) if is_transient(&e) => {
                     tracing::debug!("{}: retrying: {}", self.inner.address(), e.chain());
                     self.clock.pause(Duration::from_millis(pause));
@@ -52,7 +52,7 @@ impl<T: Tier> RetryTier<T> {
                 other => return other,
             }
         }
-        deed()
+        operation()
     }
 }
 

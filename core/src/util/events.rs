@@ -126,7 +126,7 @@ struct Queue {
 pub struct EventLog {
     queue: Arc<(Mutex<Queue>, Condvar)>,
     /// Notified of each event as well, for a thread that forwards them.
-    signal: Option<Arc<Notifier>>,
+    notifier: Option<Arc<Notifier>>,
     /// The counters.
     pub counters: Arc<Counters>,
     pub(crate) failures: Arc<Mutex<FailureLog>>,
@@ -135,9 +135,9 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// An event log that notifies `signal` of each event.
-    pub(crate) fn notifying(signal: Arc<Notifier>) -> Self {
-        Self { signal: Some(signal), ..Self::default() }
+    /// An event log that notifies `notifier` of each event.
+    pub(crate) fn notifying(notifier: Arc<Notifier>) -> Self {
+        Self { notifier: Some(notifier), ..Self::default() }
     }
 
     pub(crate) fn note_progress(&self, clock: &dyn Clock) {
@@ -156,7 +156,7 @@ impl EventLog {
     }
 
     /// Reports `event`: writes it to the log at once, and puts it into the queue for the host program.
-    pub fn tell(&self, event: Event) {
+    pub fn report(&self, event: Event) {
         if let Some(step) = event.step {
             locked(&self.failures).observe(&event.kind, step, &event.text);
         }
@@ -183,17 +183,17 @@ impl EventLog {
         queue.events.push_back(event);
         drop(queue);
         self.queue.1.notify_all();
-        if let Some(signal) = &self.signal {
-            signal.notify();
+        if let Some(notifier) = &self.notifier {
+            notifier.notify();
         }
     }
 
     pub(crate) fn info(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.tell(Event { severity: Severity::Info, kind: kind.into(), text: text.into(), step });
+        self.report(Event { severity: Severity::Info, kind: kind.into(), text: text.into(), step });
     }
 
     pub(crate) fn warn(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.tell(Event {
+        self.report(Event {
             severity: Severity::Warning,
             kind: kind.into(),
             text: text.into(),
@@ -202,7 +202,12 @@ impl EventLog {
     }
 
     pub(crate) fn error(&self, kind: &'static str, step: Option<u64>, text: impl Into<String>) {
-        self.tell(Event { severity: Severity::Error, kind: kind.into(), text: text.into(), step });
+        self.report(Event {
+            severity: Severity::Error,
+            kind: kind.into(),
+            text: text.into(),
+            step,
+        });
     }
 
     /// Takes the next event, and waits up to `timeout` for one. Returns `Err(())` after

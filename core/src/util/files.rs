@@ -210,7 +210,7 @@ pub fn write_note(dest: &Path, bytes: &[u8]) -> Result<()> {
 pub(crate) fn move_file(from: &Path, to: &Path, durable: bool) -> Result<()> {
     let rename = || rename_to_free_name(from, to);
     let moved = in_its_directory(to, durable, || from.exists(), rename)?;
-    moved.doing(|| format!("move {} to {}", from.display(), to.display()))?;
+    moved.with_context(|| format!("move {} to {}", from.display(), to.display()))?;
     if durable {
         sync_dir(to.parent().unwrap_or(to))?;
         sync_dir(from.parent().unwrap_or(from))?;
@@ -218,25 +218,25 @@ pub(crate) fn move_file(from: &Path, to: &Path, durable: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs `deed`, which creates `path`. While the directory is missing, makes it and runs `deed` again, as long
-/// as `can_help` returns true.
+/// Runs `operation`, which creates `path`. While the directory is missing, makes it and runs `operation`
+/// again, as long as `can_help` returns true.
 ///
 /// Any process removes empty directories of steps that it finds, so the new directory may be gone again.
 pub(crate) fn in_its_directory<T>(
     path: &Path,
     durable: bool,
     can_help: impl Fn() -> bool,
-    deed: impl Fn() -> io::Result<T>,
+    operation: impl Fn() -> io::Result<T>,
 ) -> Result<io::Result<T>> {
     for _ in 0..REMOVALS_MAX {
-        match deed() {
+        match operation() {
             Err(e) if e.kind() == io::ErrorKind::NotFound && can_help() => {
                 make_dirs(path.parent().unwrap_or(path), durable)?;
             }
             other => return Ok(other),
         }
     }
-    Ok(deed())
+    Ok(operation())
 }
 
 /// How often in a row another process may remove a directory that is being made. More have another cause.

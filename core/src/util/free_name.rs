@@ -61,7 +61,7 @@ pub(crate) fn is_by_program(path: &Path) -> bool {
 
 #[allow(clippy::disallowed_methods)] // The name is free, and stays free while the lock is held.
 fn check_then_rename(from: &Path, to: &Path) -> io::Result<()> {
-    static TOLD: Once = Once::new();
+    static WARNED: Once = Once::new();
     let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
     let dir = File::open(parent.unwrap_or(Path::new(".")))?;
     flock(&dir, FlockOperation::LockExclusive)?;
@@ -71,7 +71,7 @@ fn check_then_rename(from: &Path, to: &Path) -> io::Result<()> {
         Err(e) => return Err(e),
     }
     fs::rename(from, to)?;
-    TOLD.call_once(|| {
+    WARNED.call_once(|| {
         tracing::warn!(
             "{} is on {}, which cannot rename without replacing: let only one host at a time write \
              runs there, or give the URL of the bucket itself, as in s3://bucket/run",

@@ -60,7 +60,7 @@ static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
 
 /// What a request does if this process has the lock already, and whether it writes the pid into the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
+enum LockMode {
     Refused,
     TakesOver,
     TakesOverEmpty,
@@ -85,7 +85,7 @@ impl Ownership {
     /// # Errors
     /// [`Error::Fenced`] with the pid of the owner, which may be this process.
     pub fn take(path: &Path, what: &str, wait: Duration, clock: &dyn Clock) -> Result<Self> {
-        Self::wait_for(path, what, wait, clock, How::Refused)
+        Self::wait_for(path, what, wait, clock, LockMode::Refused)
     }
 
     /// As [`take`](Self::take), but takes the lock over at once if this process has it. This happens when
@@ -94,7 +94,7 @@ impl Ownership {
     /// # Errors
     /// [`Error::Fenced`] with the pid of the owner.
     pub fn take_over(path: &Path, what: &str, wait: Duration, clock: &dyn Clock) -> Result<Self> {
-        Self::wait_for(path, what, wait, clock, How::TakesOver)
+        Self::wait_for(path, what, wait, clock, LockMode::TakesOver)
     }
 
     /// As [`take_over`](Self::take_over), for a file on tmpfs. The file stays empty, because a text would
@@ -105,7 +105,7 @@ impl Ownership {
         wait: Duration,
         clock: &dyn Clock,
     ) -> Result<Self> {
-        Self::wait_for(path, what, wait, clock, How::TakesOverEmpty)
+        Self::wait_for(path, what, wait, clock, LockMode::TakesOverEmpty)
     }
 
     fn wait_for(
@@ -113,7 +113,7 @@ impl Ownership {
         what: &str,
         wait: Duration,
         clock: &dyn Clock,
-        how: How,
+        how: LockMode,
     ) -> Result<Self> {
         make_dirs(path.parent().unwrap_or(path), false)?;
         let deadline = Deadline::after(clock, wait);
@@ -135,7 +135,7 @@ impl Ownership {
     }
 
     /// Tries once. The inner `Err` has the pid of the process that has the lock.
-    fn try_take(path: &Path, how: How) -> Result<Result<Self, i32>> {
+    fn try_take(path: &Path, how: LockMode) -> Result<Result<Self, i32>> {
         let me = std::process::id();
         let mut table = locked(&TABLE);
         table.generations += 1;
@@ -144,7 +144,7 @@ impl Ownership {
         if let Some(id) = file_id(path)?
             && let Some(owned) = table.owned.get_mut(&id).filter(|o| o.pid == me)
         {
-            if how == How::Refused {
+            if how == LockMode::Refused {
                 return Ok(Err(me.cast_signed()));
             }
             owned.generation.store(generation, Ordering::Release);
@@ -161,7 +161,7 @@ impl Ownership {
         if file_id(path)? != Some(id) {
             return Ok(Err(0)); // Removed between the two calls: nobody else would use this file.
         }
-        if how != How::TakesOverEmpty {
+        if how != LockMode::TakesOverEmpty {
             let text = format!("{me}\n");
             // Truncating first would free a block, which waits for a busy disk.
             file.write_all_at(text.as_bytes(), 0)

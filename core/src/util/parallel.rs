@@ -14,14 +14,14 @@ use crate::{
     util::notify::locked,
 };
 
-/// Calls `deed` for each item of `all`, for up to `most` at a time. Returns the results in the order of
+/// Calls `task` for each item of `all`, for up to `most` at a time. Returns the results in the order of
 /// the items.
 pub(crate) fn parallel_map<T: Sync, R: Send>(
     most: usize,
     all: &[T],
-    deed: impl Fn(&T) -> R + Sync,
+    task: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
-    let done = run_parallel(most, all, &AtomicBool::new(false), &deed);
+    let done = run_parallel(most, all, &AtomicBool::new(false), &task);
     done.into_iter().map(|(_, result)| result).collect()
 }
 
@@ -32,15 +32,15 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
 pub(crate) fn try_parallel_map<T: Sync, R: Send>(
     most: usize,
     all: &[T],
-    deed: impl Fn(&T) -> Result<R> + Sync,
+    task: impl Fn(&T) -> Result<R> + Sync,
 ) -> Result<Vec<R>> {
     let failed = AtomicBool::new(false);
-    let told = |one: &T| {
-        let result = deed(one);
+    let run_one = |one: &T| {
+        let result = task(one);
         failed.fetch_or(result.is_err(), Ordering::Relaxed);
         result
     };
-    let done = run_parallel(most, all, &failed, &told);
+    let done = run_parallel(most, all, &failed, &run_one);
     let done = done.into_iter().map(|(_, result)| result).collect::<Result<Vec<R>>>()?;
     match done.len() == all.len() {
         true => Ok(done),
@@ -54,7 +54,7 @@ fn run_parallel<T: Sync, R: Send>(
     most: usize,
     all: &[T],
     over: &AtomicBool,
-    deed: &(impl Fn(&T) -> R + Sync),
+    task: &(impl Fn(&T) -> R + Sync),
 ) -> Vec<(usize, R)> {
     let next = AtomicUsize::new(0);
     let done = Mutex::new(Vec::with_capacity(all.len()));
@@ -62,7 +62,7 @@ fn run_parallel<T: Sync, R: Send>(
         while !over.load(Ordering::Relaxed) {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(one) = all.get(index) else { return };
-            let result = deed(one);
+            let result = task(one);
             locked(&done).push((index, result));
         }
     };

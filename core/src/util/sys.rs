@@ -24,7 +24,7 @@ pub(crate) enum Lock {
     HeldBy(i32),
 }
 
-fn whole_file(kind: libc::c_int) -> libc::flock {
+fn entire_file(kind: libc::c_int) -> libc::flock {
     // SAFETY: `flock` is a plain C struct for which all zeros is a valid value.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = kind as libc::c_short;
@@ -37,7 +37,7 @@ fn whole_file(kind: libc::c_int) -> libc::flock {
 /// POSIX locks belong to the process. A fork's child does not have them, and closing *any* descriptor of
 /// the file drops them. So the caller must open a lock file only once in a process.
 pub(crate) fn lock(file: &File) -> io::Result<Lock> {
-    let mut request = whole_file(libc::F_WRLCK);
+    let mut request = entire_file(libc::F_WRLCK);
     // SAFETY: the descriptor is open for the whole call and `request` is a valid `flock`.
     if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLK, &mut request) } == 0 {
         return Ok(Lock::Taken);
@@ -55,7 +55,7 @@ pub(crate) fn lock(file: &File) -> io::Result<Lock> {
 
 /// The pid of the process that has a lock on the file. `None` if no other process has one.
 pub(crate) fn holder(file: &File) -> io::Result<Option<i32>> {
-    let mut request = whole_file(libc::F_WRLCK);
+    let mut request = entire_file(libc::F_WRLCK);
     // SAFETY: the descriptor is open for the whole call and `request` is a valid `flock`.
     if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &mut request) } != 0 {
         return Err(io::Error::last_os_error());
@@ -197,20 +197,20 @@ pub(crate) fn files_uid() -> u32 {
 
 /// While this value exists, its thread accesses files as the user of the process. Dropping it restores
 /// the previous user.
-pub(crate) struct AsItself {
+pub(crate) struct ProcessUserGuard {
     before: u32,
     /// Keeps the value on its thread.
     _stays: std::marker::PhantomData<*const ()>,
 }
 
-impl AsItself {
+impl ProcessUserGuard {
     pub(crate) fn begin() -> Self {
         let before = set_files_uid(rustix::process::geteuid().as_raw());
         Self { before, _stays: std::marker::PhantomData }
     }
 }
 
-impl Drop for AsItself {
+impl Drop for ProcessUserGuard {
     fn drop(&mut self) {
         set_files_uid(self.before);
     }

@@ -53,13 +53,13 @@ fn wall_clock_jump_affects_only_timestamps() {
     let jump = |seconds: i64| std::fs::write(&shimmed[1].1, seconds.to_string()).unwrap();
     let agent = || {
         let agent = Actor::new("agent", places.ram(), &shimmed);
-        agent.hear("serves");
+        agent.receive("serves");
         agent
     };
     jump(0);
     let first = agent();
     let mut trainer = trainer_with(&places.destination(), places.ram(), &shimmed);
-    trainer.hear("open");
+    trainer.receive("open");
     assert_eq!(trainer.ask("resume"), "0");
     let mut step = 0;
     let mut save = |trainer: &mut Actor| {
@@ -81,11 +81,11 @@ fn wall_clock_jump_affects_only_timestamps() {
     let _second = agent();
     jump(-TEN_YEARS);
     save(&mut trainer);
-    let told = trainer.ask("events");
-    assert!(told.split(" | ").all(|e| e.starts_with("agent_")), "{told}");
+    let logged = trainer.ask("events");
+    assert!(logged.split(" | ").all(|e| e.starts_with("agent_")), "{logged}");
     trainer.kill();
     let mut next = trainer_with(&places.destination(), places.ram(), &shimmed);
-    next.hear("open");
+    next.receive("open");
     assert_eq!(next.ask("resume"), "6");
     assert_eq!(next.ask("events"), "");
     assert_eq!(next.ask("close"), "");

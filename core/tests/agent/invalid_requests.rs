@@ -44,7 +44,7 @@ impl Client {
     }
 
     /// `None`: the agent hung up.
-    fn hear(&mut self) -> Option<(Answer, Vec<OwnedFd>)> {
+    fn receive(&mut self) -> Option<(Answer, Vec<OwnedFd>)> {
         loop {
             let (mut fds, mut head) = (Vec::new(), [0; 4]);
             self.fill(&mut head, &mut fds)?;
@@ -72,7 +72,7 @@ impl Client {
 
     fn ask(&mut self, call: Call) -> Option<(Answer, Vec<OwnedFd>)> {
         self.send(Some(call));
-        self.hear()
+        self.receive()
     }
 
     fn refused(&mut self, call: Call) -> Failure {
@@ -138,7 +138,7 @@ fn malformed_message_closes_only_its_own_connection() {
         client.socket.write_all(bytes).unwrap();
         client.id = u64::MAX;
         let _ = client.socket.shutdown(std::net::Shutdown::Write);
-        assert!(client.hear().is_none(), "{bytes:?}");
+        assert!(client.receive().is_none(), "{bytes:?}");
     }
     is_well(&places);
 }
@@ -163,7 +163,7 @@ fn unknown_protocol_or_request_gets_a_readable_error() {
     let mut client = Client::new(places.ram());
     client.greet();
     client.send(None);
-    let Some((Answer::Failure(failure), _)) = client.hear() else { panic!("no answer") };
+    let Some((Answer::Failure(failure), _)) = client.receive() else { panic!("no answer") };
     assert!(failure.message.contains("does not know this request"), "{}", failure.message);
     let first = Client::new(places.ram()).refused(Call::Slots(Slots {})).message;
     assert_eq!(first, "before the handshake");
@@ -213,11 +213,11 @@ fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
     let Some((Answer::Leased(leased), fds)) = client.ask(lease(1)) else { panic!("no slot") };
     assert_eq!(fds.len(), 1);
     let slot = leased.slot;
-    let mut says = |call: Publish| client.refused(Call::Publish(call)).message;
-    assert!(says(publish(slot + 1, 1)).contains("an unfinished save"));
-    assert!(says(publish(slot, 2)).contains("an unfinished save"));
-    let lies = Publish { bytes: u64::MAX, ..publish(slot, 1) };
-    assert!(says(lies).contains("bytes and 1 checksums, which does not match"));
+    let mut error_of = |call: Publish| client.refused(Call::Publish(call)).message;
+    assert!(error_of(publish(slot + 1, 1)).contains("an unfinished save"));
+    assert!(error_of(publish(slot, 2)).contains("an unfinished save"));
+    let invalid = Publish { bytes: u64::MAX, ..publish(slot, 1) };
+    assert!(error_of(invalid).contains("bytes and 1 checksums, which does not match"));
     for (name, kind) in [
         ("../../etc/passwd", Kind::Invalid),
         ("/etc/passwd", Kind::Invalid),
@@ -237,8 +237,8 @@ fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
     assert!(client.refused(Call::Prepare(huge)).message.contains("memory budget is too small"));
     let huge = Lease { step: 2, bytes: u64::MAX / 2, skip_if_busy: false };
     assert!(client.refused(Call::Lease(huge)).message.contains("memory budget is too small"));
-    let mend = Mend { rank: 7, ..Mend::default() };
-    assert_eq!(client.refused(Call::Mend(mend)).kind(), Kind::Invalid);
+    let repair = Mend { rank: 7, ..Mend::default() };
+    assert_eq!(client.refused(Call::Mend(repair)).kind(), Kind::Invalid);
     is_well(&places);
 }
 
@@ -347,7 +347,7 @@ fn client_with_too_many_concurrent_requests_gets_an_error() {
     for step in 1..=40 {
         client.send(Some(lease(step)));
     }
-    let mut told = 0;
+    let mut rejected = 0;
     client.socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     loop {
         let (mut fds, mut head) = (Vec::new(), [0; 4]);
@@ -357,10 +357,10 @@ fn client_with_too_many_concurrent_requests_gets_an_error() {
         let mut body = vec![0; u32::from_le_bytes(head) as usize];
         client.fill(&mut body, &mut fds).unwrap();
         if let Some(Answer::Failure(failure)) = Reply::decode(&body[..]).unwrap().answer {
-            told += usize::from(failure.message.contains("requests at once"));
+            rejected += usize::from(failure.message.contains("requests at once"));
         }
     }
-    assert!(told > 10, "{told}");
+    assert!(rejected > 10, "{rejected}");
     is_well(&places);
 }
 

@@ -60,7 +60,7 @@ fn bytes(ram: &Path) -> u64 {
 fn an_agent_does_not_start_on_less_memory_than_its_budget() {
     let places = Places::new();
     let group = Group::new("small", 256 * MIB);
-    let refused = agent_in(&group, places.ram(), 200).hear("refused");
+    let refused = agent_in(&group, places.ram(), 200).receive("refused");
     assert_eq!(
         refused,
         "the memory budget is too small: ram_bytes_max 200.0 MiB + 64.0 MiB for the agent itself = \
@@ -71,7 +71,7 @@ fn an_agent_does_not_start_on_less_memory_than_its_budget() {
     huge.ram_bytes_max = Some(1 << 60);
     let refused = tierkeep::agent::server::AgentServer::open(huge).unwrap_err().to_string();
     assert!(refused.contains("enlarge the file system (mount -o remount,size=...)"), "{refused}");
-    agent_in(&group, places.ram(), 190).hear("serves");
+    agent_in(&group, places.ram(), 190).receive("serves");
 }
 
 /// The pages of a killed agent's slots stay charged to its group: what counts are the files.
@@ -81,9 +81,9 @@ fn restarted_agent_counts_existing_shared_memory_against_its_budget() {
     let places = Places::new();
     let [first, second] = ["first", "second"].map(|name| Group::new(name, 400 * MIB));
     let agent = agent_in(&first, places.ram(), 300);
-    agent.hear("serves");
+    agent.receive("serves");
     let mut one = trainer(&places.destination(), places.ram(), 0, 1);
-    one.hear("open");
+    one.receive("open");
     assert_eq!(one.ask("resume"), "0");
     for step in 1..=2 {
         assert_eq!(one.ask(&format!("save {step} 100")), "ok");
@@ -92,7 +92,7 @@ fn restarted_agent_counts_existing_shared_memory_against_its_budget() {
     assert!(first.used() > 200 * MIB, "{} bytes are charged to the agent", first.used());
     agent.kill();
     let agent = agent_in(&second, places.ram(), 300);
-    agent.hear("serves");
+    agent.receive("serves");
     for step in 3..=6 {
         assert_eq!(one.ask(&format!("save {step} 100")), "ok");
         assert_eq!(one.ask("wait ram"), "true");
@@ -101,7 +101,7 @@ fn restarted_agent_counts_existing_shared_memory_against_its_budget() {
     assert!(second.used() < 100 * MIB, "{} bytes are charged to the second", second.used());
     let other = places.destination().with_file_name("other");
     let mut two = trainer(&other, places.ram(), 0, 1);
-    two.hear("open");
+    two.receive("open");
     assert_eq!(two.ask("resume"), "0");
     assert_eq!(two.ask("save 1 120"), "ok");
     let why = two.ask("wait ram");

@@ -4,9 +4,7 @@ use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level, t
 
 use crate::{
     agent::world::{Hosted, far},
-    common::{
-        Model, Places, SIZES, close, events, files, read_whole, resume, settings, train, wait,
-    },
+    common::{Model, Places, SIZES, close, events, files, read_all, resume, settings, train, wait},
 };
 
 #[test]
@@ -20,13 +18,13 @@ fn checkpoint_saved_through_an_agent_restores_with_or_without_it() {
     let reader = tierkeep::restore::reader::Reader::of(ckpt.tiers());
     assert_eq!(reader.steps().unwrap().last().unwrap().key.step.0, 5);
     // A rollback in the running process.
-    let how = StartOptions { rollback: true, ..StartOptions::default() };
-    let wish = tierkeep::catalog::resume_point::ResumeRequest {
+    let options = StartOptions { rollback: true, ..StartOptions::default() };
+    let request = tierkeep::catalog::resume_point::ResumeRequest {
         step: Some(tierkeep::ids::Step(4)),
-        ..how.wish
+        ..options.wish
     };
-    let found = ckpt.begin(&StartOptions { wish, ..how }).unwrap().unwrap();
-    read_whole(&found, &SIZES).unwrap();
+    let found = ckpt.begin(&StartOptions { wish: request, ..options }).unwrap().unwrap();
+    read_all(&found, &SIZES).unwrap();
     assert_eq!(found.step().0, 4);
     train(&ckpt, &SIZES, 5..=6);
     close(&ckpt);
@@ -67,7 +65,7 @@ fn agent_repairs_a_damaged_copy() {
     crate::common::flip(&payload(places.ram()), 8_000_001);
     let ckpt = open();
     let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
-    let report = read_whole(&found, &SIZES).unwrap();
+    let report = read_all(&found, &SIZES).unwrap();
     assert_eq!((report.damaged.len(), report.tier), (1, TierKind::Ram), "{report:?}");
     crate::agent::world::until("it is mended", || {
         events(&ckpt)

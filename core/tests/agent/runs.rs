@@ -15,7 +15,7 @@ fn ends(root: &Path, end: &str) -> usize {
 fn saved_one_that_is_not_due(run: &Path, places: &Places) -> Actor {
     let never_due = [("TIERKEEP_TEST_DISK_EVERY", "1000000".to_string())];
     let mut actor = trainer_with(run, places.ram(), &never_due);
-    actor.hear("open");
+    actor.receive("open");
     assert_eq!(actor.ask("resume"), "0");
     assert_eq!(actor.ask("save 1"), "ok");
     assert_eq!(actor.ask("wait ram"), "true");
@@ -52,7 +52,7 @@ fn an_idle_run_gives_its_memory_back_after_its_checkpoint_is_durable_and_not_bef
     assert_eq!(ends(&run, "CHECKPOINT.json"), 1);
     until("the rank is given up", || rank().is_none());
     let mut second = trainer(&run, places.ram(), 0, 1);
-    second.hear("open");
+    second.receive("open");
     assert_eq!(second.ask("resume"), "1");
     assert_eq!(second.ask("close"), "");
 }
@@ -74,15 +74,15 @@ fn write_that_failed_on_a_full_disk_is_retried_on_drain_and_trainer_exit() {
     };
     let mut ranks = [0, 1].map(|rank| trainer(&run, places.ram(), rank, 2));
     for (words, answer) in [("resume", "0"), ("save 1", "ok"), ("wait disk", "true")] {
-        ranks.iter_mut().for_each(|rank| rank.tell(words));
+        ranks.iter_mut().for_each(|rank| rank.send_line(words));
         let word = words.split(' ').next().unwrap();
-        ranks.iter().for_each(|rank| assert_eq!(rank.hear(word), answer));
+        ranks.iter().for_each(|rank| assert_eq!(rank.receive(word), answer));
     }
     fill();
-    ranks.iter_mut().for_each(|rank| rank.tell("save 2"));
-    ranks.iter().for_each(|rank| assert_eq!(rank.hear("save"), "ok"));
-    ranks.iter_mut().for_each(|rank| rank.tell("wait disk"));
-    for why in ranks.iter().map(|rank| rank.hear("wait")) {
+    ranks.iter_mut().for_each(|rank| rank.send_line("save 2"));
+    ranks.iter().for_each(|rank| assert_eq!(rank.receive("save"), "ok"));
+    ranks.iter_mut().for_each(|rank| rank.send_line("wait disk"));
+    for why in ranks.iter().map(|rank| rank.receive("wait")) {
         assert!(why.contains("No space left on device"), "{why}");
     }
     let durable = |within| {
@@ -94,10 +94,10 @@ fn write_that_failed_on_a_full_disk_is_retried_on_drain_and_trainer_exit() {
     assert_eq!(durable(20), [(Some(2), true); 2]);
     // The same, and nobody is left who would save anything newer.
     fill();
-    ranks.iter_mut().for_each(|rank| rank.tell("save 3"));
-    ranks.iter().for_each(|rank| assert_eq!(rank.hear("save"), "ok"));
-    ranks.iter_mut().for_each(|rank| rank.tell("wait disk"));
-    ranks.iter().for_each(|rank| drop(rank.hear("wait")));
+    ranks.iter_mut().for_each(|rank| rank.send_line("save 3"));
+    ranks.iter().for_each(|rank| assert_eq!(rank.receive("save"), "ok"));
+    ranks.iter_mut().for_each(|rank| rank.send_line("wait disk"));
+    ranks.iter().for_each(|rank| drop(rank.receive("wait")));
     ranks.into_iter().for_each(Actor::kill);
     fs::remove_file(&filler).unwrap();
     until("the memory is given back", || ends(places.ram(), ".safetensors") == 0);
@@ -115,7 +115,7 @@ fn checkpoint_of_a_dead_trainer_reaches_disk_even_if_its_successor_dies_early() 
     let first = saved_one_that_is_not_due(&run, &places);
     first.kill();
     let second = trainer(&run, places.ram(), 0, 1);
-    second.hear("open");
+    second.receive("open");
     // Nobody carries it at this moment, and nobody says that it is safe.
     let drained = hosted.host.drain(Duration::from_millis(100));
     assert_eq!(drained.iter().map(|d| d.durable).collect::<Vec<_>>(), [false], "{drained:?}");
@@ -124,7 +124,7 @@ fn checkpoint_of_a_dead_trainer_reaches_disk_even_if_its_successor_dies_early() 
     until("step 1 is on disk", || ends(&run, "CHECKPOINT.json") == 1);
     until("the memory is given back", || ends(places.ram(), ".safetensors") == 0);
     let mut third = trainer(&run, places.ram(), 0, 1);
-    third.hear("open");
+    third.receive("open");
     assert_eq!(third.ask("resume"), "1");
     assert_eq!(third.ask("close"), "");
 }
@@ -164,7 +164,7 @@ fn a_small_run_does_not_wait_behind_a_large_one() {
     let [mut large, mut small] =
         [&places.destination(), &other].map(|run| trainer(run, places.ram(), 0, 1));
     for actor in [&mut large, &mut small] {
-        actor.hear("open");
+        actor.receive("open");
         assert_eq!(actor.ask("resume"), "0");
     }
     assert_eq!(large.ask("save 1 256"), "ok");
@@ -193,7 +193,7 @@ fn full_tmpfs_lets_trainers_connect_and_fails_saves_with_the_reason() {
     let full = std::io::copy(&mut std::io::repeat(1), &mut file).unwrap_err();
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
     let mut actor = trainer(&places.destination(), &ram, 0, 1);
-    actor.hear("open");
+    actor.receive("open");
     assert_eq!(actor.ask("resume"), "0");
     assert_eq!(actor.ask("save 1"), "ok");
     let why = actor.ask("wait ram");

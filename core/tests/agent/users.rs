@@ -43,7 +43,7 @@ fn two_users_of_one_agent_cannot_read_or_write_each_others_runs() {
     let mut one = trainer_as(ONE, &first, places.ram());
     let mut two = trainer_as(TWO, &second, places.ram());
     for actor in [&mut one, &mut two] {
-        actor.hear("open");
+        actor.receive("open");
         assert_eq!(actor.ask("resume"), "0");
         saves(actor, 1);
     }
@@ -65,7 +65,7 @@ fn two_users_of_one_agent_cannot_read_or_write_each_others_runs() {
         }
     }
     // The kernel refuses the other's directory to the agent's thread as it does to the user.
-    let refused = trainer_as(TWO, &first, places.ram()).hear("refused");
+    let refused = trainer_as(TWO, &first, places.ram()).receive("refused");
     assert!(refused.contains("Permission denied"), "{refused}");
     let slots = places.ram().join(format!("of-{ONE}"));
     assert!(two.ask(&format!("list {}", slots.display())).contains("Permission denied"));
@@ -73,13 +73,13 @@ fn two_users_of_one_agent_cannot_read_or_write_each_others_runs() {
     open_to_all(first.parent().unwrap());
     let walk = std::process::Command::new("chmod").args(["-R", "a+rwX"]).arg(&first).status();
     assert!(walk.unwrap().success());
-    let refused = trainer_as(TWO, &first, places.ram()).hear("refused");
+    let refused = trainer_as(TWO, &first, places.ram()).receive("refused");
     assert_eq!(refused, format!("rank 0 of {} belongs to user {ONE}", first.display()));
     saves(&mut one, 2);
     one.kill();
     // A user's restart is served, whatever others tried.
     let mut one = trainer_as(ONE, &first, places.ram());
-    one.hear("open");
+    one.receive("open");
     assert_eq!(one.ask("resume"), "2");
     assert_eq!(two.ask("close"), "");
     drop(hosted);
@@ -104,7 +104,7 @@ fn replacing_ram_files_gives_no_access_to_files_of_other_users() {
     let mut victim = trainer_as(TWO, &second, places.ram());
     let mut one = trainer_as(ONE, &first, places.ram());
     for actor in [&mut victim, &mut one] {
-        actor.hear("open");
+        actor.receive("open");
         assert_eq!(actor.ask("resume"), "0");
         saves(actor, 1);
     }
@@ -124,7 +124,7 @@ fn replacing_ram_files_gives_no_access_to_files_of_other_users() {
     let words = dir.ancestors().nth(2).unwrap().join("_agent/000000");
     until("the idle rank is being given up", || !words.exists());
     // Who opens it next comes after whoever gives it up, and is led nowhere either.
-    let refused = trainer_as(ONE, &first, places.ram()).hear("refused");
+    let refused = trainer_as(ONE, &first, places.ram()).receive("refused");
     assert!(refused.contains("Permission denied"), "{refused}");
     assert!(theirs.exists(), "the agent removed what its user may not");
     assert_eq!(victim.ask("close"), "");
@@ -144,18 +144,18 @@ fn leftover_files_of_one_user_do_not_block_other_users() {
     let (hosted, [first, second]) = agent_for_all(&places, Duration::from_secs(3600));
     let ram = places.ram().join(format!("of-{ONE}"));
     let mut one = trainer_as(ONE, &first, places.ram());
-    one.hear("open");
+    one.receive("open");
     make(&ram.join("pipe"));
     std::fs::rename(ram.join("pipe"), ram.join(".budget.lock")).unwrap();
     make(&first.join("_locks/start-00000000"));
     std::fs::File::create(ram.join("hole")).unwrap().set_len(1 << 60).unwrap();
-    one.tell("resume");
-    assert_eq!(one.hear("resume"), "0");
+    one.send_line("resume");
+    assert_eq!(one.receive("resume"), "0");
     assert_eq!(one.ask("save 1"), "ok");
     let why = one.ask("wait ram");
     assert!(why.contains("not a regular file"), "{why}");
     let mut two = trainer_as(TWO, &second, places.ram());
-    two.hear("open");
+    two.receive("open");
     assert_eq!(two.ask("resume"), "0");
     saves(&mut two, 1);
     // It may put a file in the place of all that is its own.
@@ -176,7 +176,7 @@ fn single_user_agent_rejects_other_users() {
     let socket = places.ram().join("agent.sock");
     assert_eq!(std::fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
     open_to_all(&socket); // As if somebody had let others in.
-    let refused = trainer_as(ONE, &places.destination(), places.ram()).hear("refused");
+    let refused = trainer_as(ONE, &places.destination(), places.ram()).receive("refused");
     assert!(refused.starts_with("this agent serves only user 0, not user 54321"), "{refused}");
 }
 
@@ -187,7 +187,7 @@ fn run_is_limited_to_its_quota_and_training_continues() {
     settings.run_bytes_max = Some(60_000);
     let hosted = Hosted::new(settings);
     let mut actor = crate::agent::world::trainer(&places.destination(), places.ram(), 0, 1);
-    actor.hear("open");
+    actor.receive("open");
     assert_eq!(actor.ask("resume"), "0");
     saves(&mut actor, 1);
     // A second slot of 45,056 does not fit: the first checkpoint stays, the save fails and says why.

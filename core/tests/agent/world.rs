@@ -128,7 +128,7 @@ impl Actor {
     }
 
     /// The next line that begins so; the rest of it.
-    pub fn hear(&self, begins: &str) -> String {
+    pub fn receive(&self, begins: &str) -> String {
         let begun = Instant::now();
         loop {
             let left = PATIENCE.saturating_sub(begun.elapsed());
@@ -141,13 +141,13 @@ impl Actor {
         }
     }
 
-    pub fn tell(&mut self, line: &str) {
+    pub fn send_line(&mut self, line: &str) {
         writeln!(self.stdin, "{line}").unwrap();
     }
 
     pub fn ask(&mut self, line: &str) -> String {
-        self.tell(line);
-        self.hear(line.split(' ').next().unwrap())
+        self.send_line(line);
+        self.receive(line.split(' ').next().unwrap())
     }
 
     pub fn pid(&self) -> u32 {
@@ -169,7 +169,7 @@ impl Drop for Actor {
 
 pub fn agent(ram: &Path) -> Actor {
     let actor = Actor::new("agent", ram, &[]);
-    actor.hear("serves");
+    actor.receive("serves");
     actor
 }
 
@@ -198,7 +198,7 @@ fn of_rank(destination: &Path, rank: u32, world: u32) -> [(&'static str, String)
     ]
 }
 
-fn say(line: &str) {
+fn reply(line: &str) {
     // Whole, whatever else prints.
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(format!("> {line}\n").as_bytes());
@@ -216,9 +216,9 @@ fn subprocess_entry_point_for_agent_tests() {
             settings.ram_bytes_max = max.map(|max| max.parse().unwrap());
             let (host, listener) = match AgentServer::open(settings) {
                 Ok(opened) => opened,
-                Err(e) => return say(&format!("refused {}", e.chain())),
+                Err(e) => return reply(&format!("refused {}", e.chain())),
             };
-            say("serves");
+            reply("serves");
             host.serve(&listener).unwrap();
         }
         "trainer" => train(&place),
@@ -240,24 +240,24 @@ fn train(ram: &Path) {
     }
     let ckpt = match Checkpointer::open(config) {
         Ok(ckpt) => ckpt,
-        Err(e) => return say(&format!("refused {}", e.chain())),
+        Err(e) => return reply(&format!("refused {}", e.chain())),
     };
-    say("open");
+    reply("open");
     let mut last: Option<Save> = None;
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split(' ').collect();
         let step = || words[1].parse::<u64>().unwrap();
         match words[0] {
             "resume" => match resume(&ckpt, &SMALL) {
-                Ok(step) => say(&format!("resume {step}")),
-                Err(e) => say(&format!("resume {}", e.chain())),
+                Ok(step) => reply(&format!("resume {step}")),
+                Err(e) => reply(&format!("resume {}", e.chain())),
             },
             "save" => {
                 // Mebibytes, where they are named.
                 let large = words.get(2).map(|mib| vec![mib.parse::<usize>().unwrap() << 20]);
                 let sizes = large.as_deref().unwrap_or(&SMALL);
                 let saved = Model::at(rank, sizes, step()).save(&ckpt, step());
-                say(&format!(
+                reply(&format!(
                     "save {}",
                     saved.as_ref().map_or_else(|e| e.chain(), |_| "ok".into())
                 ));
@@ -266,11 +266,11 @@ fn train(ram: &Path) {
             "wait" => {
                 let level = if words[1] == "disk" { Level::Disk } else { Level::Ram };
                 let reached = last.as_ref().unwrap().poll(level, false, PATIENCE);
-                say(&format!("wait {}", reached.map_or_else(|e| e.chain(), |r| r.to_string())));
+                reply(&format!("wait {}", reached.map_or_else(|e| e.chain(), |r| r.to_string())));
             }
             "list" => {
                 let listed = std::fs::read_dir(words[1]).map(|all| all.count());
-                say(&format!("list {listed:?}"));
+                reply(&format!("list {listed:?}"));
             }
             "fork" => {
                 // SAFETY: the child calls nothing but what is safe after a fork, and never returns.
@@ -281,12 +281,12 @@ fn train(ram: &Path) {
                         unsafe { libc::pause() };
                     }
                 }
-                say(&format!("fork {child}"));
+                reply(&format!("fork {child}"));
             }
-            "events" => say(&format!("events {}", events(&ckpt).join(" | "))),
+            "events" => reply(&format!("events {}", events(&ckpt).join(" | "))),
             "close" => {
                 common::close(&ckpt);
-                say("close");
+                reply("close");
             }
             other => panic!("{other}"),
         }

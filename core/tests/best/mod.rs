@@ -196,10 +196,10 @@ fn saving_a_step_again_with_different_weights_is_reported_as_an_error() {
     weights.save(&ckpt, 10, &[("loss", 0.5)], &[]).unwrap();
     weights.layer[1] += 1.0; // As in a loop that gives the epoch as the step: told once.
     weights.save(&ckpt, 10, &[], &[]).unwrap();
-    let told: Vec<String> =
+    let logged: Vec<String> =
         events(&ckpt).into_iter().filter(|event| event.starts_with("not_saved")).collect();
     assert_eq!(
-        told,
+        logged,
         [concat!(
             "not_saved: step 10 is saved already, with other values of layer: a step is stored once, ",
             "so neither the changed state nor its metrics and tags are kept. Save it as a later ",
@@ -224,10 +224,10 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     for (step, value) in [(1, 1.0), (2, 2.0), (3, f32::INFINITY), (4, f32::NAN), (5, f32::NAN)] {
         wait(&Weights::of(value).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
     }
-    let told: Vec<String> =
+    let logged: Vec<String> =
         events(&ckpt).into_iter().filter(|event| event.starts_with("non_finite")).collect();
     assert_eq!(
-        told,
+        logged,
         [
             "non_finite: step 3 has NaN or infinity in layer: tierkeep keeps step 2, the newest without \
              them; to go back to it, call restore(state, step=2, rollback=True)"
@@ -238,11 +238,11 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
     assert_eq!(sealed(&places.destination(), places.ram()), [2, 5]);
     // The next attempt goes back, and what has gone bad goes as any other.
     let ckpt = Checkpointer::open(config).unwrap();
-    let wish = tierkeep::catalog::resume_point::ResumeRequest {
+    let request = tierkeep::catalog::resume_point::ResumeRequest {
         step: Some(tierkeep::ids::Step(2)),
         ..Default::default()
     };
-    ckpt.begin(&StartOptions { wish, rollback: true, ..StartOptions::default() }).unwrap();
+    ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() }).unwrap();
     for step in 3..=4 {
         wait(&Weights::of(1.0).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
     }
@@ -262,9 +262,9 @@ fn unchanged_weights_are_reported_once() {
     for (step, value) in (1..).zip([0.0, 0.0, 0.0, 1.0, 2.0, 2.0, 2.0, 2.0, 2.0]) {
         Weights::of(value).save(&ckpt, step, &[], &[]).unwrap();
     }
-    let told = events(&ckpt).into_iter().filter(|event| event.starts_with("unchanged"));
+    let logged = events(&ckpt).into_iter().filter(|event| event.starts_with("unchanged"));
     assert_eq!(
-        told.collect::<Vec<_>>(),
+        logged.collect::<Vec<_>>(),
         [
             "unchanged: step 8 and the 3 saves before it have the same weights: check that the state \
              holds the model that trains. After creating a new model, create the state again"

@@ -112,12 +112,12 @@ impl Job {
             close(&ckpt);
             events(&ckpt)
         };
-        let told: Vec<String> = std::thread::scope(|scope| {
+        let logged: Vec<String> = std::thread::scope(|scope| {
             let ranks: Vec<_> = (0..self.world).map(|r| scope.spawn(move || rank(r))).collect();
             ranks.into_iter().flat_map(|rank| rank.join().unwrap()).collect()
         });
-        assert!(!told.iter().any(|event| event.contains("failed")), "{told:?}");
-        let warnings = told.iter().filter_map(|event| event.strip_prefix("not_kept: "));
+        assert!(!logged.iter().any(|event| event.contains("failed")), "{logged:?}");
+        let warnings = logged.iter().filter_map(|event| event.strip_prefix("not_kept: "));
         (sealed(&place, Path::new("/nowhere")), warnings.map(Into::into).collect())
     }
 }
@@ -176,12 +176,15 @@ fn best_step_with_a_late_metric_is_kept_or_its_loss_is_reported() {
     };
     for every in [1, 5] {
         for job in Job::of_each_kind() {
-            let (steps, told) = job.run(|config| keep_best(config, every), evaluate_later);
+            let (steps, logged) = job.run(|config| keep_best(config, every), evaluate_later);
             if every == 1 || job.world == 1 {
-                assert_eq!((steps, told), (vec![7, 20], vec![]));
+                assert_eq!((steps, logged), (vec![7, 20], vec![]));
             } else {
-                assert_eq!((steps, told.len()), (vec![20], 1));
-                assert!(told[0].ends_with("pass the metrics to the step's first save"), "{told:?}");
+                assert_eq!((steps, logged.len()), (vec![20], 1));
+                assert!(
+                    logged[0].ends_with("pass the metrics to the step's first save"),
+                    "{logged:?}"
+                );
             }
         }
     }
@@ -252,12 +255,12 @@ fn hanging_storage_misses_a_retained_step_but_blocks_no_save() {
             keep_every(config, 4);
             config.slot_wait = Duration::from_secs(6);
         };
-        let (steps, told) = job.run(impatient, |ckpt| {
+        let (steps, logged) = job.run(impatient, |ckpt| {
             train(ckpt, 4..=11);
             job.hangs.store(false, Ordering::SeqCst);
         });
-        assert_eq!((steps, told.len()), (vec![4, 11], 1), "{told:?}");
-        assert!(told[0].starts_with("step 8 should stay for ever, but the "), "{told:?}");
+        assert_eq!((steps, logged.len()), (vec![4, 11], 1), "{logged:?}");
+        assert!(logged[0].starts_with("step 8 should stay for ever, but the "), "{logged:?}");
     }
 }
 
@@ -265,7 +268,7 @@ fn hanging_storage_misses_a_retained_step_but_blocks_no_save() {
 fn hanging_bucket_limits_the_upload_queue_and_reports_dropped_steps() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
-    let (steps, told) = job.run(
+    let (steps, logged) = job.run(
         |config| keep_every(config, 1),
         |ckpt| {
             train(ckpt, 1..=20);
@@ -277,7 +280,7 @@ fn hanging_bucket_limits_the_upload_queue_and_reports_dropped_steps() {
         "{steps:?}"
     );
     for step in (1..=20).filter(|step| !steps.contains(step)) {
-        assert!(told.iter().any(|text| text.starts_with(&format!("step {step} "))), "{told:?}");
+        assert!(logged.iter().any(|text| text.starts_with(&format!("step {step} "))), "{logged:?}");
     }
 }
 
@@ -304,7 +307,7 @@ fn all_ranks_can_close_after_the_last_step_to_upload_was_evicted_from_ram() {
 fn final_step_is_uploaded_before_older_retained_steps() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
-    let (steps, told) = job.run(
+    let (steps, logged) = job.run(
         |config| keep_every(config, 4),
         |ckpt| {
             train(ckpt, 4..=13);
@@ -317,5 +320,5 @@ fn final_step_is_uploaded_before_older_retained_steps() {
         },
     );
     assert!(steps.ends_with(&[14]) && !steps.contains(&12), "{steps:?}");
-    assert!(told.iter().any(|text| text.starts_with("step 12 should stay")), "{told:?}");
+    assert!(logged.iter().any(|text| text.starts_with("step 12 should stay")), "{logged:?}");
 }

@@ -7,19 +7,19 @@ use tierkeep::{
     format::paths::CheckpointKey,
     restore::{
         reader::Reader,
-        verify::{Depth, Finding, Gravity, verify, verify_records},
+        verify::{Depth, Finding, Severity, verify, verify_records},
     },
 };
 
 /// Every copy that a manifest speaks for is good in every byte, be its checkpoint complete or not;
 /// a sealed one is complete. Attempt records too.
-pub fn everything_is_whole(reader: &Reader) {
+pub fn assert_run_is_intact(reader: &Reader) {
     let (records, all) = verify_records(reader).expect("records");
-    let mut wrong = grave(&records.findings);
+    let mut wrong = serious(&records.findings);
     let run_id = records.good.first().map(|r| r.run_id);
     for found in all.iter().filter(|f| !f.deleted()) {
         let verdict = verify(reader, found, run_id.as_ref(), Depth::Bytes, &|_| ());
-        wrong.extend(grave(&verdict.findings));
+        wrong.extend(serious(&verdict.findings));
         if found.sealed() && !verdict.is_good() {
             wrong.push(format!("{} is sealed, but not whole", found.key));
         }
@@ -27,16 +27,16 @@ pub fn everything_is_whole(reader: &Reader) {
     assert!(wrong.is_empty(), "damaged, and nobody damaged it: {wrong:#?}");
 }
 
-fn grave(findings: &[Finding]) -> Vec<String> {
-    let grave = findings.iter().filter(|f| f.gravity != Gravity::Note);
-    grave.map(|f| format!("{}: {} ({:?})", f.file, f.why, f.gravity)).collect()
+fn serious(findings: &[Finding]) -> Vec<String> {
+    let serious = findings.iter().filter(|f| f.gravity != Severity::Note);
+    serious.map(|f| format!("{}: {} ({:?})", f.file, f.why, f.gravity)).collect()
 }
 
 /// The checkpoint that a resume would take; it passes none over.
 pub fn newest(reader: &Reader, world: u32) -> Option<CheckpointKey> {
     match reader.choose(&ResumeRequest::default()) {
-        Ok((key, savers, passed_over)) => {
-            assert!(passed_over.is_empty(), "passed over: {passed_over:?}");
+        Ok((key, savers, skipped)) => {
+            assert!(skipped.is_empty(), "passed over: {skipped:?}");
             assert_eq!(savers, (0..world).collect::<Vec<_>>());
             Some(key)
         }

@@ -19,7 +19,7 @@ use tierkeep::{
     StartOptions,
     agent::server::{AgentServer, Settings},
     checkpointer::{Checkpointer, SaveRequest},
-    cluster::{Arriving, Broken, Chunks},
+    cluster::{Broken, Chunks, IncomingChunk},
     config::Config,
     format::manifest::Meta,
     persist::save::{Level, Save},
@@ -41,7 +41,7 @@ pub const SIZES: [usize; 5] = [(4 << 20) + 24, 4096, 13, 0, 64 << 10];
 /// For trials that run thousands of times.
 pub const SMALL: [usize; 3] = [40_000, 13, 0];
 /// The tensor that all ranks hold alike.
-pub const ALIKE: usize = 1;
+pub const REPLICATED: usize = 1;
 
 /// Directories of one test: disk and ram apart, both removed at the end.
 pub struct Places {
@@ -197,7 +197,7 @@ impl Model {
 
     /// In place, as an optimizer does: who copies it meanwhile has a mix.
     pub fn train_tensor(&mut self, i: usize, step: u64) {
-        let rank = if i == ALIKE { 0 } else { self.rank };
+        let rank = if i == REPLICATED { 0 } else { self.rank };
         let seed = step * 1_000_003 + u64::from(rank) * 1009 + i as u64;
         Dice::new(seed).fill(&mut self.tensors[i]);
     }
@@ -270,11 +270,11 @@ impl Model {
 /// Begins; the step that is resumed from, with its bits checked.
 pub fn resume(ckpt: &Checkpointer, sizes: &[usize]) -> tierkeep::Result<u64> {
     let Some(found) = ckpt.begin(&StartOptions::default())? else { return Ok(0) };
-    read_whole(&found, sizes).map(|_| found.step().0)
+    read_all(&found, sizes).map(|_| found.step().0)
 }
 
 /// Reads one rank's shard and checks every bit of it.
-pub fn read_whole(found: &ShardReader, sizes: &[usize]) -> tierkeep::Result<ReadReport> {
+pub fn read_all(found: &ShardReader, sizes: &[usize]) -> tierkeep::Result<ReadReport> {
     let mut model = Model::new(found.rank.0, sizes);
     let report = model.read(found)?;
     let step = found.step().0;
@@ -333,7 +333,7 @@ pub fn flip(path: &Path, bit: u64) {
 
 pub fn events(c: &Checkpointer) -> Vec<String> {
     let mut v = vec![];
-    while let Ok(Some(e)) = c.observer().next(Duration::ZERO) {
+    while let Ok(Some(e)) = c.event_log().next(Duration::ZERO) {
         v.push(format!("{}: {}", e.kind, e.text));
     }
     v
@@ -372,7 +372,7 @@ pub fn verify_all(p: &Places) -> Vec<String> {
 
 /// A chunk has come over a network, as `bytes`.
 pub fn arrive(
-    arriving: Box<dyn Arriving + '_>,
+    arriving: Box<dyn IncomingChunk + '_>,
     bytes: &[u8],
     chunk: usize,
     all: &Chunks<'_>,

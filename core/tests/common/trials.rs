@@ -32,7 +32,7 @@ pub fn seed() -> u64 {
 }
 
 /// One line a fact, each written whole.
-pub fn say(place: &Path, rank: u32, line: &str) {
+pub fn log_line(place: &Path, rank: u32, line: &str) {
     use std::io::Write;
     let path = log_path(place, rank);
     let mut log = std::fs::File::options().create(true).append(true).open(path).expect("log");
@@ -44,7 +44,7 @@ fn log_path(place: &Path, rank: u32) -> PathBuf {
 }
 
 /// What the ranks said in one life of the job: (rank, word, the rest of the line).
-pub fn said(place: &Path, world: u32) -> Vec<(u32, String, String)> {
+pub fn logged_lines(place: &Path, world: u32) -> Vec<(u32, String, String)> {
     let mut all = Vec::new();
     for rank in 0..world {
         let log = std::fs::read_to_string(log_path(place, rank)).unwrap_or_default();

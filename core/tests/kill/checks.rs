@@ -8,8 +8,8 @@ use tierkeep::{Error, ids::Rank, restore::reader::Reader};
 use crate::{
     common::{
         Places, SMALL, files,
-        invariants::{everything_is_whole, newest},
-        read_whole,
+        invariants::{assert_run_is_intact, newest},
+        read_all,
     },
     kill::{WORLD, draw::Settings},
 };
@@ -23,7 +23,7 @@ pub struct Promised {
 
 /// What the ranks said in the life that was ended.
 #[derive(Debug, Default)]
-pub struct Said {
+pub struct RankReports {
     pub ram: BTreeSet<u64>,
     pub disk: BTreeSet<u64>,
     /// The step that each rank resumed from; less than all ranks where some had not come so far.
@@ -34,24 +34,24 @@ pub struct Said {
     pub events: Vec<String>,
 }
 
-impl Said {
+impl RankReports {
     pub fn of(lines: Vec<(u32, String, String)>) -> Self {
-        let mut said = Self::default();
+        let mut reports = Self::default();
         for (rank, word, rest) in lines {
             let number = || rest.parse::<u64>().expect("a step");
             match word.as_str() {
-                "ram" => drop(said.ram.insert(number())),
-                "disk" => drop(said.disk.insert(number())),
+                "ram" => drop(reports.ram.insert(number())),
+                "disk" => drop(reports.disk.insert(number())),
                 "resumed" => {
-                    said.resumed.push(number());
-                    said.begun.insert(rank);
+                    reports.resumed.push(number());
+                    reports.begun.insert(rank);
                 }
-                "event" => said.events.push(format!("rank {rank}: {rest}")),
+                "event" => reports.events.push(format!("rank {rank}: {rest}")),
                 "closed" => {}
                 other => panic!("{other:?} in the log of rank {rank}"),
             }
         }
-        said
+        reports
     }
 }
 
@@ -62,7 +62,7 @@ pub fn resumes_from(places: &Places, promised: Promised) -> u64 {
         assert_eq!((promised.ram, promised.disk), (0, 0), "nothing is left");
         return 0;
     };
-    everything_is_whole(&both);
+    assert_run_is_intact(&both);
     let disk =
         open(places, false).and_then(|disk| newest(&disk, WORLD)).map_or(0, |key| key.step.0);
     assert!(disk >= promised.disk, "{promised:?}, but disk alone has step {disk}");
@@ -74,14 +74,14 @@ pub fn resumes_from(places: &Places, promised: Promised) -> u64 {
     assert!(step >= promised.ram.max(promised.disk), "{promised:?}, but {key} is the newest");
     for rank in 0..WORLD {
         let shard = both.state(&key, Rank(rank)).expect("shard");
-        let report = read_whole(&shard, &SMALL).expect("read");
+        let report = read_all(&shard, &SMALL).expect("read");
         assert!(report.damaged.is_empty(), "{key}, rank {rank}: {:?}", report.damaged);
     }
     step
 }
 
 /// What one life of the job, under its own settings, leaves behind.
-pub fn life_kept_its_settings(places: &Places, settings: &Settings, said: &Said) {
+pub fn life_kept_its_settings(places: &Places, settings: &Settings, reports: &RankReports) {
     let Some(disk) = open(places, false) else { return };
     let (found, _, lineage) = disk.survey().expect("survey");
     let kept: BTreeSet<u64> = found
@@ -89,9 +89,9 @@ pub fn life_kept_its_settings(places: &Places, settings: &Settings, said: &Said)
         .filter(|f| f.sealed() && !f.deleted() && lineage.contains(&f.key))
         .map(|f| f.key.step.0)
         .collect();
-    let least = settings.keep_last.min(said.disk.len());
-    assert!(kept.len() >= least, "keep_last, but only {kept:?} of {:?} are on disk", said.disk);
-    for step in &said.disk {
+    let least = settings.keep_last.min(reports.disk.len());
+    assert!(kept.len() >= least, "keep_last, but only {kept:?} of {:?} are on disk", reports.disk);
+    for step in &reports.disk {
         let due = settings.keep_every.is_some_and(|every| step % every == 0);
         assert!(!due || kept.contains(step), "keep_every: step {step} is not among {kept:?}");
         assert!(step % settings.disk_every == 0, "step {step} was not due for disk");
@@ -102,8 +102,8 @@ pub fn life_kept_its_settings(places: &Places, settings: &Settings, said: &Said)
         .filter(|path| path.extension().is_some_and(|e| e == "slot" || e == "safetensors"))
         .collect();
     // Slots of an earlier start that had more stay while their kept steps wait, which delays the first save.
-    let may_have_more = settings.keep_every.is_some() && said.ram.is_empty();
-    for rank in said.begun.iter().filter(|_| !may_have_more) {
+    let may_have_more = settings.keep_every.is_some() && reports.ram.is_empty();
+    for rank in reports.begun.iter().filter(|_| !may_have_more) {
         let own = |path: &&std::path::PathBuf| {
             path.file_name().unwrap().to_string_lossy().starts_with(&format!("rank-{rank:06}-"))
         };

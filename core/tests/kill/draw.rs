@@ -6,7 +6,7 @@ use std::time::Duration;
 use tierkeep::{config::Config, state::replicated::Rule};
 
 use crate::{
-    common::{ALIKE, trials::Random},
+    common::{REPLICATED, trials::Random},
     kill::WORLD,
 };
 
@@ -79,7 +79,7 @@ impl Settings {
 }
 
 pub fn rules(replicated: bool) -> Vec<Rule> {
-    let rule = || Rule { pattern: format!("t{ALIKE}"), ranks: (0..WORLD).collect() };
+    let rule = || Rule { pattern: format!("t{REPLICATED}"), ranks: (0..WORLD).collect() };
     replicated.then(rule).into_iter().collect()
 }
 

@@ -21,10 +21,10 @@ use std::{
 
 use crate::common::{
     Places, SMALL, events, files, resume,
-    trials::{Random, forget, number, said, seed},
+    trials::{Random, forget, logged_lines, number, seed},
 };
 use agent::{Agent, Agents};
-use checks::{Promised, Said};
+use checks::{Promised, RankReports};
 use draw::{Settings, Trial};
 use tierkeep::checkpointer::Checkpointer;
 
@@ -135,20 +135,20 @@ impl Run {
         forget(&self.place, WORLD);
         self.live(&trial);
         self.places.settle();
-        let said = Said::of(said(&self.place, WORLD));
+        let reports = RankReports::of(logged_lines(&self.place, WORLD));
         // A step that one rank passed over because its agent was away is not complete on the others.
         let away = [": agent_", "could not reach the agent", ": incomplete: "];
         let away = if self.agents.is_some() { &away[..] } else { &[] };
         let expected = |e: &str| e.contains(SKIPPED) || away.iter().any(|part| e.contains(part));
-        let strange = said.events.iter().filter(|e| !expected(e) && !self.is_kept_too_late(e));
+        let strange = reports.events.iter().filter(|e| !expected(e) && !self.is_kept_too_late(e));
         let strange: Vec<_> = strange.collect();
         self.settings.push(trial.settings.clone());
         assert!(strange.is_empty(), "told of, and it was only killed: {strange:#?}");
-        let right = said.resumed.iter().all(|step| *step == self.newest);
-        assert!(right, "resumed from {:?}, step {} is the newest", said.resumed, self.newest);
-        self.promised.ram = self.promised.ram.max(said.ram.last().copied().unwrap_or(0));
-        self.promised.disk = self.promised.disk.max(said.disk.last().copied().unwrap_or(0));
-        checks::life_kept_its_settings(&self.places, &trial.settings, &said);
+        let right = reports.resumed.iter().all(|step| *step == self.newest);
+        assert!(right, "resumed from {:?}, step {} is the newest", reports.resumed, self.newest);
+        self.promised.ram = self.promised.ram.max(reports.ram.last().copied().unwrap_or(0));
+        self.promised.disk = self.promised.disk.max(reports.disk.last().copied().unwrap_or(0));
+        checks::life_kept_its_settings(&self.places, &trial.settings, &reports);
         self.newest = checks::resumes_from(&self.places, self.promised);
         if trial.wiped {
             self.places.wipe_ram();
@@ -160,11 +160,12 @@ impl Run {
         if let Some(settings) = &trial.restart {
             self.restart(settings);
         }
-        let all_resumed = said.resumed.iter().filter(|step| **step > 0).count() == WORLD as usize;
+        let all_resumed =
+            reports.resumed.iter().filter(|step| **step > 0).count() == WORLD as usize;
         sum.resumed += u64::from(all_resumed);
-        sum.steps_in_ram += said.ram.len();
-        sum.steps_on_disk += said.disk.len();
-        sum.skips += said.events.iter().filter(|e| e.contains(SKIPPED)).count();
+        sum.steps_in_ram += reports.ram.len();
+        sum.steps_on_disk += reports.disk.len();
+        sum.skips += reports.events.iter().filter(|e| e.contains(SKIPPED)).count();
         sum.agents_killed += self.agents.as_mut().map_or(0, Agents::killed);
         sum.ended += u64::from(trial.moment.is_none());
         sum.wiped += u64::from(trial.wiped);

@@ -12,7 +12,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, SMALL, config, events, resume, trials::say},
+    common::{Model, SMALL, config, events, resume, trials::log_line},
     kill::{WORLD, draw::rules},
 };
 
@@ -29,7 +29,7 @@ pub fn live(place: &Path) {
     config.replicated = rules(flag("TIERKEEP_TEST_REPLICATED"));
     let ckpt = Checkpointer::open(config).expect("open");
     let begun = resume(&ckpt, &SMALL).expect("resume");
-    say(place, rank, &format!("resumed {begun}"));
+    log_line(place, rank, &format!("resumed {begun}"));
     // Not dropped when something panics: a copy behind may still read it.
     let model = Box::leak(Box::new(Model::at(rank, &SMALL, begun)));
     let is_late = |tensor: usize| late >> tensor & 1 == 1;
@@ -59,13 +59,13 @@ pub fn live(place: &Path) {
         }
         open.push(Open { save, in_ram: false });
         open.retain_mut(|save| save.look(place, rank));
-        events(&ckpt).iter().for_each(|event| say(place, rank, &format!("event {event}")));
+        events(&ckpt).iter().for_each(|event| log_line(place, rank, &format!("event {event}")));
     }
     assert!(ckpt.close(Duration::from_secs(10), false).expect("close"), "it does not close");
     open.retain_mut(|save| save.look(place, rank));
     assert!(open.is_empty(), "closed, and undecided: {open:?}");
-    events(&ckpt).iter().for_each(|event| say(place, rank, &format!("event {event}")));
-    say(place, rank, "closed");
+    events(&ckpt).iter().for_each(|event| log_line(place, rank, &format!("event {event}")));
+    log_line(place, rank, "closed");
 }
 
 /// A save of which something may still become true.
@@ -82,11 +82,11 @@ impl Open {
         let now = |level| self.save.poll(level, false, Duration::ZERO);
         if !self.in_ram && matches!(now(Level::Ram), Ok(true)) {
             self.in_ram = true;
-            say(place, rank, &format!("ram {step}"));
+            log_line(place, rank, &format!("ram {step}"));
         }
         let disk = now(Level::Disk);
         if matches!(disk, Ok(true)) {
-            say(place, rank, &format!("disk {step}"));
+            log_line(place, rank, &format!("disk {step}"));
         }
         matches!(disk, Ok(false))
     }

@@ -16,7 +16,7 @@ use tierkeep::{
         dtype::Dtype,
         region::{Region, box_name, name_of_all},
         strided::Address,
-        value::{Lib, TensorRef, Value, Whole},
+        value::{GlobalTensor, Lib, TensorRef, Value},
     },
     testing::contract::pattern,
 };
@@ -43,8 +43,9 @@ fn part(config: &Config, content: u64) -> (Region, Vec<u8>) {
 
 fn save(ckpt: &Checkpointer, step: u64, content: u64) -> Save {
     let (region, bytes) = part(ckpt.config(), content);
-    let whole = Some(Arc::new(Whole { dtype: Dtype::U8, shape: vec![BYTES] }));
-    let leaf = TensorRef { name: name_of_all("w").into(), lib: Lib::Numpy, param: false, whole };
+    let global = Some(Arc::new(GlobalTensor { dtype: Dtype::U8, shape: vec![BYTES] }));
+    let leaf =
+        TensorRef { name: name_of_all("w").into(), lib: Lib::Numpy, param: false, whole: global };
     let spec = Arc::new(TensorSpec {
         name: box_name("w", &region.offset).into(),
         dtype: Dtype::U8,
@@ -82,13 +83,17 @@ impl<'a> Job<'a> {
     /// Starts all ranks, and checks that each restores what the model says.
     pub(crate) fn start(places: &'a Places, run: &Run, rollback: Option<u64>) -> Self {
         let Settings { ranks, disk_every, keep_last, keep_every } = run.settings;
-        let wish = ResumeRequest { step: rollback.map(Step), ..ResumeRequest::default() };
-        let how = &StartOptions { wish, rollback: rollback.is_some(), ..StartOptions::default() };
+        let request = ResumeRequest { step: rollback.map(Step), ..ResumeRequest::default() };
+        let options = &StartOptions {
+            wish: request,
+            rollback: rollback.is_some(),
+            ..StartOptions::default()
+        };
         let begin = |rank| {
             let config = places.config_of(rank, ranks);
             let config = Config { agent: None, disk_every, keep_last, keep_every, ..config };
             let ckpt = Checkpointer::open(config).unwrap();
-            let found = ckpt.begin(how).unwrap();
+            let found = ckpt.begin(options).unwrap();
             assert_eq!(found.as_ref().map(|it| it.step().0), run.newest().map(|(step, _)| step));
             if let Some((found, (step, content))) = found.zip(run.newest()) {
                 assert!(has_content(found, ckpt.config(), content), "step {step} has other bytes");

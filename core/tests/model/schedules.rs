@@ -103,8 +103,8 @@ fn seal(tier: &dyn Tier, key: &CheckpointKey) -> tierkeep::Result<bool> {
 /// A seal without a tombstone promises every manifest and payload.
 fn seal_is_true(tier: &dyn Tier, key: &CheckpointKey) {
     let files = TierListing::of(tier, key).unwrap();
-    let is_whole = files.manifests.len() == RANKS.len() && files.payloads.len() == RANKS.len();
-    assert!(!files.sealed || files.deleted || is_whole, "{files:?}");
+    let is_complete = files.manifests.len() == RANKS.len() && files.payloads.len() == RANKS.len();
+    assert!(!files.sealed || files.deleted || is_complete, "{files:?}");
 }
 
 /// A disk that checks the seal before each operation, as if the machine died there.

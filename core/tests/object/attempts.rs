@@ -25,7 +25,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Places, SMALL, close, files, flip, gate::broken, read_whole, resume, wait},
+    common::{Places, SMALL, close, files, flip, gate::broken, read_all, resume, wait},
     object::jobs::save,
 };
 
@@ -40,17 +40,17 @@ fn upload(ckpt: &Checkpointer, step: u64) {
 }
 
 fn restart(ckpt: &Checkpointer, times: usize) {
-    let wish = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
-    let how = StartOptions { wish, ..StartOptions::default() };
-    (0..times).for_each(|_| drop(ckpt.begin(&how).unwrap()));
+    let request = ResumeRequest { accept_older: true, ..ResumeRequest::default() };
+    let options = StartOptions { wish: request, ..StartOptions::default() };
+    (0..times).for_each(|_| drop(ckpt.begin(&options).unwrap()));
 }
 
 fn roll_back(ckpt: &Checkpointer, step: u64) {
-    let wish = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-    let how = StartOptions { wish, rollback: true, ..StartOptions::default() };
-    let found = ckpt.begin(&how).unwrap().unwrap();
+    let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
+    let options = StartOptions { wish: request, rollback: true, ..StartOptions::default() };
+    let found = ckpt.begin(&options).unwrap().unwrap();
     assert_eq!(found.step(), Step(step));
-    read_whole(&found, &SMALL).unwrap();
+    read_all(&found, &SMALL).unwrap();
 }
 
 fn lineage(tier: &Arc<dyn Tier>) -> Vec<u64> {

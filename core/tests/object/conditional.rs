@@ -16,7 +16,7 @@ use crate::{
     object::{
         jobs::{reaches, save, start, steps},
         open,
-        proxy::{Fate, Proxy, Request},
+        proxy::{Behavior, Proxy, Request},
         servers::{self, Place},
     },
 };
@@ -28,15 +28,15 @@ fn ignoring() -> Proxy {
         if request.is_conditional() {
             request.strip(&["if-none-match:", "authorization:"]);
         }
-        Fate::Passes
+        Behavior::Passes
     })
 }
 
 /// One that says that it has never heard of it.
 fn refusing() -> Proxy {
     Proxy::start(servers::s3_port(), |request| match request.is_conditional() {
-        true => Fate::Refused(501, "NotImplemented"),
-        false => Fate::Passes,
+        true => Behavior::Refused(501, "NotImplemented"),
+        false => Behavior::Passes,
     })
 }
 
@@ -64,7 +64,7 @@ fn store_that_rejects_conditional_writes_falls_back_to_existence_checks() {
 
 #[test]
 fn conditional_writes_are_not_sent_if_disabled() {
-    let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
+    let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
     let mut place = servers::s3_at(proxy.port);
     assert!(open(&place).decides_who_was_first().expect("an answer"));
     let asked = proxy.count(Request::is_conditional);
@@ -79,19 +79,19 @@ fn conditional_writes_are_not_sent_if_disabled() {
 #[test]
 fn probe_for_conditional_writes_is_retried_after_an_outage() {
     let away = Arc::new(AtomicBool::new(true));
-    let told = away.clone();
+    let flag = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
-        match request.is_conditional() && told.swap(false, Ordering::Relaxed) {
-            true => Fate::Refused(503, "SlowDown"),
-            false => Fate::Passes,
+        match request.is_conditional() && flag.swap(false, Ordering::Relaxed) {
+            true => Behavior::Refused(503, "SlowDown"),
+            false => Behavior::Passes,
         }
     });
     let tier = open(&servers::s3_at(proxy.port));
     assert!(tier.decides_who_was_first().expect("an answer"));
     // Whoever may only read is not asked.
     let proxy = Proxy::start(servers::s3_port(), |request| match &*request.method {
-        "GET" | "HEAD" => Fate::Passes,
-        _ => Fate::Refused(403, "AccessDenied"),
+        "GET" | "HEAD" => Behavior::Passes,
+        _ => Behavior::Refused(403, "AccessDenied"),
     });
     open(&servers::s3_at(proxy.port)).check().expect("it may be read");
 }

@@ -23,9 +23,9 @@ use tierkeep::{
 
 use crate::object::{
     open,
-    proxy::{Fate, Proxy, Request},
+    proxy::{Behavior, Proxy, Request},
     servers::{self, KEY, NEXT_KEY, Place},
-    uploads::{Held, NAME, first, survives, whole},
+    uploads::{NAME, TestPayload, first, read_bytes, survives},
 };
 
 /// The files of a person who works with AWS's tools.
@@ -68,7 +68,7 @@ impl Home {
         place
     }
 
-    /// Makes `job` a profile whose keys a command says: what the file `said` has.
+    /// Makes `job` a profile whose keys a command says: what the file `credentials_json` has.
     fn by_process(&self) {
         let script = "echo run >> \"$1/runs\"; cat \"$1/said\"";
         self.write("keys of the job.sh", script);
@@ -77,12 +77,12 @@ impl Home {
         self.write("config", &format!("[profile job]\n{line}\n"));
     }
 
-    fn say(&self, key: (&str, &str)) {
-        self.write("said", &said(key));
+    fn set_key(&self, key: (&str, &str)) {
+        self.write("said", &credentials_json(key));
     }
 }
 
-fn said((id, secret): (&str, &str)) -> String {
+fn credentials_json((id, secret): (&str, &str)) -> String {
     format!(
         r#"{{"Version": 1, "AccessKeyId": "{id}", "SecretAccessKey": "{secret}",
             "Expiration": "2999-01-01T00:00:00+00:00"}}"#
@@ -104,10 +104,10 @@ fn ending(
             then();
         }
         if ended.load(Ordering::Relaxed) && request.is_signed_by(key) {
-            return Fate::Refused(400, "ExpiredToken");
+            return Behavior::Refused(400, "ExpiredToken");
         }
         passed.extend(request.part_number());
-        Fate::Passes
+        Behavior::Passes
     });
     (proxy, passed)
 }
@@ -151,7 +151,7 @@ fn keys_and_region_and_endpoint_come_from_a_profile() {
     home.write("config", &format!("[profile job]\nregion={region}\nendpoint_url={endpoint}\n"));
     let tier = open(&place);
     assert_eq!(tier.create("a/x.json", b"x").expect("create"), Created::New);
-    tier.put(NAME, &Held::new(1)).map(drop).expect("put");
+    tier.put(NAME, &TestPayload::new(1)).map(drop).expect("put");
     // Keys that are given are before those of a profile, and both together are a mistake.
     place.options.insert("aws_access_key_id".into(), KEY.0.into());
     let e = ObjectTier::open(&place.url.parse().expect("address"), &place.options);
@@ -171,13 +171,13 @@ fn credentials_expiring_mid_upload_are_refreshed_without_resending_parts() {
     let files = home.clone();
     let (proxy, passed) = ending(KEY.0, 2, move || files.keys(NEXT_KEY));
     let place = home.place(proxy.port);
-    let (tier, held) = (open(&place), Held::new(11));
+    let (tier, held) = (open(&place), TestPayload::new(11));
     tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
     assert_eq!(sorted(&passed), [1, 2, 3, 4]);
     assert!(proxy.count(|r| r.is_part() && r.is_signed_by(KEY.0)) > 2, "none was refused");
     assert_eq!(proxy.count(Request::is_begin), 1);
     let direct = open(&Place { url: place.url, ..servers::s3() });
-    assert!(whole(&*direct.open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*direct.open(NAME).expect("open")) == held.bytes);
     assert_eq!(direct.unfinished().expect("unfinished"), Some(0));
 }
 
@@ -190,8 +190,8 @@ fn credentials_expiring_between_requests_are_refreshed() {
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         let good = if now.load(Ordering::Relaxed).is_multiple_of(2) { KEY } else { NEXT_KEY };
         match request.is_signed_by(good.0) {
-            true => Fate::Passes,
-            false => Fate::Refused(403, "InvalidAccessKeyId"),
+            true => Behavior::Passes,
+            false => Behavior::Refused(403, "InvalidAccessKeyId"),
         }
     });
     let tier = open(&home.place(proxy.port));
@@ -206,11 +206,11 @@ fn credentials_expiring_between_requests_are_refreshed() {
     assert_eq!(read_record(&tier, "a/x.json").expect("read"), b"x");
     rotate();
     assert_eq!(tier.list("a").expect("list").len(), 1);
-    tier.put("a/large", &Held::new(12)).map(drop).expect("put");
+    tier.put("a/large", &TestPayload::new(12)).map(drop).expect("put");
     rotate();
     let large = tier.open("a/large").expect("open");
     rotate();
-    assert!(whole(&*large) == Held::new(12).bytes);
+    assert!(read_bytes(&*large) == TestPayload::new(12).bytes);
     rotate();
     tier.delete("a/x.json").expect("delete");
     rotate();
@@ -221,11 +221,14 @@ fn credentials_expiring_between_requests_are_refreshed() {
 fn credential_process_is_rerun_once_on_expiry() {
     let home = Home::new();
     home.by_process();
-    home.say(KEY);
+    home.set_key(KEY);
     let files = home.clone();
-    let (proxy, passed) = ending(KEY.0, 1, move || files.say(NEXT_KEY));
+    let (proxy, passed) = ending(KEY.0, 1, move || files.set_key(NEXT_KEY));
     let place = home.place(proxy.port);
-    open(&place).put(NAME, &Held::new(13)).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
+    open(&place)
+        .put(NAME, &TestPayload::new(13))
+        .map(drop)
+        .unwrap_or_else(|e| panic!("{}", e.chain()));
     assert_eq!(sorted(&passed), [1, 2, 3, 4]);
     let runs = std::fs::read_to_string(home.path("runs")).expect("read");
     assert_eq!(runs.lines().count(), 2, "once at the start, once when they had ended");
@@ -265,7 +268,10 @@ fn instance_metadata_credentials_are_refreshed_on_expiry() {
         ("container_credentials_full_uri".into(), format!("http://127.0.0.1:{port}/keys")),
         ("container_authorization_token_file".into(), token),
     ]);
-    open(&place).put(NAME, &Held::new(14)).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
+    open(&place)
+        .put(NAME, &TestPayload::new(14))
+        .map(drop)
+        .unwrap_or_else(|e| panic!("{}", e.chain()));
     assert_eq!(sorted(&passed), [1, 2, 3, 4]);
 }
 
@@ -275,7 +281,7 @@ fn twice_rejected_credentials_give_one_error_and_keep_uploaded_parts() {
     home.keys(KEY);
     let (proxy, passed) = ending(KEY.0, 2, || {});
     let place = home.place(proxy.port);
-    let (tier, held) = (open(&place), Held::new(15));
+    let (tier, held) = (open(&place), TestPayload::new(15));
     let e = tier.put(NAME, &held).map(drop).expect_err("nobody renewed them");
     assert!(e.kind() == ErrorKind::Invalid && e.chain().contains("have expired"), "{}", e.chain());
     assert!(!e.chain().contains('\n'), "{}", e.chain());
@@ -291,11 +297,11 @@ fn twice_rejected_credentials_give_one_error_and_keep_uploaded_parts() {
 fn spurious_credential_rejection_is_retried_once() {
     let codes = ["InvalidAccessKeyId", "RequestTimeTooSkewed", "SignatureDoesNotMatch"];
     for code in codes {
-        let proxy = survives(code, first(Request::is_part, Fate::Refused(403, code)));
+        let proxy = survives(code, first(Request::is_part, Behavior::Refused(403, code)));
         assert_eq!(proxy.count(Request::is_part), 5, "{code}: four parts, and one of them again");
     }
     let is_head: fn(&Request) -> bool = |request| request.method == "HEAD";
-    survives("no word", first(is_head, Fate::Refused(403, "")));
+    survives("no word", first(is_head, Behavior::Refused(403, "")));
 }
 
 #[test]

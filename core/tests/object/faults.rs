@@ -23,26 +23,26 @@ use crate::{
     object::{
         jobs::{reaches, save, start, steps, until},
         open,
-        proxy::{Fate, Proxy, Request},
+        proxy::{Behavior, Proxy, Request},
         servers::{self, Place},
-        uploads::{Held, NAME, first, whole},
+        uploads::{NAME, TestPayload, first, read_bytes},
     },
 };
 
 /// The same deed on the same thing, however it is signed.
-fn deed(request: &Request) -> String {
+fn operation(request: &Request) -> String {
     let target = request.target.split("X-Amz-").next().unwrap_or("");
     format!("{} {target} {:?}", request.method, request.part_number())
 }
 
 /// Does this to the first so many tries of each deed.
-fn each(times: usize, fate: Fate) -> impl Fn(&Request) -> Fate {
+fn each(times: usize, behavior: Behavior) -> impl Fn(&Request) -> Behavior {
     let tries = Mutex::<BTreeMap<String, usize>>::default();
     move |request| {
         let mut tries = tries.lock().expect("lock");
-        let tries = tries.entry(deed(request)).or_default();
+        let tries = tries.entry(operation(request)).or_default();
         *tries += 1;
-        if *tries <= times { fate } else { Fate::Passes }
+        if *tries <= times { behavior } else { Behavior::Passes }
     }
 }
 
@@ -52,27 +52,27 @@ fn is_listing(request: &Request) -> bool {
 
 #[test]
 fn stalled_upload_part_is_resent_on_another_connection() {
-    let stall = Fate::Late(Duration::from_secs(10));
+    let stall = Behavior::Late(Duration::from_secs(10));
     let proxy = Proxy::start(servers::s3_port(), first(Request::is_part, stall));
     let place = servers::s3_at(proxy.port);
-    let (tier, held) = (open(&place).stalls_after(Duration::from_secs(2)), Held::new(21));
+    let (tier, held) = (open(&place).stalls_after(Duration::from_secs(2)), TestPayload::new(21));
     tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{}", e.chain()));
     assert!(proxy.count(Request::is_part) > 4, "it was waited for");
-    assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes);
 }
 
 #[test]
 fn stalled_response_is_retried() {
     let is_get: fn(&Request) -> bool = |request| request.method == "GET" && !is_listing(request);
-    let stall = Fate::Late(Duration::from_secs(10));
+    let stall = Behavior::Late(Duration::from_secs(10));
     let (read, listing) = (first(is_get, stall), first(is_listing, stall));
     let proxy = Proxy::start(servers::s3_port(), move |request| match read(request) {
-        Fate::Passes => listing(request),
+        Behavior::Passes => listing(request),
         other => other,
     });
     let mut place = servers::s3_at(proxy.port);
     place.options.insert("timeout".into(), "2s".into());
-    let (tier, held) = (open(&place), Held::new(22));
+    let (tier, held) = (open(&place), TestPayload::new(22));
     tier.put(NAME, &held).map(drop).expect("put");
     assert_eq!(tier.list("").expect("list").len(), 1);
     let source = tier.open(NAME).expect("open");
@@ -85,8 +85,8 @@ fn stalled_response_is_retried() {
 #[test]
 fn interrupted_listings_and_reads_are_retried_and_never_truncated() {
     let proxy = Proxy::start(servers::s3_port(), {
-        let cut = each(2, Fate::AnswerCut);
-        move |request| if request.method == "GET" { cut(request) } else { Fate::Passes }
+        let cut = each(2, Behavior::AnswerCut);
+        move |request| if request.method == "GET" { cut(request) } else { Behavior::Passes }
     });
     let tier = open(&servers::s3_at(proxy.port));
     let names: Vec<String> = (0..40).map(|n| format!("{n:02}.json")).collect();
@@ -102,20 +102,23 @@ fn interrupted_listings_and_reads_are_retried_and_never_truncated() {
 
 #[test]
 fn burst_of_rejections_and_connection_resets_only_delays_uploads() {
-    for fate in [Fate::Refused(503, "SlowDown"), Fate::Refused(429, "TooManyRequests"), Fate::Reset]
-    {
-        let times = if fate == Fate::Reset { 1 } else { 3 };
-        let proxy = Proxy::start(servers::s3_port(), each(times, fate));
-        let (tier, held) = (open(&servers::s3_at(proxy.port)), Held::new(23));
-        tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{fate:?}: {}", e.chain()));
-        assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes, "{fate:?}");
-        assert_eq!(tier.unfinished().expect("unfinished"), Some(0), "{fate:?}");
+    for behavior in [
+        Behavior::Refused(503, "SlowDown"),
+        Behavior::Refused(429, "TooManyRequests"),
+        Behavior::Reset,
+    ] {
+        let times = if behavior == Behavior::Reset { 1 } else { 3 };
+        let proxy = Proxy::start(servers::s3_port(), each(times, behavior));
+        let (tier, held) = (open(&servers::s3_at(proxy.port)), TestPayload::new(23));
+        tier.put(NAME, &held).map(drop).unwrap_or_else(|e| panic!("{behavior:?}: {}", e.chain()));
+        assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes, "{behavior:?}");
+        assert_eq!(tier.unfinished().expect("unfinished"), Some(0), "{behavior:?}");
     }
 }
 
 #[test]
 fn bucket_that_throttles_every_first_request_passes_the_storage_contract() {
-    let proxy = Proxy::start(servers::s3_port(), each(1, Fate::Refused(503, "SlowDown")));
+    let proxy = Proxy::start(servers::s3_port(), each(1, Behavior::Refused(503, "SlowDown")));
     let place = servers::s3_at(proxy.port);
     contract::holds(&|| Box::new(open(&place)) as Box<dyn Tier>);
 }
@@ -123,12 +126,12 @@ fn bucket_that_throttles_every_first_request_passes_the_storage_contract() {
 #[test]
 fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     let is_closed = Arc::new(AtomicBool::new(false));
-    let told = is_closed.clone();
+    let flag = is_closed.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         let reads = matches!(&*request.method, "GET" | "HEAD");
-        match told.load(Ordering::Relaxed) && !reads {
-            true => Fate::Refused(403, "AccessDenied"),
-            false => Fate::Passes,
+        match flag.load(Ordering::Relaxed) && !reads {
+            true => Behavior::Refused(403, "AccessDenied"),
+            false => Behavior::Passes,
         }
     });
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
@@ -143,10 +146,10 @@ fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
         newest = Some(save);
     }
     let waits = |text: &String| text.contains("object_away");
-    let mut told = Vec::new();
+    let mut logged = Vec::new();
     until("that it takes nothing is told", || {
-        told.extend(events(&ckpt));
-        told.iter().any(waits)
+        logged.extend(events(&ckpt));
+        logged.iter().any(waits)
     });
     // What is there is read all the same.
     let reader =
@@ -159,10 +162,10 @@ fn bucket_rejecting_writes_is_logged_once_blocks_nothing_and_catches_up() {
     until("it is tried again", || proxy.count(refused) > before);
     is_closed.store(false, Ordering::Relaxed);
     reaches(&newest.expect("a save"));
-    told.extend(events(&ckpt));
-    assert_eq!(told.iter().filter(|text| waits(text)).count(), 1, "{told:?}");
-    assert!(told.iter().any(|text| text.contains("have no permission to do that")), "{told:?}");
-    assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
+    logged.extend(events(&ckpt));
+    assert_eq!(logged.iter().filter(|text| waits(text)).count(), 1, "{logged:?}");
+    assert!(logged.iter().any(|text| text.contains("have no permission to do that")), "{logged:?}");
+    assert!(!logged.iter().any(|text| text.contains("did not reach the bucket")), "{logged:?}");
     close(&ckpt);
     assert_eq!(steps(&Place { url: place.url, ..servers::s3() }).last(), Some(&12));
 }

@@ -24,7 +24,7 @@ use crate::{
     common::{Model, Places, SIZES, SMALL, close, events, resume, wait},
     object::{
         open,
-        proxy::{Fate, Proxy},
+        proxy::{Behavior, Proxy},
         servers::{self, Place},
     },
 };
@@ -83,8 +83,8 @@ fn job_resumes_from_the_bucket_if_all_other_copies_are_lost() {
     let ckpt = start(&elsewhere, &place);
     assert_eq!(resume(&ckpt, &SIZES).expect("resume"), 3, "{:?}", events(&ckpt));
     wait(&save(&ckpt, &SIZES, 4), Level::Object);
-    let told = events(&ckpt);
-    assert!(!told.iter().any(|text| text.contains("failed")), "{told:?}");
+    let logged = events(&ckpt);
+    assert!(!logged.iter().any(|text| text.contains("failed")), "{logged:?}");
     close(&ckpt);
     assert_eq!(steps(&place), [2, 3, 4], "three stay");
     // And from RAM and disk again, without the bucket's bytes being asked for.
@@ -124,8 +124,8 @@ fn resume_commits_complete_but_uncommitted_shards_in_the_bucket() {
     until("it is sealed", || steps(&place) == [1, 2]);
     wait(&save(&ckpt, &SMALL, 3), Level::Object);
     close(&ckpt);
-    let told = events(&ckpt);
-    assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
+    let logged = events(&ckpt);
+    assert!(!logged.iter().any(|text| text.contains("did not reach the bucket")), "{logged:?}");
 }
 
 #[test]
@@ -164,10 +164,10 @@ fn every_rank_uploads_its_shard_and_one_rank_commits() {
 #[test]
 fn bucket_outage_does_not_block_training_and_uploads_catch_up() {
     let away = Arc::new(AtomicBool::new(false));
-    let told = away.clone();
-    let proxy = Proxy::start(servers::s3_port(), move |_| match told.load(Ordering::Relaxed) {
-        true => Fate::Refused(503, "ServiceUnavailable"),
-        false => Fate::Passes,
+    let flag = away.clone();
+    let proxy = Proxy::start(servers::s3_port(), move |_| match flag.load(Ordering::Relaxed) {
+        true => Behavior::Refused(503, "ServiceUnavailable"),
+        false => Behavior::Passes,
     });
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     let ckpt = start(&places, &place);
@@ -202,11 +202,11 @@ fn bucket_outage_does_not_block_training_and_uploads_catch_up() {
 #[test]
 fn upload_completes_although_its_ram_buffer_is_reused() {
     let away = Arc::new(AtomicBool::new(true));
-    let told = away.clone();
+    let flag = away.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
-        match told.load(Ordering::Relaxed) && request.target.contains("safetensors") {
-            true => Fate::Refused(503, "ServiceUnavailable"),
-            false => Fate::Passes,
+        match flag.load(Ordering::Relaxed) && request.target.contains("safetensors") {
+            true => Behavior::Refused(503, "ServiceUnavailable"),
+            false => Behavior::Passes,
         }
     });
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
@@ -226,8 +226,8 @@ fn upload_completes_although_its_ram_buffer_is_reused() {
 #[test]
 fn close_finishes_garbage_collection_in_the_bucket() {
     let proxy = Proxy::start(servers::s3_port(), |request| match &*request.method {
-        "POST" => Fate::Late(Duration::from_millis(400)), // A deletion.
-        _ => Fate::Passes,
+        "POST" => Behavior::Late(Duration::from_millis(400)), // A deletion.
+        _ => Behavior::Passes,
     });
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     let mut config = config(&places, &place);
@@ -328,7 +328,7 @@ fn deleted_bucket_checkpoint_is_hidden_at_once_and_removed_later() {
     wait(&save(&ckpt, &SMALL, 2), Level::Object);
     until("the older one is gone", || steps(&place) == [2]);
     close(&ckpt);
-    crate::common::read_whole(&shard, &SMALL).expect("its bytes are there");
+    crate::common::read_all(&shard, &SMALL).expect("its bytes are there");
     // Once that time is over.
     let policy = tierkeep::catalog::retention::Policy {
         keep_last: 1,
@@ -434,25 +434,25 @@ fn next_job_and_gc_abort_uploads_of_a_dead_process() {
 #[test]
 fn bucket_gc_spares_uploads_that_have_just_started() {
     let held = Arc::new(AtomicBool::new(false));
-    let told = held.clone();
+    let flag = held.clone();
     let proxy = Proxy::start(servers::s3_port(), move |request| {
         // The leader's word that its attempt has a checkpoint.
-        match told.load(Ordering::Relaxed) && request.target.ends_with(".joined") {
-            true => Fate::Refused(503, "ServiceUnavailable"),
-            false => Fate::Passes,
+        match flag.load(Ordering::Relaxed) && request.target.ends_with(".joined") {
+            true => Behavior::Refused(503, "ServiceUnavailable"),
+            false => Behavior::Passes,
         }
     });
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     let direct = Place { url: place.url.clone(), ..servers::s3() };
     let world = 2;
-    let begin = |how: &StartOptions| -> Vec<Checkpointer> {
+    let begin = |options: &StartOptions| -> Vec<Checkpointer> {
         let ranks = (0..world).map(|rank| {
             let savers = (0..world).collect();
             Checkpointer::open(Config { rank, world, savers, ..config(&places, &place) })
                 .expect("open")
         });
         let ranks: Vec<_> = ranks.collect();
-        ranks.iter().for_each(|ckpt| drop(ckpt.begin(how).expect("begin")));
+        ranks.iter().for_each(|ckpt| drop(ckpt.begin(options).expect("begin")));
         ranks
     };
     let save = |ranks: &[Checkpointer], step: u64| -> Vec<Save> {

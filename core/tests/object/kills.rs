@@ -21,14 +21,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use checks::{Promised, Said};
+use checks::{Promised, RankReports};
 use draw::{Collector, Lost, Model, Trial};
-use watch::{Deed, End, Phase, Watch};
+use watch::{End, Operation, Phase, Watch};
 
 use crate::{
     common::{
         Places, files,
-        trials::{Random, forget, number, said, seed},
+        trials::{Random, forget, logged_lines, number, seed},
     },
     object::servers::{self, Place},
 };
@@ -69,12 +69,12 @@ fn sigkill_loses_no_bucket_checkpoint_and_leaks_no_upload_parts() {
 struct Sum {
     kills: BTreeMap<Phase, u64>,
     /// Kills at the very request that they were aimed at.
-    aimed: BTreeMap<Deed, u64>,
+    aimed: BTreeMap<Operation, u64>,
     one_rank_first: u64,
     beside_a_collector: u64,
     sealed_in_bucket: u64,
     /// Steps that a rank was told to be there.
-    told: usize,
+    reported: usize,
     deletions: u64,
     uploads_in_parts: u64,
     uploads_swept: u64,
@@ -148,20 +148,24 @@ impl Run {
         self.watch.begin(trial.aim);
         self.live(trial, back, sum);
         self.watch.proxy.settle();
-        let mut said = Said::of(said(&self.place, self.model.world()));
+        let mut reports = RankReports::of(logged_lines(&self.place, self.model.world()));
         // Whoever lives on and loses a request tells it, and asks again.
         let is_lost = trial.aim.is_some_and(|aim| aim.end == End::Lost) && !trial.alone.is_zero();
-        said.strange.retain(|told| !is_lost || !told.contains("event object_away: "));
+        reports.strange.retain(|logged| !is_lost || !logged.contains("event object_away: "));
         // On a busy machine, one rank may start seconds after the other.
-        said.strange.retain(|told| !told.contains("event waiting: the restore waits for "));
-        assert!(said.strange.is_empty(), "told of, and it was only killed: {:#?}", said.strange);
+        reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
+        assert!(
+            reports.strange.is_empty(),
+            "told of, and it was only killed: {:#?}",
+            reports.strange
+        );
         let newest = if back > 0 { back } else { self.newest };
-        let right = said.resumed.iter().all(|step| *step == newest);
-        assert!(right, "resumed from {:?}, step {newest} is the newest", said.resumed);
-        let all_resumed = newest > 0 && said.resumed.len() == self.model.bytes.len();
+        let right = reports.resumed.iter().all(|step| *step == newest);
+        assert!(right, "resumed from {:?}, step {newest} is the newest", reports.resumed);
+        let all_resumed = newest > 0 && reports.resumed.len() == self.model.bytes.len();
         sum.resumed_from_bucket += u64::from(self.elsewhere && all_resumed);
         sum.rolled_back += u64::from(back > 0);
-        checks::bucket_alone(&self.bucket, &self.model, &mut self.promised, &said);
+        checks::bucket_alone(&self.bucket, &self.model, &mut self.promised, &reports);
         match trial.lost {
             Lost::Nothing => {}
             Lost::Ram => self.places.wipe_ram(),
@@ -173,13 +177,13 @@ impl Run {
         }
         self.elsewhere = trial.lost == Lost::RamAndDisk;
         self.newest = checks::resumes_from(&self.places, &self.bucket, &self.model);
-        let count = |deed| self.watch.count(deed);
-        sum.sealed_in_bucket += count(Deed::Seal);
-        sum.told += said.object.len();
-        sum.slow += said.slow;
-        sum.deletions += count(Deed::Tombstone);
-        sum.uploads_in_parts += count(Deed::Complete);
-        sum.uploads_swept += count(Deed::Abort);
+        let count = |operation| self.watch.count(operation);
+        sum.sealed_in_bucket += count(Operation::Seal);
+        sum.reported += reports.object.len();
+        sum.slow += reports.slow;
+        sum.deletions += count(Operation::Tombstone);
+        sum.uploads_in_parts += count(Operation::Complete);
+        sum.uploads_swept += count(Operation::Abort);
     }
 
     /// A job from its start to its end.
@@ -190,7 +194,9 @@ impl Run {
         let collector = Processes(collector.into_iter().collect());
         let begun = Instant::now();
         let mut met = false;
-        while !met && begun.elapsed() < trial.longest && self.watch.count(Deed::Seal) < trial.seals
+        while !met
+            && begun.elapsed() < trial.longest
+            && self.watch.count(Operation::Seal) < trial.seals
         {
             if ranks.have_ended(trial.steps.is_some()) {
                 return;
@@ -201,7 +207,7 @@ impl Run {
         std::thread::sleep(trial.then);
         *sum.kills.entry(self.watch.phase()).or_default() += 1;
         if let Some(aim) = trial.aim.filter(|_| met) {
-            *sum.aimed.entry(aim.deed).or_default() += 1;
+            *sum.aimed.entry(aim.operation).or_default() += 1;
         }
         sum.beside_a_collector += u64::from(trial.collector.is_some());
         sum.one_rank_first += u64::from(!trial.alone.is_zero());

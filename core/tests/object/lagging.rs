@@ -18,7 +18,7 @@ use crate::{
     object::{
         jobs::{config, reaches, save, start, steps},
         open,
-        proxy::{Fate, Proxy, Request},
+        proxy::{Behavior, Proxy, Request},
         servers::{self, Place},
     },
 };
@@ -90,16 +90,16 @@ fn plain(answer: &[u8]) -> String {
     if !head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
         return body.into();
     }
-    let (mut rest, mut whole) = (body, String::new());
+    let (mut rest, mut decoded) = (body, String::new());
     while let Some((length, more)) = rest.split_once("\r\n") {
         let length = usize::from_str_radix(length.trim(), 16).expect("a length");
         if length == 0 {
             break;
         }
-        whole += &more[..length];
+        decoded += &more[..length];
         rest = more[length..].trim_start_matches("\r\n");
     }
-    whole
+    decoded
 }
 
 /// Without each `element` whose `name` is hidden.
@@ -125,7 +125,7 @@ fn lagging(fresh: usize) -> (Arc<Lag>, Proxy) {
     let (seeing, changing) = (lag.clone(), lag.clone());
     let plan = move |request: &mut Request| {
         seeing.saw(request);
-        Fate::Passes
+        Behavior::Passes
     };
     let change = move |request: &Request, answer| changing.change(request, answer);
     (lag, Proxy::changing(servers::s3_port(), plan, change))
@@ -140,8 +140,8 @@ fn stale_bucket_listing_delays_the_commit_and_loses_nothing() {
     for step in 1..=5 {
         reaches(&save(&ckpt, &SMALL, step));
     }
-    let told = events(&ckpt);
-    assert!(!told.iter().any(|text| text.contains("did not reach the bucket")), "{told:?}");
+    let logged = events(&ckpt);
+    assert!(!logged.iter().any(|text| text.contains("did not reach the bucket")), "{logged:?}");
     close(&ckpt);
     assert!(lag.keys.lock().expect("lock").len() > 5 * 3, "nothing came by");
     let there = steps(&Place { url: place.url, ..servers::s3() });

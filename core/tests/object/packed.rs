@@ -193,8 +193,8 @@ fn corrupt_compressed_chunk_is_detected_and_read_from_another_copy() {
         let reader = reader(&place);
         let info = reader.steps().expect("steps").pop().expect("a step");
         let found = tierkeep::catalog::survey::survey(&reader.tiers()).expect("survey");
-        let told = verify(&reader, &found[0], None, Depth::Told, &|_| ());
-        assert!(!told.is_good() && told.findings[0].why.contains("CRC-32"), "{told:?}");
+        let verdict = verify(&reader, &found[0], None, Depth::Told, &|_| ());
+        assert!(!verdict.is_good() && verdict.findings[0].why.contains("CRC-32"), "{verdict:?}");
         let bad = reader.shard(&info.key, Rank(0)).expect("shard").verify();
         assert!(bad.len() == 1 && bad[0].why.contains("chunk"), "{at}: {bad:?}");
         byte[0] ^= 0x10;

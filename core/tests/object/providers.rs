@@ -11,7 +11,7 @@ use crate::{
         diskless::start,
         jobs::{save, steps},
         open,
-        proxy::{Fate, Proxy, Request},
+        proxy::{Behavior, Proxy, Request},
         servers::{self, Place, port_of},
         stores::ignoring_checksums,
     },
@@ -52,7 +52,7 @@ fn trains(name: &str, proxy: &Proxy, place: &Place) {
     }
 }
 
-fn character(name: &str, plan: impl Fn(&Request) -> Fate + Send + Sync + 'static) {
+fn character(name: &str, plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static) {
     let proxy = Proxy::start(servers::s3_port(), plan);
     trains(name, &proxy, &servers::s3_at(proxy.port));
 }
@@ -60,28 +60,28 @@ fn character(name: &str, plan: impl Fn(&Request) -> Fate + Send + Sync + 'static
 #[test]
 fn job_saves_and_resumes_on_minio() {
     // The proxy refuses each completion without the parts' checksums.
-    character("MinIO", |_| Fate::Passes);
+    character("MinIO", |_| Behavior::Passes);
 }
 
 #[test]
 fn job_saves_and_resumes_on_cloudflare_r2() {
     character("R2", |request| match has(request, "x-amz-checksum-type: full_object") {
-        true => Fate::Refused(501, "NotImplemented"),
-        false => Fate::Passes,
+        true => Behavior::Refused(501, "NotImplemented"),
+        false => Behavior::Passes,
     });
 }
 
 #[test]
 fn job_saves_and_resumes_on_a_store_without_newer_checksums() {
     character("B2 before 2025", |request| match has(request, "x-amz-checksum") {
-        true => Fate::Refused(400, "InvalidArgument"),
-        false => Fate::Passes,
+        true => Behavior::Refused(400, "InvalidArgument"),
+        false => Behavior::Passes,
     });
 }
 
 #[test]
 fn job_saves_and_resumes_on_ceph() {
-    let (proxy, place) = ignoring_checksums(|_| Fate::Passes);
+    let (proxy, place) = ignoring_checksums(|_| Behavior::Passes);
     trains("Ceph 19", &proxy, &place);
 }
 
@@ -93,8 +93,8 @@ fn job_saves_and_resumes_with_minimal_bucket_permissions() {
         // A bucket's policy may allow `s3:authType` `REST-HEADER` alone.
         let is_presigned = request.target.contains("X-Amz-Signature");
         match lists || aborts || is_presigned {
-            true => Fate::Refused(403, "AccessDenied"),
-            false => Fate::Passes,
+            true => Behavior::Refused(403, "AccessDenied"),
+            false => Behavior::Passes,
         }
     });
 }
@@ -105,10 +105,10 @@ fn job_saves_and_resumes_on_s3_with_transient_errors() {
     character("Amazon", move |request| {
         let number = count.fetch_add(1, Ordering::Relaxed);
         match number % 4 {
-            0 if request.is_conditional() => Fate::Refused(409, "ConditionalRequestConflict"),
-            0 if request.is_part() => Fate::Refused(400, "RequestTimeout"),
-            1 => Fate::Refused(503, "SlowDown"),
-            _ => Fate::Passes,
+            0 if request.is_conditional() => Behavior::Refused(409, "ConditionalRequestConflict"),
+            0 if request.is_part() => Behavior::Refused(400, "RequestTimeout"),
+            1 => Behavior::Refused(503, "SlowDown"),
+            _ => Behavior::Passes,
         }
     });
 }
@@ -120,9 +120,9 @@ fn job_saves_and_resumes_with_virtual_hosted_buckets() {
         match request.target.strip_prefix("http://bucket.store.invalid/") {
             Some(rest) => {
                 request.target = format!("/bucket/{rest}");
-                Fate::Passes
+                Behavior::Passes
             }
-            None => Fate::Refused(400, "PathStyleRequestNotAllowed"),
+            None => Behavior::Refused(400, "PathStyleRequestNotAllowed"),
         }
     });
     let mut place = servers::s3_at(proxy.port);
@@ -148,8 +148,8 @@ fn job_saves_and_resumes_in_a_bucket_with_object_lock() {
     let proxy = Proxy::start(port, |request| {
         let has_checksum = has(request, "content-md5: ") || has(request, "x-amz-checksum-");
         match request.method == "PUT" && !has_checksum {
-            true => Fate::Refused(400, "InvalidRequest"),
-            false => Fate::Passes,
+            true => Behavior::Refused(400, "InvalidRequest"),
+            false => Behavior::Passes,
         }
     });
     place.url = place.url.replace("s3://bucket/", "s3://locked/");

@@ -10,7 +10,7 @@ use std::{
 
 /// What becomes of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Behavior {
     /// It goes through.
     Passes,
     /// The server never sees it; the answer is this status, with this code in it.
@@ -96,25 +96,25 @@ impl Request {
     }
 }
 
-type Plan = dyn Fn(&mut Request) -> Fate + Send + Sync;
+type Plan = dyn Fn(&mut Request) -> Behavior + Send + Sync;
 /// What becomes of an answer that goes through.
 type Change = dyn Fn(&Request, Vec<u8>) -> Vec<u8> + Send + Sync;
 
 /// A proxy that listens; what it has seen is kept.
 pub(crate) struct Proxy {
     pub(crate) port: u16,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<RequestLog>>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct RequestLog {
     all: Vec<Request>,
     /// Those that are not answered yet, nor given up.
-    going: BTreeSet<usize>,
+    in_flight: BTreeSet<usize>,
     connections: usize,
 }
 
-impl Seen {
+impl RequestLog {
     /// Whether MinIO would complete an upload by this request: it wants the checksum that each part came with
     /// beside its ETag.
     fn is_good_completion(&self, request: &Request, body: &str) -> bool {
@@ -136,14 +136,14 @@ impl Seen {
 }
 
 /// A connection that ends.
-struct Connection(Arc<Mutex<Seen>>, Option<usize>);
+struct Connection(Arc<Mutex<RequestLog>>, Option<usize>);
 
 impl Drop for Connection {
     fn drop(&mut self) {
         let mut seen = self.0.lock().expect("lock");
         seen.connections -= 1;
         if let Some(number) = self.1 {
-            seen.going.remove(&number);
+            seen.in_flight.remove(&number);
         }
     }
 }
@@ -152,7 +152,7 @@ impl Proxy {
     /// In front of the server at `upstream`. Its threads end with the process.
     pub(crate) fn start(
         upstream: u16,
-        plan: impl Fn(&Request) -> Fate + Send + Sync + 'static,
+        plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
     ) -> Self {
         Self::rewriting(upstream, move |request| plan(request))
     }
@@ -160,7 +160,7 @@ impl Proxy {
     /// The same where the plan may change what is asked for.
     pub(crate) fn rewriting(
         upstream: u16,
-        plan: impl Fn(&mut Request) -> Fate + Send + Sync + 'static,
+        plan: impl Fn(&mut Request) -> Behavior + Send + Sync + 'static,
     ) -> Self {
         Self::changing(upstream, plan, |_, answer| answer)
     }
@@ -168,13 +168,13 @@ impl Proxy {
     /// The same where answers may be changed, too.
     pub(crate) fn changing(
         upstream: u16,
-        plan: impl Fn(&mut Request) -> Fate + Send + Sync + 'static,
+        plan: impl Fn(&mut Request) -> Behavior + Send + Sync + 'static,
         change: impl Fn(&Request, Vec<u8>) -> Vec<u8> + Send + Sync + 'static,
     ) -> Self {
         let change: Arc<Change> = Arc::new(change);
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let port = listener.local_addr().expect("address").port();
-        let seen = Arc::<Mutex<Seen>>::default();
+        let seen = Arc::<Mutex<RequestLog>>::default();
         let (plan, list): (Arc<Plan>, _) = (Arc::new(plan), seen.clone());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -196,9 +196,9 @@ impl Proxy {
     }
 
     /// Those that are on their way.
-    pub(crate) fn going(&self) -> Vec<Request> {
+    pub(crate) fn in_flight(&self) -> Vec<Request> {
         let seen = self.seen.lock().expect("lock");
-        seen.going.iter().map(|number| seen.all[*number].clone()).collect()
+        seen.in_flight.iter().map(|number| seen.all[*number].clone()).collect()
     }
 
     /// The last so many, for people.
@@ -234,7 +234,7 @@ fn test_proxy_completes_uploads_like_minio() {
         number: 0,
     };
     let part = request("PUT", "/b/k?partNumber=1&uploadId=u", "X-Amz-Checksum-CRC32: AAAAAA==\r\n");
-    let seen = Seen { all: vec![part], ..Seen::default() };
+    let seen = RequestLog { all: vec![part], ..RequestLog::default() };
     let complete = request("POST", "/b/k?uploadId=u", "");
     let is_good = |checksum: &str| {
         let body = format!("<Part><PartNumber>1</PartNumber><ETag>e</ETag>{checksum}</Part>");
@@ -278,12 +278,12 @@ fn serve(
         let mut seen = connection.0.lock().expect("lock");
         let request = Request { method, target, head: rest, number: seen.all.len() };
         seen.all.push(request.clone());
-        seen.going.insert(request.number);
+        seen.in_flight.insert(request.number);
         request
     };
     connection.1 = Some(request.number);
-    let fate = plan(&mut request);
-    if fate == Fate::Reset {
+    let behavior = plan(&mut request);
+    if behavior == Behavior::Reset {
         let mut half = vec![0; length / 2];
         reader.read_exact(&mut half)?;
         // With nothing to linger for, closing resets.
@@ -296,11 +296,11 @@ fn serve(
         let body = String::from_utf8_lossy(&body);
         connection.0.lock().expect("lock").is_good_completion(&request, &body)
     };
-    let fate = match request.is_complete() && !is_good() {
-        true => Fate::Refused(400, "InvalidPart"),
-        false => fate,
+    let behavior = match request.is_complete() && !is_good() {
+        true => Behavior::Refused(400, "InvalidPart"),
+        false => behavior,
     };
-    if let Fate::Refused(status, code) = fate {
+    if let Behavior::Refused(status, code) = behavior {
         let text = format!("<Error><Code>{code}</Code><Message>by the proxy</Message></Error>");
         let text = if request.method == "HEAD" { String::new() } else { text };
         let length = text.len();
@@ -309,10 +309,10 @@ fn serve(
         );
         return client.write_all((head + &text).as_bytes());
     }
-    if let Fate::Late(by) = fate {
+    if let Behavior::Late(by) = behavior {
         std::thread::sleep(by);
     }
-    if fate == Fate::Flipped && !body.is_empty() {
+    if behavior == Behavior::Flipped && !body.is_empty() {
         body[length / 3] ^= 1;
     }
     let mut server = TcpStream::connect(("127.0.0.1", upstream))?;
@@ -322,13 +322,13 @@ fn serve(
     let mut answer = Vec::new();
     server.read_to_end(&mut answer)?;
     let mut answer = change(&request, answer);
-    match fate {
-        Fate::AnswerLost => Ok(()),
-        Fate::AnswerCut => {
+    match behavior {
+        Behavior::AnswerLost => Ok(()),
+        Behavior::AnswerCut => {
             let end = answer.windows(4).position(|four| four == b"\r\n\r\n").map_or(0, |at| at + 4);
             client.write_all(&answer[..end + (answer.len() - end) / 2])
         }
-        Fate::Tagged => {
+        Behavior::Tagged => {
             let line = answer.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
             answer.splice(line..line, *b"ETag: \"-\"\r\n");
             client.write_all(&answer)

@@ -23,7 +23,7 @@ use crate::{
     object::{
         jobs::{config, save, steps, until},
         open,
-        proxy::{Fate, Proxy},
+        proxy::{Behavior, Proxy},
         servers::{self, Place},
     },
 };
@@ -160,7 +160,7 @@ fn gc_does_not_abort_an_upload_that_started_after_it() {
             _ if request.is_complete() => upload.pass(),
             _ => {}
         }
-        Fate::Passes
+        Behavior::Passes
     };
     let proxy = Proxy::changing(servers::s3_port(), plan, |_, answer| answer);
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));

@@ -156,8 +156,8 @@ fn bucket_checkpoint_with_a_missing_or_damaged_shard_is_skipped_and_reported() {
     let name = first.file(&shard.manifest().payload.file);
     tier.mend(&name, 4096, &[0xAA; 16]).expect("mend");
     assert_eq!(shard.verify().len(), 1);
-    let wish = ResumeRequest { step: Some(tierkeep::ids::Step(1)), ..ResumeRequest::default() };
-    assert!(reader(&place).choose(&wish).is_ok(), "damage is found when it is read");
+    let request = ResumeRequest { step: Some(tierkeep::ids::Step(1)), ..ResumeRequest::default() };
+    assert!(reader(&place).choose(&request).is_ok(), "damage is found when it is read");
 }
 
 #[test]

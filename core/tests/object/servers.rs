@@ -23,7 +23,7 @@ use tierkeep::tier::object::address::Options;
 
 use crate::{
     common::installed,
-    object::proxy::{Fate, Proxy},
+    object::proxy::{Behavior, Proxy},
 };
 
 /// A place in a server's bucket that no other test uses.
@@ -92,10 +92,10 @@ pub(crate) fn http(port: u16, head: &str, body: &str) -> String {
         "{head} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n\
          Content-Type: application/json\r\nConnection: close\r\n\r\n{body}"
     );
-    say(port, &request)
+    http_request(port, &request)
 }
 
-fn say(port: u16, request: &str) -> String {
+fn http_request(port: u16, request: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connect");
     stream.write_all(request.as_bytes()).expect("write");
     let mut answer = String::new();
@@ -267,10 +267,10 @@ pub(crate) fn garage() -> Place {
         let program = installed("stores/bin/garage");
         let of_it = |args: &str| {
             let words = args.split(' ');
-            let told = Command::new(&program).arg("-c").arg(&config).args(words).output();
-            let told = told.expect("garage");
-            let text = String::from_utf8_lossy(&told.stdout).into_owned();
-            assert!(told.status.success(), "{args}: {}", String::from_utf8_lossy(&told.stderr));
+            let output = Command::new(&program).arg("-c").arg(&config).args(words).output();
+            let output = output.expect("garage");
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
             text
         };
         let args = ["-c".into(), config.display().to_string(), "server".into()];
@@ -325,7 +325,7 @@ pub(crate) fn make_locked_bucket(port: u16, bucket: &str) {
          Content-Length: 0\r\nConnection: close\r\n\r\n",
         put_of_bucket(port, bucket, &[])
     );
-    let made = say(port, &create);
+    let made = http_request(port, &create);
     assert!(made.contains(" 200 "), "{made}");
     let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>\
                 <DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention>\
@@ -378,7 +378,8 @@ pub(crate) fn put_raw(place: &Place, name: &str) {
     for (name, value) in request.headers().iter().filter(|(name, _)| *name != "host") {
         head += &format!("{name}: {}\r\n", value.to_str().expect("text"));
     }
-    let answer = say(port, &format!("{head}Content-Length: 7\r\nConnection: close\r\n\r\nforeign"));
+    let answer =
+        http_request(port, &format!("{head}Content-Length: 7\r\nConnection: close\r\n\r\nforeign"));
     assert!(answer.contains(" 200 "), "{name:?}: {answer}");
 }
 
@@ -426,9 +427,9 @@ pub(crate) fn gcs() -> Place {
         let proxy = Proxy::rewriting(port, |request| {
             if request.method == "PUT" && !request.target.contains('?') {
                 request.target += "?X-Goog-Algorithm=none";
-                return Fate::Tagged;
+                return Behavior::Tagged;
             }
-            Fate::Passes
+            Behavior::Passes
         });
         let args = [
             "-backend".into(),
@@ -513,6 +514,6 @@ fn make_container(port: u16) {
     for (name, value) in request.headers() {
         head += &format!("{name}: {}\r\n", value.to_str().expect("text"));
     }
-    let answer = say(port, &format!("{head}\r\n"));
+    let answer = http_request(port, &format!("{head}\r\n"));
     assert!(answer.contains(" 201 "), "no container: {answer}");
 }

@@ -11,9 +11,9 @@ use tierkeep::{
 
 use crate::object::{
     open,
-    proxy::{Fate, Proxy, Request},
+    proxy::{Behavior, Proxy, Request},
     servers::{self, Place},
-    uploads::{Held, NAME, dying, first, survives, whole},
+    uploads::{NAME, TestPayload, dying, first, read_bytes, survives},
 };
 
 fn has(request: &Request, header: &str) -> bool {
@@ -28,11 +28,11 @@ fn lists_uploads(request: &Request) -> bool {
 fn store_without_full_object_checksums_verifies_part_checksums() {
     // Cloudflare R2 refuses the type at the beginning.
     let proxy = survives("R2", |request| {
-        let of_whole = has(request, "x-amz-checksum-type: full_object");
-        match of_whole {
-            true if request.is_begin() => Fate::Refused(501, "NotImplemented"),
-            true if request.is_complete() => Fate::Refused(400, "InvalidRequest"),
-            _ => Fate::Passes,
+        let is_full_object = has(request, "x-amz-checksum-type: full_object");
+        match is_full_object {
+            true if request.is_begin() => Behavior::Refused(501, "NotImplemented"),
+            true if request.is_complete() => Behavior::Refused(400, "InvalidRequest"),
+            _ => Behavior::Passes,
         }
     });
     let checked = |request: &Request| request.is_part() && has(request, "x-amz-checksum-crc32:");
@@ -41,14 +41,14 @@ fn store_without_full_object_checksums_verifies_part_checksums() {
     // Another process does not know that yet, and takes up what a dead one left.
     let place = servers::s3_at(proxy.port);
     open(&place).put(NAME, &dying()).map(drop).expect_err("it broke off");
-    let held = Held::new(7);
+    let held = TestPayload::new(7);
     open(&place).put(NAME, &held).map(drop).expect("put");
-    assert!(whole(&*open(&place).open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*open(&place).open(NAME).expect("open")) == held.bytes);
     // Garage compares the checksum of the parts' checksums at the end.
     survives("Garage", |request| {
         match request.is_complete() && has(request, "x-amz-checksum-crc32:") {
-            true => Fate::Refused(400, "InvalidDigest"),
-            false => Fate::Passes,
+            true => Behavior::Refused(400, "InvalidDigest"),
+            false => Behavior::Passes,
         }
     });
 }
@@ -56,8 +56,8 @@ fn store_without_full_object_checksums_verifies_part_checksums() {
 #[test]
 fn store_that_rejects_newer_checksums_falls_back_to_md5() {
     let plan = |request: &Request| match has(request, "x-amz-checksum") {
-        true => Fate::Refused(400, "InvalidArgument"),
-        false => Fate::Passes,
+        true => Behavior::Refused(400, "InvalidArgument"),
+        false => Behavior::Passes,
     };
     let proxy = survives("B2", plan);
     let checked = |request: &Request| request.is_part() && has(request, "content-md5:");
@@ -69,14 +69,14 @@ fn store_that_rejects_newer_checksums_falls_back_to_md5() {
     let mut place = servers::s3_at(proxy.port);
     let switch = "aws_request_checksum_calculation";
     place.options.insert(switch.into(), "when_required".into());
-    open(&place).put(NAME, &Held::new(8)).map(drop).expect("put");
+    open(&place).put(NAME, &TestPayload::new(8)).map(drop).expect("put");
     assert_eq!(proxy.count(|request| has(request, "x-amz-checksum")), 0);
     // No checksum of the whole object would notice parts of another payload.
     let other = NAME.replace("01020304", "01020305");
     open(&place).put(&other, &dying()).map(drop).expect_err("it broke off");
-    let held = Held::new(12);
+    let held = TestPayload::new(12);
     open(&place).put(&other, &held).map(drop).expect("put");
-    assert!(whole(&*open(&place).open(&other).expect("open")) == held.bytes);
+    assert!(read_bytes(&*open(&place).open(&other).expect("open")) == held.bytes);
     place.options.insert(switch.into(), "never".into());
     let e = tierkeep::tier::object::open(&place.url, &place.options).map(drop).expect_err("never");
     assert!(e.chain().contains("when_required"), "{}", e.chain());
@@ -84,12 +84,12 @@ fn store_that_rejects_newer_checksums_falls_back_to_md5() {
 
 /// A store that takes the newer checksums and ignores them, as Ceph 19 does.
 pub(crate) fn ignoring_checksums(
-    plan: impl Fn(&Request) -> Fate + Send + Sync + 'static,
+    plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
 ) -> (Proxy, Place) {
     let proxy = Proxy::rewriting(servers::s3_port(), move |request| {
-        let fate = plan(request);
+        let behavior = plan(request);
         request.strip(&["x-amz-checksum"]);
-        fate
+        behavior
     });
     let mut place = servers::s3_at(proxy.port);
     place.options.insert("aws_skip_signature".into(), "1".into()); // It would cover these headers.
@@ -100,15 +100,16 @@ pub(crate) fn ignoring_checksums(
 fn a_store_that_ignores_the_newer_checksums_keeps_no_damaged_byte() {
     let (_proxy, place) = ignoring_checksums(|request| {
         match request.method == "PUT" && !has(request, "content-md5:") {
-            true => Fate::Flipped,
-            false => Fate::Passes,
+            true => Behavior::Flipped,
+            false => Behavior::Passes,
         }
     });
     let small = NAME.replace("01020304", "01020305");
-    for (name, payload) in [(NAME, &Held::new(13) as &dyn Payload), (&*small, &Few)] {
+    for (name, payload) in [(NAME, &TestPayload::new(13) as &dyn Payload), (&*small, &Few)] {
         let tier = open(&place);
         tier.put(name, payload).map(drop).expect("put");
-        let (there, mut scratch) = (whole(&*tier.open(name).expect("open")), AlignedBuf::new(0));
+        let (there, mut scratch) =
+            (read_bytes(&*tier.open(name).expect("open")), AlignedBuf::new(0));
         assert!(there == payload.block(0, there.len(), &mut scratch).expect("block"), "{name}");
         assert_eq!(tier.compares(), Some("the MD5 of each request"));
         assert_eq!(tier.unfinished().expect("list"), Some(0));
@@ -120,12 +121,12 @@ fn permissions_to_list_and_abort_uploads_are_optional() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
         let aborts = request.method == "DELETE" && request.target.contains("uploadId=");
         match lists_uploads(request) || aborts {
-            true => Fate::Refused(403, "AccessDenied"),
-            false => Fate::Passes,
+            true => Behavior::Refused(403, "AccessDenied"),
+            false => Behavior::Passes,
         }
     });
     let tier = open(&servers::s3_at(proxy.port));
-    tier.put(NAME, &Held::new(9)).map(drop).expect("put");
+    tier.put(NAME, &TestPayload::new(9)).map(drop).expect("put");
     assert_eq!(tier.unfinished().expect("it does not matter"), None);
     assert_eq!(tier.sweep(&|_| false).expect("nor here"), 0);
     assert_eq!(proxy.count(lists_uploads), 3, "no refusal is asked again");
@@ -135,7 +136,7 @@ fn permissions_to_list_and_abort_uploads_are_optional() {
 fn conflict_response_is_not_mistaken_for_an_existing_object() {
     // Amazon answers so to one of two requests at the same moment, and asks for another try.
     let creates = |request: &Request| request.is_conditional() && request.target.contains("seal");
-    let conflict = Fate::Refused(409, "ConditionalRequestConflict");
+    let conflict = Behavior::Refused(409, "ConditionalRequestConflict");
     let proxy = Proxy::start(servers::s3_port(), first(creates, conflict));
     let tier = open(&servers::s3_at(proxy.port));
     assert_eq!(tier.create("seal.json", b"{}").expect("create"), Created::New);
@@ -158,12 +159,12 @@ fn uploads_of_other_programs_are_left_alone() {
 
 #[test]
 fn externally_aborted_upload_is_restarted() {
-    let ended = first(Request::is_part, Fate::Refused(404, "NoSuchUpload"));
+    let ended = first(Request::is_part, Behavior::Refused(404, "NoSuchUpload"));
     let proxy = Proxy::start(servers::s3_port(), ended);
     let tier = open(&servers::s3_at(proxy.port));
-    let held = Held::new(11);
+    let held = TestPayload::new(11);
     tier.put(NAME, &held).map(drop).expect("put");
-    assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes);
     assert_eq!(proxy.count(Request::is_begin), 2);
 }
 
@@ -172,13 +173,13 @@ fn requested_encryption_applies_to_tensor_files() {
     // The server encrypts nothing, so it must not see the header. Without a signature nobody misses it.
     let proxy = Proxy::rewriting(servers::s3_port(), |request| {
         request.strip(&["x-amz-server-side-encryption"]);
-        Fate::Passes
+        Behavior::Passes
     });
     let mut place = servers::s3_at(proxy.port);
     place.options.insert("aws_skip_signature".into(), "1".into());
     place.options.insert("aws_server_side_encryption".into(), "AES256".into());
     let tier = open(&place);
-    tier.put(NAME, &Held::new(10)).map(drop).expect("put");
+    tier.put(NAME, &TestPayload::new(10)).map(drop).expect("put");
     let small = NAME.replace("01020304", "01020305");
     tier.put(&small, &Few).map(drop).expect("put");
     let encrypts = |request: &Request| has(request, "x-amz-server-side-encryption: aes256");
@@ -191,7 +192,7 @@ fn requested_encryption_applies_to_tensor_files() {
 
 #[test]
 fn public_bucket_is_read_with_unsigned_requests() {
-    let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
+    let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
     let mut place = servers::s3_at(proxy.port);
     open(&place).put(NAME, &Few).map(drop).expect("put");
     let signed = |request: &Request| {
@@ -247,15 +248,15 @@ fn minio_accepts_encrypted_uploads_over_tls() {
         let mut place = servers::minio_with_tls();
         place.options.extend(way.iter().map(|(name, value)| ((*name).into(), (*value).into())));
         let tier = open(&place);
-        let held = Held::new(14);
+        let held = TestPayload::new(14);
         for name in [NAME.to_owned(), NAME.replace("01020304", "01020305")] {
             tier.put(&name, &held).map(drop).unwrap_or_else(|e| panic!("{way:?}: {}", e.chain()));
         }
         assert_eq!(tier.create("seal.json", b"{}").expect("create"), Created::New, "{way:?}");
-        assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes, "{way:?}");
+        assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes, "{way:?}");
         let is_of_customer = way.contains(&key);
         let without = servers::Place { url: place.url, ..servers::minio_with_tls() };
-        let read = open(&without).open(NAME).map(|there| whole_or_error(&*there));
+        let read = open(&without).open(NAME).map(|there| read_all_or_error(&*there));
         assert_eq!(matches!(read, Ok(Ok(()))), !is_of_customer, "{way:?}: {read:?}");
     }
     // Nobody else trusts this authority.
@@ -264,7 +265,7 @@ fn minio_accepts_encrypted_uploads_over_tls() {
     assert!(open(&place).list("").is_err());
 }
 
-fn whole_or_error(source: &dyn Source) -> Result<()> {
+fn read_all_or_error(source: &dyn Source) -> Result<()> {
     source.read_at(0, &mut [0; 4096])
 }
 
@@ -288,7 +289,7 @@ fn bucket_versioning_is_detected() {
 
 #[test]
 fn many_files_are_deleted_with_one_request() {
-    let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
+    let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
     let tier = open(&servers::s3_at(proxy.port));
     let names: Vec<String> = (0..5).map(|index| format!("{index}.json")).collect();
     for name in &names {
@@ -309,8 +310,8 @@ fn many_files_are_deleted_with_one_request() {
 #[test]
 fn failed_upload_is_aborted_if_it_cannot_be_resumed() {
     let proxy = Proxy::start(servers::s3_port(), |request| match lists_uploads(request) {
-        true => Fate::Refused(403, "AccessDenied"),
-        false => Fate::Passes,
+        true => Behavior::Refused(403, "AccessDenied"),
+        false => Behavior::Passes,
     });
     let place = servers::s3_at(proxy.port);
     open(&place).put(NAME, &dying()).map(drop).expect_err("it broke off");
@@ -319,13 +320,13 @@ fn failed_upload_is_aborted_if_it_cannot_be_resumed() {
 }
 
 /// A payload that counts the threads which read it: one for each connection.
-struct Counted {
-    held: Held,
+struct CountingPayload {
+    held: TestPayload,
     rate: Option<u64>,
     threads: Mutex<HashSet<ThreadId>>,
 }
 
-impl Payload for Counted {
+impl Payload for CountingPayload {
     fn len(&self) -> u64 {
         self.held.len()
     }
@@ -352,7 +353,8 @@ impl Payload for Counted {
 #[test]
 fn throttled_upload_uses_few_connections() {
     let connections = |rate| {
-        let counted = Counted { held: Held::new(13), rate, threads: Mutex::default() };
+        let counted =
+            CountingPayload { held: TestPayload::new(13), rate, threads: Mutex::default() };
         open(&servers::s3()).put(NAME, &counted).map(drop).expect("put");
         counted.threads.into_inner().expect("lock").len()
     };
@@ -380,9 +382,9 @@ fn goes_on(place: &Place, listed: usize) {
     let tier = open(place);
     tier.put(NAME, &dying()).map(drop).expect_err("it broke off");
     assert_eq!(tier.unfinished().expect("unfinished"), Some(listed));
-    let held = Held::new(7);
+    let held = TestPayload::new(7);
     tier.put(NAME, &held).map(drop).expect("put");
-    assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes);
     assert_eq!(tier.unfinished().expect("unfinished"), Some(0));
 }
 

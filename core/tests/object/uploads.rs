@@ -14,7 +14,7 @@ use tierkeep::{
 
 use crate::object::{
     open,
-    proxy::{Fate, Proxy, Request},
+    proxy::{Behavior, Proxy, Request},
     servers,
 };
 
@@ -26,13 +26,13 @@ pub(crate) const NAME: &str =
 const LEN: usize = (52 << 20) + 4321;
 
 /// Bytes that a test holds, which may break off.
-pub(crate) struct Held {
+pub(crate) struct TestPayload {
     pub(crate) bytes: Vec<u8>,
     /// From this offset on nothing more is handed out.
     breaks_at: u64,
 }
 
-impl Held {
+impl TestPayload {
     pub(crate) fn new(seed: u64) -> Self {
         Self { bytes: pattern(LEN, seed), breaks_at: u64::MAX }
     }
@@ -40,10 +40,10 @@ impl Held {
 
 /// Of several parts, and no process to send the last ones.
 pub(crate) fn dying() -> impl Payload {
-    Held { breaks_at: 40 << 20, ..Held::new(7) }
+    TestPayload { breaks_at: 40 << 20, ..TestPayload::new(7) }
 }
 
-impl Payload for Held {
+impl Payload for TestPayload {
     fn len(&self) -> u64 {
         self.bytes.len() as u64
     }
@@ -70,7 +70,7 @@ impl Payload for Held {
     }
 }
 
-pub(crate) fn whole(source: &dyn Source) -> Vec<u8> {
+pub(crate) fn read_bytes(source: &dyn Source) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(source.len()).expect("len")];
     source.read_at(0, &mut bytes).expect("read");
     bytes
@@ -79,27 +79,27 @@ pub(crate) fn whole(source: &dyn Source) -> Vec<u8> {
 /// Uploads through a proxy that does this to requests; the upload must come out right and leave nothing.
 pub(crate) fn survives(
     what: &str,
-    plan: impl Fn(&Request) -> Fate + Send + Sync + 'static,
+    plan: impl Fn(&Request) -> Behavior + Send + Sync + 'static,
 ) -> Proxy {
     let proxy = Proxy::start(servers::s3_port(), plan);
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
-    let held = Held::new(1);
+    let held = TestPayload::new(1);
     let receipt = tier.put(NAME, &held).unwrap_or_else(|e| panic!("{what}: {}", e.chain()));
     drop(receipt);
     let direct = open(&servers::Place { url: place.url, ..servers::s3() });
     let there = direct.open(NAME).expect("open");
-    assert!(whole(&*there) == held.bytes, "{what}: other bytes");
+    assert!(read_bytes(&*there) == held.bytes, "{what}: other bytes");
     assert_eq!(direct.unfinished().expect("unfinished"), Some(0), "{what}: parts are left");
     proxy
 }
 
 /// Does this to the first of such requests.
-pub(crate) fn first(such: Such, fate: Fate) -> impl Fn(&Request) -> Fate {
+pub(crate) fn first(such: Such, behavior: Behavior) -> impl Fn(&Request) -> Behavior {
     let done = AtomicBool::new(false);
     move |request| match such(request) && !done.swap(true, Ordering::Relaxed) {
-        true => fate,
-        false => Fate::Passes,
+        true => behavior,
+        false => Behavior::Passes,
     }
 }
 
@@ -111,23 +111,23 @@ fn upload_survives_a_fault_in_any_one_request() {
         ("complete", Request::is_complete),
     ];
     let fates = [
-        Fate::Refused(500, "InternalError"),
-        Fate::Refused(503, "SlowDown"),
-        Fate::Reset,
-        Fate::AnswerLost,
-        Fate::AnswerCut,
-        Fate::Late(Duration::from_secs(1)),
+        Behavior::Refused(500, "InternalError"),
+        Behavior::Refused(503, "SlowDown"),
+        Behavior::Reset,
+        Behavior::AnswerLost,
+        Behavior::AnswerCut,
+        Behavior::Late(Duration::from_secs(1)),
     ];
     for (kind, such) in kinds {
-        for fate in fates {
-            survives(&format!("{fate:?} to a {kind}"), first(such, fate));
+        for behavior in fates {
+            survives(&format!("{behavior:?} to a {kind}"), first(such, behavior));
         }
     }
 }
 
 #[test]
 fn a_bit_that_flips_on_the_way_to_a_bucket_is_sent_again() {
-    let proxy = survives("a flipped bit", first(Request::is_part, Fate::Flipped));
+    let proxy = survives("a flipped bit", first(Request::is_part, Behavior::Flipped));
     assert_eq!(proxy.count(Request::is_part), 5, "four parts, and one of them again");
 }
 
@@ -135,29 +135,29 @@ fn a_bit_that_flips_on_the_way_to_a_bucket_is_sent_again() {
 fn upload_completes_despite_intermittent_throttling() {
     let count = AtomicUsize::new(0);
     survives("every third request", move |_| match count.fetch_add(1, Ordering::Relaxed) % 6 {
-        2 => Fate::Refused(503, "SlowDown"),
-        5 => Fate::AnswerLost,
-        _ => Fate::Passes,
+        2 => Behavior::Refused(503, "SlowDown"),
+        5 => Behavior::AnswerLost,
+        _ => Behavior::Passes,
     });
 }
 
 #[test]
 fn upload_of_a_dead_process_is_resumed() {
-    let proxy = Proxy::start(servers::s3_port(), |_| Fate::Passes);
+    let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
-    let dies = Held { breaks_at: 40 << 20, ..Held::new(2) };
+    let dies = TestPayload { breaks_at: 40 << 20, ..TestPayload::new(2) };
     tier.put(NAME, &dies).map(drop).expect_err("it broke off");
     assert!(tier.open(NAME).is_err_and(|e| e.is_not_found()), "half a payload is to be seen");
     assert_eq!(tier.unfinished().expect("unfinished"), Some(1));
     let before = proxy.count(Request::is_part);
     // Another process goes on, with the same shard.
-    let held = Held::new(2);
+    let held = TestPayload::new(2);
     open(&place).put(NAME, &held).map(drop).expect("put");
     let again = proxy.count(Request::is_part) - before;
     assert!((1..=2).contains(&again), "{again} of 4 parts were sent again");
     assert_eq!(proxy.count(Request::is_begin), 1, "it began anew");
-    assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes);
+    assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes);
     assert_eq!(tier.unfinished().expect("unfinished"), Some(0));
 }
 
@@ -165,11 +165,11 @@ fn upload_of_a_dead_process_is_resumed() {
 fn upload_never_reuses_parts_with_different_content() {
     let place = servers::s3();
     let tier = open(&place);
-    let dies = Held { breaks_at: 40 << 20, ..Held::new(3) };
+    let dies = TestPayload { breaks_at: 40 << 20, ..TestPayload::new(3) };
     tier.put(NAME, &dies).map(drop).expect_err("it broke off");
-    let held = Held::new(4);
+    let held = TestPayload::new(4);
     tier.put(NAME, &held).map(drop).expect("put");
-    assert!(whole(&*tier.open(NAME).expect("open")) == held.bytes, "two payloads were mixed");
+    assert!(read_bytes(&*tier.open(NAME).expect("open")) == held.bytes, "two payloads were mixed");
     assert_eq!(tier.unfinished().expect("unfinished"), Some(0));
 }
 
@@ -177,13 +177,13 @@ fn upload_never_reuses_parts_with_different_content() {
 fn interrupted_download_is_retried() {
     let proxy = Proxy::start(servers::s3_port(), |request| {
         match request.method == "GET" && request.number % 2 == 1 {
-            true => Fate::AnswerCut,
-            false => Fate::Passes,
+            true => Behavior::AnswerCut,
+            false => Behavior::Passes,
         }
     });
     let place = servers::s3_at(proxy.port);
     let tier = open(&place);
-    let held = Held::new(5);
+    let held = TestPayload::new(5);
     tier.put(NAME, &held).map(drop).expect("put");
     let source = tier.open(NAME).expect("open");
     let mut chunk = vec![0; 4 << 20];
@@ -197,6 +197,6 @@ fn interrupted_download_is_retried() {
 #[test]
 fn unreachable_server_gives_an_error_instead_of_hanging() {
     let place = servers::s3_at(1); // Nobody listens there.
-    let e = open(&place).put(NAME, &Held::new(6)).map(drop).expect_err("nobody is there");
+    let e = open(&place).put(NAME, &TestPayload::new(6)).map(drop).expect_err("nobody is there");
     assert_eq!(e.kind(), tierkeep::ErrorKind::Unavailable, "{}", e.chain());
 }

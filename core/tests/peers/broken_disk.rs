@@ -98,18 +98,18 @@ fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };
     let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
     rollback.wish.step = Some(Step(1));
-    for (how, health, step) in [(fresh, Health::ReadOnly, 0), (rollback, Health::Full, 1)] {
+    for (options, health, step) in [(fresh, Health::ReadOnly, 0), (rollback, Health::Full, 1)] {
         let world = World::new(&ALL);
         let job = start(&world, &["a"]);
         assert_eq!(job.resume(), 0);
         job.train(1..=2, Level::Disk);
         drop(job);
         let broken = break_disk(&world, "a", health);
-        let error = world.open("a", 1).begin(&how).map(drop).unwrap_err().chain();
+        let error = world.open("a", 1).begin(&options).map(drop).unwrap_err().chain();
         assert!(error.contains("the disk of a cannot record that"), "{error}");
         assert_eq!(start(&world, &["a"]).resume(), 2, "the refused start abandons nothing");
         disk::set_health(broken, Health::Good);
-        world.open("a", 1).begin(&how).unwrap();
+        world.open("a", 1).begin(&options).unwrap();
         cut_power(&world);
         assert_eq!(start(&world, &["a"]).resume(), step);
     }

@@ -104,7 +104,7 @@ fn data_shared_by_ranks_is_downloaded_from_the_bucket_once() {
     let job = start(&["d", "e", "f"]);
     let steps = job.each(|ckpt| {
         let found = ckpt.begin(&tierkeep::StartOptions::default()).unwrap().expect("a checkpoint");
-        common::read_whole(&found, &SIZES).unwrap();
+        common::read_all(&found, &SIZES).unwrap();
         found.step().0
     });
     assert_eq!(steps, [1; 3]);

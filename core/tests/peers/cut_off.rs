@@ -21,9 +21,9 @@ fn train(world: &World, node: &str, from: u64, step: u64) -> Job {
 }
 
 fn rollback(step: u64, attempt: u32) -> StartOptions {
-    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-    (how.wish.step, how.wish.attempt) = (Some(Step(step)), Some(attempt));
-    how
+    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+    (options.wish.step, options.wish.attempt) = (Some(Step(step)), Some(attempt));
+    options
 }
 
 #[track_caller]

@@ -53,10 +53,10 @@ fn a_job_with_the_path_of_a_deleted_run_starts_at_step_0_and_then_resumes_its_ow
 fn step_of_a_deleted_run_can_be_restored_if_requested_explicitly() {
     let Some(_time) = simulated_time() else { return };
     let world = deleted(&["a"]);
-    let mut how = StartOptions::default();
-    how.wish.step = Some(Step(2));
+    let mut options = StartOptions::default();
+    options.wish.step = Some(Step(2));
     let ckpt = world.open("a", 1);
-    common::read_whole(&ckpt.begin(&how).unwrap().unwrap(), &SIZES).unwrap();
+    common::read_all(&ckpt.begin(&options).unwrap().unwrap(), &SIZES).unwrap();
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{self, Model, SMALL, read_whole, time::simulated_time, wait},
+    common::{self, Model, SMALL, read_all, time::simulated_time, wait},
     peers::world::{Job, World},
 };
 
@@ -170,12 +170,12 @@ fn retained_steps_survive_losing_the_disk_of_rank_0_and_the_next_cleanup() {
     std::thread::sleep(REPAIRED_WITHIN);
     assert_two_copies(&world, 3, &[2, 3, 5, 9]);
     cut_power(&world, Some(job), &["b"]);
-    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-    how.wish.step = Some(Step(3));
+    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+    options.wish.step = Some(Step(3));
     open(&world, &["c", "spare"], None, keep_some).each(|ckpt| {
-        let found = ckpt.begin(&how).unwrap().unwrap();
+        let found = ckpt.begin(&options).unwrap().unwrap();
         assert_eq!(found.step().0, 3);
-        read_whole(&found, &SMALL).unwrap();
+        read_all(&found, &SMALL).unwrap();
     });
 }
 
@@ -284,9 +284,9 @@ fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
     let world = World::new(&NODES);
     let job = start(&world, &["a"], 0, |config| config.keep_last = 5);
     train(&job, 1..=3, Level::Disk);
-    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-    how.wish.step = Some(Step(2));
-    job.each(|ckpt| read_whole(&ckpt.begin(&how).unwrap().unwrap(), &SMALL).unwrap());
+    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+    options.wish.step = Some(Step(2));
+    job.each(|ckpt| read_all(&ckpt.begin(&options).unwrap().unwrap(), &SMALL).unwrap());
     train(&job, [4], Level::Disk);
     job.each(common::close);
     settle();

@@ -18,9 +18,9 @@ fn failure_to_record_the_chosen_history_keeps_both_histories() {
     let Some(_time) = simulated_time() else { return };
     let world = forked(&[&[3]]);
     disk::set_health(disk::add_common(world.machine("spare").disk.path()), Health::ReadOnly);
-    for how in [StartOptions { fresh: true, ..StartOptions::default() }, rollback(3)] {
+    for options in [StartOptions { fresh: true, ..StartOptions::default() }, rollback(3)] {
         let ckpt = world.open("spare", 1);
-        let error = ckpt.begin(&how).map(drop).unwrap_err().chain();
+        let error = ckpt.begin(&options).map(drop).unwrap_err().chain();
         assert!(error.contains("cannot record that"), "{error}");
         assert_eq!(logged(&ckpt, "fresh"), [""; 0]);
         drop(ckpt);

@@ -58,12 +58,12 @@ fn train_grown(job: &Job, steps: impl IntoIterator<Item = u64>) {
 fn left_on_b(world: &World, job: Job) -> u64 {
     world.lose("a");
     drop(job);
-    let mut how = StartOptions::default();
-    how.wish.accept_older = true;
+    let mut options = StartOptions::default();
+    options.wish.accept_older = true;
     let steps = start(world, &["b", "b"], 1).each(|ckpt| {
-        let found = ckpt.begin(&how).unwrap().expect("a checkpoint");
+        let found = ckpt.begin(&options).unwrap().expect("a checkpoint");
         let has_grown = ckpt.config().leads() && found.step().0 > 3;
-        common::read_whole(&found, if has_grown { &GROWN } else { &SMALL }).unwrap();
+        common::read_all(&found, if has_grown { &GROWN } else { &SMALL }).unwrap();
         found.step().0
     });
     steps[0]

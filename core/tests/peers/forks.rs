@@ -33,16 +33,16 @@ pub(super) fn forked(starts: &[&[u64]]) -> Arc<World> {
 }
 
 pub(super) fn rollback(step: u64) -> StartOptions {
-    let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-    how.wish.step = Some(Step(step));
-    how
+    let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+    options.wish.step = Some(Step(step));
+    options
 }
 
 /// Starts on `node`, which must restore `from`, and saves `step`. A restart on any node resumes from that.
 #[track_caller]
-fn go_on(world: &World, node: &str, how: &StartOptions, from: Option<u64>, step: u64) {
+fn go_on(world: &World, node: &str, options: &StartOptions, from: Option<u64>, step: u64) {
     let job = Job::start(world, &[node], 1, 0);
-    assert_eq!(job.each(|ckpt| ckpt.begin(how).unwrap().map(|found| found.step().0)), [from]);
+    assert_eq!(job.each(|ckpt| ckpt.begin(options).unwrap().map(|found| found.step().0)), [from]);
     job.train([step], Level::Disk);
     drop(job);
     for node in ["a", "b", "c"] {

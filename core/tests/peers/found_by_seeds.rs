@@ -44,8 +44,9 @@ fn nodes_skipped_by_one_restart_do_not_delay_the_next() {
     drop(job);
     ["b", "c", "d", "e"].into_iter().for_each(|node| world.lose(node));
     world.begin("f");
-    let how = StartOptions { fresh: true, ..StartOptions::default() };
-    Job::start(&world, &["a", "f"], 4, 1).each(|ckpt| assert!(ckpt.begin(&how).unwrap().is_none()));
+    let options = StartOptions { fresh: true, ..StartOptions::default() };
+    Job::start(&world, &["a", "f"], 4, 1)
+        .each(|ckpt| assert!(ckpt.begin(&options).unwrap().is_none()));
     assert_eq!(Job::start(&world, &["a", "f"], 4, 1).resume(), 0);
 }
 
@@ -189,8 +190,8 @@ fn a_asks_b(world: &World, ask: Ask) {
     let b = world.machine("b");
     let destination = b.destination().to_str().unwrap().into();
     let uid = rustix::process::geteuid().as_raw();
-    let site = Some(wire::Site { destination, uid, gid: 0, groups: vec![] });
-    let request = wire::Request { from: "a".into(), site, ask: Some(ask) };
+    let location = Some(wire::Site { destination, uid, gid: 0, groups: vec![] });
+    let request = wire::Request { from: "a".into(), site: location, ask: Some(ask) };
     std::thread::scope(|scope| scope.spawn(|| b.host.answer(request)).join().unwrap());
 }
 

@@ -32,8 +32,8 @@ fn open_rank(world: &World, node: &str, name: &str, (rank, ranks): (u32, u32)) -
     Job { ckpts: vec![(node.into(), ckpt)] }
 }
 
-fn begin(job: &Job, how: &StartOptions) -> Result<Option<u64>, Error> {
-    Ok(job.ckpts[0].1.begin(how)?.map(|found| found.step().0))
+fn begin(job: &Job, options: &StartOptions) -> Result<Option<u64>, Error> {
+    Ok(job.ckpts[0].1.begin(options)?.map(|found| found.step().0))
 }
 
 fn trained(name: &str) -> Arc<World> {
@@ -53,7 +53,7 @@ fn assert_refused(world: &World, node: &str, name: &str, parts: &[&str]) {
 /// The texts of a job's events of one kind.
 pub(super) fn logged(ckpt: &Checkpointer, kind: &str) -> Vec<String> {
     std::thread::sleep(Duration::from_secs(1));
-    let events = std::iter::from_fn(|| ckpt.observer().next(Duration::ZERO).ok()?);
+    let events = std::iter::from_fn(|| ckpt.event_log().next(Duration::ZERO).ok()?);
     events.filter(|event| event.kind == kind).map(|event| event.text).collect()
 }
 
@@ -132,9 +132,9 @@ fn job_whose_path_was_taken_by_another_fails_once_and_then_resumes_its_own_step(
         job.train(steps.iter().copied(), Level::Disk);
         drop(job);
         assert_refused(&world, "a", "slurm:one", &["attempt=1, rollback=True"]);
-        let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-        (how.wish.step, how.wish.attempt) = (Some(Step(2)), Some(1));
-        assert_eq!(begin(&open(&world, "a", "slurm:one"), &how).unwrap(), Some(2));
+        let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+        (options.wish.step, options.wish.attempt) = (Some(Step(2)), Some(1));
+        assert_eq!(begin(&open(&world, "a", "slurm:one"), &options).unwrap(), Some(2));
     }
 }
 
@@ -142,11 +142,11 @@ fn job_whose_path_was_taken_by_another_fails_once_and_then_resumes_its_own_step(
 fn rank_does_not_join_rank_0_of_another_job() {
     let Some(_time) = simulated_time() else { return };
     for (first, second) in [("one", "two"), ("slurm:sweep[1]", "slurm:sweep[2]")] {
-        let (world, how) = (World::new(&ALL), StartOptions::default());
+        let (world, options) = (World::new(&ALL), StartOptions::default());
         let leader = open_rank(&world, "a", first, (0, 2));
-        assert_eq!(begin(&leader, &how).unwrap(), None);
-        let error = begin(&open_rank(&world, "c", second, (1, 2)), &how).unwrap_err().chain();
+        assert_eq!(begin(&leader, &options).unwrap(), None);
+        let error = begin(&open_rank(&world, "c", second, (1, 2)), &options).unwrap_err().chain();
         assert!(error.contains(&format!("is in use by job {first:?}")), "{error}");
-        assert_eq!(begin(&open_rank(&world, "b", first, (1, 2)), &how).unwrap(), None);
+        assert_eq!(begin(&open_rank(&world, "b", first, (1, 2)), &options).unwrap(), None);
     }
 }

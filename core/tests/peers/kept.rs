@@ -10,7 +10,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, SMALL, close, read_whole, wait},
+    common::{Model, SMALL, close, read_all, wait},
     peers::world::{Job, World},
 };
 
@@ -47,7 +47,7 @@ fn every_node_writes_the_best_and_permanently_kept_steps_to_disk() {
         for step in [7, 10, 20, 30, 32] {
             let info = found.iter().find(|info| info.key.step.0 == step);
             let info = info.unwrap_or_else(|| panic!("{node} lacks step {step}"));
-            read_whole(&reader.shard(&info.key, Rank(rank)).unwrap(), &SMALL).unwrap();
+            read_all(&reader.shard(&info.key, Rank(rank)).unwrap(), &SMALL).unwrap();
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tierkeep::{Config, ids::Rank, persist::save::Level, restore::reader::Reader};
 
 use crate::{
-    common::{self, read_whole, time::simulated_time},
+    common::{self, read_all, time::simulated_time},
     peers::{
         eviction::{STATE, cluster, resume_and_train, start},
         world::{Job, World},
@@ -48,7 +48,7 @@ fn restart_from(step: u64, world: &World, nodes: &[&str], replicas: u32) {
         let reader = Reader::open(&world.machine(node).destination(), None).unwrap();
         let found = reader.steps().unwrap().into_iter().find(|info| info.key.step.0 == KEPT);
         let key = found.unwrap_or_else(|| panic!("{node} lacks the kept step")).key;
-        read_whole(&reader.shard(&key, Rank(rank)).unwrap(), &STATE).unwrap();
+        read_all(&reader.shard(&key, Rank(rank)).unwrap(), &STATE).unwrap();
     }
 }
 
@@ -88,7 +88,7 @@ fn rank_that_stops_saving_keeps_its_shard_of_a_retained_step() {
     assert!(job.ckpts[0].1.close(Duration::from_secs(60), false).unwrap());
     let reader = Reader::open(&world.machine("a").destination(), None).unwrap();
     let found = reader.steps().unwrap().into_iter().find(|info| info.key.step.0 == KEPT);
-    read_whole(&reader.shard(&found.unwrap().key, Rank(1)).unwrap(), &STATE).unwrap();
+    read_all(&reader.shard(&found.unwrap().key, Rank(1)).unwrap(), &STATE).unwrap();
 }
 
 #[test]

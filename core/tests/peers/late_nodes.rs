@@ -49,21 +49,21 @@ pub(super) fn leader(world: &World, node: &str, ranks: u32, replicas: u32) -> Co
     Config { attempt_wait: Duration::from_millis(300), ..world.config(node, 0, ranks, replicas) }
 }
 
-pub(super) fn begin(config: Config, how: &StartOptions) -> Result<Option<u64>, Error> {
-    Ok(Checkpointer::open(config).unwrap().begin(how)?.map(|found| found.step().0))
+pub(super) fn begin(config: Config, options: &StartOptions) -> Result<Option<u64>, Error> {
+    Ok(Checkpointer::open(config).unwrap().begin(options)?.map(|found| found.step().0))
 }
 
 pub(super) fn accept_older() -> StartOptions {
-    let mut how = StartOptions::default();
-    how.wish.accept_older = true;
-    how
+    let mut options = StartOptions::default();
+    options.wish.accept_older = true;
+    options
 }
 
 /// Checks that the start fails with or without `accept_older`, for this reason.
 #[track_caller]
 pub(super) fn assert_needs_fresh(config: &Config, why: &str) {
-    for how in [StartOptions::default(), accept_older()] {
-        let error = begin(config.clone(), &how).unwrap_err().chain();
+    for options in [StartOptions::default(), accept_older()] {
+        let error = begin(config.clone(), &options).unwrap_err().chain();
         assert!(error.contains(why) && error.contains("step 2"), "{error}");
         assert!(error.contains("fresh=True"), "{error}");
     }
@@ -139,8 +139,8 @@ fn resuming_an_older_step_from_the_bucket_needs_accept_older_only_once() {
     let config = leader(&world, "a", 3, 1);
     let mut by_number = StartOptions::default();
     by_number.wish.step = Some(Step(1));
-    for how in [StartOptions::default(), by_number] {
-        let error = begin(config.clone(), &how).unwrap_err();
+    for options in [StartOptions::default(), by_number] {
+        let error = begin(config.clone(), &options).unwrap_err();
         assert_eq!(error.hint(), Some(Hint::AcceptOlder));
         assert!(error.chain().contains("c (needed for step 2 "), "{}", error.chain());
     }

@@ -26,7 +26,7 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
     job.each(|ckpt| assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none()));
     save(1);
     let a = world.machine("a");
-    let site = wire::Site {
+    let location = wire::Site {
         destination: a.destination().into_os_string().into_encoded_bytes(),
         uid: rustix::process::getuid().as_raw(),
         ..Default::default()
@@ -36,19 +36,19 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
         let (life, since) = (known.life.clone(), known.upto);
         let news = wire::News { attempt: attempt.clone(), life, since, wait_ms: 60_000 };
         let (from, ask) = ("c".into(), Some(Ask::News(news)));
-        a.host.answer_now(wire::Request { from, site: Some(site.clone()), ask })
+        a.host.answer_now(wire::Request { from, site: Some(location.clone()), ask })
     };
-    let heard = |reply: wire::Reply| match reply.answer {
-        Some(Answer::Heard(heard)) => heard,
+    let update_of = |reply: wire::Reply| match reply.answer {
+        Some(Answer::Heard(update_of)) => update_of,
         other => panic!("{other:?}"),
     };
     let (reply, listener) = listens(&wire::Heard::default());
-    let mut known = heard(reply);
+    let mut known = update_of(reply);
     assert!(known.whole && listener.is_none(), "who knows nothing hears all at once");
     // What is still said about the first step comes at once too.
     let listener = (0..100).find_map(|_| {
         let (reply, listener) = listens(&known);
-        known = heard(reply);
+        known = update_of(reply);
         listener
     });
     let listener = listener.expect("nothing more is said about the first step");
@@ -57,6 +57,6 @@ fn long_poll_returns_the_next_update_without_holding_a_thread() {
         scope.spawn(|| save(2));
         runtime.block_on(async { tokio::time::timeout(PATIENCE, listener.next()).await })
     });
-    let next = heard(next.expect("in time").expect("news"));
+    let next = update_of(next.expect("in time").expect("news"));
     assert!(!next.whole && !next.words.is_empty(), "{next:?}");
 }

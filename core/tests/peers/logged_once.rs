@@ -13,7 +13,7 @@ use crate::{
 /// The kinds of the events so far, each with whether it is an error.
 fn events(ckpt: &Checkpointer) -> Vec<(String, bool)> {
     std::thread::sleep(Duration::from_secs(1));
-    let events = std::iter::from_fn(|| ckpt.observer().next(Duration::ZERO).ok()?);
+    let events = std::iter::from_fn(|| ckpt.event_log().next(Duration::ZERO).ok()?);
     events.map(|event| (event.kind.into(), event.severity == Severity::Error)).collect()
 }
 
@@ -64,7 +64,7 @@ fn a_disk_that_is_broken_at_a_restart_is_logged_once() {
         assert_eq!(job.resume(), step);
         job.train([step + 1], Level::Peer);
         std::thread::sleep(Duration::from_secs(1));
-        let log = job.ckpts[0].1.observer();
+        let log = job.ckpts[0].1.event_log();
         let events = std::iter::from_fn(|| log.next(Duration::ZERO).ok()?);
         let logged =
             events.filter(|e| e.severity != Severity::Info && e.text.contains("Read-only"));

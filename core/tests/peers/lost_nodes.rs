@@ -31,10 +31,10 @@ fn ranks_on(world: &World, nodes: &[&str], step: u64) -> BTreeSet<u32> {
 pub(crate) type Half = [&'static str; 2];
 
 /// Two nodes that together have all shards of `step`, or lack some of them; and the other two.
-pub(crate) fn halves(world: &World, step: u64, whole: bool) -> Option<(Half, Half)> {
+pub(crate) fn halves(world: &World, step: u64, has_all_shards: bool) -> Option<(Half, Half)> {
     let [a, b, c, d] = NODES;
     let halves = [([a, b], [c, d]), ([a, c], [b, d]), ([a, d], [b, c])];
-    let fits = |half: &Half| (ranks_on(world, half, step).len() == NODES.len()) == whole;
+    let fits = |half: &Half| (ranks_on(world, half, step).len() == NODES.len()) == has_all_shards;
     halves.into_iter().find(|(half, _)| fits(half))
 }
 
@@ -64,9 +64,9 @@ fn lead(world: &World, node: &str, accept_older: bool) -> (tierkeep::Result<Opti
     config.attempt_id = Some(Id::random().unwrap());
     config.attempt_wait = Duration::from_secs(2);
     let ckpt = Checkpointer::open(config).unwrap();
-    let mut how = StartOptions::default();
-    how.wish.accept_older = accept_older;
-    let begun = ckpt.begin(&how).map(|found| found.map(|found| found.step().0));
+    let mut options = StartOptions::default();
+    options.wish.accept_older = accept_older;
+    let begun = ckpt.begin(&options).map(|found| found.map(|found| found.step().0));
     (begun, common::events(&ckpt).join("\n"))
 }
 
@@ -78,8 +78,8 @@ fn job_resumes_from_the_newest_step_with_all_shards_whichever_nodes_are_lost() {
     ["e", "f"].iter().for_each(|node| world.begin(node));
     let job = Job::start(&world, &[half[0], half[1], "e", "f"], 4, 1);
     assert_eq!(job.resume(), 2);
-    let told = common::events(&job.ckpts[0].1).join("\n");
-    assert!(told.contains("nothing newer than step 2 of attempt 1 was saved"), "{told}");
+    let logged = common::events(&job.ckpts[0].1).join("\n");
+    assert!(logged.contains("nothing newer than step 2 of attempt 1 was saved"), "{logged}");
     job.train([3], Level::Peer);
 }
 
@@ -95,10 +95,10 @@ fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
         }
     });
     drop(job);
-    let (begun, told) = lead(&world, half[0], false);
-    assert_eq!(begun.unwrap(), Some(2), "{told}");
+    let (begun, logged) = lead(&world, half[0], false);
+    assert_eq!(begun.unwrap(), Some(2), "{logged}");
     let given_up = "the run loses the steps after step 2 of attempt 1, from step 3 on";
-    assert!(told.contains(given_up), "{told}");
+    assert!(logged.contains(given_up), "{logged}");
 }
 
 #[test]
@@ -119,10 +119,10 @@ fn resume_never_picks_a_step_older_than_one_recorded_as_replicated() {
     let (half, other) = halves(&world, 2, false).unwrap();
     cut(&world, half, other);
     *world.bucket.lock().unwrap() = Some(url);
-    let (begun, told) = lead(&world, half[0], false);
-    assert_eq!(begun.unwrap_err().hint(), Some(Hint::AcceptOlder), "{told}");
-    let (begun, told) = lead(&world, half[0], true);
-    assert_eq!(begun.unwrap(), Some(1), "{told}");
+    let (begun, logged) = lead(&world, half[0], false);
+    assert_eq!(begun.unwrap_err().hint(), Some(Hint::AcceptOlder), "{logged}");
+    let (begun, logged) = lead(&world, half[0], true);
+    assert_eq!(begun.unwrap(), Some(1), "{logged}");
 }
 
 #[test]

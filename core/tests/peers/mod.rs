@@ -53,7 +53,7 @@ mod world;
 use std::{sync::atomic::Ordering, time::Duration};
 
 use crate::common::time::simulated_time;
-use crate::common::{self, Model, SIZES, SMALL, read_whole, wait};
+use crate::common::{self, Model, SIZES, SMALL, read_all, wait};
 use tierkeep::{StartOptions, checkpointer::Checkpointer, persist::save::Level};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use world::{Job, World};
@@ -85,7 +85,7 @@ fn rank_of_a_lost_node_resumes_elsewhere_from_the_newest_replica() {
     let ckpt = world.open(other, 1);
     let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 5);
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
     let next = train(&ckpt, &mut model, 6);
     wait(&next, Level::Peer);
     wait(&next, Level::Disk);
@@ -221,16 +221,16 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
     ckpt.begin(&StartOptions::default()).unwrap();
     wait(&train(&ckpt, &mut model, 1), Level::Peer);
     let (a, b) = (world.machine("a"), world.machine("b"));
-    let mut site = wire::Site {
+    let mut location = wire::Site {
         destination: a.destination().into_os_string().into_encoded_bytes(),
         uid: rustix::process::getuid().as_raw(),
         ..Default::default()
     };
-    world::elsewhere(&a, &b, &mut site);
+    world::elsewhere(&a, &b, &mut location);
     // A question of the next version, and a field of it.
     let unknown = [0xC2, 0x3E, 0x01, 0x78]; // Field 1000: one byte.
     let asked = |ask: Option<Ask>| {
-        let request = wire::Request { from: "a".into(), site: Some(site.clone()), ask };
+        let request = wire::Request { from: "a".into(), site: Some(location.clone()), ask };
         let bytes = [request.encode_to_vec(), unknown.to_vec()].concat();
         b.host.answer(wire::Request::decode(&bytes[..]).unwrap()).answer.unwrap()
     };
@@ -254,19 +254,19 @@ fn invalid_replica_offer_is_rejected() {
     let manifest = file.iter().find(|f| f.ends_with("rank-000000.json")).unwrap();
     let attempt = manifest.parent().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
     let manifest = std::fs::read(a.ram.path().join(manifest)).unwrap();
-    let site = || wire::Site {
+    let location = || wire::Site {
         destination: b.destination().to_str().unwrap().into(),
         uid: rustix::process::geteuid().as_raw(),
         gid: 0,
         groups: vec![],
     };
-    let ask = |site: wire::Site, ask: wire::request::Ask| {
-        let request = wire::Request { from: "liar".into(), site: Some(site), ask: Some(ask) };
+    let ask = |location: wire::Site, ask: wire::request::Ask| {
+        let request = wire::Request { from: "liar".into(), site: Some(location), ask: Some(ask) };
         let host = b.host.clone();
         std::thread::spawn(move || host.answer(request)).join().unwrap().answer.unwrap()
     };
-    let refused = |site: wire::Site, asked: wire::request::Ask, why: &str| {
-        let wire::reply::Answer::Failure(failure) = ask(site, asked) else { panic!("{why}") };
+    let refused = |location: wire::Site, asked: wire::request::Ask, why: &str| {
+        let wire::reply::Answer::Failure(failure) = ask(location, asked) else { panic!("{why}") };
         assert!(failure.message.contains(why), "{:?} is not: {why}", failure.message);
     };
     let offer = |step: u64, attempt: &str, rank: u32, manifest: Vec<u8>| {
@@ -281,25 +281,33 @@ fn invalid_replica_offer_is_rejected() {
     };
     let mut flipped = manifest.clone();
     flipped[300] ^= 1;
-    refused(site(), offer(1, &attempt, 0, flipped), "its checksum is");
-    refused(site(), offer(2, &attempt, 0, manifest.clone()), "it belongs to step 1");
-    refused(site(), offer(1, "00000002-aaaaaaaa", 0, manifest.clone()), "it belongs to attempt");
-    refused(site(), offer(1, &attempt, 1, manifest.clone()), "it belongs to rank 0");
-    refused(site(), offer(1, "../../etc", 0, manifest.clone()), "but not the launch of the job");
+    refused(location(), offer(1, &attempt, 0, flipped), "its checksum is");
+    refused(location(), offer(2, &attempt, 0, manifest.clone()), "it belongs to step 1");
+    refused(
+        location(),
+        offer(1, "00000002-aaaaaaaa", 0, manifest.clone()),
+        "it belongs to attempt",
+    );
+    refused(location(), offer(1, &attempt, 1, manifest.clone()), "it belongs to rank 0");
+    refused(
+        location(),
+        offer(1, "../../etc", 0, manifest.clone()),
+        "but not the launch of the job",
+    );
     assert_eq!(b.host.peers().unwrap().offers_refused, 5);
     for path in ["/tmp/../etc/run", "relative/run", "/tmp/x/..", "/tmp/_run"] {
-        let site = wire::Site { destination: path.into(), ..site() };
+        let location = wire::Site { destination: path.into(), ..location() };
         let asked = offer(1, &attempt, 0, manifest.clone());
-        let wire::reply::Answer::Failure(_) = ask(site, asked) else { panic!("{path}") };
+        let wire::reply::Answer::Failure(_) = ask(location, asked) else { panic!("{path}") };
     }
     let open = |name: &str, chunk_bytes: u64| {
         wire::request::Ask::Open(wire::Open { tier: 1, name: name.into(), chunk_bytes })
     };
-    refused(site(), open("../../../etc/passwd", 4096), "is not a valid file name");
-    refused(site(), open("attempts/00000001.json", 1), "chunk size of 1 bytes");
+    refused(location(), open("../../../etc/passwd", 4096), "is not a valid file name");
+    refused(location(), open("attempts/00000001.json", 1), "chunk size of 1 bytes");
     // Chunks that nobody offered, and those past the end.
     assert!(b.host.incoming(&[7; 16]).is_err());
-    let wire::reply::Answer::Opened(opened) = ask(site(), open("attempts/00000001.json", 4096))
+    let wire::reply::Answer::Opened(opened) = ask(location(), open("attempts/00000001.json", 4096))
     else {
         panic!("it is there")
     };
@@ -312,8 +320,8 @@ fn invalid_replica_offer_is_rejected() {
         let text = Some("x".into());
         wire::request::Ask::Decide(wire::Decide { attempt, name, text, remove: false })
     };
-    refused(site(), decide("../x"), "is no decision");
-    refused(site(), decide("save-1"), "was not found");
+    refused(location(), decide("../x"), "is no decision");
+    refused(location(), decide("save-1"), "was not found");
     // A batch is for short requests.
     let news = wire::request::Ask::News(wire::News { wait_ms: 60_000, ..Default::default() });
     let of = |ask| wire::Request { ask: Some(ask), ..Default::default() };
@@ -322,10 +330,10 @@ fn invalid_replica_offer_is_rejected() {
     };
     let asked =
         batch(vec![news, open("attempts/00000001.json", 4096), batch(vec![]), decide("../x")]);
-    let wire::reply::Answer::Replies(said) = ask(site(), asked) else { panic!("no batch") };
-    let said = said.replies.into_iter().map(|reply| format!("{reply:?}")).collect::<Vec<_>>();
-    assert!(said[..3].iter().all(|reply| reply.contains("cannot be batched")), "{said:?}");
-    assert!(said[3].contains("is no decision"), "{said:?}");
+    let wire::reply::Answer::Replies(replies) = ask(location(), asked) else { panic!("no batch") };
+    let replies = replies.replies.into_iter().map(|reply| format!("{reply:?}")).collect::<Vec<_>>();
+    assert!(replies[..3].iter().all(|reply| reply.contains("cannot be batched")), "{replies:?}");
+    assert!(replies[3].contains("is no decision"), "{replies:?}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, ids::Step, persist::save::Level};
 
 use crate::{
-    common::{self, SIZES, read_whole},
+    common::{self, SIZES, read_all},
     peers::{
         PATIENCE,
         lost_nodes::halves,
@@ -70,9 +70,10 @@ fn all_ranks_resume_from_an_older_step_with_accept_older() {
         nodes.iter_mut().filter(|at| **at == node).for_each(|at| *at = new);
     }
     let job = Job::start_within(&world, &nodes, 4, 1, Duration::from_secs(6));
-    let mut how = StartOptions::default();
-    how.wish.accept_older = true;
-    let steps = job.each(|ckpt| ckpt.begin(&how).map(|found| found.map(|found| found.step().0)));
+    let mut options = StartOptions::default();
+    options.wish.accept_older = true;
+    let steps =
+        job.each(|ckpt| ckpt.begin(&options).map(|found| found.map(|found| found.step().0)));
     let steps: Vec<_> = steps.into_iter().map(Result::unwrap).collect();
     assert_eq!(steps, [Some(2); 4]);
 }
@@ -105,7 +106,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
     drop(job);
     let job = Job::start(&world, &["b", "a"], 2, 1);
     let found = job.ckpts[0].1.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
     let on_disk = world.machine("a").destination().join(found.key.dir());
     let mark = on_disk.join("DELETED.json");
     std::fs::create_dir_all(&on_disk).unwrap();

@@ -69,8 +69,9 @@ fn each_node_in_turn_is_lost_and_rebuilt_from_parity() {
         job = start(&world, &nodes, 7);
         assert_eq!(job.resume(), step);
         let rebuilt = &job.ckpts[at].1;
-        let event = std::iter::from_fn(|| rebuilt.observer().next(crate::peers::PATIENCE).unwrap())
-            .find(|event| event.kind == "fetched");
+        let event =
+            std::iter::from_fn(|| rebuilt.event_log().next(crate::peers::PATIENCE).unwrap())
+                .find(|event| event.kind == "fetched");
         assert!(event.unwrap().text.contains("from the parity of its group"));
     }
 }
@@ -155,7 +156,7 @@ fn invalid_redundancy_setting_is_named_in_the_error() {
 }
 
 /// Node d is lost while step 2 is on its way, and the other ranks try to save step 3.
-fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), error_says: &str, next_node: &str) {
+fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), expected_error: &str, next_node: &str) {
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&NODES);
         let mut job = start_with(&world, &NODES, 4, |config| {
@@ -177,7 +178,7 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), error_says: &str, nex
         let errors: Vec<String> = errors.map(|error| error.chain()).collect();
         // With whole copies, only the partner of a rebooted node has to wait.
         assert_eq!(errors.len(), if redundancy == "copies" && next_node == "d" { 1 } else { 3 });
-        assert!(errors.iter().all(|error| error.contains(error_says)), "{errors:?}");
+        assert!(errors.iter().all(|error| error.contains(expected_error)), "{errors:?}");
         drop(job);
         world.begin("e");
         assert_eq!(start(&world, &["a", "b", "c", next_node], 4).resume(), 1);

@@ -46,8 +46,8 @@ fn an_empty_disk_after_a_power_cut_is_not_taken_for_a_deleted_run() {
         assert_needs_fresh(&leader(&world, node, 1, 0), "the disks of those nodes are mounted");
     }
     for fresh in [true, false] {
-        let how = StartOptions { fresh, ..StartOptions::default() };
-        assert_eq!(begin(leader(&world, "a", 1, 0), &how).unwrap(), None);
+        let options = StartOptions { fresh, ..StartOptions::default() };
+        assert_eq!(begin(leader(&world, "a", 1, 0), &options).unwrap(), None);
     }
 }
 

@@ -5,7 +5,7 @@ use std::{path::Path, sync::atomic::Ordering, time::Duration};
 use tierkeep::{StartOptions, ids::Rank, persist::save::Level, restore::reader::Reader};
 
 use crate::{
-    common::{Model, SIZES, files, flip, read_whole, wait},
+    common::{Model, SIZES, files, flip, read_all, wait},
     peers::world::{Job, World},
 };
 
@@ -55,7 +55,7 @@ fn prefetched_shard_is_verified_on_restore() {
     let job = Job::start(&world, &["a", "b"], 2, 1);
     let read = job.each(|ckpt| {
         let found = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
-        let report = read_whole(&found, &SIZES).unwrap();
+        let report = read_all(&found, &SIZES).unwrap();
         (found.key.clone(), report.damaged.len())
     });
     let key = &read[0].0;
@@ -99,7 +99,7 @@ fn a_damaged_replica_of_another_ranks_shard_is_repaired_for_the_rank_that_reads_
     let damaged = Job::start(&world, &["a", "b"], 2, 1).each(|ckpt| {
         let own = ckpt.begin(&StartOptions::default()).unwrap().unwrap();
         let others = own.find_rest(&[Rank(1 - own.rank.0)]).unwrap();
-        read_whole(&others[0], &SIZES).unwrap().damaged.len()
+        read_all(&others[0], &SIZES).unwrap().damaged.len()
     });
     assert_eq!(damaged, [1, 0]);
 }

@@ -10,7 +10,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{SIZES, close, files, read_whole},
+    common::{SIZES, close, files, read_all},
     peers::{
         PATIENCE,
         parity::start_with,
@@ -22,7 +22,7 @@ fn is_sent_only_after_the_read(job: &Job, is_sent: impl Fn() -> bool) {
     let found = job.ckpts[0].1.begin(&StartOptions::default()).unwrap().unwrap();
     std::thread::sleep(Duration::from_secs(1));
     assert!(!is_sent(), "the agent did not wait");
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
     let begun = Instant::now();
     while !is_sent() {
         assert!(begun.elapsed() < PATIENCE, "the agent still waits");

@@ -55,12 +55,12 @@ fn while_a_node_is_missing_an_older_step_survives_gc_and_is_read_only_on_request
         job.train([step], Level::Disk);
     }
     disconnect(&world, &["c"]);
-    let (reader, mut wish) = (open(&world, "a"), StartOptions::default().wish);
-    let error = reader.choose(&wish).unwrap_err().chain();
+    let (reader, mut request) = (open(&world, "a"), StartOptions::default().wish);
+    let error = reader.choose(&request).unwrap_err().chain();
     assert!(error.contains("no answer from c") && error.contains("--step 1"), "{error}");
     assert_eq!(reader.latest_step().unwrap(), Some(Step(2)));
-    wish.step = Some(Step(1));
-    assert_eq!(reader.choose(&wish).unwrap().1, [0, 1]);
+    request.step = Some(Step(1));
+    assert_eq!(reader.choose(&request).unwrap().1, [0, 1]);
     let policy =
         Policy { keep_last: 1, every: 1, keep_every: None, keep_hours: None, abandoned: false };
     assert!(gc::plan(&reader, &policy).unwrap().victims.is_empty());
@@ -70,9 +70,9 @@ fn while_a_node_is_missing_an_older_step_survives_gc_and_is_read_only_on_request
 fn single_node_reader_explains_how_to_get_shards_from_other_nodes() {
     let world = trained(1);
     let (copy, no_ram) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut wish = StartOptions::default().wish;
-    wish.step = Some(Step(2));
-    let choose = |run: &Path| Reader::open(run, Some(no_ram.path())).unwrap().choose(&wish);
+    let mut request = StartOptions::default().wish;
+    request.step = Some(Step(2));
+    let choose = |run: &Path| Reader::open(run, Some(no_ram.path())).unwrap().choose(&request);
     let own = world.machine("a").destination();
     let error = choose(&own).unwrap_err().chain();
     assert!(error.contains("the other shards are on"), "{error}");

@@ -10,7 +10,7 @@ use crate::common::time::simulated_time;
 use tierkeep::{StartOptions, persist::save::Level};
 
 use crate::{
-    common::{self, Model, SIZES, read_whole, wait},
+    common::{self, Model, SIZES, read_all, wait},
     peers::{
         train,
         world::{Job, Machine, World},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A node is given some seconds to come back.
-const HEALED_WITHIN: Duration = Duration::from_secs(40);
+const REPAIRED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Waits until so many of these nodes hold the step.
 fn wait_for_holders(world: &World, step: u64, count: usize) -> Vec<String> {
@@ -28,7 +28,7 @@ fn wait_for_holders(world: &World, step: u64, count: usize) -> Vec<String> {
         if held.len() >= count {
             return held;
         }
-        assert!(begun.elapsed() < HEALED_WITHIN, "only {held:?}");
+        assert!(begun.elapsed() < REPAIRED_WITHIN, "only {held:?}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -54,7 +54,7 @@ fn replicas_of_a_lost_node_are_recreated_without_a_running_job() {
     let ckpt = world.open(last, 1);
     let found = ckpt.begin(&StartOptions { ..Default::default() }).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 3);
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
     // What the attempt that goes on saves counts here too.
     wait(&train(&ckpt, &mut model, 4), Level::Peer);
 }
@@ -94,7 +94,7 @@ fn older_replica_is_deleted_only_after_the_newer_one_is_confirmed() {
     }
     let begun = Instant::now();
     while ["b", "c"].iter().any(|node| holds(node, 1)) {
-        assert!(begun.elapsed() < HEALED_WITHIN, "it is kept for nothing");
+        assert!(begun.elapsed() < REPAIRED_WITHIN, "it is kept for nothing");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -135,15 +135,18 @@ fn restarted_agent_recreates_the_replicas_of_a_lost_node() {
     world.lose("a");
     drop(ckpt);
     assert_eq!(wait_for_holders(&world, 3, 2), ["b", "c"]);
-    let told = |node: &str| world.machine(node).host.peers().unwrap();
-    assert_eq!((told("b").healed_bytes > 4 << 20, told("c").held_shards > 0), (true, true));
+    let status_of = |node: &str| world.machine(node).host.peers().unwrap();
+    assert_eq!(
+        (status_of("b").healed_bytes > 4 << 20, status_of("c").held_shards > 0),
+        (true, true)
+    );
     // The new copy is as good as the first, and its agent knows as well whose it is.
     assert_eq!(notes(&world.machine("c")).len(), 1);
     world.lose("b");
     let ckpt = world.open("c", 1);
     let found = ckpt.begin(&StartOptions::default()).unwrap().expect("a checkpoint");
     assert_eq!(found.step().0, 3);
-    read_whole(&found, &SIZES).unwrap();
+    read_all(&found, &SIZES).unwrap();
     assert!(notes(&world.machine("c")).is_empty(), "the rank is here itself");
 }
 
@@ -174,7 +177,7 @@ fn corrupt_or_forged_replica_record_is_ignored_by_repair() {
     drop(job);
     let begun = Instant::now();
     while held_at(&world.machine("c")).is_empty() {
-        assert!(begun.elapsed() < HEALED_WITHIN, "the good one heals");
+        assert!(begun.elapsed() < REPAIRED_WITHIN, "the good one heals");
         std::thread::sleep(Duration::from_millis(100));
     }
     // All are healed in one round.

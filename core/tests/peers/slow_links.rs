@@ -103,7 +103,7 @@ fn the_ranks_of_a_node_share_one_fetch_when_they_reshard() {
     let found = job.each(|ckpt| ckpt.begin(&StartOptions::default()).unwrap().unwrap());
     let before = world.fetched.load(Ordering::Relaxed);
     for own in &found[2..] {
-        common::read_whole(&own.find_rest(&[Rank(0)]).unwrap()[0], &LARGE).unwrap();
+        common::read_all(&own.find_rest(&[Rank(0)]).unwrap()[0], &LARGE).unwrap();
     }
     assert_eq!(world.fetched.load(Ordering::Relaxed) - before, CHUNKS);
     let open_copies = || {

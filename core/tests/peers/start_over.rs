@@ -91,19 +91,19 @@ fn two_histories() -> Arc<World> {
 fn conflicting_run_histories_block_a_resume_until_one_is_chosen() {
     for (choice, ranks) in [(Some(2), 3), (Some(1), 1), (None, 2)] {
         let world = two_histories();
-        for (node, how) in [("a", StartOptions::default()), ("spare", accept_older())] {
-            let error = begin(leader(&world, node, 1, 0), &how).unwrap_err().chain();
+        for (node, options) in [("a", StartOptions::default()), ("spare", accept_older())] {
+            let error = begin(leader(&world, node, 1, 0), &options).unwrap_err().chain();
             for part in
                 ["step 2 of attempt 1 on a, b, c", "step 1 of attempt 1 on spare", "rollback"]
             {
                 assert!(error.contains(part), "{error}");
             }
         }
-        let mut how =
+        let mut options =
             StartOptions { rollback: choice.is_some(), fresh: choice.is_none(), ..fresh() };
-        how.wish.step = choice.map(Step);
+        options.wish.step = choice.map(Step);
         let job = Job::start(&world, &["b", "spare", "c"], ranks, 0);
-        let steps = job.each(|ckpt| ckpt.begin(&how).unwrap().map(|found| found.step().0));
+        let steps = job.each(|ckpt| ckpt.begin(&options).unwrap().map(|found| found.step().0));
         assert!(steps.iter().all(|step| *step == choice), "{steps:?}");
         job.train([5], Level::Disk);
         drop(job);
@@ -174,9 +174,12 @@ fn all_ranks_raise_the_startup_error_of_rank_0() {
 fn rank_ignores_a_dead_earlier_start_of_the_job() {
     let world = trained(0);
     // This leader fails, but only after the dead start's agent has lost its trainer.
-    let mut how = StartOptions::default();
-    how.wish.step = Some(Step(1));
-    assert_eq!(begin(leader(&world, "a", 2, 0), &how).unwrap_err().hint(), Some(Hint::Rollback));
+    let mut options = StartOptions::default();
+    options.wish.step = Some(Step(1));
+    assert_eq!(
+        begin(leader(&world, "a", 2, 0), &options).unwrap_err().hint(),
+        Some(Hint::Rollback)
+    );
     for is_older in [false, true] {
         world.older.lock().unwrap().extend(is_older.then(|| "a".into()));
         let attempt_wait = Duration::from_millis(600);

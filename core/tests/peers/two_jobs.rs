@@ -24,8 +24,8 @@ fn open(world: &World, nodes: &[&str], attempt_id: Option<Id>) -> Job {
     Job { ckpts: (0..).zip(nodes).map(open).collect() }
 }
 
-fn begin(job: &Job, how: &StartOptions) -> Vec<Result<Option<u64>, Error>> {
-    job.each(|ckpt| Ok(ckpt.begin(how)?.map(|found| found.step().0)))
+fn begin(job: &Job, options: &StartOptions) -> Vec<Result<Option<u64>, Error>> {
+    job.each(|ckpt| Ok(ckpt.begin(options)?.map(|found| found.step().0)))
 }
 
 fn trained(world: &World, nodes: &[&str]) -> Job {
@@ -62,8 +62,8 @@ fn second_job_is_refused_on_every_rank_and_the_first_continues() {
         let first = trained(&world, nodes);
         for (fresh, attempt_id) in [(false, Some(Id::random().unwrap())), (true, None)] {
             let second = open(&world, others, attempt_id);
-            let how = StartOptions { fresh, ..StartOptions::default() };
-            begin(&second, &how).iter().for_each(|outcome| assert_refused(outcome, "a"));
+            let options = StartOptions { fresh, ..StartOptions::default() };
+            begin(&second, &options).iter().for_each(|outcome| assert_refused(outcome, "a"));
         }
         first.train([3], Level::Peer);
         first.train([4], Level::Disk);

@@ -301,7 +301,7 @@ const NEWS_WAIT_MS: u64 = 200;
 
 /// What a lossy network does to a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Behavior {
     Answered,
     RequestLost,
     AnswerLost,
@@ -325,10 +325,10 @@ fn is_new(request: &wire::Request) -> bool {
 }
 
 /// All nodes are on one machine: what is one path for all of them is one for each here.
-pub(crate) fn elsewhere(from: &Machine, to: &Machine, site: &mut wire::Site) {
-    let path = String::from_utf8(site.destination.clone()).unwrap();
+pub(crate) fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
+    let path = String::from_utf8(location.destination.clone()).unwrap();
     let (from, to) = (from.disk.path().to_str().unwrap(), to.disk.path().to_str().unwrap());
-    site.destination = path.replace(from, to).into_bytes();
+    location.destination = path.replace(from, to).into_bytes();
 }
 
 impl Network for Sim {
@@ -374,8 +374,8 @@ impl Network for Sim {
         {
             std::thread::sleep(Duration::from_secs(12));
         }
-        let fate = world.fate();
-        if fate == Fate::RequestLost {
+        let behavior = world.behavior();
+        if behavior == Behavior::RequestLost {
             return Err(out_of_reach(node));
         }
         world.asked(node);
@@ -418,7 +418,7 @@ impl Network for Sim {
         // It may answer when the test is over: whoever waits for it keeps no directories until then.
         drop((world, own, machine));
         let reply = std::thread::spawn(move || host.answer(request)).join().unwrap();
-        if fate == Fate::AnswerLost { Err(out_of_reach(node)) } else { Ok(reply) }
+        if behavior == Behavior::AnswerLost { Err(out_of_reach(node)) } else { Ok(reply) }
     }
 
     fn push(
@@ -467,14 +467,14 @@ impl Network for Sim {
 }
 
 impl World {
-    fn fate(&self) -> Fate {
+    fn behavior(&self) -> Behavior {
         let lossy = self.lossy.load(Ordering::Relaxed);
         // Multiplied by an odd number, so that neighbours have different fates.
         let count = self.requests.fetch_add(1, Ordering::Relaxed);
         match count.wrapping_mul(7919) % 1000 {
-            lot if lot < lossy => Fate::RequestLost,
-            lot if lot < 2 * lossy => Fate::AnswerLost,
-            _ => Fate::Answered,
+            lot if lot < lossy => Behavior::RequestLost,
+            lot if lot < 2 * lossy => Behavior::AnswerLost,
+            _ => Behavior::Answered,
         }
     }
 
@@ -526,11 +526,11 @@ impl Job {
     }
 
     /// Every rank at once, as they are: each on a thread.
-    pub(crate) fn each<T: Send>(&self, deed: impl Fn(&Checkpointer) -> T + Sync) -> Vec<T> {
+    pub(crate) fn each<T: Send>(&self, action: impl Fn(&Checkpointer) -> T + Sync) -> Vec<T> {
         std::thread::scope(|scope| {
-            let deed = &deed;
+            let action = &action;
             let all: Vec<_> =
-                self.ckpts.iter().map(|(_, ckpt)| scope.spawn(move || deed(ckpt))).collect();
+                self.ckpts.iter().map(|(_, ckpt)| scope.spawn(move || action(ckpt))).collect();
             all.into_iter().map(|one| one.join().unwrap()).collect()
         })
     }

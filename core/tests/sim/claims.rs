@@ -57,9 +57,9 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     }
     trial.run.nodes = trial.any_nodes(trial.run.nodes.len());
     os::sleep(GOSSIP);
-    let mut how = StartOptions::default();
-    how.wish.accept_older = true;
-    let found = match trial.run.try_start(&how, None)? {
+    let mut options = StartOptions::default();
+    options.wish.accept_older = true;
+    let found = match trial.run.try_start(&options, None)? {
         // The status reads no payloads, and does not choose between two histories.
         Err(e) if trial.run.damaged > 0 && e.contains("no tier has a good") => return Ok(()),
         Err(e) if e.contains("rollback=True") => return Ok(()),

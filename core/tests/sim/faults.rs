@@ -140,7 +140,7 @@ impl Trial {
     }
 
     /// Ends the faults of network, disks and RAM.
-    pub fn heal(&self) {
+    pub fn clear_faults(&self) {
         self.cluster.state().weather = Weather::default();
         for node in 0..self.cluster.size() {
             disk::set_health(node, Health::Good);

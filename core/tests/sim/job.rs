@@ -77,7 +77,7 @@ fn sizes(bytes: usize) -> [usize; 2] {
 /// Reads a shard and checks every bit.
 fn read(shard: &ShardReader) -> tierkeep::Result<()> {
     let bytes = shard.tensors().map(|tensor| tensor.shape[0] as usize).sum();
-    common::read_whole(shard, &sizes(bytes)).map(drop)
+    common::read_all(shard, &sizes(bytes)).map(drop)
 }
 
 impl Rank {
@@ -89,11 +89,11 @@ impl Rank {
     }
 
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
-    pub fn begin(&self, how: StartOptions) -> Pending<Outcome<u64>> {
+    pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
         let bytes = self.bytes;
         self.call(move |ckpt| {
             let (&Config { rank, world, .. }, mut step) = (ckpt.config(), 0);
-            if let Some(found) = ckpt.begin(&how)? {
+            if let Some(found) = ckpt.begin(&options)? {
                 read(&found)?;
                 let saved = found.manifest().identity.savers.len() as u32;
                 for other in (rank + world..saved).step_by(world as usize) {
@@ -187,7 +187,7 @@ impl Job {
     /// What each rank has reported since the last call.
     pub fn events(&self) -> Vec<Vec<Event>> {
         let take = |ckpt: &Checkpointer| {
-            Ok(std::iter::from_fn(|| ckpt.observer().next(Duration::ZERO).ok()?).collect())
+            Ok(std::iter::from_fn(|| ckpt.event_log().next(Duration::ZERO).ok()?).collect())
         };
         let all = self.each(take).within(Duration::from_millis(1));
         all.into_iter().map(Result::unwrap_or_default).collect()

@@ -42,7 +42,7 @@ struct Large {
 
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let setting = |name, default| number(name).unwrap_or(default) as usize;
-    let (count, whole) = (setting("TIERKEEP_SIM_NODES", 1000), setting("TIERKEEP_SIM_WHOLE", 3));
+    let (count, real) = (setting("TIERKEEP_SIM_NODES", 1000), setting("TIERKEEP_SIM_WHOLE", 3));
     cluster.state().fan_out = 64;
     let mut trial = Large {
         cluster,
@@ -51,8 +51,8 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
         ranks_a_node: setting("TIERKEEP_SIM_RANKS", 8) as u32,
         crowd: Process::spawn(usize::MAX, || ()),
     };
-    trial.nodes = (0..count).map(|at| trial.add_node(at * whole % count < whole)).collect();
-    println!("measured: {count} nodes of {} ranks, {whole} of them whole", trial.ranks_a_node);
+    trial.nodes = (0..count).map(|at| trial.add_node(at * real % count < real)).collect();
+    println!("measured: {count} nodes of {} ranks, {real} of them whole", trial.ranks_a_node);
     os::sleep(2 * GOSSIP); // The first start is not to wait for gossip.
     trial.live()
 }
@@ -63,12 +63,12 @@ fn all_of<T>(calls: Vec<Pending<Outcome<T>>>) -> Outcome<Vec<T>> {
 }
 
 impl Large {
-    fn add_node(&mut self, is_whole: bool) -> (usize, bool) {
+    fn add_node(&mut self, is_real: bool) -> (usize, bool) {
         let node = self.cluster.add(self.cluster.size() / 16);
-        if is_whole {
+        if is_real {
             self.cluster.start_agent(node);
         }
-        (node, is_whole)
+        (node, is_real)
     }
 
     fn live(&mut self) -> Outcome<()> {
@@ -119,9 +119,8 @@ impl Large {
     ) -> Outcome<Option<(Job, Vec<StandIn>)>> {
         let (cluster, each, meter) = (self.cluster, self.ranks_a_node, self.meter());
         cluster.state().machines.iter_mut().for_each(|machine| machine.led = None);
-        let nodes = |whole| {
-            let chosen =
-                (0..).zip(&self.nodes).filter(move |(_, (_, is_whole))| *is_whole == whole);
+        let nodes = |real| {
+            let chosen = (0..).zip(&self.nodes).filter(move |(_, (_, is_real))| *is_real == real);
             chosen.map(|(at, (node, _))| (at * each..(at + 1) * each, *node))
         };
         let ranks = nodes(true).flat_map(|(ranks, node)| ranks.map(move |rank| (rank, node)));
@@ -242,7 +241,7 @@ impl Large {
     fn most_sent(&self, used: &[Usage]) -> u64 {
         let relays = self.relays();
         let plain =
-            self.nodes[1..].iter().filter(|(node, is_whole)| *is_whole && !relays.contains(node));
+            self.nodes[1..].iter().filter(|(node, is_real)| *is_real && !relays.contains(node));
         plain.map(|(node, _)| used[*node].sent).max().expect("a whole node that is no relay")
     }
 

@@ -224,9 +224,9 @@ impl Network for Link {
             roster.by_node &= !is_older;
         }
         drop(state);
-        if let Some(site) = &mut request.site {
-            let run = Path::new(OsStr::from_bytes(&site.destination)).file_name().unwrap();
-            site.destination = self.cluster.destination(to, run).into_os_string().into_vec();
+        if let Some(location) = &mut request.site {
+            let run = Path::new(OsStr::from_bytes(&location.destination)).file_name().unwrap();
+            location.destination = self.cluster.destination(to, run).into_os_string().into_vec();
         }
         let mut reply = self.exchange(to, &request, within)?;
         let machine = &mut self.cluster.state().machines[to];

@@ -94,7 +94,7 @@ impl Run {
     }
 
     /// Starts the ranks in any order, and returns their calls of `restore`. Rank 0's is the first.
-    pub fn launch(&mut self, how: &StartOptions, late: Option<Late>) -> Calls<u64> {
+    pub fn launch(&mut self, options: &StartOptions, late: Option<Late>) -> Calls<u64> {
         note!("{} starts on nodes {:?}", self.name, self.nodes);
         self.job = self.setup.job(self.cluster, &self.name, self.nodes.len());
         self.lacks_disk_replica = false;
@@ -112,7 +112,7 @@ impl Run {
             os::sleep((begun + time).saturating_sub(os::now()));
             match rank {
                 Some(rank) => {
-                    calls.push((rank, self.job.add(rank, node_of(rank)).begin(how.clone())))
+                    calls.push((rank, self.job.add(rank, node_of(rank)).begin(options.clone())))
                 }
                 None => {
                     note!("node {} boots", late.unwrap().node);
@@ -127,11 +127,16 @@ impl Run {
     }
 
     /// One start. As a launcher does, it kills all ranks if one fails. The inner error is that rank's.
-    pub fn try_start(&mut self, how: &StartOptions, late: Option<Late>) -> Outcome<Outcome<u64>> {
+    pub fn try_start(
+        &mut self,
+        options: &StartOptions,
+        late: Option<Late>,
+    ) -> Outcome<Outcome<u64>> {
         let deadline = os::now() + START_WITHIN;
         let result =
             |call: &os::process::Pending<_>| call.until(deadline).unwrap_or(Err(NO_ANSWER.into()));
-        let steps: Outcome<BTreeSet<u64>> = self.launch(how, late).0.iter().map(result).collect();
+        let steps: Outcome<BTreeSet<u64>> =
+            self.launch(options, late).0.iter().map(result).collect();
         self.note_events()?;
         note!("{} resumes from {steps:?}", self.name);
         match steps {
@@ -140,13 +145,13 @@ impl Run {
             Err(e) if e == NO_ANSWER => Err("a start neither succeeds nor fails".into()),
             Err(e) if e.contains("memory budget") => Err(format!("a start does not fit: {e}")),
             Err(e) if e.contains("cannot record that") => {
-                if !(how.fresh || how.rollback || how.wish.accept_older) {
+                if !(options.fresh || options.rollback || options.wish.accept_older) {
                     return Err(format!("a broken disk stops an ordinary start: {e}"));
                 }
                 note!("the user repairs the disk");
                 self.job.kill();
                 disk::set_health(self.nodes[0], Health::Good);
-                self.try_start(how, None)
+                self.try_start(options, None)
             }
             Err(e) => {
                 self.job.kill();
@@ -156,21 +161,21 @@ impl Run {
     }
 
     /// Starts the job while some nodes are `away`. After an error it allows more, as the user would.
-    /// If the user is `patient`, it returns false instead.
+    /// If `user_waits`, it returns false instead.
     pub fn start(
         &mut self,
         number: u64,
         away: &Nodes,
         mut late: Option<Late>,
-        is_patient: bool,
+        user_waits: bool,
     ) -> Outcome<bool> {
         let mut permission = Permission::None;
         let mut away = away.clone();
         loop {
-            let mut how =
+            let mut options =
                 StartOptions { fresh: permission == Permission::Fresh, ..StartOptions::default() };
-            how.wish.accept_older = permission == Permission::AcceptOlder;
-            let error = match self.try_start(&how, late)? {
+            options.wish.accept_older = permission == Permission::AcceptOlder;
+            let error = match self.try_start(&options, late)? {
                 Ok(step) => {
                     self.has_started(number);
                     return self.oracle.resumes(step, permission, &away).map(|()| true);
@@ -198,7 +203,7 @@ impl Run {
                 return Err(format!("an error does not say how to continue: {error}"));
             }
             permission = match permission {
-                _ if is_patient => return Ok(false),
+                _ if user_waits => return Ok(false),
                 Permission::None => Permission::AcceptOlder,
                 _ => Permission::Fresh,
             };
@@ -208,9 +213,9 @@ impl Run {
 
     /// Starts the job from a kept step.
     pub fn roll_back(&mut self, number: u64, step: u64) -> Outcome<()> {
-        let mut how = StartOptions { rollback: true, ..StartOptions::default() };
-        how.wish.step = Some(Step(step));
-        match self.try_start(&how, None)? {
+        let mut options = StartOptions { rollback: true, ..StartOptions::default() };
+        options.wish.step = Some(Step(step));
+        match self.try_start(&options, None)? {
             Ok(found) if found == step => self.oracle.rolls_back(step),
             other => return Err(format!("the kept step {step} is lost: {other:?}")),
         }
@@ -251,8 +256,9 @@ impl Run {
         note!("{}: step {step} to {level:?}: {:?}", self.name, BTreeSet::from_iter(outcomes));
         self.note_events()?;
         self.is_stuck |= outcomes.contains(&Err(NO_ANSWER.into()));
-        let told = self.job.ranks.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Ok(true));
-        let nodes: Nodes = told.map(|(rank, _)| rank.node).collect();
+        let acknowledged =
+            self.job.ranks.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Ok(true));
+        let nodes: Nodes = acknowledged.map(|(rank, _)| rank.node).collect();
         if !nodes.is_empty() {
             self.oracle.acknowledged(level, nodes);
             if level == Level::Disk && !self.is_disturbed {

@@ -181,19 +181,19 @@ impl StandIn {
     }
 
     fn listen(&mut self) -> Outcome<()> {
-        let Answer::Heard(heard) = self.ask_leader(Ask::News(self.news.clone()))? else {
+        let Answer::Heard(update) = self.ask_leader(Ask::News(self.news.clone()))? else {
             return Err("the leader's agent sends no news".into());
         };
-        self.decisions.extend(heard.words.into_iter().map(|word| word.name));
-        (self.news.life, self.news.since) = (heard.life, heard.upto);
+        self.decisions.extend(update.words.into_iter().map(|word| word.name));
+        (self.news.life, self.news.since) = (update.life, update.upto);
         Ok(())
     }
 
     fn ask_leader(&mut self, ask: Ask) -> Outcome<Answer> {
         let send = |to: &str, ask| {
             let (uid, destination) = (rustix::process::geteuid().as_raw(), RUN.into());
-            let site = Some(wire::Site { uid, destination, ..Default::default() });
-            let request = wire::Request { from: self.link.me(), site, ask: Some(ask) };
+            let location = Some(wire::Site { uid, destination, ..Default::default() });
+            let request = wire::Request { from: self.link.me(), site: location, ask: Some(ask) };
             self.link.ask(to, request, WITHIN).map(|reply| reply.answer).map_err(|e| e.chain())
         };
         let request = Some(wire::Request { ask: Some(ask.clone()), ..Default::default() }.into());
@@ -201,7 +201,7 @@ impl StandIn {
             wire::Forward { leader: self.led.node.clone(), request, saves: true }.into(),
         );
         let answer = match self.led.relay.as_ref().map(|relay| send(relay, forward)) {
-            Some(Ok(Some(Answer::Relayed(mut said)))) => said.replies.remove(0).answer,
+            Some(Ok(Some(Answer::Relayed(mut relayed)))) => relayed.replies.remove(0).answer,
             _ => {
                 self.led.relay = None;
                 send(&self.led.node, ask)?

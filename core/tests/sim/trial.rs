@@ -231,7 +231,7 @@ impl Trial {
             let restart = *self.dice.pick(&[Fault::TrainerKilled, Fault::AgentKilled]);
             self.strike(restart);
         }
-        self.heal();
+        self.clear_faults();
         if self.is_healthy() && self.dice.once_in(2) {
             self.run.save_to_peers()?;
         }
@@ -260,7 +260,7 @@ impl Trial {
         self.strike(fault);
         self.restart()?;
         self.train_without_disk()?;
-        self.heal();
+        self.clear_faults();
         Ok(())
     }
 
@@ -298,7 +298,7 @@ impl Trial {
             true => self.strike(Fault::NodesLost),
             false => self.lose(grown),
         }
-        self.heal();
+        self.clear_faults();
         Ok(())
     }
 
@@ -420,9 +420,9 @@ impl Trial {
     /// Starts the job. After that, all nodes that were away are back.
     pub fn restart(&mut self) -> Outcome<()> {
         self.starts += 1;
-        let is_patient = !self.away.is_empty() && self.dice.once_in(2);
+        let user_waits = !self.away.is_empty() && self.dice.once_in(2);
         let late = self.late.take();
-        let has_started = self.run.start(self.starts, &self.away, late, is_patient)?;
+        let has_started = self.run.start(self.starts, &self.away, late, user_waits)?;
         late.inspect(|late| _ = self.away.remove(&late.node));
         let zombies = self.zombies.take();
         if !has_started {
@@ -433,9 +433,9 @@ impl Trial {
             return self.run.start(self.starts, &self.away, None, false).map(drop);
         }
         let Some((job, step)) = zombies else { return Ok(()) };
-        let told = job.save(step, None, Level::Peer, SAVE_WAIT).within(SAVE_WAIT);
+        let outcomes = job.save(step, None, Level::Peer, SAVE_WAIT).within(SAVE_WAIT);
         job.kill();
-        match told.contains(&Ok(true)) && self.setup.replicas > 0 {
+        match outcomes.contains(&Ok(true)) && self.setup.replicas > 0 {
             true => Err(format!("an older start was told that step {step} is on other nodes")),
             false => Ok(()),
         }
@@ -449,10 +449,10 @@ impl Trial {
         os::sleep(GOSSIP);
         let mut second = Run::new(self.cluster, self.setup, &self.run.name, nodes);
         (second.is_disturbed, self.run.is_disturbed) = (true, true);
-        let how = StartOptions { fresh: self.dice.once_in(3), ..StartOptions::default() };
+        let options = StartOptions { fresh: self.dice.once_in(3), ..StartOptions::default() };
         let names_a_node =
             |e: &str| self.run.nodes.iter().any(|node| e.contains(&cluster::name(*node)));
-        match second.try_start(&how, None)? {
+        match second.try_start(&options, None)? {
             Err(e) if names_a_node(&e) => self.run.save_to_peers(),
             Err(e) => {
                 Err(format!("a second job on the path is not told where the first runs: {e}"))

@@ -44,13 +44,13 @@ const IN_RAM: [u64; 2] = [8, 9];
 const ON_DISK: [u64; 2] = [6, 7];
 
 #[derive(Default)]
-struct Far {
+struct FakeCluster {
     count: usize,
     ranks: u32,
     record: Option<(AttemptRecord, Vec<u8>)>,
 }
 
-impl std::fmt::Debug for Far {
+impl std::fmt::Debug for FakeCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} agents that are answers in memory", self.count)
     }
@@ -91,7 +91,7 @@ fn payload(identity: &Identity) -> PayloadInfo {
     }
 }
 
-impl Far {
+impl FakeCluster {
     fn manifest(&self, key: &CheckpointKey, rank: u32) -> (String, u64, Vec<u8>) {
         let (record, _) = self.record.as_ref().unwrap();
         let identity = Identity {
@@ -184,14 +184,14 @@ impl Far {
     /// Everything in one tier of one node, in the order of a listing.
     fn files(&self, index: usize, tier: i32) -> Vec<wire::File> {
         let Some((_, bytes)) = &self.record else { return Vec::new() };
-        let whole = |name: String, bytes: &[u8]| {
+        let full_file = |name: String, bytes: &[u8]| {
             let length = bytes.len() as u64;
             wire::File { name, length, bytes: Some(bytes.to_vec()) }
         };
         let mut files = vec![
-            whole("attempts/00000001.copy".into(), bytes),
-            whole("attempts/00000001.joined".into(), b""),
-            whole("attempts/00000001.json".into(), bytes),
+            full_file("attempts/00000001.copy".into(), bytes),
+            full_file("attempts/00000001.joined".into(), b""),
+            full_file("attempts/00000001.json".into(), bytes),
         ];
         let (steps, ranks) = self.shards(index, tier);
         for (step, rank) in steps.into_iter().flat_map(|step| ranks.iter().map(move |r| (step, *r)))
@@ -199,7 +199,7 @@ impl Far {
             let key = self.key(step);
             let (payload, length, manifest) = self.manifest(&key, rank);
             files.push(wire::File { name: payload, length, bytes: None });
-            files.push(whole(key.manifest(Rank(rank)), &manifest));
+            files.push(full_file(key.manifest(Rank(rank)), &manifest));
         }
         files
     }
@@ -207,7 +207,7 @@ impl Far {
 
 /// The answers of all nodes, read as they come off a wire.
 struct Answers {
-    far: Far,
+    far: FakeCluster,
     /// Nanoseconds of CPU that the answers have cost. That is the other machines' time.
     elsewhere: Arc<AtomicU64>,
 }
@@ -219,7 +219,7 @@ impl std::fmt::Debug for Answers {
 }
 
 impl Answers {
-    fn of(far: Far) -> Self {
+    fn of(far: FakeCluster) -> Self {
         Self { far, elsewhere: Arc::default() }
     }
 
@@ -244,11 +244,11 @@ impl Answers {
     fn look(&self, index: usize, look: &wire::Look) -> wire::Seen {
         let all = self.far.files(index, look.tier);
         let asked = all.iter().filter(|f| look.files.is_empty() || look.files.contains(&f.name));
-        let told = asked.map(|file| {
+        let files = asked.map(|file| {
             let bytes = file.bytes.clone().filter(|_| !look.names_only);
             wire::File { name: file.name.clone(), length: file.length, bytes }
         });
-        wire::Seen { address: "/far".into(), files: told.collect() }
+        wire::Seen { address: "/far".into(), files: files.collect() }
     }
 }
 
@@ -336,14 +336,14 @@ fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let ranks = u32::try_from(count * crate::thousand::ranks_a_node()).unwrap();
     let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
     // Nothing is anywhere: the record that this makes is the one of the nodes' shards.
-    let nothing = Far { count, ranks, record: None };
+    let nothing = FakeCluster { count, ranks, record: None };
     let (found, took) = lead(disk.path(), ram.path(), Answers::of(nothing));
     assert_eq!(found, None);
     println!("a start from nothing, {count} nodes: {took}");
     let tier = DiskTier::reader(disk.path().join("run").as_path());
     let record = Attempts::load(&[&tier]).unwrap().newest().unwrap().clone();
     let bytes = std::fs::read(disk.path().join("run/attempts/00000001.json")).unwrap();
-    let answers = Answers::of(Far { count, ranks, record: Some((record, bytes)) });
+    let answers = Answers::of(FakeCluster { count, ranks, record: Some((record, bytes)) });
     let manifest = answers.far.files(count / 2, 1).into_iter().filter_map(|file| file.bytes);
     println!("manifests of {} bytes", manifest.map(|bytes| bytes.len()).max().unwrap());
     // Another node in the leader's place: it has nothing.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tierkeep::{agent::client::reader::Access, ids::Id, persist::save::Level};
 
 use super::{
-    names, tell,
+    names, report,
     world::{Job, World},
 };
 
@@ -27,7 +27,7 @@ fn ls_does_not_read_one_manifest_per_node() {
         assert_eq!(view.resume.unwrap().step.0, 2);
         assert_eq!(view.steps[1].shards.iter().filter(|shard| shard.bytes > 0).count(), nodes);
     });
-    tell("ls", nodes, &counted);
+    report("ls", nodes, &counted);
     assert!(counted.0["Look"].asked < 24);
     drop(job);
     world.end();

@@ -17,12 +17,12 @@ use world::{Counts, Job, World};
 
 /// Nodes of the larger one of two jobs.
 fn nodes_max() -> usize {
-    std::env::var("TIERKEEP_SIM_NODES").map_or(64, |said| said.parse().unwrap())
+    std::env::var("TIERKEEP_SIM_NODES").map_or(64, |value| value.parse().unwrap())
 }
 
 /// How many ranks each node has where the leader decides.
 fn ranks_a_node() -> usize {
-    std::env::var("TIERKEEP_SIM_RANKS").map_or(8, |said| said.parse().unwrap())
+    std::env::var("TIERKEEP_SIM_RANKS").map_or(8, |value| value.parse().unwrap())
 }
 
 fn names(count: usize) -> Vec<String> {
@@ -41,7 +41,7 @@ fn total_but_waits(nodes: usize, (counts, took): &(Counts, Duration)) -> u64 {
     total(counts) - asked
 }
 
-fn tell(what: &str, nodes: usize, (counts, took): &(Counts, Duration)) {
+fn report(what: &str, nodes: usize, (counts, took): &(Counts, Duration)) {
     let mut text = format!("{what}, {nodes} nodes: {} messages", total(counts));
     let bytes: u64 = counts.values().map(|count| count.bytes).sum();
     write!(text, ", {:.1} MB, {:.2} s", bytes as f64 / 1e6, took.as_secs_f64()).unwrap();
@@ -67,14 +67,14 @@ impl Life {
         let ranks = u32::try_from(nodes).unwrap();
         let world = World::new(&at, Duration::ZERO);
         let job = Job::start(&world, &at, ranks);
-        tell("a first start", nodes, &world.counted(|| assert_eq!(job.resume(), 0)));
+        report("a first start", nodes, &world.counted(|| assert_eq!(job.resume(), 0)));
         // The first checkpoint of an attempt has more to say.
         job.save(1, &[Level::Peer, Level::Disk]);
         let to_peers = world.counted(|| job.save(2, &[Level::Peer]));
-        tell("a checkpoint to other nodes", nodes, &to_peers);
+        report("a checkpoint to other nodes", nodes, &to_peers);
         assert!(!to_peers.0.contains_key("Decide save"), "a save waits for the leader's agent");
         let to_disk = world.counted(|| job.save(3, &[Level::Peer, Level::Disk]));
-        tell("a checkpoint to other nodes and to disk", nodes, &to_disk);
+        report("a checkpoint to other nodes and to disk", nodes, &to_disk);
         // One node is lost, and another one comes.
         world.lose(&at[nodes / 2]);
         drop(job);
@@ -82,14 +82,14 @@ impl Life {
         world.begin("new");
         let job = Job::start(&world, &at, ranks);
         let one_lost = world.counted(|| assert_eq!(job.resume(), 3));
-        tell("a restart with one node lost", nodes, &one_lost);
+        report("a restart with one node lost", nodes, &one_lost);
         job.save(4, &[Level::Peer, Level::Disk]);
         // Every rank comes to another node.
         drop(job);
         at.rotate_left(nodes / 3);
         let job = Job::start(&world, &at, ranks);
         let all_moved = world.counted(|| assert_eq!(job.resume(), 4));
-        tell("a restart with all ranks moved", nodes, &all_moved);
+        report("a restart with all ranks moved", nodes, &all_moved);
         job.save(5, &[Level::Peer]);
         drop(job);
         world.end();
@@ -126,7 +126,7 @@ const SLACK: u64 = 60;
 #[test]
 fn message_count_grows_linearly_with_the_node_count() {
     let Some(_time) = simulated_time() else { return };
-    let (half, whole) = (Life::of(nodes_max() / 2), Life::of(nodes_max()));
+    let (half, full) = (Life::of(nodes_max() / 2), Life::of(nodes_max()));
     let counts = |life: &Life| {
         let nodes = life.nodes;
         [
@@ -140,9 +140,9 @@ fn message_count_grows_linearly_with_the_node_count() {
             ),
         ]
     };
-    for ((what, few, most_few), (_, many, most)) in counts(&half).into_iter().zip(counts(&whole)) {
+    for ((what, few, most_few), (_, many, most)) in counts(&half).into_iter().zip(counts(&full)) {
         assert!(few <= most_few, "{what}, {} nodes: {few} messages, not {most_few}", half.nodes);
-        assert!(many <= most, "{what}, {} nodes: {many} messages, not {most}", whole.nodes);
+        assert!(many <= most, "{what}, {} nodes: {many} messages, not {most}", full.nodes);
         // Twice as many nodes, twice as many messages; if each asked each, four times as many.
         assert!(many <= 3 * few, "{what}: {few} messages, with twice as many nodes {many}");
     }
@@ -163,7 +163,7 @@ fn ranks_on_one_node_batch_their_messages() {
     assert_eq!(job.resume(), 0);
     job.save(1, &[Level::Peer, Level::Disk]);
     let counted = world.counted(|| job.save(2, &[Level::Peer, Level::Disk]));
-    tell("a checkpoint of eight ranks a node", at.len(), &counted);
+    report("a checkpoint of eight ranks a node", at.len(), &counted);
     let asked = total(&counted.0);
     assert!(asked <= OF_EIGHT_RANKS * at.len() as u64, "{asked} messages of {} nodes", at.len());
     assert!(counted.0.contains_key("Batch"), "each message went alone: {:?}", counted.0);

@@ -153,12 +153,12 @@ impl World {
         }
     }
 
-    /// What is asked from `deed`'s beginning until nothing more is, and how long the deed took.
-    pub fn counted(&self, deed: impl FnOnce()) -> (Counts, Duration) {
+    /// What is asked from `action`'s beginning until nothing more is, and how long the deed took.
+    pub fn counted(&self, action: impl FnOnce()) -> (Counts, Duration) {
         self.settle();
         self.counts.lock().unwrap().0.clear();
         let begun = Instant::now();
-        deed();
+        action();
         let took = begun.elapsed();
         self.settle();
         let mut counts = std::mem::take(&mut self.counts.lock().unwrap().0);
@@ -189,10 +189,10 @@ impl std::fmt::Debug for Sim {
 }
 
 /// All nodes are on one machine: what is one path for all of them is one for each here.
-fn elsewhere(from: &Machine, to: &Machine, site: &mut wire::Site) {
-    let path = String::from_utf8(site.destination.clone()).unwrap();
+fn elsewhere(from: &Machine, to: &Machine, location: &mut wire::Site) {
+    let path = String::from_utf8(location.destination.clone()).unwrap();
     let (from, to) = (from.dir.to_str().unwrap(), to.dir.to_str().unwrap());
-    site.destination = path.replace(from, to).into_bytes();
+    location.destination = path.replace(from, to).into_bytes();
 }
 
 impl Network for Sim {
@@ -226,11 +226,11 @@ impl Network for Sim {
         }
         std::thread::sleep(self.world.latency);
         let reply = machine.host.answer(request);
-        let heard = match &reply.answer {
-            Some(Answer::Heard(heard)) => heard.whole || !heard.words.is_empty(),
+        let has_update = match &reply.answer {
+            Some(Answer::Heard(has_update)) => has_update.whole || !has_update.words.is_empty(),
             _ => kind != "News",
         };
-        self.world.count(if heard { kind } else { IDLE }, bytes + reply.encoded_len());
+        self.world.count(if has_update { kind } else { IDLE }, bytes + reply.encoded_len());
         Ok(reply)
     }
 
@@ -333,11 +333,11 @@ impl Job {
     }
 
     /// Every rank at once, as they are: each on a thread.
-    fn each<T: Send>(&self, deed: impl Fn(&Checkpointer) -> T + Sync) -> Vec<T> {
+    fn each<T: Send>(&self, action: impl Fn(&Checkpointer) -> T + Sync) -> Vec<T> {
         std::thread::scope(|scope| {
-            let deed = &deed;
+            let action = &action;
             let all: Vec<_> =
-                self.ckpts.iter().map(|ckpt| scope.spawn(move || deed(ckpt))).collect();
+                self.ckpts.iter().map(|ckpt| scope.spawn(move || action(ckpt))).collect();
             all.into_iter().map(|one| one.join().unwrap()).collect()
         })
     }

@@ -130,9 +130,9 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         let own_seed = settings.advertise.to_string();
         let has_seeds = settings.seeds.iter().any(|seed| *seed != own_seed);
-        let told = |(key, value): (String, String)| (format!("{LABEL}{key}"), value);
+        let label_entry = |(key, value): (String, String)| (format!("{LABEL}{key}"), value);
         let given = settings.labels.keys().map(|key| format!("{LABEL}{key}")).collect();
-        let labels = found.into_iter().chain(settings.labels.clone()).map(told);
+        let labels = found.into_iter().chain(settings.labels.clone()).map(label_entry);
         let keys = labels.collect();
         let (name, cluster) = (settings.name.clone(), settings.cluster.clone());
         let refused = Refused::default();
@@ -239,7 +239,7 @@ impl Cluster {
 
     /// Tells the other agents why this node is leaving the cluster, or that it stays, and where it is. Labels
     /// from the settings do not change, and labels that are missing in `labels` stay.
-    pub async fn say(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
+    pub async fn announce(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
         let change = |keys: &mut BTreeMap<String, String>| {
             match leaving {
                 Some(why) => keys.insert(LEAVING.into(), why.into()),
@@ -250,6 +250,12 @@ impl Cluster {
             keys.extend(labels.filter(|(key, _)| !self.given.contains(key)));
         };
         self.running.change(change).await;
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use announce")]
+    pub async fn say(&self, leaving: Option<&str>, labels: Option<&BTreeMap<String, String>>) {
+        self.announce(leaving, labels).await;
     }
 
     /// Leaves the cluster. The other agents then find that this one is gone.
@@ -369,7 +375,7 @@ mod tests {
         assert!(all.iter().all(gossips(true)));
         let live = older.chitchat().lock().await.live_nodes_watcher();
         until("it sees all", || live.borrow().len() == 4).await;
-        b.say(Some("it is cordoned"), None).await;
+        b.announce(Some("it is cordoned"), None).await;
         until("it hears of b", || {
             let leaving = |(_, state): (_, &chitchat::NodeState)| state.get(LEAVING).is_some();
             live.borrow().iter().any(leaving)
@@ -396,7 +402,7 @@ mod tests {
         let a = Cluster::join(first, BTreeMap::new()).await.unwrap();
         let b = Cluster::join(b, BTreeMap::new()).await.unwrap();
         until("they meet", || a.members().len() == 2 && b.members().len() == 2).await;
-        a.say(Some("it is cordoned"), None).await;
+        a.announce(Some("it is cordoned"), None).await;
         // End the gossip of the agent without seeds, as if its task had panicked.
         until("gossip runs", || a.running.gossips()).await;
         let before = a.running.life();
@@ -410,7 +416,8 @@ mod tests {
         assert!(!a.is_replaced());
         until("gossip runs again", || a.running.gossips()).await;
         let log = std::fs::read_to_string(log.path()).unwrap();
-        let is_told = |line: &&str| line.contains("ERROR") && line.contains("gossip stopped: ");
-        assert_eq!(log.lines().filter(is_told).count(), 1, "{log}");
+        let is_gossip_error =
+            |line: &&str| line.contains("ERROR") && line.contains("gossip stopped: ");
+        assert_eq!(log.lines().filter(is_gossip_error).count(), 1, "{log}");
     }
 }

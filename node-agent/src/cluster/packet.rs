@@ -176,8 +176,8 @@ impl<From: PartialEq> Unpacking<From> {
         if all.iter().any(Option::is_none) {
             return Ok(None);
         }
-        let whole = self.unfinished.remove(at).map(|u| u.parts).unwrap_or_default();
-        let packed: Vec<u8> = whole.into_iter().flatten().flatten().collect();
+        let fragments = self.unfinished.remove(at).map(|u| u.parts).unwrap_or_default();
+        let packed: Vec<u8> = fragments.into_iter().flatten().flatten().collect();
         let message = zstd::bulk::decompress(&packed, MESSAGE_BYTES_MAX);
         message.map(|message| Some((protocol, message))).map_err(|_| "it cannot be decompressed")
     }
@@ -201,7 +201,7 @@ mod tests {
         (0..len).map(|_| next()).collect()
     }
 
-    fn whole(unpacking: &mut Unpacking<u8>, datagrams: &[Vec<u8>]) -> Option<Vec<u8>> {
+    fn reassemble(unpacking: &mut Unpacking<u8>, datagrams: &[Vec<u8>]) -> Option<Vec<u8>> {
         datagrams.iter().filter_map(|d| unpacking.take(1, d).unwrap()).next_back().map(|(_, m)| m)
     }
 
@@ -217,7 +217,7 @@ mod tests {
                 let again = datagrams[0].clone();
                 datagrams.push(again); // One datagram arrives twice.
                 datagrams.rotate_left(1);
-                assert!(whole(&mut unpacking, &datagrams) == Some(message), "{len} bytes");
+                assert!(reassemble(&mut unpacking, &datagrams) == Some(message), "{len} bytes");
             }
         }
         assert!(pack(&key, GOSSIP, 1, &noise(MESSAGE_BYTES_MAX + 1, 3)).is_none());
@@ -227,7 +227,7 @@ mod tests {
             assert_eq!(unpacking.take(1, &datagrams[0]), Ok(None));
         }
         assert_eq!(unpacking.unfinished.len(), UNFINISHED_MAX);
-        assert!(whole(&mut unpacking, &pack(&key, GOSSIP, 5, b"hello").unwrap()).is_some());
+        assert!(reassemble(&mut unpacking, &pack(&key, GOSSIP, 5, b"hello").unwrap()).is_some());
     }
 
     #[test]

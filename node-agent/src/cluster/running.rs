@@ -75,7 +75,7 @@ pub(super) struct Running {
     settings: Settings,
     gossip_max: usize,
     endpoint: Arc<Endpoint>,
-    now: Mutex<Now>,
+    now: Mutex<MembershipState>,
     live: watch::Sender<Live>,
     /// SWIM has something to send.
     sends: Notify,
@@ -85,7 +85,7 @@ pub(super) struct Running {
     pub(super) is_small: Notify,
 }
 
-struct Now {
+struct MembershipState {
     own: Agent,
     began: Duration,
     /// When the list of living agents last changed by much, for its length.
@@ -96,7 +96,7 @@ struct Now {
     /// Until when agents of earlier releases count as present.
     older_until: Duration,
     /// When all agents were told of them last.
-    older_told: Duration,
+    older_announced: Duration,
     /// The log says that the cluster is too large for them.
     is_refusal_logged: bool,
 }
@@ -120,7 +120,7 @@ impl Running {
         let (name, address) = (settings.name.clone(), settings.advertise);
         let own = Agent { name, life: SystemClock.unix_ms(), address, keys };
         let swim = Swim::new(&settings.cluster, own.clone(), rand::random());
-        let now = Mutex::new(Now {
+        let now = Mutex::new(MembershipState {
             own,
             began: SystemClock.monotonic(),
             unrest: SystemClock.monotonic(),
@@ -128,7 +128,7 @@ impl Running {
             swim,
             gossip: None,
             older_until: Duration::ZERO,
-            older_told: Duration::ZERO,
+            older_announced: Duration::ZERO,
             is_refusal_logged: false,
         });
         let (live, sends, changed) =
@@ -151,7 +151,7 @@ impl Running {
         Ok(running)
     }
 
-    fn now(&self) -> MutexGuard<'_, Now> {
+    fn now(&self) -> MutexGuard<'_, MembershipState> {
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -187,13 +187,13 @@ impl Running {
         self.sends.notify_one();
         self.changed.notify_one();
         let Some(handle) = handle else { return };
-        let tell = |chitchat: &mut chitchat::Chitchat| {
+        let announce = |chitchat: &mut chitchat::Chitchat| {
             let state = chitchat.self_node_state();
             before.keys().filter(|key| !own.contains_key(*key)).for_each(|key| state.delete(key));
             let new = own.iter().filter(|(key, value)| before.get(*key) != Some(value));
             new.for_each(|(key, value)| state.set(key, value));
         };
-        handle.with_chitchat(tell).await;
+        handle.with_chitchat(announce).await;
     }
 
     /// Ends both protocols for good.
@@ -303,7 +303,7 @@ impl Running {
         if count <= self.gossip_max {
             return true;
         }
-        let hears_of_older = now.swim.has_older();
+        let older_is_reported = now.swim.has_older();
         let sees_older = match &now.gossip {
             Some(gossip) => {
                 let new: BTreeSet<_> = now.swim.members().map(|a| (&a.name, a.life)).collect();
@@ -320,14 +320,14 @@ impl Running {
             }
         };
         // Tell the others, unless somebody has told them a moment ago.
-        let is_told = hears_of_older || at < now.older_told + OLDER_AFTER;
-        if sees_older && !is_told {
+        let is_announced = older_is_reported || at < now.older_announced + OLDER_AFTER;
+        if sees_older && !is_announced {
             now.swim.notice_older();
         }
-        if hears_of_older || (sees_older && !is_told) {
-            now.older_told = at;
+        if older_is_reported || (sees_older && !is_announced) {
+            now.older_announced = at;
         }
-        if sees_older || hears_of_older {
+        if sees_older || older_is_reported {
             now.older_until = at + OLDER_FOR;
         }
         let is_needed = at < now.older_until;
@@ -430,17 +430,18 @@ impl Running {
         let name = &self.settings.name;
         loop {
             self.changed.notified().await;
-            let (own, changes, whole, left) = {
+            let (own, changes, all_members, left) = {
                 let mut now = self.now();
                 let before = by_swim;
                 by_swim = (now.gossip.is_none() && !now.left).then_some(now.own.life);
-                let whole = (by_swim.is_none() || by_swim != before).then(|| self.combined(&now));
-                (Arc::new(now.own.clone()), now.swim.changes(), whole, now.left)
+                let all_members =
+                    (by_swim.is_none() || by_swim != before).then(|| self.combined(&now));
+                (Arc::new(now.own.clone()), now.swim.changes(), all_members, now.left)
             };
             let (life, mut difference) = (own.life, Difference::default());
             self.live.send_modify(|live| {
-                difference = match whole {
-                    Some(whole) => Difference::replace(live, whole),
+                difference = match all_members {
+                    Some(all_members) => Difference::replace(live, all_members),
                     None => {
                         Difference::apply(live, changes.into_iter().chain([Change::Joined(own)]))
                     }
@@ -468,7 +469,7 @@ impl Running {
         }
     }
 
-    fn combined(&self, now: &Now) -> Live {
+    fn combined(&self, now: &MembershipState) -> Live {
         let own = (key(&now.own), Arc::new(now.own.clone()));
         if now.left {
             return Live::from([own]);

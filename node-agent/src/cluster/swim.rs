@@ -134,7 +134,7 @@ mod shared {
     }
 }
 
-type Known = foca::Member<Start>;
+type SwimMember = foca::Member<Start>;
 
 /// What agents send each other.
 #[derive(Serialize, Deserialize)]
@@ -144,13 +144,13 @@ enum Message {
     /// Asks for members that the sender does not know.
     Compare { sender: Start, parts: Vec<u64> },
     /// The answer.
-    Members { sender: Start, members: Vec<Known> },
+    Members { sender: Start, members: Vec<SwimMember> },
 }
 
 /// A notice that travels to all agents: an agent of an earlier release is in the cluster.
 struct Notices {
     seen: VecDeque<u64>,
-    heard: Arc<AtomicBool>,
+    saw_older: Arc<AtomicBool>,
 }
 
 struct Notice;
@@ -176,7 +176,7 @@ impl BroadcastHandler<Start> for Notices {
         }
         self.seen.truncate(NOTICES - 1);
         self.seen.push_front(id);
-        self.heard.store(true, Ordering::Relaxed);
+        self.saw_older.store(true, Ordering::Relaxed);
         Ok(Some(Notice))
     }
 }
@@ -245,7 +245,7 @@ impl Swim {
         let mut random = StdRng::seed_from_u64(seed);
         let own = Start { id: random.random(), revision: 0, agent: Arc::new(agent) };
         let older = Arc::new(AtomicBool::new(false));
-        let notices = Notices { seen: VecDeque::new(), heard: older.clone() };
+        let notices = Notices { seen: VecDeque::new(), saw_older: older.clone() };
         let (size, rng) = (1, StdRng::seed_from_u64(random.random()));
         let foca = Foca::with_custom_broadcast(own, config(size), rng, PostcardCodec, notices);
         let mark = mark(cluster);
@@ -283,16 +283,16 @@ impl Swim {
                 }
             }
             Message::Compare { sender, parts } => {
-                self.learn(vec![Known::alive(sender)], true)?;
+                self.learn(vec![SwimMember::alive(sender)], true)?;
                 self.answer(from, &parts);
             }
             Message::Members { sender, members } => {
-                let is_whole = members.len() < ANSWER_MAX;
+                let is_complete = members.len() < ANSWER_MAX;
                 let living = members.iter().filter(|known| known.state() != State::Down).count();
-                let is_much = |count: usize| !is_whole && count * BEHIND > living;
+                let is_much = |count: usize| !is_complete && count * BEHIND > living;
                 let mut members = self.unknown(members);
                 let is_news = self.is_joined && !is_much(members.len());
-                members.push(Known::alive(sender));
+                members.push(SwimMember::alive(sender));
                 let before = self.todo.changes.len();
                 self.learn(members, is_news)?;
                 let learnt = self.todo.changes.len() - before;
@@ -302,7 +302,7 @@ impl Swim {
                 if is_behind {
                     self.tries = TRIES;
                     self.compare(); // Not with the same agent, so that all have a share of the work.
-                } else if !is_whole && learnt > 0 {
+                } else if !is_complete && learnt > 0 {
                     self.next_compare = self.next_compare.min(now + COMPARE_FIRST);
                 }
             }
@@ -312,8 +312,8 @@ impl Swim {
 
     /// What an answer may add to what this agent knows. This takes one pass over all members, where foca
     /// takes one for each that it is given.
-    fn unknown(&self, mut members: Vec<Known>) -> Vec<Known> {
-        let mut ours: HashMap<u64, Option<&Known>> =
+    fn unknown(&self, mut members: Vec<SwimMember>) -> Vec<SwimMember> {
+        let mut ours: HashMap<u64, Option<&SwimMember>> =
             members.iter().map(|theirs| (theirs.id().id, None)).collect();
         for known in self.foca.iter_membership_state() {
             if let Some(place) = ours.get_mut(&known.id().id) {
@@ -327,7 +327,7 @@ impl Swim {
         members
     }
 
-    fn learn(&mut self, members: Vec<Known>, is_news: bool) -> anyhow::Result<()> {
+    fn learn(&mut self, members: Vec<SwimMember>, is_news: bool) -> anyhow::Result<()> {
         self.foca.apply_many(members.into_iter(), is_news, &mut self.todo)?;
         Ok(())
     }
@@ -337,13 +337,13 @@ impl Swim {
             return;
         }
         let ours = self.parts(theirs.len());
-        let differs = |known: &&Known| {
+        let differs = |known: &&SwimMember| {
             let part = part(known.id(), ours.len());
             ours[part] != theirs[part]
         };
         // Also those that are dead, because the other agent may have missed that.
         let known = self.foca.iter_membership_state();
-        let mut members: Vec<&Known> = known.filter(differs).collect();
+        let mut members: Vec<&SwimMember> = known.filter(differs).collect();
         if members.len() > ANSWER_MAX {
             // Whole parts, from any one on: a part is asked for until none of its members is missing.
             let (turn, salt) =

@@ -39,13 +39,13 @@ const START_OR_NAME: &str = "start one with `tierkeep agent`; if one runs, give 
                              agent's pod";
 
 /// A connection to an agent.
-pub(super) struct Reached {
+pub(super) struct ControlConnection {
     runtime: Runtime,
     client: Client,
     socket: PathBuf,
 }
 
-impl Reached {
+impl ControlConnection {
     /// Connects to the agent whose client processes connect at `named`. Without `named`, connects to the
     /// agent that `TIERKEEP_CONTROL` names, or else to the one that a job would find.
     pub(super) fn new(named: Option<&Path>) -> Result<Self, Failure> {
@@ -103,11 +103,14 @@ impl Reached {
     /// Catches Ctrl-C and SIGTERM. From now on they only end [`look`](Self::look).
     pub(super) fn stops(&self) -> Result<Stops, Failure> {
         let _inside = self.runtime.enter();
-        let hear = |kind| {
-            let heard = signal(kind);
-            heard.map_err(|source| Error::Io { what: "install signal handlers".into(), source })
+        let listen_for = |kind| {
+            let listener = signal(kind);
+            listener.map_err(|source| Error::Io { what: "install signal handlers".into(), source })
         };
-        Ok(Stops { ctrl_c: hear(SignalKind::interrupt())?, term: hear(SignalKind::terminate())? })
+        Ok(Stops {
+            ctrl_c: listen_for(SignalKind::interrupt())?,
+            term: listen_for(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for `after`, then asks for the agent's state. Returns `None` if a signal arrives first.
@@ -177,7 +180,7 @@ fn control_socket(named: Option<&Path>) -> Result<PathBuf, Failure> {
     if let (None, Some(control)) = (named, variable) {
         return Ok(control.into());
     }
-    let named = named.map(whole).transpose()?;
+    let named = named.map(absolute).transpose()?;
     match find_agent(named.as_deref())? {
         Agent::At { socket, .. } => Ok(socket_beside(&socket)),
         Agent::None { looked, .. } => {
@@ -216,15 +219,15 @@ fn job_agents() -> Vec<PathBuf> {
 }
 
 /// Makes a path from the command line absolute, because `find_agent` takes no relative one.
-fn whole(named: &Path) -> Result<OsString, Failure> {
+fn absolute(named: &Path) -> Result<OsString, Failure> {
     let text = named.as_os_str();
     if named.is_absolute() || text == "off" || starts_with(text, "unix:") {
         return Ok(text.to_owned());
     }
-    let whole = std::path::absolute(named);
-    let whole = whole
+    let absolute = std::path::absolute(named);
+    let absolute = absolute
         .map_err(|source| Error::Io { what: "determine the current directory".into(), source })?;
-    Ok(whole.into())
+    Ok(absolute.into())
 }
 
 fn starts_with(text: &OsStr, start: &str) -> bool {

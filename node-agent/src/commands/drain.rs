@@ -5,7 +5,7 @@ use std::{io::Write, path::Path, time::Duration};
 use serde::Serialize;
 use tierkeep_proto::control::Drained;
 
-use super::connect::Reached;
+use super::connect::ControlConnection;
 use crate::{
     exit::{FAILED, Failure, OK, print_line},
     service::control::path,
@@ -36,7 +36,7 @@ pub(crate) fn run(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<i32, Failure> {
-    let mut agent = Reached::new(socket)?;
+    let mut agent = ControlConnection::new(socket)?;
     let ranks = agent.drain(deadline)?.ranks;
     let stranded = stranded(&agent);
     let exposed = ranks.iter().filter(|rank| !rank.durable).count();
@@ -62,7 +62,7 @@ pub(crate) fn run(
 }
 
 /// A drain writes only the shards of this node's ranks. Those of a lost node may still be only in RAM.
-fn stranded(agent: &Reached) -> Option<Failure> {
+fn stranded(agent: &ControlConnection) -> Option<Failure> {
     let health = agent.health(false).ok()?;
     health.runs.iter().filter(|run| !run.lost_nodes.is_empty()).find_map(|run| {
         let finding = run.findings.iter().find(|finding| finding.kind == "power_loss")?;

@@ -8,7 +8,7 @@ use tierkeep::{
     restore::gc::{Plan, collect, may_miss_pins, plan_beside},
     restore::{
         reader::Reader,
-        verify::{Depth, Gravity, verify},
+        verify::{Depth, Severity, verify},
     },
 };
 
@@ -113,7 +113,7 @@ fn check_last(reader: &Reader) -> Result<(), Failure> {
     let (newest, reader) = (reader.overview()?.resume, reader.node_by_node()?);
     for found in survey(&reader.tiers())?.iter().filter(|it| Some(&it.key) == newest.as_ref()) {
         let verdict = verify(&reader, found, None, Depth::Told, &|_| {});
-        if !verdict.restorable && verdict.findings.iter().any(|it| it.gravity == Gravity::Damage) {
+        if !verdict.restorable && verdict.findings.iter().any(|it| it.gravity == Severity::Damage) {
             return Err(Failure::own(
                 DAMAGE,
                 format!("nothing was deleted: the newest checkpoint, {}, is damaged", found.key),

@@ -150,14 +150,14 @@ fn find<'a>(
     view: &'a Overview,
 ) -> Result<&'a StepInfo, Failure> {
     let (step, attempt) = (args.which.step, args.which.attempt);
-    let wished = |s: &&StepInfo| {
+    let requested = |s: &&StepInfo| {
         step.is_none_or(|n| s.key.step.0 == n) && attempt.is_none_or(|n| s.key.attempt.number == n)
     };
     let resume = view.resume.as_ref().filter(|_| step.is_none() && attempt.is_none());
     let found = match resume {
         Some(key) => view.steps.iter().find(|s| s.key == *key),
         // If two attempts saved the step, take the one that a resume could take.
-        None => view.steps.iter().filter(wished).max_by_key(|s| (s.in_lineage, &s.key)),
+        None => view.steps.iter().filter(requested).max_by_key(|s| (s.in_lineage, &s.key)),
     };
     found.ok_or_else(|| match (step, attempt) {
         (Some(step), _) => no_step(context.dest, step),

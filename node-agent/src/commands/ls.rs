@@ -132,11 +132,11 @@ fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<
     // Show a column only if it has a value.
     let has_metrics = view.steps.iter().any(|info| !info.metrics.is_empty());
     let has_tags = view.steps.iter().any(|info| !info.tags.is_empty());
-    let said = |metrics: String, tags: String, notes: String| {
+    let annotations = |metrics: String, tags: String, notes: String| {
         let metrics = has_metrics.then_some(metrics);
         metrics.into_iter().chain(has_tags.then_some(tags)).chain([notes])
     };
-    rows[0].extend(said("METRICS".into(), "TAGS".into(), "NOTES".into()));
+    rows[0].extend(annotations("METRICS".into(), "TAGS".into(), "NOTES".into()));
     for info in &view.steps {
         let resume = view.resume.as_ref() == Some(&info.key);
         let notes = notes(info, resume, view.trouble.is_empty()).join(", ");
@@ -150,7 +150,7 @@ fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<
             text::bytes(info.bytes()),
             text::time(info.saved_unix_ms),
         ];
-        row.extend(said(text::metrics(&info.metrics), info.tags.join(", "), notes));
+        row.extend(annotations(text::metrics(&info.metrics), info.tags.join(", "), notes));
         rows.push(row);
     }
     Ok(text::table(context.out, "", &rows, &[1, 2, 6])?)

@@ -10,7 +10,7 @@ use tierkeep::{
 
 use super::{Context, choose};
 use crate::{
-    cli::{Pin, Which},
+    cli::{CheckpointArgs, Pin},
     exit::{Failure, NOT_FOUND, OK, print_line},
     text,
 };
@@ -41,7 +41,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
         }
         keys
     } else {
-        let which = Which { step: Some(args.step), attempt: args.attempt };
+        let which = CheckpointArgs { step: Some(args.step), attempt: args.attempt };
         let (key, _) = choose(&mut reader, &which)?;
         let lasts = |tier: &&dyn Tier| matches!(tier.kind(), TierKind::Disk | TierKind::Object);
         let mut lasting = reader.tiers().into_iter().filter(lasts);

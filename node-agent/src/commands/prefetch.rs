@@ -6,7 +6,7 @@ use serde::Serialize;
 use tierkeep::Error;
 use tierkeep_proto::control::{PrefetchReply, PrefetchRequest, Prefetched, User};
 
-use super::connect::Reached;
+use super::connect::ControlConnection;
 use crate::{
     cli::Prefetch,
     exit::{FAILED, Failure, NOT_FOUND, OK, print_line},
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Prefetch, json: bool, out: &mut dyn Write) -> Result<i3
         user: args.user.map(|(uid, gid)| User { uid, gid }),
         deadline_ms: u64::try_from(args.deadline.as_millis()).unwrap_or(u64::MAX),
     };
-    let reply = Reached::new(args.node.agent.as_deref())?.prefetch(request)?;
+    let reply = ControlConnection::new(args.node.agent.as_deref())?.prefetch(request)?;
     for node in &reply.silent {
         print_line(&format!("note: a node that may have a newer step did not answer: {node}"));
     }

@@ -6,7 +6,7 @@ use tierkeep_proto::control::{Peers, Rank, Share, StatusReply};
 
 use super::{
     cluster,
-    connect::{OLDER_AGENT, Reached},
+    connect::{ControlConnection, OLDER_AGENT},
     health,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) fn run(args: &Status, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
-    let mut agent = Reached::new(args.node.agent.as_deref())?;
+    let mut agent = ControlConnection::new(args.node.agent.as_deref())?;
     if args.cluster {
         let health = agent.health(true);
         let mut reply = agent.cluster(health.as_ref().is_err_and(|why| why == OLDER_AGENT))?;

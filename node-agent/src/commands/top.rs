@@ -8,7 +8,7 @@ use std::{
 use tierkeep_proto::control::{Counters, Rank, StatusReply};
 
 use super::{
-    connect::Reached,
+    connect::ControlConnection,
     status::{has_bucket, headline, notes, numbers, others, steps, tiers, who},
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(super) fn run(args: &Top, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
-    let mut agent = Reached::new(args.node.agent.as_deref())?;
+    let mut agent = ControlConnection::new(args.node.agent.as_deref())?;
     let mut stops = agent.stops()?;
     let terminal = io::stdout().is_terminal() && !json;
     let mut before: Option<StatusReply> = None;

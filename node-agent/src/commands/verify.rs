@@ -5,7 +5,7 @@ use tierkeep::{
     catalog::survey::{CheckpointListing, survey},
     restore::{
         reader::Reader,
-        verify::{Depth, Finding, Gravity, Verdict, verify, verify_records},
+        verify::{Depth, Finding, Severity, Verdict, verify, verify_records},
     },
     util::text::shell_word,
 };
@@ -92,7 +92,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
         let mut verdict = verify(&reader, found, run_id.as_ref(), depth, &|bytes| bar.add(bytes));
         // A running job may have retired copies on other nodes since they were listed.
         for _ in 0..RECHECKS {
-            if !reader.is_live() || verdict.findings.iter().all(|f| f.gravity == Gravity::Note) {
+            if !reader.is_live() || verdict.findings.iter().all(|f| f.gravity == Severity::Note) {
                 break;
             }
             let now = reader.refreshed()?.node_by_node()?;
@@ -108,8 +108,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &Verify) -> Result<i32, Failu
     }
     drop(bar);
     let all = || data.steps.iter().flat_map(|s| &s.findings).chain(&data.records.findings);
-    let of = |gravity| all().filter(|f| f.gravity == word(gravity)).count();
-    (data.damage, data.unreadable) = (of(Gravity::Damage), of(Gravity::Unreadable));
+    let of = |severity| all().filter(|f| f.gravity == word(severity)).count();
+    (data.damage, data.unreadable) = (of(Severity::Damage), of(Severity::Unreadable));
     data.good = data.damage == 0 && data.unreadable == 0;
     if context.json {
         text::json(context.out, &data)?;
@@ -150,7 +150,7 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
 }
 
 fn is_damage(finding: &FindingData) -> bool {
-    finding.gravity == word(Gravity::Damage)
+    finding.gravity == word(Severity::Damage)
 }
 
 /// Bytes of all payloads in all tiers, for the progress bar.
@@ -196,23 +196,23 @@ fn clear(reader: &Reader, verdict: &Verdict) -> Vec<u32> {
 }
 
 fn step(context: &mut Context<'_>, verdict: &Verdict) -> Result<(), Failure> {
-    let worst = verdict.findings.iter().map(|f| f.gravity).max().unwrap_or(Gravity::Note);
+    let worst = verdict.findings.iter().map(|f| f.gravity).max().unwrap_or(Severity::Note);
     let word = match (worst, verdict.restorable) {
-        (Gravity::Note, true) => "good",
-        (Gravity::Note, false) => "not complete",
-        (Gravity::Unreadable, true) => "restorable, with unreadable copies",
-        (Gravity::Unreadable, false) => "unreadable",
-        (Gravity::Damage, true) => "damaged, restorable from other copies",
-        (Gravity::Damage, false) => "damaged, not restorable",
+        (Severity::Note, true) => "good",
+        (Severity::Note, false) => "not complete",
+        (Severity::Unreadable, true) => "restorable, with unreadable copies",
+        (Severity::Unreadable, false) => "unreadable",
+        (Severity::Damage, true) => "damaged, restorable from other copies",
+        (Severity::Damage, false) => "damaged, not restorable",
     };
     let read = text::bytes(verdict.bytes);
-    let told = match verdict.told_bytes {
+    let note = match verdict.told_bytes {
         0 => "".into(),
-        told => {
-            format!(", {} checked by the bucket's checksums (--deep reads them)", text::bytes(told))
+        note => {
+            format!(", {} checked by the bucket's checksums (--deep reads them)", text::bytes(note))
         }
     };
-    writeln!(context.out, "{}: {word}, {read} read{told}", verdict.key)?;
+    writeln!(context.out, "{}: {word}, {read} read{note}", verdict.key)?;
     lines(context, &verdict.findings)
 }
 
@@ -230,11 +230,11 @@ fn lines(context: &mut Context<'_>, findings: &[Finding]) -> Result<(), Failure>
     Ok(())
 }
 
-fn word(gravity: Gravity) -> &'static str {
-    match gravity {
-        Gravity::Note => "note",
-        Gravity::Unreadable => "unreadable",
-        Gravity::Damage => "damage",
+fn word(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Note => "note",
+        Severity::Unreadable => "unreadable",
+        Severity::Damage => "damage",
     }
 }
 

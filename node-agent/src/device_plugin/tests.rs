@@ -13,7 +13,7 @@ const OWN: &str = "tierkeep.sock";
 const PATIENCE: Duration = Duration::from_secs(20);
 
 struct Kubelet {
-    heard: mpsc::Sender<RegisterRequest>,
+    registrations: mpsc::Sender<RegisterRequest>,
 }
 
 #[tonic::async_trait]
@@ -22,7 +22,7 @@ impl Registration for Kubelet {
         &self,
         request: Request<RegisterRequest>,
     ) -> std::result::Result<Response<Empty>, Status> {
-        self.heard.send(request.into_inner()).await.unwrap();
+        self.registrations.send(request.into_inner()).await.unwrap();
         Ok(Response::new(Empty {}))
     }
 }
@@ -33,7 +33,7 @@ fn start(dir: &Path) -> (tokio::task::JoinHandle<()>, mpsc::Receiver<RegisterReq
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
     let listener = UnixListener::bind(dir.join(KUBELET)).unwrap();
-    let (heard, hears) = mpsc::channel(8);
+    let (registrations, requests) = mpsc::channel(8);
     let (sender, incoming) = mpsc::channel(1);
     let serving = tokio::spawn(async move {
         let accepting = async {
@@ -42,18 +42,18 @@ fn start(dir: &Path) -> (tokio::task::JoinHandle<()>, mpsc::Receiver<RegisterReq
                 sender.send(Ok::<_, io::Error>(stream)).await.unwrap();
             }
         };
-        let service = RegistrationServer::new(Kubelet { heard });
+        let service = RegistrationServer::new(Kubelet { registrations });
         let server = Server::builder().serve_with_incoming(service, ReceiverStream::new(incoming));
         tokio::select! {
             () = accepting => {}
             served = server => served.unwrap(),
         }
     });
-    (serving, hears)
+    (serving, requests)
 }
 
-async fn registered(hears: &mut mpsc::Receiver<RegisterRequest>) -> RegisterRequest {
-    timeout(PATIENCE, hears.recv()).await.expect("nobody registers").unwrap()
+async fn registered(requests: &mut mpsc::Receiver<RegisterRequest>) -> RegisterRequest {
+    timeout(PATIENCE, requests.recv()).await.expect("nobody registers").unwrap()
 }
 
 async fn next(listings: &mut tonic::Streaming<ListAndWatchResponse>) -> ListAndWatchResponse {
@@ -80,10 +80,10 @@ async fn device_plugin_mounts_the_socket_and_reregisters_after_a_kubelet_restart
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();
-    let (kubelet, mut hears) = start(&args.kubelet_dir);
+    let (kubelet, mut requests) = start(&args.kubelet_dir);
     let (given, offer) = (args.clone(), offer(&args));
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
-    let request = registered(&mut hears).await;
+    let request = registered(&mut requests).await;
     assert_eq!((&*request.version, &*request.endpoint), (VERSION, OWN));
     assert_eq!(request.resource_name, "tierkeep.dev/agent");
 
@@ -114,8 +114,8 @@ async fn device_plugin_mounts_the_socket_and_reregisters_after_a_kubelet_restart
 
     kubelet.abort();
     drop(kubelet.await);
-    let (_kubelet, mut hears) = start(&args.kubelet_dir);
-    registered(&mut hears).await;
+    let (_kubelet, mut requests) = start(&args.kubelet_dir);
+    registered(&mut requests).await;
     // The new kubelet connects to a new socket, and learns that the agent has been there all the time.
     let channel = control::channel(&args.kubelet_dir.join(OWN)).await.unwrap();
     let mut plugin = DevicePluginClient::new(channel);
@@ -131,16 +131,16 @@ async fn a_plugin_that_starts_during_an_upgrade_is_healthy_and_registers_again_w
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();
     drop(UnixListener::bind(&args.socket).unwrap());
-    let (_kubelet, mut hears) = start(&args.kubelet_dir);
+    let (_kubelet, mut requests) = start(&args.kubelet_dir);
     let (given, offer) = (args.clone(), offer(&args));
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
-    registered(&mut hears).await;
+    registered(&mut requests).await;
     let channel = control::channel(&args.kubelet_dir.join(OWN)).await.unwrap();
     let mut plugin = DevicePluginClient::new(channel);
     let mut listings = plugin.list_and_watch(Empty {}).await.unwrap().into_inner();
     assert_eq!(next(&mut listings).await.devices[0].health, "Healthy");
     drop((listings, plugin));
-    registered(&mut hears).await;
+    registered(&mut requests).await;
     offering.abort();
 }
 
@@ -152,7 +152,7 @@ async fn a_kubelet_that_comes_late_is_waited_for() {
     let (given, offer) = (args.clone(), offer(&args));
     let offering = tokio::spawn(async move { keep_offering(&given, &offer).await });
     sleep(Duration::from_millis(100)).await;
-    let (_kubelet, mut hears) = start(&args.kubelet_dir);
-    registered(&mut hears).await;
+    let (_kubelet, mut requests) = start(&args.kubelet_dir);
+    registered(&mut requests).await;
     offering.abort();
 }

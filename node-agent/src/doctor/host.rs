@@ -108,7 +108,8 @@ impl Host {
         if field("Seccomp") == Some("2") {
             all.push(self.seccomp());
         }
-        let enforces = self.read("/sys/fs/selinux/enforce").is_some_and(|said| said.trim() == "1");
+        let enforces =
+            self.read("/sys/fs/selinux/enforce").is_some_and(|contents| contents.trim() == "1");
         let label = self.read("/proc/self/attr/current").unwrap_or_default();
         let label = label.trim_matches(['\0', '\n']);
         if enforces && !label.is_empty() {
@@ -189,14 +190,15 @@ impl Host {
             }
         }
         let files = main.into_iter().chain(drop_ins.into_values());
-        let mut said = files.filter_map(|file| fs::read_to_string(file).ok()).filter_map(|text| {
-            let set = |line: &str| {
-                let (key, value) = line.split_once('=')?;
-                (key.trim() == "RemoveIPC").then(|| value.trim().to_owned())
-            };
-            text.lines().filter_map(set).next_back()
-        });
-        !matches!(said.next_back().as_deref(), Some("no" | "false" | "0" | "off" | "n" | "f"))
+        let mut contents =
+            files.filter_map(|file| fs::read_to_string(file).ok()).filter_map(|text| {
+                let set = |line: &str| {
+                    let (key, value) = line.split_once('=')?;
+                    (key.trim() == "RemoveIPC").then(|| value.trim().to_owned())
+                };
+                text.lines().filter_map(set).next_back()
+            });
+        !matches!(contents.next_back().as_deref(), Some("no" | "false" | "0" | "off" | "n" | "f"))
     }
 
     /// Only the mount gives huge pages to replicas and fetched shards, and to slots before Linux 6.1.
@@ -290,11 +292,11 @@ mod tests {
         let shm = Path::new("/dev/shm/tierkeep-1000");
         let systemd = ("/run/systemd/system/x", "");
         let passwd = ("/etc/passwd", "root:x:0:0::/:/bin/sh\nada:x:1000:1000::/home/ada:/bin/sh\n");
-        let told = |files: &[(&str, &str)], uid, place: &Path| {
+        let findings_for = |files: &[(&str, &str)], uid, place: &Path| {
             let (_root, host) = host(files, uid);
             host.logout(place)
         };
-        let finding = told(&[systemd, passwd], 1000, shm).unwrap();
+        let finding = findings_for(&[systemd, passwd], 1000, shm).unwrap();
         assert_eq!(finding.level, Level::Warning);
         assert!(finding.found.contains("user 1000"), "{finding:?}");
         assert!(finding.fix.unwrap().contains("enable-linger"));
@@ -327,11 +329,14 @@ mod tests {
             (vec![("/var/lib/systemd/linger/ada", "")], false),
         ] {
             let all: Vec<_> = files.iter().copied().chain([systemd, passwd]).collect();
-            assert_eq!(told(&all, 1000, shm).is_some(), warned, "{files:?}");
+            assert_eq!(findings_for(&all, 1000, shm).is_some(), warned, "{files:?}");
         }
-        assert!(told(&[systemd, passwd], 0, shm).is_none(), "a system user");
-        assert!(told(&[passwd], 1000, shm).is_none(), "no systemd");
-        assert!(told(&[systemd, passwd], 1000, Path::new("/mnt/ram")).is_none(), "elsewhere");
+        assert!(findings_for(&[systemd, passwd], 0, shm).is_none(), "a system user");
+        assert!(findings_for(&[passwd], 1000, shm).is_none(), "no systemd");
+        assert!(
+            findings_for(&[systemd, passwd], 1000, Path::new("/mnt/ram")).is_none(),
+            "elsewhere"
+        );
     }
 
     #[test]

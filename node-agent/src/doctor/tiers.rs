@@ -239,7 +239,7 @@ fn pass() -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    fn said(findings: &[Finding]) -> Vec<(Level, &str)> {
+    fn messages(findings: &[Finding]) -> Vec<(Level, &str)> {
         findings.iter().map(|f| (f.level, f.found.as_str())).collect()
     }
 
@@ -261,12 +261,16 @@ mod tests {
     fn doctor_detects_a_ram_directory_on_disk_and_a_disk_directory_in_ram() {
         let disk_dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let found = memory(disk_dir.path(), None, None);
-        assert_eq!(found[0].level, Level::Warning, "{:?}", said(&found));
+        assert_eq!(found[0].level, Level::Warning, "{:?}", messages(&found));
         assert!(found[0].found.contains("not memory"));
         let ram = tempfile::tempdir_in("/dev/shm").unwrap();
         let found = disk(&ram.path().join("run"), false);
-        assert_eq!(found[0].level, Level::Ok, "{:?}", said(&found));
-        assert!(found.iter().any(|f| f.found.contains("survives a reboot")), "{:?}", said(&found));
+        assert_eq!(found[0].level, Level::Ok, "{:?}", messages(&found));
+        assert!(
+            found.iter().any(|f| f.found.contains("survives a reboot")),
+            "{:?}",
+            messages(&found)
+        );
     }
 
     #[test]

@@ -49,7 +49,7 @@ use self::{
     folder::Folder,
     output::Output,
     pickle::Pickle,
-    plan::{Plan, Wanted, plan},
+    plan::{Plan, TensorSelection, plan},
 };
 use crate::{
     cli,
@@ -147,13 +147,19 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
 }
 
 impl Export<'_> {
-    fn wanted(&self) -> Wanted<'_> {
+    fn wanted(&self) -> TensorSelection<'_> {
         let cli::Export { include, prefix, rank, keep_names, rename, .. } = self.args;
-        Wanted { include, prefix: prefix.as_deref(), rank: *rank, keep_names: *keep_names, rename }
+        TensorSelection {
+            include,
+            prefix: prefix.as_deref(),
+            rank: *rank,
+            keep_names: *keep_names,
+            rename,
+        }
     }
 
     /// Plans at least one tensor, and no weight in which ranks differ. `is_model`: all tensors are a model's.
-    fn plan(&self, wanted: &Wanted<'_>, is_model: bool) -> Result<Plan, Failure> {
+    fn plan(&self, wanted: &TensorSelection<'_>, is_model: bool) -> Result<Plan, Failure> {
         let plan = plan(&self.sources, wanted)?;
         if plan.outputs.is_empty() {
             let below = wanted.prefix.map(|prefix| format!(" below {prefix}")).unwrap_or_default();

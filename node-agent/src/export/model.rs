@@ -13,7 +13,7 @@ use super::{
     listed,
     model_card::{self, CONFIG, Card},
     output::Output,
-    plan::{Plan, Wanted},
+    plan::{Plan, TensorSelection},
     rearrange,
     record::{Layout, Model, invalid},
 };
@@ -26,7 +26,8 @@ const RAW: &str = "--raw exports the tensors as they are";
 pub(super) fn select<'a>(export: &'a Export<'_>) -> Result<(Option<&'a Model>, Plan), Failure> {
     let (args, models) = (export.args, &export.models);
     let prefix = args.prefix.as_deref().unwrap_or(MODEL).trim_end_matches('/');
-    let below = |prefix| export.plan(&Wanted { prefix: Some(prefix), ..export.wanted() }, true);
+    let below =
+        |prefix| export.plan(&TensorSelection { prefix: Some(prefix), ..export.wanted() }, true);
     if args.keep_names || !args.rename.is_empty() {
         return Ok((None, below(prefix)?));
     }

@@ -26,7 +26,7 @@ use crate::exit::{FAILED, Failure, NOT_FOUND};
 
 /// Which tensors to export, and their names.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted<'a> {
+pub(super) struct TensorSelection<'a> {
     pub(super) include: &'a [String],
     pub(super) prefix: Option<&'a str>,
     /// Only this rank's tensors. Its shard is the first source; the other sources store some of its tensors.
@@ -51,7 +51,7 @@ pub(super) struct Plan {
 }
 
 /// Plans all tensors that `wanted` selects.
-pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan, Failure> {
+pub(super) fn plan(sources: &[ShardReader], wanted: &TensorSelection<'_>) -> Result<Plan, Failure> {
     let trees = if wanted.rank.is_some() { &sources[..1] } else { sources };
     let gathered = Gathered::read(trees)?;
     let tensors = gathered
@@ -60,7 +60,7 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
         .map_err(|e| damaged(format!("could not decode the saved state: {e}")))?;
     let places: Vec<String> = tensors.iter().map(|(keys, _)| join(keys)).collect();
     let plain = if wanted.keep_names { places.clone() } else { without_wrappers(&places) };
-    let stored = Stored::of(sources, wanted.rank);
+    let stored = TensorIndex::of(sources, wanted.rank);
     let mut outputs: BTreeMap<String, Output> = BTreeMap::new();
     let mut differences = BTreeSet::new();
     let encoded = Encoded::of(&gathered.tree);
@@ -83,7 +83,7 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
         let parts = stored.parts(tensor, gathered.home(tensor));
         let path = path_of(&tensor.name).0;
         let form = match (&tensor.whole, parts.first()) {
-            (Some(whole), _) => (Some(whole.dtype), whole.shape.as_slice()),
+            (Some(global), _) => (Some(global.dtype), global.shape.as_slice()),
             (None, Some((_, entry))) => (Dtype::parse(&entry.dtype), entry.global()),
             (None, None) => {
                 return Err(damaged(format!(
@@ -129,15 +129,15 @@ pub(super) fn plan(sources: &[ShardReader], wanted: &Wanted<'_>) -> Result<Plan,
 }
 
 /// The tensors that the shards store, by name. A part is the index of its source, and its entry there.
-struct Stored<'a> {
-    whole: HashMap<(Rank, &'a str), (usize, &'a TensorEntry)>,
+struct TensorIndex<'a> {
+    unsharded: HashMap<(Rank, &'a str), (usize, &'a TensorEntry)>,
     boxes: HashMap<&'a str, Vec<(usize, &'a TensorEntry)>>,
 }
 
-impl<'a> Stored<'a> {
+impl<'a> TensorIndex<'a> {
     /// If `rank` is given, the other sources add only slices, and the tensors that they store for it.
     fn of(sources: &'a [ShardReader], rank: Option<u32>) -> Self {
-        let (mut whole, mut boxes) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
+        let (mut unsharded, mut boxes) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
         for (index, source) in sources.iter().enumerate() {
             let own = rank.filter(|rank| *rank != source.rank.0).map(|_| &sources[0]);
             let left = own.map(|own| own.left_to(source.rank));
@@ -147,23 +147,23 @@ impl<'a> Stored<'a> {
             for entry in source.manifest().tensors.iter().filter(ours) {
                 match path_of(&entry.name) {
                     (path, true) => boxes.entry(path).or_default().push((index, entry)),
-                    (path, false) => drop(whole.insert((source.rank, path), (index, entry))),
+                    (path, false) => drop(unsharded.insert((source.rank, path), (index, entry))),
                 }
             }
         }
-        Self { whole, boxes }
+        Self { unsharded, boxes }
     }
 
     /// The parts of a tensor, those of lower ranks first.
     fn parts(&self, tensor: &TensorRef, home: Option<Rank>) -> Vec<(usize, &'a TensorEntry)> {
         let path = path_of(&tensor.name).0;
         if let Some(home) = home {
-            return self.whole.get(&(home, path)).copied().into_iter().collect();
+            return self.unsharded.get(&(home, path)).copied().into_iter().collect();
         }
-        let whole = tensor.whole.as_ref();
+        let global = tensor.whole.as_ref();
         // Another stage of a pipeline may have another tensor under this name.
         let is_of_it = |(_, entry): &&(usize, &TensorEntry)| {
-            whole.is_some_and(|w| w.dtype.name() == entry.dtype && w.shape == entry.global())
+            global.is_some_and(|w| w.dtype.name() == entry.dtype && w.shape == entry.global())
         };
         self.boxes.get(path).into_iter().flatten().filter(is_of_it).copied().collect()
     }

@@ -12,7 +12,7 @@ use super::{
     model_card::Card,
     pickle::{Pickle, tensors},
     plain::plain,
-    plan::Wanted,
+    plan::TensorSelection,
     python::Task,
     record::at,
     torch, trainer,
@@ -36,7 +36,7 @@ pub(super) fn write(
             "end the name in .pt for torch.load, or in / for a folder",
         ));
     }
-    let mut plan = export.plan(&Wanted { keep_names: true, ..export.wanted() }, false)?;
+    let mut plan = export.plan(&TensorSelection { keep_names: true, ..export.wanted() }, false)?;
     let tree = if args.rank.is_some() || sources.len() == 1 {
         packed::unpacked_tree(&sources[0])?
     } else {

@@ -15,7 +15,7 @@ use super::{
     model_card::Card,
     pickle::{Pickle, Tensors, tensors},
     plain::plain,
-    plan::{Plan, Wanted, plan},
+    plan::{Plan, TensorSelection, plan},
     record::{at, entries},
     torch,
 };
@@ -101,7 +101,7 @@ fn add_rng(
     let (sources, include) = (slice::from_ref(shard), &[key.to_owned()]);
     let plan = plan(
         sources,
-        &Wanted { include, prefix: None, rank: None, keep_names: true, rename: &[] },
+        &TensorSelection { include, prefix: None, rank: None, keep_names: true, rename: &[] },
     )?;
     let (tree, tensors) = (plain(packed::unpacked_tree(shard)?, include)?, tensors(&plan));
     let numpy =

@@ -51,12 +51,12 @@ struct Claims {
 #[derive(Deserialize)]
 struct Bound {
     namespace: String,
-    serviceaccount: Named,
-    node: Option<Named>,
+    serviceaccount: ObjectName,
+    node: Option<ObjectName>,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct ObjectName {
     name: String,
 }
 

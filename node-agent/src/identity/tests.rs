@@ -100,7 +100,7 @@ fn only_the_token_determines_the_namespace_of_a_trainer() {
         claims.as_object_mut().unwrap().remove(key);
         signer.sign(&claims)
     };
-    for (token, said) in [
+    for (token, expected) in [
         (with("exp", json!(now() - 120)), "has expired"),
         (with("nbf", json!(now() + 120)), "valid service account token"),
         (with("aud", json!(["vault"])), "audience is \"tierkeep\""),
@@ -111,7 +111,7 @@ fn only_the_token_determines_the_namespace_of_a_trainer() {
         ("team-a/trainer".into(), "valid service account token"),
     ] {
         let why = why(&identity, &token);
-        assert!(why.contains(said), "{said}: {why}");
+        assert!(why.contains(expected), "{expected}: {why}");
     }
     let mut elsewhere = claims();
     elsewhere["kubernetes.io"]["node"]["name"] = json!("gpu-2");

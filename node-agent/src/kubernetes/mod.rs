@@ -219,9 +219,9 @@ async fn good(answer: Response) -> anyhow::Result<Response> {
     if status.is_success() {
         return Ok(answer);
     }
-    let said = answer.bytes().await.unwrap_or_default();
-    let said: serde_json::Value = serde_json::from_slice(&said).unwrap_or_default();
-    let why = said["message"].as_str().unwrap_or("no reason given").chars().take(500).collect();
+    let body = answer.bytes().await.unwrap_or_default();
+    let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    let why = body["message"].as_str().unwrap_or("no reason given").chars().take(500).collect();
     Err(Refused { status, why }.into())
 }
 

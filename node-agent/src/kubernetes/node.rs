@@ -147,14 +147,14 @@ mod tests {
         ] {
             assert_eq!(node(spec.clone()).leaving(&[]), None, "{spec}");
         }
-        let said = |spec| node(spec).leaving(&["example.com/retire".into()]).unwrap();
-        assert_eq!(said(json!({"unschedulable": true})), "it is cordoned");
-        assert!(said(taint("karpenter.sh/disrupted")).starts_with("Karpenter takes it down"));
+        let reason = |spec| node(spec).leaving(&["example.com/retire".into()]).unwrap();
+        assert_eq!(reason(json!({"unschedulable": true})), "it is cordoned");
+        assert!(reason(taint("karpenter.sh/disrupted")).starts_with("Karpenter takes it down"));
         assert!(
-            said(taint("ToBeDeletedByClusterAutoscaler")).starts_with("the cluster autoscaler")
+            reason(taint("ToBeDeletedByClusterAutoscaler")).starts_with("the cluster autoscaler")
         );
-        assert!(said(taint("aws-node-termination-handler/spot-itn")).contains("takes it back"));
-        assert_eq!(said(taint("example.com/retire")), "it has the taint example.com/retire");
+        assert!(reason(taint("aws-node-termination-handler/spot-itn")).contains("takes it back"));
+        assert_eq!(reason(taint("example.com/retire")), "it has the taint example.com/retire");
         let mut deleted = node(json!({}));
         deleted.metadata.deletion_timestamp = Some("2026-01-01T00:00:00Z".into());
         assert_eq!(deleted.leaving(&[]).unwrap(), "its Node is being deleted");

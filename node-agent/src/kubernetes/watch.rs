@@ -22,7 +22,7 @@ const WATCH_MIN: Duration = Duration::from_secs(10);
 
 /// What is known of the Node.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Heard {
+pub(crate) enum NodeStatus {
     /// No request has ended yet.
     #[default]
     Nothing,
@@ -34,22 +34,22 @@ pub(crate) enum Heard {
     Deleted,
 }
 
-/// Reports the state of the Node `name` to `told`, for as long as that has receivers.
-pub(crate) async fn follow(api: Api, name: String, told: watch::Sender<Heard>) {
+/// Reports the state of the Node `name` to `sender`, for as long as that has receivers.
+pub(crate) async fn follow(api: Api, name: String, sender: watch::Sender<NodeStatus>) {
     let (mut pause, mut trouble) = (AGAIN, None);
-    while !told.is_closed() {
+    while !sender.is_closed() {
         let began = SystemClock.monotonic();
-        match follow_once(&api, &name, &told).await {
+        match follow_once(&api, &name, &sender).await {
             Ok(()) => {
                 if trouble.take().is_some() {
                     tracing::info!("the API server reports on this node again");
                 }
             }
             Err(e) => {
-                told.send_if_modified(|heard| {
-                    let first = matches!(heard, Heard::Nothing);
+                sender.send_if_modified(|status| {
+                    let first = matches!(status, NodeStatus::Nothing);
                     if first {
-                        *heard = Heard::Away;
+                        *status = NodeStatus::Away;
                     }
                     first
                 });
@@ -71,30 +71,34 @@ pub(crate) async fn follow(api: Api, name: String, told: watch::Sender<Heard>) {
 }
 
 /// Reports the state until the server ends the watch.
-async fn follow_once(api: &Api, name: &str, told: &watch::Sender<Heard>) -> anyhow::Result<()> {
+async fn follow_once(
+    api: &Api,
+    name: &str,
+    sender: &watch::Sender<NodeStatus>,
+) -> anyhow::Result<()> {
     let Some(node) = api.node(name).await? else {
         // If the Node has never been seen, its name is wrong, or it will be created later.
-        if matches!(*told.borrow(), Heard::Nothing | Heard::Away) {
+        if matches!(*sender.borrow(), NodeStatus::Nothing | NodeStatus::Away) {
             anyhow::bail!(
                 "there is no Node {name:?}: set `node` to the name of this node in Kubernetes"
             );
         }
-        told.send_replace(Heard::Deleted);
+        sender.send_replace(NodeStatus::Deleted);
         sleep(AGAIN_MAX / 4).await; // The Node may be created again, or the machine goes away.
         return Ok(());
     };
     let read = node.version();
-    told.send_replace(Heard::Is(Box::new(node)));
+    sender.send_replace(NodeStatus::Is(Box::new(node)));
     let mut changes = api.changes(name).await?;
     loop {
         let change = tokio::select! {
             change = changes.next() => change?,
-            () = told.closed() => return Ok(()),
+            () = sender.closed() => return Ok(()),
         };
         match change {
             Some(Change::Is(node)) if node.version() < read => continue, // The cache is behind.
-            Some(Change::Is(node)) => told.send_replace(Heard::Is(node)),
-            Some(Change::Deleted) => told.send_replace(Heard::Deleted),
+            Some(Change::Is(node)) => sender.send_replace(NodeStatus::Is(node)),
+            Some(Change::Deleted) => sender.send_replace(NodeStatus::Deleted),
             None => return Ok(()),
         };
     }

@@ -37,7 +37,7 @@ const CHUNK_WITHIN: Duration = Duration::from_secs(30);
 /// Idle connections that are kept for each route: those of eight ranks.
 const IDLE_MAX: usize = 32;
 
-pub(super) struct Carrier {
+pub(super) struct ChunkClient {
     tls: Option<Arc<Tls>>,
     connections: usize,
     pub(super) pace: Pace,
@@ -45,7 +45,7 @@ pub(super) struct Carrier {
     idle: Mutex<HashMap<Route, Vec<Line>>>,
 }
 
-impl Carrier {
+impl ChunkClient {
     pub(super) fn new(settings: &Settings) -> Self {
         Self {
             tls: settings.tls.clone(),

@@ -80,14 +80,14 @@ impl Socket {
         }
     }
 
-    /// Repeats `deed` until it does not have to wait for the socket.
+    /// Repeats `operation` until it does not have to wait for the socket.
     fn patiently<T>(
         &self,
         what: PollFlags,
-        mut deed: impl FnMut() -> io::Result<T>,
+        mut operation: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {
         loop {
-            match deed() {
+            match operation() {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => self.wait(what)?,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 other => return other,

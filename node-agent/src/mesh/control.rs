@@ -28,12 +28,12 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 80 << 20;
 const STREAM_WINDOW: u32 = 4 << 20;
 
 /// An agent's address, and [`Member::life`].
-type Life = (SocketAddr, u64);
+type Incarnation = (SocketAddr, u64);
 
 pub(super) struct Control {
     tls: Option<Arc<Tls>>,
     runtime: tokio::runtime::Handle,
-    channels: Mutex<HashMap<Life, Channel>>,
+    channels: Mutex<HashMap<Incarnation, Channel>>,
 }
 
 impl Control {

@@ -39,7 +39,7 @@ impl Request {
     pub(crate) fn parse(head: &[u8]) -> Result<Self, String> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut parsed = httparse::Request::new(&mut headers);
-        whole(parsed.parse(head))?;
+        require_complete(parsed.parse(head))?;
         let method = match parsed.method {
             Some("GET") => Method::Get,
             Some("PUT") => Method::Put,
@@ -83,7 +83,7 @@ impl Answer {
     pub(crate) fn parse(head: &[u8]) -> Result<Self, String> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut parsed = httparse::Response::new(&mut headers);
-        whole(parsed.parse(head))?;
+        require_complete(parsed.parse(head))?;
         let status = parsed.code.unwrap_or(0);
         let length = match length(parsed.headers)? {
             Some(length) => length,
@@ -113,7 +113,7 @@ pub(super) fn answer(status: u16, length: u64) -> String {
     format!("HTTP/1.1 {status} {reason}\r\ncontent-length: {length}\r\n\r\n")
 }
 
-fn whole(parsed: httparse::Result<usize>) -> Result<(), String> {
+fn require_complete(parsed: httparse::Result<usize>) -> Result<(), String> {
     match parsed {
         Ok(httparse::Status::Complete(_)) => Ok(()),
         Ok(httparse::Status::Partial) => Err("the HTTP header is truncated".into()),

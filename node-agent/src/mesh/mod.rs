@@ -40,7 +40,7 @@ use tierkeep::{
 use tierkeep_proto::peer as wire;
 
 pub(crate) use self::serve::serve_on_all;
-use self::{body::Carrier, control::Control, routes::Routes};
+use self::{body::ChunkClient, control::Control, routes::Routes};
 pub use self::{
     serve::{CONNECTIONS_MAX, serve, serve_at_most},
     tls::{Files as TlsFiles, Tls},
@@ -66,7 +66,7 @@ pub struct Settings {
 pub struct Mesh {
     cluster: Arc<Cluster>,
     control: Control,
-    carrier: Carrier,
+    carrier: ChunkClient,
     tls: Option<Arc<Tls>>,
     /// Names of all agents that have been alive.
     seen: Mutex<BTreeSet<String>>,
@@ -88,7 +88,7 @@ impl Mesh {
     ) -> Self {
         Self {
             control: Control::new(settings.tls.clone(), runtime),
-            carrier: Carrier::new(settings),
+            carrier: ChunkClient::new(settings),
             cluster,
             tls: settings.tls.clone(),
             seen: Mutex::default(),

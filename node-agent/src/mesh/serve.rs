@@ -87,7 +87,7 @@ pub(crate) async fn serve_on_all(
     tls: Option<Arc<Tls>>,
     ending: impl Future<Output = ()>,
 ) {
-    let house = match House::new(host, peer_addresses, tls) {
+    let house = match ServerState::new(host, peer_addresses, tls) {
         Ok(house) => house,
         Err(e) => {
             tracing::error!("could not start to serve peers: {e}");
@@ -95,7 +95,7 @@ pub(crate) async fn serve_on_all(
         }
     };
     let room = Arc::new(Semaphore::new(connections));
-    let silent = Silent::default();
+    let silent = PendingHandshakes::default();
     let accepting = async {
         loop {
             listeners.rotate_left(1); // A busy one must not starve the others.
@@ -110,7 +110,7 @@ pub(crate) async fn serve_on_all(
                     }
                     let Ok(place) = room.clone().acquire_owned().await else { return };
                     let house = house.clone();
-                    silent.let_in(|said| house.let_in(stream, from, said, place));
+                    silent.let_in(|handshake| house.let_in(stream, from, handshake, place));
                 }
                 Err(e) => {
                     // The process may have run out of file descriptors. Open connections go on.
@@ -128,17 +128,17 @@ pub(crate) async fn serve_on_all(
 
 /// Connections that have not completed their greeting, the oldest first.
 #[derive(Clone, Default)]
-struct Silent(Arc<Mutex<(u64, BTreeMap<u64, AbortHandle>)>>);
+struct PendingHandshakes(Arc<Mutex<(u64, BTreeMap<u64, AbortHandle>)>>);
 
-impl Silent {
-    fn let_in<F>(&self, serve: impl FnOnce(Said) -> F)
+impl PendingHandshakes {
+    fn let_in<F>(&self, serve: impl FnOnce(HandshakeGuard) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let id = all.0;
         all.0 += 1;
-        let serving = tokio::spawn(serve(Said { silent: self.clone(), id }));
+        let serving = tokio::spawn(serve(HandshakeGuard { silent: self.clone(), id }));
         all.1.insert(id, serving.abort_handle());
     }
 
@@ -152,13 +152,14 @@ impl Silent {
     }
 }
 
-/// Dropped after the connection has completed its greeting, or has ended. Removes it from [`Silent`].
-struct Said {
-    silent: Silent,
+/// Dropped after the connection has completed its greeting, or has ended. Removes it from
+/// [`PendingHandshakes`].
+struct HandshakeGuard {
+    silent: PendingHandshakes,
     id: u64,
 }
 
-impl Drop for Said {
+impl Drop for HandshakeGuard {
     fn drop(&mut self) {
         let mut all = self.silent.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.1.remove(&self.id);
@@ -167,25 +168,25 @@ impl Drop for Said {
 
 /// What all connections share.
 #[derive(Clone)]
-struct House {
+struct ServerState {
     host: Arc<AgentServer>,
     tls: Option<Arc<Tls>>,
     peer_addresses: Arc<[IpAddr]>,
-    questions: PeerServer<Answering>,
-    /// The read end of a pipe. The write end, `_open`, is closed with the last `House`, and that ends the
-    /// threads that serve chunks.
+    questions: PeerServer<ControlHandler>,
+    /// The read end of a pipe. The write end, `_open`, is closed with the last `ServerState`, and that ends
+    /// the threads that serve chunks.
     over: Arc<OwnedFd>,
     _open: Arc<OwnedFd>,
 }
 
-impl House {
+impl ServerState {
     fn new(
         host: Arc<AgentServer>,
         peer_addresses: Arc<[IpAddr]>,
         tls: Option<Arc<Tls>>,
     ) -> std::io::Result<Self> {
         let room = Arc::new(Semaphore::new(QUESTIONS_MAX));
-        let questions = PeerServer::new(Answering { host: host.clone(), questions: room })
+        let questions = PeerServer::new(ControlHandler { host: host.clone(), questions: room })
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (over, open) = std::io::pipe()?;
@@ -197,7 +198,7 @@ impl House {
         self,
         stream: TcpStream,
         from: SocketAddr,
-        said: Said,
+        handshake: HandshakeGuard,
         place: OwnedSemaphorePermit,
     ) {
         // tonic leaves this to the code that accepts. Without it, every answer waits for an acknowledgement.
@@ -208,11 +209,11 @@ impl House {
         match self.tls.clone() {
             None => match timeout(GREETING_WITHIN, asks_questions(&stream)).await {
                 Ok(Ok(true)) => {
-                    drop(said);
+                    drop(handshake);
                     self.answer(stream, from).await;
                 }
                 Ok(Ok(false)) => {
-                    drop(said);
+                    drop(handshake);
                     self.give_and_take(stream, None, from, place);
                 }
                 Ok(Err(e)) => tracing::debug!("{from}: {e}"),
@@ -222,7 +223,7 @@ impl House {
                 let acceptor = TlsAcceptor::from(tls.server());
                 match timeout(GREETING_WITHIN, acceptor.accept(stream)).await {
                     Ok(Ok(stream)) => {
-                        drop(said);
+                        drop(handshake);
                         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
                             self.answer(stream, from).await;
                         } else {
@@ -300,13 +301,13 @@ async fn asks_questions(stream: &TcpStream) -> std::io::Result<bool> {
 }
 
 #[derive(Clone)]
-struct Answering {
+struct ControlHandler {
     host: Arc<AgentServer>,
     questions: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
-impl Peer for Answering {
+impl Peer for ControlHandler {
     async fn ask(
         &self,
         request: tonic::Request<wire::Request>,

@@ -59,7 +59,7 @@ pub(super) fn answer_on(
                 None => Line::Plain(socket),
                 Some(tls) => Line::Server(Box::new(StreamOwned::new(tls, socket))),
             };
-            Answering { host, line }.serve()
+            ChunkHandler { host, line }.serve()
         });
         if let Err(e) = served {
             tracing::debug!("{from}: {e}");
@@ -74,12 +74,12 @@ pub(super) fn answer_on(
     }
 }
 
-struct Answering {
+struct ChunkHandler {
     host: Arc<AgentServer>,
     line: Line,
 }
 
-impl Answering {
+impl ChunkHandler {
     fn serve(&mut self) -> io::Result<()> {
         loop {
             self.line.within(IDLE);

@@ -43,11 +43,11 @@ pub struct Files {
 pub struct Tls {
     files: Files,
     name: ServerName<'static>,
-    now: Mutex<Now>,
+    now: Mutex<TlsState>,
 }
 
 #[derive(Debug)]
-struct Now {
+struct TlsState {
     loaded: Loaded,
     stamp: Stamp,
     looked: Duration,
@@ -75,7 +75,7 @@ impl Tls {
         let stamp = files.stamp();
         let loaded = files.read()?;
         let looked = SystemClock.monotonic();
-        Ok(Self { files, name, now: Mutex::new(Now { loaded, stamp, looked }) })
+        Ok(Self { files, name, now: Mutex::new(TlsState { loaded, stamp, looked }) })
     }
 
     /// The files that the certificates come from.

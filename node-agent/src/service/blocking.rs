@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - An [`Asking`] runs a limited number of calls at a time. A call that hangs keeps its permit, so that
-//!   repeated requests cannot use up the threads.
+//! - An [`BlockingCalls`] runs a limited number of calls at a time. A call that hangs keeps its permit, so
+//!   that repeated requests cannot use up the threads.
 //! - The caller gets a result or an error within its time limit.
 
 use std::{sync::Arc, time::Duration};
@@ -13,12 +13,12 @@ use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
 /// Runs calls to an [`AgentServer`]. Clones share one limit.
 #[derive(Clone, Debug)]
-pub(super) struct Asking {
+pub(super) struct BlockingCalls {
     host: Arc<AgentServer>,
     room: Arc<Semaphore>,
 }
 
-impl Asking {
+impl BlockingCalls {
     /// `at_once` is the number of calls that may run at a time.
     pub(super) fn new(host: Arc<AgentServer>, at_once: usize) -> Self {
         Self { host, room: Arc::new(Semaphore::new(at_once)) }

@@ -41,7 +41,7 @@ use tonic::{
 };
 use tower::Service as _;
 
-use super::{blocking::Asking, health, status::Looking};
+use super::{blocking::BlockingCalls, health, status::StatusReader};
 use crate::cluster::Cluster;
 
 /// Room for a few numbers, a path and the ranks of one node.
@@ -93,9 +93,9 @@ pub async fn serve(
     let health =
         HealthServer::new(health::Service::new(&host)).max_decoding_message_size(REQUEST_BYTES_MAX);
     let service = ControlServer::new(Service {
-        looking: Looking::new(host.clone(), STATUSES_MAX, cluster),
-        drains: Asking::new(host.clone(), DRAINS_MAX),
-        prefetches: Asking::new(host, PREFETCHES_MAX),
+        looking: StatusReader::new(host.clone(), STATUSES_MAX, cluster),
+        drains: BlockingCalls::new(host.clone(), DRAINS_MAX),
+        prefetches: BlockingCalls::new(host, PREFETCHES_MAX),
     });
     let service = service
         .max_decoding_message_size(REQUEST_BYTES_MAX)
@@ -184,9 +184,9 @@ async fn accept(listener: UnixListener, sender: mpsc::Sender<io::Result<UnixStre
 }
 
 struct Service {
-    looking: Looking,
-    drains: Asking,
-    prefetches: Asking,
+    looking: StatusReader,
+    drains: BlockingCalls,
+    prefetches: BlockingCalls,
 }
 
 #[tonic::async_trait]

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tonic::{Request, Response, Status};
 
-use super::blocking::Asking;
+use super::blocking::BlockingCalls;
 
 const CHECK_WITHIN: Duration = Duration::from_secs(25);
 
@@ -40,7 +40,7 @@ pub(crate) type Checked = Result<Arc<Health>, String>;
 /// The recent health of the runs in one scope.
 #[derive(Clone)]
 pub(super) struct Recent {
-    asking: Asking,
+    asking: BlockingCalls,
     scope: Scope,
     turn: Arc<Mutex<()>>,
     last: watch::Sender<Option<(Instant, Checked)>>,
@@ -48,7 +48,7 @@ pub(super) struct Recent {
 
 impl Recent {
     pub(super) fn new(host: &Arc<AgentServer>, scope: Scope) -> Self {
-        let (asking, last) = (Asking::new(host.clone(), 1), watch::Sender::new(None));
+        let (asking, last) = (BlockingCalls::new(host.clone(), 1), watch::Sender::new(None));
         Self { asking, scope, turn: Arc::default(), last }
     }
 
@@ -73,13 +73,13 @@ impl Recent {
 
 /// The gRPC service.
 pub(super) struct Service {
-    asking: Asking,
+    asking: BlockingCalls,
     recent: Recent,
 }
 
 impl Service {
     pub(super) fn new(host: &Arc<AgentServer>) -> Self {
-        Self { asking: Asking::new(host.clone(), 2), recent: Recent::new(host, Scope::Node) }
+        Self { asking: BlockingCalls::new(host.clone(), 2), recent: Recent::new(host, Scope::Node) }
     }
 }
 

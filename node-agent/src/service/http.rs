@@ -37,11 +37,11 @@ use tokio::{
 };
 
 use super::{
-    blocking::Asking,
+    blocking::BlockingCalls,
     health::Recent,
     metrics,
     page::{self, Page},
-    status::{Counting, Looking},
+    status::{StatusReader, UsageCounter},
 };
 use crate::cluster::Cluster;
 
@@ -77,7 +77,7 @@ pub enum Readers {
 }
 
 /// What the pages describe.
-pub struct Seen {
+pub struct PageSources {
     /// The agent whose ranks they show.
     pub host: Arc<AgentServer>,
     /// The other agents, if this one gossips.
@@ -85,6 +85,9 @@ pub struct Seen {
     /// The socket at which client processes connect.
     pub socket: PathBuf,
 }
+
+#[doc(hidden)] // The released name.
+pub use PageSources as Seen;
 
 /// Binds `addr`. Requests are answered only after [`serve`] is called.
 ///
@@ -96,18 +99,18 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener> {
 }
 
 /// Answers requests at `listener` until `ending` completes.
-pub async fn serve(seen: Seen, listener: TcpListener, ending: impl Future<Output = ()>) {
+pub async fn serve(seen: PageSources, listener: TcpListener, ending: impl Future<Output = ()>) {
     serve_to(Readers::Everybody, seen, listener, ending).await;
 }
 
 /// Same as [`serve`], with a choice of who may read the status page.
 pub async fn serve_to(
     readers: Readers,
-    seen: Seen,
+    seen: PageSources,
     listener: TcpListener,
     ending: impl Future<Output = ()>,
 ) {
-    let about = About::new(seen);
+    let about = HttpState::new(seen);
     let [all, few] = [Readers::Everybody, Readers::Local].map(|to| pages(about.clone(), to));
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let accepting = async {
@@ -152,28 +155,28 @@ async fn answer(stream: TcpStream, pages: Router) {
 }
 
 #[derive(Clone)]
-struct About {
-    asking: Asking,
-    counting: Counting,
+struct HttpState {
+    asking: BlockingCalls,
+    counting: UsageCounter,
     health: Recent,
     page: Arc<Page>,
 }
 
-impl About {
-    fn new(Seen { host, cluster, socket }: Seen) -> Self {
-        let looking = Looking::new(host.clone(), QUESTIONS_MAX, cluster);
+impl HttpState {
+    fn new(PageSources { host, cluster, socket }: PageSources) -> Self {
+        let looking = StatusReader::new(host.clone(), QUESTIONS_MAX, cluster);
         let page = Arc::new(Page::new(looking, Recent::new(&host, Scope::Cluster), socket));
         let health = Recent::new(&host, Scope::Monitored);
-        let counting = Counting::new(&host);
-        Self { asking: Asking::new(host, QUESTIONS_MAX), counting, health, page }
+        let counting = UsageCounter::new(&host);
+        Self { asking: BlockingCalls::new(host, QUESTIONS_MAX), counting, health, page }
     }
 }
 
 /// The pages for programs of this host, or for all others if the status page is `to` be local.
-fn pages(about: About, to: Readers) -> Router {
+fn pages(about: HttpState, to: Readers) -> Router {
     let people = match to {
         Readers::Everybody => {
-            Router::new().route("/", get(whole)).route("/status.json", get(status))
+            Router::new().route("/", get(status_page)).route("/status.json", get(status))
         }
         Readers::Local => Router::new().route("/", get(closed)).route("/status.json", get(closed)),
     };
@@ -194,7 +197,7 @@ async fn closed() -> Response {
 }
 
 /// The status page.
-async fn whole() -> Response {
+async fn status_page() -> Response {
     let head = [
         (CONTENT_TYPE, "text/html; charset=utf-8"),
         (CONTENT_SECURITY_POLICY, page::POLICY),
@@ -206,7 +209,7 @@ async fn whole() -> Response {
 }
 
 /// The data of the status page, as JSON.
-async fn status(State(about): State<About>) -> Response {
+async fn status(State(about): State<HttpState>) -> Response {
     match about.page.data(ANSWER_WITHIN).await {
         Ok(data) => {
             let head = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
@@ -226,7 +229,7 @@ async fn health() -> &'static str {
 }
 
 /// Readiness: the agent can serve client processes, because its ram tier answers.
-async fn ready(State(about): State<About>) -> Response {
+async fn ready(State(about): State<HttpState>) -> Response {
     let memory = about.asking.ask(ANSWER_WITHIN, AgentServer::memory).await.flatten();
     match memory {
         Ok(_) => "ok\n".into_response(),
@@ -237,7 +240,7 @@ async fn ready(State(about): State<About>) -> Response {
     }
 }
 
-async fn numbers(State(about): State<About>) -> Response {
+async fn numbers(State(about): State<HttpState>) -> Response {
     let look = |host: &AgentServer| (host.memory(), host.ranks(), host.peers(), host.leaving());
     let seen = about.asking.ask(ANSWER_WITHIN, look).await;
     let (shares, health) = tokio::join!(about.counting.shares(), about.health.get());

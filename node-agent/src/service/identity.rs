@@ -9,7 +9,7 @@ use std::{
 use tierkeep::agent::server::{NAMESPACE, Tenancy};
 
 use super::{
-    given::{Given, wrong},
+    given::{SettingValue, wrong},
     node,
 };
 use crate::{
@@ -54,7 +54,7 @@ impl Tokens {
 /// Returns `None` if the agent relies on the user that the kernel reports for a socket. `last` returns the
 /// value in force for a key.
 pub(super) fn settings<'a>(
-    last: &impl Fn(&str) -> Option<&'a Given>,
+    last: &impl Fn(&str) -> Option<&'a SettingValue>,
     buckets: &[String],
 ) -> Result<Option<Tokens>, Failure> {
     let by_tokens = match last("identity") {
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     fn read(given: &[(&str, &str)], buckets: &[&str]) -> Result<Option<Tokens>, String> {
-        let all: Vec<_> = given.iter().map(|(key, text)| (*key, Given::of(text))).collect();
+        let all: Vec<_> = given.iter().map(|(key, text)| (*key, SettingValue::of(text))).collect();
         let last = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, given)| given);
         let buckets: Vec<_> = buckets.iter().map(|place| (*place).to_owned()).collect();
         settings(&last, &buckets).map_err(|failure| {
@@ -163,7 +163,7 @@ mod tests {
         assert!(is_own("https://kubernetes.default.svc:443/openid/v1/jwks"));
         assert!(!is_own("https://kubernetes.default.svc.evil/openid/v1/jwks"));
         assert!(!is_own("https://kubernetes.default.svc:8443/keys"));
-        for (given, buckets, said) in [
+        for (given, buckets, expected) in [
             (&[("identity", "uid")][..], &[][..], "must be kernel or kubernetes"),
             (&[("disk_dir", "/mnt")], &[], "needs identity"),
             (&[("identity", "kubernetes")], &["s3://models"], "would share s3://models"),
@@ -171,7 +171,7 @@ mod tests {
             (&[("identity", "kubernetes"), ("token_keys", "http://x")], &[], "must be an https://"),
         ] {
             let why = read(given, buckets).unwrap_err();
-            assert!(why.contains(said), "{why}");
+            assert!(why.contains(expected), "{why}");
         }
     }
 }

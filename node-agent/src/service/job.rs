@@ -156,7 +156,7 @@ impl Job {
                 // The launcher may kill this agent at any moment now, and give the next start other nodes.
                 host.leave((!is_training && !is_closed).then_some("the job's trainers have ended"));
                 let labels = BTreeMap::from([(PHASE.to_owned(), phase.label())]);
-                cluster.say(has_left.then_some("the job has left it"), Some(&labels)).await;
+                cluster.announce(has_left.then_some("the job has left it"), Some(&labels)).await;
                 if is_over {
                     let _ = File::create(self.dir.join("ending")); // Else `close` does not wait.
                 }

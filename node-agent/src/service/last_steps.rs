@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use tierkeep::agent::server::{AgentServer, RankView};
 use tokio::time::sleep;
 
-use super::blocking::Asking;
+use super::blocking::BlockingCalls;
 use crate::kubernetes::node::CORDONED;
 
 /// The kubelet stops pods and reports that its host is shutting down at the same moment. The report takes a
@@ -41,7 +41,7 @@ pub(super) async fn bring_to_safety(host: &Arc<AgentServer>, has_peers: impl Fn(
         "received a signal to stop, and this node is leaving the cluster ({why}): the agent stops \
          when the trainers have ended and their newest steps are on other nodes or in the bucket"
     );
-    let asking = Asking::new(host.clone(), 1);
+    let asking = BlockingCalls::new(host.clone(), 1);
     let mut last = String::new();
     loop {
         let open = match asking.ask(ANSWER_WITHIN, AgentServer::ranks).await {
@@ -92,20 +92,20 @@ mod tests {
     #[test]
     fn agent_shutdown_waits_only_for_steps_that_can_still_be_saved() {
         let rank = RankView { in_ram: Some(7), on_disk: Some(5), ..RankView::default() };
-        let says = |rank: &RankView, has_peers| waits_for(rank, has_peers).unwrap_or_default();
-        assert!(says(&rank, false).contains("step 7 is on disk"));
-        assert_eq!(says(&RankView { on_disk: Some(7), ..rank.clone() }, false), "");
-        assert!(says(&RankView { pid: Some(17), ..rank.clone() }, false).contains("process 17"));
-        assert_eq!(says(&RankView::default(), true), "", "a rank without any step");
+        let reason = |rank: &RankView, has_peers| waits_for(rank, has_peers).unwrap_or_default();
+        assert!(reason(&rank, false).contains("step 7 is on disk"));
+        assert_eq!(reason(&RankView { on_disk: Some(7), ..rank.clone() }, false), "");
+        assert!(reason(&RankView { pid: Some(17), ..rank.clone() }, false).contains("process 17"));
+        assert_eq!(reason(&RankView::default(), true), "", "a rank without any step");
 
         let peers = RankView { copies_wanted: 1, on_peers: Some(6), ..rank.clone() };
-        assert!(says(&peers, true).contains("step 7 is on other nodes"));
-        assert!(says(&peers, false).contains("on disk"), "there are no other nodes");
-        assert_eq!(says(&RankView { on_peers: Some(7), ..peers.clone() }, true), "");
+        assert!(reason(&peers, true).contains("step 7 is on other nodes"));
+        assert!(reason(&peers, false).contains("on disk"), "there are no other nodes");
+        assert_eq!(reason(&RankView { on_peers: Some(7), ..peers.clone() }, true), "");
 
         let sealed = |sealed| ToBucket { sealed: Some(sealed), ..ToBucket::default() };
         let bucket = RankView { bucket: Some("s3://b/run".into()), to_bucket: sealed(6), ..rank };
-        assert!(says(&bucket, true).contains("step 7 is in s3://b/run"));
-        assert_eq!(says(&RankView { to_bucket: sealed(7), ..bucket }, true), "");
+        assert!(reason(&bucket, true).contains("step 7 is in s3://b/run"));
+        assert_eq!(reason(&RankView { to_bucket: sealed(7), ..bucket }, true), "");
     }
 }

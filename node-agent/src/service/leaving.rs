@@ -64,7 +64,7 @@ impl Leaving {
         let now = now.map(String::as_str);
         self.host.leave(now);
         if let Some(cluster) = &self.cluster {
-            cluster.say(now, places).await;
+            cluster.announce(now, places).await;
         }
     }
 }

@@ -30,14 +30,21 @@ pub(super) fn page(
     health: Option<Arc<Health>>,
 ) -> Result<String> {
     let mut registry = Registry::with_prefix("tierkeep");
-    registry.register_collector(Box::new(Seen { memory, ranks, peers, leaving, shares, health }));
+    registry.register_collector(Box::new(MetricsSnapshot {
+        memory,
+        ranks,
+        peers,
+        leaving,
+        shares,
+        health,
+    }));
     let mut page = String::new();
     let written = text::encode(&mut page, &registry);
     written.map(|()| page).map_err(|e| Error::Bug(format!("could not encode the metrics: {e}")))
 }
 
 #[derive(Debug)]
-struct Seen {
+struct MetricsSnapshot {
     memory: Option<(u64, u64)>,
     ranks: Vec<RankView>,
     peers: Option<PeersView>,
@@ -136,7 +143,7 @@ const PEER_COUNTERS: [Number<PeersView>; 4] = [
     }),
 ];
 
-impl Collector for Seen {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
         let build = to.encode_descriptor("build", "The agent's version", None, MetricType::Info);
         build?.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])?;
@@ -180,7 +187,7 @@ impl Collector for Seen {
     }
 }
 
-impl Seen {
+impl MetricsSnapshot {
     /// Writes the newest step in each tier, and no line for a tier without one.
     fn steps(&self, to: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut to = to.encode_descriptor(

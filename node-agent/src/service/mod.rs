@@ -120,7 +120,7 @@ fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
     // process 1, and the kernel ignores SIGTERM for process 1 until it has a handler.
     let mut ends = {
         let _inside = runtime.enter();
-        Ends::install()?
+        StopSignals::install()?
     };
     let around = runtime.block_on(async {
         tokio::select! {
@@ -169,19 +169,19 @@ fn others() -> io::Result<Runtime> {
 }
 
 /// The signals that stop the agent: SIGTERM and SIGINT (Ctrl-C).
-struct Ends {
+struct StopSignals {
     terminated: Signal,
     interrupted: Signal,
 }
 
-impl Ends {
+impl StopSignals {
     fn install() -> Result<Self, Failure> {
-        let hear = |kind| -> Result<Signal, Failure> {
+        let listen_for = |kind| -> Result<Signal, Failure> {
             Ok(signal(kind)
                 .map_err(|source| Error::Io { what: "install signal handlers".into(), source })?)
         };
         let (terminated, interrupted) =
-            (hear(SignalKind::terminate())?, hear(SignalKind::interrupt())?);
+            (listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
         Ok(Self { terminated, interrupted })
     }
 
@@ -195,7 +195,7 @@ impl Ends {
 
 /// What the agent knows of its surroundings. `departure` watches this node's Kubernetes Node, if the settings
 /// ask for it. `met` is the cluster of agents and the task that answers them, if the agent gossips.
-struct Around {
+struct NodeContext {
     departure: Option<Departure>,
     met: Option<(Arc<Cluster>, JoinHandle<()>)>,
 }
@@ -206,7 +206,7 @@ async fn arrive(
     settings: &Settings,
     others: Option<&Runtime>,
     ending: &watch::Receiver<bool>,
-) -> Result<Around, Failure> {
+) -> Result<NodeContext, Failure> {
     let (departure, places) = match &settings.watching {
         Some(watching) => {
             let (departure, places) = Departure::begin(watching, &settings.ram_dir).await;
@@ -215,7 +215,7 @@ async fn arrive(
         None => (None, BTreeMap::new()),
     };
     let met = meet(host, settings, others, places, over(ending.clone())).await?;
-    Ok(Around { departure, met })
+    Ok(NodeContext { departure, met })
 }
 
 /// Runs all servers until a signal arrives or one of them fails. A job's own agent also ends with its job,
@@ -223,8 +223,8 @@ async fn arrive(
 async fn attend(
     host: &Arc<AgentServer>,
     (settings, job): (&Settings, Option<&Job>),
-    Around { departure, met }: Around,
-    ends: &mut Ends,
+    NodeContext { departure, met }: NodeContext,
+    ends: &mut StopSignals,
     (end, ending): (watch::Sender<bool>, watch::Receiver<bool>),
 ) -> Result<Option<Ownership>, Failure> {
     let mut servers = JoinSet::new();
@@ -249,7 +249,7 @@ async fn attend(
     if let Some(address) = settings.http {
         let listener: TcpListener = http::listen(address).await?;
         let socket = settings.socket.clone();
-        let seen = http::Seen { host: host.clone(), cluster: cluster.clone(), socket };
+        let seen = http::PageSources { host: host.clone(), cluster: cluster.clone(), socket };
         let (its_end, readers) = (over(ending), settings.readers);
         servers.spawn(async move {
             http::serve_to(readers, seen, listener, its_end).await;

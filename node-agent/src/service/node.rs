@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{
-    given::{Given, wrong},
+    given::{SettingValue, wrong},
     peers,
 };
 use crate::{
@@ -21,7 +21,7 @@ const HOLD: Duration = Duration::from_secs(15 * 60);
 
 /// How the agent watches its own Node.
 #[derive(Clone, Debug)]
-pub(super) struct Watching {
+pub(super) struct NodeWatchSettings {
     pub(super) api: Api,
     pub(super) name: String,
     /// Maps the name of a level, such as `zone`, to the Node's label.
@@ -33,7 +33,7 @@ pub(super) struct Watching {
 }
 
 /// The address of the API server, and the directory with this pod's credentials for it.
-pub(super) fn api<'a>(last: &impl Fn(&str) -> Option<&'a Given>) -> Result<Api, Failure> {
+pub(super) fn api<'a>(last: &impl Fn(&str) -> Option<&'a SettingValue>) -> Result<Api, Failure> {
     let url = match last("kubernetes_api") {
         None => URL.into(),
         Some(given) if given.text.starts_with("https://") => {
@@ -62,9 +62,9 @@ pub(super) fn api<'a>(last: &impl Fn(&str) -> Option<&'a Given>) -> Result<Api, 
 
 /// Returns `None` if the agent watches no Node. `last` returns the value in force for a key.
 pub(super) fn settings<'a>(
-    last: &impl Fn(&str) -> Option<&'a Given>,
+    last: &impl Fn(&str) -> Option<&'a SettingValue>,
     hold: Option<Duration>,
-) -> Result<Option<Watching>, Failure> {
+) -> Result<Option<NodeWatchSettings>, Failure> {
     let watches = match last("node_watch") {
         None => false,
         Some(given) => match given.text.as_str() {
@@ -88,7 +88,7 @@ pub(super) fn settings<'a>(
     };
     let taints = last("node_taints").map_or("", |given| given.text.as_str()).split(',');
     let taints = taints.map(str::trim).filter(|key| !key.is_empty());
-    Ok(Some(Watching {
+    Ok(Some(NodeWatchSettings {
         api: api(last)?,
         name: peers::node(last("node"))?,
         labels,
@@ -98,8 +98,8 @@ pub(super) fn settings<'a>(
 }
 
 /// The values that `--check-config` prints, by key.
-pub(super) fn words(watching: Option<&Watching>) -> Vec<(&'static str, String)> {
-    let Some(Watching { labels, taints, hold, .. }) = watching else {
+pub(super) fn words(watching: Option<&NodeWatchSettings>) -> Vec<(&'static str, String)> {
+    let Some(NodeWatchSettings { labels, taints, hold, .. }) = watching else {
         return vec![("node_watch", "off".into())];
     };
     let pairs: Vec<_> = labels.iter().map(|(level, label)| format!("{level}={label}")).collect();
@@ -117,8 +117,8 @@ pub(super) fn words(watching: Option<&Watching>) -> Vec<(&'static str, String)> 
 mod tests {
     use super::*;
 
-    fn read(given: &[(&str, &str)]) -> Result<Option<Watching>, String> {
-        let all: Vec<_> = given.iter().map(|(key, text)| (*key, Given::of(text))).collect();
+    fn read(given: &[(&str, &str)]) -> Result<Option<NodeWatchSettings>, String> {
+        let all: Vec<_> = given.iter().map(|(key, text)| (*key, SettingValue::of(text))).collect();
         let last = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, given)| given);
         settings(&last, None).map_err(|failure| {
             let Failure::Own { why, .. } = failure else { panic!("{failure:?}") };
@@ -132,14 +132,14 @@ mod tests {
         let on = ("node_watch", "kubernetes");
         let name = ("node", "gpu-1");
         let watching = read(&[on, name]).unwrap();
-        let said = ["kubernetes", "zone=topology.kubernetes.io/zone", "none", "15m"];
-        assert_eq!(Vec::from_iter(words(watching.as_ref()).into_iter().map(|row| row.1)), said);
+        let text = ["kubernetes", "zone=topology.kubernetes.io/zone", "none", "15m"];
+        assert_eq!(Vec::from_iter(words(watching.as_ref()).into_iter().map(|row| row.1)), text);
         assert_eq!(words(None)[0].1, "off");
         let more = ("node_labels", "rack=example.com/rack, zone=z");
         let watching = read(&[on, name, more, ("node_taints", "a, b,")]).unwrap().unwrap();
         assert_eq!(watching.labels["rack"], "example.com/rack");
         assert_eq!(watching.taints, ["a", "b"]);
-        for (given, said) in [
+        for (given, text) in [
             (&[("node_watch", "yes")][..], "must be off or kubernetes"),
             (&[("node_hold", "1m")], "needs node_watch"),
             (&[on, name, ("node_labels", "rack")], "not key=value"),
@@ -147,7 +147,7 @@ mod tests {
             (&[on, name, ("kubernetes_dir", "here")], "must be an absolute path"),
         ] {
             let why = read(given).unwrap_err();
-            assert!(why.contains(said), "{why}");
+            assert!(why.contains(text), "{why}");
         }
     }
 }

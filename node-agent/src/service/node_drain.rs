@@ -33,11 +33,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{blocking::Asking, leaving::Leaving, node::Watching};
+use super::{blocking::BlockingCalls, leaving::Leaving, node::NodeWatchSettings};
 use crate::kubernetes::{
     HELD, is_conflict,
     node::CORDONED,
-    watch::{Heard, follow},
+    watch::{NodeStatus, follow},
 };
 
 /// The text of [`HELD`] on a node that stays, and on one that is leaving.
@@ -71,8 +71,8 @@ const ENDING_WITHIN: Duration = Duration::from_secs(3);
 
 /// Watches the Node and reports its changes.
 pub(super) struct Departure {
-    watching: Watching,
-    heard: watch::Receiver<Heard>,
+    watching: NodeWatchSettings,
+    node_status: watch::Receiver<NodeStatus>,
     following: JoinHandle<()>,
     copy: PathBuf,
 }
@@ -81,19 +81,19 @@ impl Departure {
     /// Starts to watch the Node. Also returns where the node is: as the API server reports it, or, if that
     /// does not answer in time, as the last agent saved it.
     pub(super) async fn begin(
-        watching: &Watching,
+        watching: &NodeWatchSettings,
         ram_dir: &Path,
     ) -> (Self, BTreeMap<String, String>) {
-        let (told, mut heard) = watch::channel(Heard::Nothing);
+        let (sender, mut node_status) = watch::channel(NodeStatus::Nothing);
         let (api, name) = (watching.api.clone(), watching.name.clone());
-        let following = tokio::spawn(follow(api, name, told));
+        let following = tokio::spawn(follow(api, name, sender));
         // Client processes wait meanwhile. If the API server refuses or cannot be reached, this ends early.
-        let first = heard.wait_for(|heard| !matches!(heard, Heard::Nothing));
+        let first = node_status.wait_for(|node_status| !matches!(node_status, NodeStatus::Nothing));
         let copy = ram_dir.join(COPY);
         let within = if copy.exists() { AGAIN_WITHIN } else { FIRST_WITHIN };
         let _ = timeout(within, first).await;
-        let places = match &*heard.borrow() {
-            Heard::Is(node) => Some(node.places(&watching.labels)),
+        let places = match &*node_status.borrow() {
+            NodeStatus::Is(node) => Some(node.places(&watching.labels)),
             _ => None,
         };
         let places = places.or_else(|| {
@@ -106,7 +106,7 @@ impl Departure {
             kept
         });
         let watching = watching.clone();
-        (Self { watching, heard, following, copy }, places.unwrap_or_default())
+        (Self { watching, node_status, following, copy }, places.unwrap_or_default())
     }
 
     /// Informs `leaving` whether the node is leaving, and autoscalers whether to keep it, until
@@ -118,7 +118,7 @@ impl Departure {
         leaving: Arc<Leaving>,
         ending: impl Future<Output = ()>,
     ) {
-        let asking = Asking::new(host.clone(), 1);
+        let asking = BlockingCalls::new(host.clone(), 1);
         let mut hold = Hold::new(self.watching.hold);
         tokio::select! {
             () = self.watch(&leaving) => {}
@@ -146,26 +146,26 @@ impl Departure {
 
     /// Reports the Node after each change, and every [`LOOK`]. Never returns.
     async fn watch(&self, leaving: &Leaving) {
-        let mut heard = self.heard.clone();
+        let mut node_status = self.node_status.clone();
         loop {
-            let now = heard.borrow_and_update().clone();
+            let now = node_status.borrow_and_update().clone();
             self.report(&now, leaving).await;
             tokio::select! {
-                Ok(()) = heard.changed() => {}
+                Ok(()) = node_status.changed() => {}
                 () = sleep(LOOK) => {}
             }
         }
     }
 
     /// Checks after each change, and every [`LOOK`], whether autoscalers are to keep the node. Never returns.
-    async fn hold_on(&self, host: &AgentServer, asking: &Asking, hold: &mut Hold) {
-        let mut heard = self.heard.clone();
+    async fn hold_on(&self, host: &AgentServer, asking: &BlockingCalls, hold: &mut Hold) {
+        let mut node_status = self.node_status.clone();
         loop {
             // The Node shows what is in force: an earlier agent may have set the annotation, and somebody may
             // have removed it.
             let why =
                 if host.leaving().is_some_and(|why| why != CORDONED) { LEAVES } else { STAYS };
-            if let Heard::Is(node) = &*heard.borrow_and_update() {
+            if let NodeStatus::Is(node) = &*node_status.borrow_and_update() {
                 hold.is_asked = Some(node.annotation(HELD).is_some());
                 hold.is_outdated = node.annotation(HELD) != Some(why);
             }
@@ -182,18 +182,18 @@ impl Departure {
             }
             self.ask_autoscalers(hold, why).await;
             tokio::select! {
-                Ok(()) = heard.changed() => {}
+                Ok(()) = node_status.changed() => {}
                 () = sleep(LOOK) => {}
             }
         }
     }
 
-    /// Reports `heard`, the last known state of the Node.
-    async fn report(&self, heard: &Heard, leaving: &Leaving) {
-        let (why, places) = match heard {
-            Heard::Nothing | Heard::Away => return,
-            Heard::Deleted => (Some("its Node was deleted".to_owned()), None),
-            Heard::Is(node) => {
+    /// Reports `node_status`, the last known state of the Node.
+    async fn report(&self, node_status: &NodeStatus, leaving: &Leaving) {
+        let (why, places) = match node_status {
+            NodeStatus::Nothing | NodeStatus::Away => return,
+            NodeStatus::Deleted => (Some("its Node was deleted".to_owned()), None),
+            NodeStatus::Is(node) => {
                 (node.leaving(&self.watching.taints), Some(node.places(&self.watching.labels)))
             }
         };
@@ -254,7 +254,7 @@ impl Departure {
 struct Hold {
     most: Duration,
     /// The ranks that had a step in no bucket, at the last check.
-    seen: Vec<Seen>,
+    seen: Vec<ExposedRank>,
     moved: Option<Duration>,
     wanted: bool,
     /// Whether the Node has the annotations; `None` until the API server has reported it.
@@ -269,7 +269,7 @@ struct Hold {
 
 /// A rank whose newest step is in no bucket: the run, the rank, and its newest steps in RAM, on disk and in
 /// the bucket.
-type Seen = (PathBuf, u32, [Option<u64>; 3]);
+type ExposedRank = (PathBuf, u32, [Option<u64>; 3]);
 
 impl Hold {
     fn new(most: Duration) -> Self {
@@ -282,7 +282,7 @@ impl Hold {
             let steps = [rank.in_ram, rank.on_disk, rank.to_bucket.sealed];
             (rank.destination.clone(), rank.rank, steps)
         });
-        let seen: Vec<Seen> = exposed.collect();
+        let seen: Vec<ExposedRank> = exposed.collect();
         if seen != self.seen {
             self.moved = Some(now);
             self.seen = seen;

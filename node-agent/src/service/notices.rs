@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    given::{Given, wrong},
+    given::{SettingValue, wrong},
     leaving::Leaving,
 };
 use crate::exit::Failure;
@@ -88,7 +88,7 @@ impl fmt::Display for Source {
     }
 }
 
-pub(super) fn settings(given: Option<&Given>) -> Result<Vec<Source>, Failure> {
+pub(super) fn settings(given: Option<&SettingValue>) -> Result<Vec<Source>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
     let words = given.text.split(',').map(str::trim).filter(|word| !word.is_empty());
     let source = |word| {
@@ -106,7 +106,7 @@ pub(super) fn words(sources: &[Source]) -> String {
 }
 
 /// A source, and what it said last.
-struct Watched {
+struct WatchedSource {
     source: Source,
     why: Option<String>,
     fails: bool,
@@ -115,7 +115,7 @@ struct Watched {
 /// Looks at the sources.
 pub(super) struct Notices {
     client: Client,
-    watched: Vec<Watched>,
+    watched: Vec<WatchedSource>,
 }
 
 impl Notices {
@@ -124,7 +124,8 @@ impl Notices {
         let _ = rustls::crypto::ring::default_provider().install_default();
         // A proxy would answer for its own machine.
         let client = Client::builder().no_proxy().redirect(Policy::none()).tls_certs_only([]);
-        let watch = |source: &Source| Watched { source: source.clone(), why: None, fails: false };
+        let watch =
+            |source: &Source| WatchedSource { source: source.clone(), why: None, fails: false };
         Ok(Self { client: client.build()?, watched: sources.iter().map(watch).collect() })
     }
 
@@ -139,14 +140,14 @@ impl Notices {
 
     /// Asks each source once.
     pub(super) async fn look(&mut self, leaving: &Leaving) {
-        for Watched { source, why, fails } in &mut self.watched {
-            let said = timeout(ANSWER_WITHIN, source.read(&self.client)).await;
-            match said.context("it does not answer").flatten() {
-                Ok(said) => {
+        for WatchedSource { source, why, fails } in &mut self.watched {
+            let reply = timeout(ANSWER_WITHIN, source.read(&self.client)).await;
+            match reply.context("it does not answer").flatten() {
+                Ok(reply) => {
                     if std::mem::take(fails) {
                         tracing::info!("reading notices from {source} again");
                     }
-                    *why = said;
+                    *why = reply;
                 }
                 Err(e) if !std::mem::replace(fails, true) => tracing::warn!(
                     "could not read notices from {source} ({e:#}), so the agent may miss a \
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn preemption_notice_sources_are_validated_at_startup() {
-        let read = |text| settings(Some(&Given::of(text))).map(|sources| words(&sources));
+        let read = |text| settings(Some(&SettingValue::of(text))).map(|sources| words(&sources));
         assert_eq!(read("").unwrap(), "none");
         assert_eq!(read("gcp, /run/ends").unwrap(), format!("gcp={METADATA},/run/ends"));
         assert_eq!(read("aws=http://[::1]:7/").unwrap(), "aws=http://[::1]:7");

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::{
     health::Recent,
     history::{EVERY, History},
-    status::Looking,
+    status::StatusReader,
 };
 use crate::status_json;
 
@@ -33,14 +33,14 @@ pub(super) const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src
 
 /// Collects the data of the page.
 pub(super) struct Page {
-    looking: Looking,
+    looking: StatusReader,
     socket: PathBuf,
     history: Mutex<History>,
     health: Recent,
 }
 
 impl Page {
-    pub(super) fn new(looking: Looking, health: Recent, socket: PathBuf) -> Self {
+    pub(super) fn new(looking: StatusReader, health: Recent, socket: PathBuf) -> Self {
         Self { looking, socket, history: Mutex::default(), health }
     }
 

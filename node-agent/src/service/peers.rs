@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use super::given::{Given, wrong};
+use super::given::{SettingValue, wrong};
 use crate::{
     cluster::{self, Key},
     exit::{Failure, USAGE},
@@ -23,7 +23,7 @@ const DEFAULT_CLUSTER: &str = "tierkeep";
 
 /// Returns `None` if the agent does not gossip. `last` returns the value in force for a key.
 pub(super) fn settings<'a>(
-    last: &impl Fn(&str) -> Option<&'a Given>,
+    last: &impl Fn(&str) -> Option<&'a SettingValue>,
 ) -> Result<Option<cluster::Settings>, Failure> {
     let Some(gossip) = last("gossip") else {
         for key in [
@@ -69,12 +69,12 @@ pub(super) fn settings<'a>(
 }
 
 /// The name of this node: the setting, or else the host's name.
-pub(super) fn node(given: Option<&Given>) -> Result<String, Failure> {
+pub(super) fn node(given: Option<&SettingValue>) -> Result<String, Failure> {
     name("node", given)?.map_or_else(host, Ok)
 }
 
 /// Checks the name of a node or of a cluster.
-fn name(key: &str, given: Option<&Given>) -> Result<Option<String>, Failure> {
+fn name(key: &str, given: Option<&SettingValue>) -> Result<Option<String>, Failure> {
     let Some(given) = given else { return Ok(None) };
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     if given.text.len() > NAME_BYTES_MAX || !given.text.chars().all(good) {
@@ -99,8 +99,8 @@ fn host() -> Result<String, Failure> {
 /// The address at which other agents reach this one: the setting, or else the one address it listens at.
 fn advertised(
     listen: SocketAddr,
-    gossip: &Given,
-    given: Option<&Given>,
+    gossip: &SettingValue,
+    given: Option<&SettingValue>,
 ) -> Result<IpAddr, Failure> {
     match given {
         Some(given) => {
@@ -116,7 +116,7 @@ fn advertised(
     }
 }
 
-fn key(given: Option<&Given>) -> Result<Key, Failure> {
+fn key(given: Option<&SettingValue>) -> Result<Key, Failure> {
     let Some(given) = given else {
         return Err(Failure::own(
             USAGE,
@@ -147,7 +147,7 @@ fn key(given: Option<&Given>) -> Result<Key, Failure> {
     Ok(Key::new(key))
 }
 
-fn seeds(given: Option<&Given>) -> Result<Vec<String>, Failure> {
+fn seeds(given: Option<&SettingValue>) -> Result<Vec<String>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
     let seeds: Vec<&str> =
         given.text.split(',').map(str::trim).filter(|seed| !seed.is_empty()).collect();
@@ -169,7 +169,7 @@ fn seeds(given: Option<&Given>) -> Result<Vec<String>, Failure> {
 /// Parses `key=value` pairs with commas between them. `as_in` is an example for the error.
 pub(super) fn pairs(
     key: &str,
-    given: Option<&Given>,
+    given: Option<&SettingValue>,
     as_in: &str,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut pairs = BTreeMap::new();
@@ -224,9 +224,9 @@ mod tests {
             })
             .unwrap();
         let path = path.to_str().unwrap();
-        let given: Vec<(&str, Given)> = list
+        let given: Vec<(&str, SettingValue)> = list
             .iter()
-            .map(|(key, text)| (*key, Given::of(if *text == "KEY" { path } else { text })))
+            .map(|(key, text)| (*key, SettingValue::of(if *text == "KEY" { path } else { text })))
             .collect();
         let last = |key: &str| given.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         settings(&last).map_err(|failure| match failure {

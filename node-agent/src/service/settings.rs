@@ -24,10 +24,10 @@ use tierkeep::{
 
 use super::{
     control::socket_beside,
-    given::{Given, wrong},
+    given::{SettingValue, wrong},
     http::Readers,
     identity::{self, Tokens},
-    node::{self, Watching},
+    node::{self, NodeWatchSettings},
     notices, peers, selinux, transport,
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(crate) struct Settings {
     /// Concurrent connections of other agents.
     pub(crate) connections_max: usize,
     /// Set if the agent watches its Kubernetes Node.
-    pub(super) watching: Option<Watching>,
+    pub(super) watching: Option<NodeWatchSettings>,
     /// Where the end of this machine is announced.
     pub(super) notices: Vec<notices::Source>,
     /// The API server, for settings that need it.
@@ -95,7 +95,7 @@ impl Settings {
             let variable = std::env::var_os("TIERKEEP_AGENT_CONFIG").filter(|v| !v.is_empty());
             variable.map(|path| (path.into(), "TIERKEEP_AGENT_CONFIG"))
         });
-        let mut all: Vec<(&'static str, Given)> = match named {
+        let mut all: Vec<(&'static str, SettingValue)> = match named {
             Some((path, by)) => file(&path, by)?,
             None if Path::new(FILE).exists() => file(Path::new(FILE), "the default file")?,
             None => Vec::new(),
@@ -103,14 +103,17 @@ impl Settings {
         for &(key, variable) in KEYS {
             if let Some(value) = std::env::var_os(variable).filter(|value| !value.is_empty()) {
                 let text = utf8(key, variable, value)?;
-                all.push((key, Given { text, from: variable.into() }));
+                all.push((key, SettingValue { text, from: variable.into() }));
             }
         }
         let ram_dir = ram_dir.map(|dir| dir.as_os_str().to_owned());
         for (key, flag) in args.given().into_iter().chain([("ram_dir", ram_dir)]) {
             if let Some(value) = flag {
                 let text = utf8(key, key, value)?;
-                all.push((key, Given { text, from: format!("--{}", key.replace('_', "-")) }));
+                all.push((
+                    key,
+                    SettingValue { text, from: format!("--{}", key.replace('_', "-")) },
+                ));
             }
         }
         Self::of(&all)
@@ -130,13 +133,16 @@ impl Settings {
                     | "object_threads"
             );
             if let Some(value) = std::env::var_os(variable).filter(|v| counts && !v.is_empty()) {
-                all.push((key, Given { text: utf8(key, variable, value)?, from: variable.into() }));
+                all.push((
+                    key,
+                    SettingValue { text: utf8(key, variable, value)?, from: variable.into() },
+                ));
             }
         }
         Self::of(&all)
     }
 
-    pub(crate) fn of(all: &[(&'static str, Given)]) -> Result<Self, Failure> {
+    pub(crate) fn of(all: &[(&'static str, SettingValue)]) -> Result<Self, Failure> {
         let last = |key: &str| all.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         let path = |key: &str, default: PathBuf| match last(key) {
             Some(given) if !Path::new(&given.text).is_absolute() => {
@@ -359,12 +365,12 @@ fn default_state_dir(is_root: bool, tokens: Option<&Tokens>) -> PathBuf {
 
 fn utf8(key: &str, from: &str, value: OsString) -> Result<String, Failure> {
     value.into_string().map_err(|value| {
-        let given = Given { text: value.to_string_lossy().into(), from: from.into() };
+        let given = SettingValue { text: value.to_string_lossy().into(), from: from.into() };
         wrong(key, &given, "must be UTF-8", "")
     })
 }
 
-fn file(path: &Path, by: &str) -> Result<Vec<(&'static str, Given)>, Failure> {
+fn file(path: &Path, by: &str) -> Result<Vec<(&'static str, SettingValue)>, Failure> {
     let name = path.display().to_string();
     let text = tierkeep::util::text::read_text(path)
         .map_err(|e| Failure::own(USAGE, format!("could not read {name} ({by}): {e}"), ""))?;
@@ -376,7 +382,7 @@ pub(crate) fn parse(
     text: &str,
     path: &str,
     by: &str,
-) -> Result<Vec<(&'static str, Given)>, Failure> {
+) -> Result<Vec<(&'static str, SettingValue)>, Failure> {
     let name = format!("{path} ({by})");
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         let why = e.message();
@@ -395,10 +401,10 @@ pub(crate) fn parse(
             return Err(Failure::own(USAGE, format!("{name}: unknown key {key}"), hint));
         };
         let Some(text) = words(&value) else {
-            let given = Given { text: format!("{value:?}"), from: name };
+            let given = SettingValue { text: format!("{value:?}"), from: name };
             return Err(wrong(known, &given, "must be a string or a whole number", ""));
         };
-        all.push((*known, Given { text, from: path.into() }));
+        all.push((*known, SettingValue { text, from: path.into() }));
     }
     Ok(all)
 }
@@ -434,7 +440,7 @@ mod tests {
         *args
     }
 
-    fn said(failure: &Failure) -> String {
+    fn error_text(failure: &Failure) -> String {
         let Failure::Own { why, .. } = failure else { panic!("{failure:?}") };
         why.clone()
     }
@@ -454,7 +460,7 @@ mod tests {
         assert_eq!((loaded.idle, loaded.trainers_max), (Duration::from_secs(3600), 7));
         let refused = |text: &str| {
             write(text);
-            said(&Settings::load(&args(&["--config", config]), None).unwrap_err())
+            error_text(&Settings::load(&args(&["--config", config]), None).unwrap_err())
         };
         assert_eq!(
             refused("ram_bytes_max = \"lots\""),
@@ -469,6 +475,6 @@ mod tests {
         assert!(refused("gossip = 'off'\npeer_addresses = ['eth1']").contains("IP addresses"));
         assert!(refused("x = [").contains("line 1"));
         let gone = Settings::load(&args(&["--config", "/nowhere/agent.toml"]), None).unwrap_err();
-        assert!(said(&gone).starts_with("could not read /nowhere/agent.toml (--config)"));
+        assert!(error_text(&gone).starts_with("could not read /nowhere/agent.toml (--config)"));
     }
 }

@@ -12,7 +12,7 @@ use tierkeep::{
 };
 use tierkeep_proto::control as wire;
 
-use super::blocking::Asking;
+use super::blocking::BlockingCalls;
 use crate::cluster::{Cluster, Member};
 
 /// Time limit for counting files.
@@ -21,11 +21,13 @@ const COUNT_WITHIN: Duration = Duration::from_secs(2);
 /// Counts how much of each share of the node is in use. RAM and disk have a limit of calls each, because the
 /// disk may hang.
 #[derive(Clone, Debug)]
-pub(super) struct Counting([(TierKind, Asking); 2]);
+pub(super) struct UsageCounter([(TierKind, BlockingCalls); 2]);
 
-impl Counting {
+impl UsageCounter {
     pub(super) fn new(host: &Arc<AgentServer>) -> Self {
-        Self([TierKind::Ram, TierKind::Disk].map(|tier| (tier, Asking::new(host.clone(), 1))))
+        Self(
+            [TierKind::Ram, TierKind::Disk].map(|tier| (tier, BlockingCalls::new(host.clone(), 1))),
+        )
     }
 
     /// Returns nothing of a disk that does not answer in time.
@@ -45,21 +47,22 @@ impl Counting {
 }
 
 /// Reads the state of an [`AgentServer`] and of the other agents.
-pub(super) struct Looking {
-    asking: Asking,
-    counting: Counting,
+pub(super) struct StatusReader {
+    asking: BlockingCalls,
+    counting: UsageCounter,
     cluster: Option<Arc<Cluster>>,
     begun: Duration,
 }
 
-impl Looking {
+impl StatusReader {
     /// `at_once` is the number of calls to `host` that may run at a time.
     pub(super) fn new(
         host: Arc<AgentServer>,
         at_once: usize,
         cluster: Option<Arc<Cluster>>,
     ) -> Self {
-        let (asking, counting) = (Asking::new(host.clone(), at_once), Counting::new(&host));
+        let (asking, counting) =
+            (BlockingCalls::new(host.clone(), at_once), UsageCounter::new(&host));
         Self { asking, counting, cluster, begun: SystemClock.monotonic() }
     }
 

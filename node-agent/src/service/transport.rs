@@ -7,7 +7,7 @@ use bytesize::ByteSize;
 
 use tierkeep::util::clock::{Clock, SystemClock};
 
-use super::given::{Given, wrong};
+use super::given::{SettingValue, wrong};
 use crate::{
     exit::{Failure, USAGE},
     mesh::{self, Tls, TlsFiles},
@@ -24,7 +24,7 @@ const CONNECTIONS: RangeInclusive<usize> = 64..=1_000_000;
 
 /// The settings of an agent that gossips. `last` returns the value in force for a key.
 pub(super) fn settings<'a>(
-    last: &impl Fn(&str) -> Option<&'a Given>,
+    last: &impl Fn(&str) -> Option<&'a SettingValue>,
 ) -> Result<mesh::Settings, Failure> {
     Ok(mesh::Settings {
         tls: tls(last)?.map(Arc::new),
@@ -53,7 +53,7 @@ pub(super) fn settings<'a>(
 }
 
 /// The addresses of the interfaces for chunks. They have to fit into a gossip packet.
-pub(super) fn peer_addresses(given: Option<&Given>) -> Result<Vec<IpAddr>, Failure> {
+pub(super) fn peer_addresses(given: Option<&SettingValue>) -> Result<Vec<IpAddr>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
     let words = given.text.split(',').map(str::trim).filter(|word| !word.is_empty());
     let all: Option<Vec<_>> =
@@ -66,7 +66,7 @@ pub(super) fn peer_addresses(given: Option<&Given>) -> Result<Vec<IpAddr>, Failu
 
 /// How many connections of other agents are served at a time.
 pub(super) fn connections_max<'a>(
-    last: &impl Fn(&str) -> Option<&'a Given>,
+    last: &impl Fn(&str) -> Option<&'a SettingValue>,
 ) -> Result<usize, Failure> {
     let Some(given) = last("connections_max") else { return Ok(mesh::CONNECTIONS_MAX) };
     let number = given.text.parse().ok().filter(|number| CONNECTIONS.contains(number));
@@ -81,7 +81,7 @@ pub(super) fn connections_max<'a>(
     })
 }
 
-fn tls<'a>(last: &impl Fn(&str) -> Option<&'a Given>) -> Result<Option<Tls>, Failure> {
+fn tls<'a>(last: &impl Fn(&str) -> Option<&'a SettingValue>) -> Result<Option<Tls>, Failure> {
     let insecure = match last("insecure") {
         None => None,
         Some(given) => match given.text.as_str() {
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     fn with(list: &[(&str, &str)]) -> Result<mesh::Settings, String> {
-        let given: Vec<_> = list.iter().map(|(key, text)| (*key, Given::of(text))).collect();
+        let given: Vec<_> = list.iter().map(|(key, text)| (*key, SettingValue::of(text))).collect();
         let last = |key: &str| given.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         settings(&last).map_err(|failure| match failure {
             Failure::Own { why, .. } => why,
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn connection_limit_is_configurable_and_defaults_to_thousands() {
         let max = |text: Option<&str>| {
-            let given = text.map(Given::of);
+            let given = text.map(SettingValue::of);
             connections_max(&|_| given.as_ref()).map_err(|failure| format!("{failure:?}"))
         };
         assert_eq!((max(None), max(Some("2000"))), (Ok(16_384), Ok(2_000)));

@@ -24,17 +24,22 @@ use tierkeep::{
         region::{box_name, name_of_all, path_of},
         replicated::Rule,
         strided::Address,
-        value::{Lib, TensorRef, Value, Whole},
+        value::{GlobalTensor, Lib, TensorRef, Value},
     },
 };
 
 /// One tensor of a rank: its name, what it is, its bytes.
-pub struct Stored {
+pub struct TestTensor {
     pub spec: TensorSpec,
     pub bytes: Vec<u8>,
 }
 
-pub fn whole(name: &str, dtype: Dtype, shape: &[u64], fill: impl Fn(usize) -> u8) -> Stored {
+pub fn unsharded(
+    name: &str,
+    dtype: Dtype,
+    shape: &[u64],
+    fill: impl Fn(usize) -> u8,
+) -> TestTensor {
     let spec = TensorSpec {
         name: name.into(),
         dtype,
@@ -43,11 +48,11 @@ pub fn whole(name: &str, dtype: Dtype, shape: &[u64], fill: impl Fn(usize) -> u8
         held_by: Vec::new(),
     };
     let len = usize::try_from(spec.bytes().unwrap()).unwrap();
-    Stored { spec, bytes: (0..len).map(fill).collect() }
+    TestTensor { spec, bytes: (0..len).map(fill).collect() }
 }
 
-pub fn part(path: &str, global: &[u64], offset: &[u64], shape: &[u64]) -> Stored {
-    let mut stored = whole(&box_name(path, offset), Dtype::U8, shape, |_| 0);
+pub fn part(path: &str, global: &[u64], offset: &[u64], shape: &[u64]) -> TestTensor {
+    let mut stored = unsharded(&box_name(path, offset), Dtype::U8, shape, |_| 0);
     stored.spec.part_of = Some((global.into(), offset.into()));
     // Each byte says where in the global tensor it is (two dimensions).
     for (i, byte) in stored.bytes.iter_mut().enumerate() {
@@ -59,11 +64,11 @@ pub fn part(path: &str, global: &[u64], offset: &[u64], shape: &[u64]) -> Stored
 }
 
 /// The usual state of a rank: one tensor of more than a chunk, a small one, values.
-pub fn model(rank: u32, step: u64) -> Vec<Stored> {
+pub fn model(rank: u32, step: u64) -> Vec<TestTensor> {
     let seed = step as usize * 7 + rank as usize * 3;
     vec![
-        whole("model/w", Dtype::U8, &[(4 << 20) + 5], move |i| ((i * 31 + seed) % 253) as u8),
-        whole("model/~s1", Dtype::F32, &[3, 4], move |i| ((i + seed) % 256) as u8),
+        unsharded("model/w", Dtype::U8, &[(4 << 20) + 5], move |i| ((i * 31 + seed) % 253) as u8),
+        unsharded("model/~s1", Dtype::F32, &[3, 4], move |i| ((i + seed) % 256) as u8),
     ]
 }
 
@@ -122,7 +127,7 @@ impl Place {
         world: u32,
         steps: &[u64],
         begin: &StartOptions,
-        make: fn(u32, u64) -> Vec<Stored>,
+        make: fn(u32, u64) -> Vec<TestTensor>,
     ) {
         let ranks: Vec<_> = (0..world).map(|rank| self.open(rank, world)).collect();
         for ckpt in &ranks {
@@ -182,21 +187,24 @@ pub fn find(root: &Path, parts: &[&str]) -> PathBuf {
     found.remove(0)
 }
 
-pub fn save(ckpt: &Checkpointer, step: u64, stored: &[Stored]) -> tierkeep::persist::save::Save {
-    let leaf =
-        |s: &Stored| {
-            Value::Tensor(TensorRef {
-                name: match &s.spec.part_of {
-                    None => s.spec.name.clone(),
-                    Some(_) => name_of_all(path_of(&s.spec.name).0).into(),
-                },
-                lib: Lib::Torch,
-                param: false,
-                whole: s.spec.part_of.as_ref().map(|(global, _)| {
-                    Arc::new(Whole { dtype: s.spec.dtype, shape: global.clone() })
-                }),
-            })
-        };
+pub fn save(
+    ckpt: &Checkpointer,
+    step: u64,
+    stored: &[TestTensor],
+) -> tierkeep::persist::save::Save {
+    let leaf = |s: &TestTensor| {
+        Value::Tensor(TensorRef {
+            name: match &s.spec.part_of {
+                None => s.spec.name.clone(),
+                Some(_) => name_of_all(path_of(&s.spec.name).0).into(),
+            },
+            lib: Lib::Torch,
+            param: false,
+            whole: s.spec.part_of.as_ref().map(|(global, _)| {
+                Arc::new(GlobalTensor { dtype: s.spec.dtype, shape: global.clone() })
+            }),
+        })
+    };
     // A tree whose paths are the tensors' names.
     let mut model = Vec::new();
     let mut top = Vec::new();
@@ -271,20 +279,20 @@ impl Ran {
     #[track_caller]
     pub fn fails(self, code: i32, words: &str) -> Self {
         assert_eq!(self.code, code, "{self:#?}");
-        let said = self.err.lines().any(|l| l.starts_with("error: ") && l.contains(words));
-        assert!(said, "no error with {words:?} in {self:#?}");
+        let is_printed = self.err.lines().any(|l| l.starts_with("error: ") && l.contains(words));
+        assert!(is_printed, "no error with {words:?} in {self:#?}");
         self
     }
 
     #[track_caller]
     pub fn hints(self, words: &str) -> Self {
-        let said = self.err.lines().any(|l| l.starts_with("hint: ") && l.contains(words));
-        assert!(said, "no hint with {words:?} in {self:#?}");
+        let is_printed = self.err.lines().any(|l| l.starts_with("hint: ") && l.contains(words));
+        assert!(is_printed, "no hint with {words:?} in {self:#?}");
         self
     }
 
     #[track_caller]
-    pub fn says(&self, words: &str) -> &Self {
+    pub fn prints(&self, words: &str) -> &Self {
         assert!(self.out.contains(words), "no {words:?} in {self:#?}");
         self
     }

@@ -26,17 +26,18 @@ fn save_half(ckpt: &Checkpointer, from: &Process, to: &Process, step: u64, data:
     let saved = save(ckpt, step, data);
     assert!(saved.poll(Level::Ram, false, PATIENCE).unwrap());
     let dir = of_step(from.ram.path(), step).unwrap();
-    let whole = std::fs::read(file_in(&dir, ".safetensors").unwrap()).unwrap();
+    let original = std::fs::read(file_in(&dir, ".safetensors").unwrap()).unwrap();
     // Whether what lies before `end` has come.
     let has = |slot: &File, end: usize| {
         let mut there = vec![0; 1000];
         let begin = end - there.len();
         let read = slot.read_exact_at(&mut there, begin as u64);
-        read.is_ok() && there == whole[begin..end]
+        read.is_ok() && there == original[begin..end]
     };
     // Several are on their way at once, and the rate is nobody's in particular: any may be the first.
-    let ends: Vec<usize> =
-        (1..=whole.len().div_ceil(CHUNK_BYTES)).map(|n| whole.len().min(n * CHUNK_BYTES)).collect();
+    let ends: Vec<usize> = (1..=original.len().div_ceil(CHUNK_BYTES))
+        .map(|n| original.len().min(n * CHUNK_BYTES))
+        .collect();
     wait_for("a chunk arrives", || {
         let slot = file_in(to.ram.path(), ".slot").and_then(|slot| File::open(slot).ok());
         let Some(slot) = slot else { return false };

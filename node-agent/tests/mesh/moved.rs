@@ -26,13 +26,13 @@ fn request_in_flight_follows_an_agent_that_restarts_at_a_new_address() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let first = runtime.block_on(Cluster::join(settings, BTreeMap::new())).unwrap();
     a.sees(&["a", "b"]);
-    let (told, answer) = mpsc::channel();
+    let (sender, answer) = mpsc::channel();
     let mesh = a.mesh.clone();
     std::thread::spawn(move || {
-        let site = wire::Site { destination: b"/nowhere/run".into(), ..Default::default() };
+        let location = wire::Site { destination: b"/nowhere/run".into(), ..Default::default() };
         let ask = Some(Ask::WhoLeads(wire::WhoLeads {}));
-        let request = wire::Request { from: "a".into(), site: Some(site), ask };
-        let _ = told.send(mesh.ask("b", request, Duration::from_secs(600)));
+        let request = wire::Request { from: "a".into(), site: Some(location), ask };
+        let _ = sender.send(mesh.ask("b", request, Duration::from_secs(600)));
     });
     assert!(answer.recv_timeout(Duration::from_millis(500)).is_err(), "who answered?");
     drop((first, runtime));

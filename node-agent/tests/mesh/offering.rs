@@ -103,15 +103,15 @@ pub(crate) fn head(ticket: &str, chunk: usize, len: usize) -> String {
 pub(crate) fn put(line: &mut TcpStream, ticket: &str, chunk: usize, bytes: &[u8]) -> u16 {
     line.write_all(head(ticket, chunk, bytes.len()).as_bytes()).unwrap();
     line.write_all(bytes).unwrap();
-    let mut said = Vec::new();
-    while !said.ends_with(b"\r\n\r\n") {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
         line.read_exact(&mut byte).unwrap();
-        said.push(byte[0]);
+        response.push(byte[0]);
     }
-    let said = String::from_utf8(said).unwrap();
-    let length = said.split("content-length: ").nth(1).and_then(|l| l.split('\r').next());
+    let response = String::from_utf8(response).unwrap();
+    let length = response.split("content-length: ").nth(1).and_then(|l| l.split('\r').next());
     let length = length.map_or(0, |length| length.parse().unwrap());
     line.read_exact(&mut vec![0; length]).unwrap();
-    said[9..12].parse().unwrap()
+    response[9..12].parse().unwrap()
 }

@@ -70,9 +70,9 @@ impl Process {
         wait_for(&format!("{} sees {names:?}", self.name), || {
             let mut status = Command::new(env!("CARGO_BIN_EXE_tierkeep"));
             status.args(["status", "--cluster", "--json", "--agent"]).arg(self.socket());
-            let said = status.output().unwrap().stdout;
-            let said: serde_json::Value = serde_json::from_slice(&said).unwrap_or_default();
-            let members = said["members"].as_array().cloned().unwrap_or_default();
+            let output = status.output().unwrap().stdout;
+            let output: serde_json::Value = serde_json::from_slice(&output).unwrap_or_default();
+            let members = output["members"].as_array().cloned().unwrap_or_default();
             members.iter().map(|member| member["name"].as_str().unwrap()).eq(names.iter().copied())
         });
     }

@@ -16,7 +16,7 @@ fn page(agent: &Agent, runtime: &tokio::runtime::Runtime) -> String {
     let pages = runtime.block_on(http::listen("127.0.0.1:0".parse().unwrap())).unwrap();
     let at = pages.local_addr().unwrap();
     let socket = agent.ram.path().join("agent.sock");
-    let seen = http::Seen { host: agent.host.clone(), cluster: None, socket };
+    let seen = http::PageSources { host: agent.host.clone(), cluster: None, socket };
     let serving = runtime.spawn(http::serve(seen, pages, std::future::pending::<()>()));
     let mut stream = TcpStream::connect(at).unwrap();
     write!(stream, "GET /metrics HTTP/1.1\r\nHost: agent\r\n\r\n").unwrap();
@@ -26,7 +26,7 @@ fn page(agent: &Agent, runtime: &tokio::runtime::Runtime) -> String {
     answer
 }
 
-fn says(page: &str, line: &str) {
+fn assert_has_line(page: &str, line: &str) {
     assert!(page.lines().any(|l| l == line), "no {line} in\n{page}");
 }
 
@@ -64,7 +64,7 @@ fn agent_reports_sent_and_held_replicas() {
         "tierkeep_held_shards 0".into(),
         "tierkeep_held_bytes 0".into(),
     ] {
-        says(&at_a, &line);
+        assert_has_line(&at_a, &line);
     }
     assert!(number(&at_a, "tierkeep_peer_bytes_total{") > 1e7);
     assert!(number(&at_a, "tierkeep_peer_seconds_total{") > 0.0);
@@ -78,7 +78,7 @@ fn agent_reports_sent_and_held_replicas() {
         "tierkeep_healed_bytes_total 0",
         "tierkeep_offers_refused_total 0",
     ] {
-        says(&at_b, line);
+        assert_has_line(&at_b, line);
     }
     assert!(number(&at_b, "tierkeep_held_bytes ") > 1e7);
     let sent = number(&at_a, "tierkeep_peer_bytes_total{");

@@ -49,10 +49,10 @@ fn put_in_two(ticket: &str, offering: &Offering, index: usize, between: impl FnO
         file.read_exact_at(&mut there, index as u64 * (4 << 20)).unwrap();
     }
     between();
-    let mut said = String::new();
+    let mut response = String::new();
     // It may have hung up already.
-    let _ = line.write_all(last).and_then(|()| line.read_to_string(&mut said));
-    said
+    let _ = line.write_all(last).and_then(|()| line.read_to_string(&mut response));
+    response
 }
 
 #[test]
@@ -60,8 +60,8 @@ fn ram_file_truncated_mid_chunk_fails_the_transfer_without_crashing_the_agent() 
     let offering = Offering::new(7);
     for len in [0, 4096, (4 << 20) + 5000, 6 << 20] {
         let ticket = offering.offer();
-        let said = put_in_two(&ticket, &offering, 1, || cut(&offering, len));
-        assert!(!said.starts_with("HTTP/1.1 204"), "cut to {len}: {said}");
+        let response = put_in_two(&ticket, &offering, 1, || cut(&offering, len));
+        assert!(!response.starts_with("HTTP/1.1 204"), "cut to {len}: {response}");
         assert_eq!(offering.finish(&ticket), Ok(vec![0, 1, 2]), "cut to {len}");
         assert_eq!(offering.held(), None, "cut to {len}");
     }

@@ -135,8 +135,8 @@ fn malformed_request_gets_an_error_and_the_connection_closes() {
         let mut stranger = TcpStream::connect(a.at).unwrap();
         stranger.write_all(noise).unwrap();
         stranger.shutdown(Shutdown::Write).unwrap();
-        let mut said = Vec::new();
-        let _ = stranger.read_to_end(&mut said); // Whatever it is, it ends.
+        let mut response = Vec::new();
+        let _ = stranger.read_to_end(&mut response); // Whatever it is, it ends.
     }
     for (path, status) in [
         (format!("/chunks/{}/0", "a".repeat(32)), "404"),
@@ -148,9 +148,9 @@ fn malformed_request_gets_an_error_and_the_connection_closes() {
         let mut stranger = TcpStream::connect(a.at).unwrap();
         let text = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stranger.write_all(text.as_bytes()).unwrap();
-        let mut said = String::new();
-        stranger.read_to_string(&mut said).unwrap();
-        assert!(said.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {said}");
+        let mut response = String::new();
+        stranger.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
     }
     b.ask("a", &run).unwrap();
 }

@@ -118,7 +118,7 @@ impl Agent {
     pub(crate) fn open_with(
         &self,
         destination: &Path,
-        wish: impl FnOnce(&mut Config),
+        configure: impl FnOnce(&mut Config),
     ) -> Checkpointer {
         let mut config = Config::new(destination).unwrap();
         config.ram_root = self.ram.path().into();
@@ -126,19 +126,19 @@ impl Agent {
         config.attempt_wait = Duration::from_secs(8);
         // What comes back comes from other nodes.
         config.disk_every = 1 << 40;
-        wish(&mut config);
+        configure(&mut config);
         Checkpointer::open(config).unwrap()
     }
 
     /// A question about a run of this user.
     pub(crate) fn request(&self, destination: &Path, ask: wire::request::Ask) -> wire::Request {
-        let site = wire::Site {
+        let location = wire::Site {
             destination: destination.to_str().unwrap().into(),
             uid: rustix::process::geteuid().as_raw(),
             gid: 0,
             groups: vec![],
         };
-        wire::Request { from: "a test".into(), site: Some(site), ask: Some(ask) }
+        wire::Request { from: "a test".into(), site: Some(location), ask: Some(ask) }
     }
 
     /// A question that this agent asks another.

@@ -11,7 +11,7 @@ use tierkeep::state::{
 
 use super::ndarray::ArrayLayout;
 use crate::{
-    glance::Seen,
+    glance::TensorSnapshot,
     types::{Torch, ml_dtype, numpy_dtype, types},
 };
 
@@ -63,10 +63,10 @@ impl Form {
 }
 
 /// The description of a tensor, or the reason why it cannot be stored.
-pub(crate) type Looked = Result<Form, String>;
+pub(crate) type Inspection = Result<Form, String>;
 
 /// Describes a torch tensor or a numpy array.
-pub(crate) fn form_of(tensor: &Bound<'_, PyAny>) -> PyResult<Looked> {
+pub(crate) fn form_of(tensor: &Bound<'_, PyAny>) -> PyResult<Inspection> {
     let py = tensor.py();
     let types = types(py)?;
     if let Some(torch) = types.torch(py)?
@@ -87,7 +87,7 @@ pub(crate) fn form_of(tensor: &Bound<'_, PyAny>) -> PyResult<Looked> {
 
 /// Describes a shard of a JAX array. Its address only identifies it: either it has a device, or the walk
 /// only measures.
-fn describe_shard(shard: &Bound<'_, PyAny>) -> PyResult<Looked> {
+fn describe_shard(shard: &Bound<'_, PyAny>) -> PyResult<Inspection> {
     let (name, shape, start, device): (String, Vec<u64>, usize, Option<String>) =
         shard.call_method0("form")?.extract()?;
     let Some(dtype) = numpy_dtype(&name).or_else(|| ml_dtype(&name)) else {
@@ -154,7 +154,7 @@ fn describe_plain(tensor: &Bound<'_, PyAny>, torch: &Torch) -> Option<Form> {
     (is_intact && !is_lazy(tensor, dtype).ok()?).then_some(form)
 }
 
-fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Looked> {
+fn describe_torch(tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<Inspection> {
     if let Some(form) = describe_plain(tensor, torch) {
         return Ok(Ok(form));
     }
@@ -253,7 +253,7 @@ fn is_lazy(tensor: &Bound<'_, PyAny>, dtype: Dtype) -> PyResult<bool> {
     })
 }
 
-fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Looked> {
+fn describe_numpy(array: &Bound<'_, PyAny>) -> PyResult<Inspection> {
     let dtype_object = array.getattr("dtype")?;
     let name = dtype_object.getattr("name")?.to_string();
     if let Some(dtype) = ml_dtype(&name) {
@@ -289,7 +289,7 @@ fn checked_form(
     (start, item): (usize, usize),
     (dims, strides): (&[usize], &[isize]),
     contiguous: bool,
-) -> Looked {
+) -> Inspection {
     let bytes = dtype.bytes_of(&shape).ok_or_else(|| format!("{shape:?} has too many elements"))?;
     let address = Address::new(std::ptr::with_exposed_provenance_mut(start));
     let memory = if contiguous {
@@ -325,8 +325,8 @@ fn span(start: usize, item: usize, dims: &[usize], strides: &[isize]) -> (usize,
 
 /// A torch tensor that an earlier walk has described, and what is needed to check whether the description
 /// still holds.
-pub(crate) struct Known {
-    then: Then,
+pub(crate) struct CachedTensor {
+    then: EarlierDescription,
     /// True if torch may not have computed its values yet, as for a conjugate.
     may_be_lazy: bool,
     /// A storage that was freed and allocated again may have its old address and a smaller size.
@@ -337,19 +337,19 @@ pub(crate) struct Known {
 }
 
 /// The tensor as it was, described by torch's C interface or by the tensor's methods.
-enum Then {
-    Seen(Seen),
+enum EarlierDescription {
+    Seen(TensorSnapshot),
     Asked { dtype: Py<PyAny>, shape: Py<PyAny>, stride: Py<PyAny> },
 }
 
-impl Known {
+impl CachedTensor {
     /// Describes `tensor` for later checks.
     pub(crate) fn of(tensor: &Bound<'_, PyAny>, torch: &Torch, form: Arc<Form>) -> PyResult<Self> {
         let py = tensor.py();
         let seen = torch.glancer.as_ref().and_then(|glancer| glancer.see(tensor));
         let then = match seen {
-            Some(seen) => Then::Seen(seen),
-            None => Then::Asked {
+            Some(seen) => EarlierDescription::Seen(seen),
+            None => EarlierDescription::Asked {
                 dtype: tensor.getattr(intern!(py, "dtype"))?.unbind(),
                 shape: tensor.getattr(intern!(py, "shape"))?.unbind(),
                 stride: tensor.call_method0(intern!(py, "stride"))?.unbind(),
@@ -378,9 +378,9 @@ impl Known {
     /// the address of a dead one.
     pub(crate) fn still(&self, tensor: &Bound<'_, PyAny>, torch: &Torch) -> PyResult<bool> {
         let same = match (&self.then, &torch.glancer) {
-            (Then::Seen(seen), Some(glancer)) => glancer.is_still(tensor, seen),
-            (Then::Seen(_), None) => false,
-            (Then::Asked { dtype, shape, stride }, _) => {
+            (EarlierDescription::Seen(seen), Some(glancer)) => glancer.is_still(tensor, seen),
+            (EarlierDescription::Seen(_), None) => false,
+            (EarlierDescription::Asked { dtype, shape, stride }, _) => {
                 self.answers_the_same(tensor, dtype, shape, stride)?
             }
         };

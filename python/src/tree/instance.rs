@@ -176,7 +176,7 @@ impl<'py> Walk<'_, 'py> {
 
     /// Pickles an object, if the user allowed its type by name.
     pub(super) fn pickle(&self, object: &Bound<'py, PyAny>) -> PyResult<Option<Value>> {
-        let Some(allowed) = self.wishes.allow_pickle.filter(|names| !names.is_empty()) else {
+        let Some(allowed) = self.options.allow_pickle.filter(|names| !names.is_empty()) else {
             return Ok(None);
         };
         if !allowed.contains(&name_of(&object.get_type())?) {

@@ -34,7 +34,7 @@ impl<'py> Walk<'_, 'py> {
         if self.hashed {
             return Err(self.refuse("a tensor cannot be stored in a key of a dict or in a set"));
         }
-        let arguments = (array, self.wishes.sizes_only, self.wishes.defers_jax);
+        let arguments = (array, self.options.sizes_only, self.options.defers_jax);
         let found = helper(self.py, &LOOK, "look")?.call1(arguments).map_err(|cause| {
             let error = self.refuse(cause.value(self.py).to_string());
             error.set_cause(self.py, Some(cause));
@@ -52,10 +52,10 @@ impl<'py> Walk<'_, 'py> {
     }
 
     fn lent(&mut self, array: &Bound<'py, PyAny>, found: &Bound<'py, PyAny>) -> PyResult<Value> {
-        let is_whole = !found.is_instance_of::<PyTuple>();
+        let is_unsharded = !found.is_instance_of::<PyTuple>();
         // For JAX, `param` marks a weak type, which takes on the dtype of the other operand.
         let param = array.getattr(intern!(self.py, "weak_type"))?.is_truthy()?;
-        if is_whole {
+        if is_unsharded {
             let form = self.form(found, false)?;
             let name = self.plain(array, found, form);
             let tensor = TensorRef { name, lib: Lib::Jax, param, whole: None };

@@ -130,7 +130,7 @@ impl<'py> Walk<'_, 'py> {
         depth: usize,
         bytes_tag: u8,
     ) -> PyResult<Option<Value>> {
-        if self.hashed || self.wishes.job.is_none() {
+        if self.hashed || self.options.job.is_none() {
             return Ok(None);
         }
         let mut measure = Encoder::new(self, None, bytes_tag);
@@ -145,7 +145,7 @@ impl<'py> Walk<'_, 'py> {
             self.packed.inline_bytes += size.bytes;
             return Ok(None);
         }
-        if !self.wishes.sizes_only || is_estimate {
+        if !self.options.sizes_only || is_estimate {
             let owned = size.bytes - size.borrowed;
             let reserved = self.packed.buffer.try_reserve(owned);
             reserved.map_err(|_| self.out_of_memory())?;
@@ -400,7 +400,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
         } else {
             return None;
         };
-        match self.walk.wishes.allow_pickle.filter(|names| !names.is_empty()) {
+        match self.walk.options.allow_pickle.filter(|names| !names.is_empty()) {
             Some(pickled) if pickled.contains(&leaf::name_of(&ty).ok()?) => None,
             _ => Some(empty),
         }

@@ -13,7 +13,7 @@ use tierkeep::state::{
     TensorSpec,
     dtype::Dtype,
     region::{box_name, name_of_all},
-    value::{Lib, TensorRef, Value, Whole},
+    value::{GlobalTensor, Lib, TensorRef, Value},
 };
 
 use super::{form::Form, walk::Walk};
@@ -29,7 +29,7 @@ pub(super) struct KnownSharded {
     /// right.
     layout: Py<PyAny>,
     path: String,
-    whole: Arc<Whole>,
+    whole: Arc<GlobalTensor>,
     spec: Arc<TensorSpec>,
 }
 
@@ -83,7 +83,7 @@ impl<'py> Walk<'_, 'py> {
     ) -> PyResult<Value> {
         let param = is_param && !self.in_module;
         let Sharded { shape, boxes, ranks, layout } = found.extract()?;
-        let whole = Arc::new(Whole { dtype, shape });
+        let global = Arc::new(GlobalTensor { dtype, shape });
         let mut forms = Vec::with_capacity(boxes.len());
         for found in boxes {
             let exact = self.is_exact_tensor(&found.local);
@@ -98,12 +98,12 @@ impl<'py> Walk<'_, 'py> {
         }
         let (path, tied) = self.path_of_forms(forms.iter().map(|(_, form)| form));
         for (found, form) in forms.into_iter().filter(|_| !tied) {
-            let held_by = self.held_by(&found, &whole, &ranks)?;
+            let held_by = self.held_by(&found, &global, &ranks)?;
             let spec = Arc::new(TensorSpec {
                 name: box_name(&path, &found.offset).into(),
                 dtype,
                 shape: form.shape.clone(),
-                part_of: Some((whole.shape.clone(), found.offset)),
+                part_of: Some((global.shape.clone(), found.offset)),
                 held_by,
             });
             if !layout.is_none() {
@@ -112,14 +112,14 @@ impl<'py> Walk<'_, 'py> {
                     is_param,
                     layout: layout.clone().unbind(),
                     path: path.clone(),
-                    whole: whole.clone(),
+                    whole: global.clone(),
                     spec: spec.clone(),
                 };
                 self.remember_sharded(tensor, known);
             }
             self.add(tensor, &found.local, form, spec);
         }
-        Ok(leaf(&path, (lib, param), whole))
+        Ok(leaf(&path, (lib, param), global))
     }
 
     /// The value of a tensor that the last walk found at the same path and that has not changed. `None`
@@ -137,7 +137,7 @@ impl<'py> Walk<'_, 'py> {
             return Ok(None);
         }
         let param = known.is_param && !self.in_module;
-        let (spec, whole, path) = (known.spec.clone(), known.whole.clone(), known.path.clone());
+        let (spec, global, path) = (known.spec.clone(), known.whole.clone(), known.path.clone());
         let local = tensor.getattr(intern!(py, "_local_tensor"))?;
         if !local.get_type().is(torch.tensor.bind(py)) {
             return Ok(None);
@@ -147,7 +147,7 @@ impl<'py> Walk<'_, 'py> {
             return Ok(None);
         }
         self.add(tensor, &local, form, spec);
-        Ok(Some(leaf(&path, (Lib::Torch, param), whole)))
+        Ok(Some(leaf(&path, (Lib::Torch, param), global)))
     }
 
     /// The path for boxes with these forms: the current one, or the path under which the same tensor was
@@ -165,8 +165,8 @@ impl<'py> Walk<'_, 'py> {
     }
 
     /// The ranks that hold the same box and that save.
-    fn held_by(&self, found: &Box<'_>, whole: &Whole, all: &[u32]) -> PyResult<Vec<u32>> {
-        let Some(job) = self.wishes.job else { return Ok(found.ranks.clone()) };
+    fn held_by(&self, found: &Box<'_>, global: &GlobalTensor, all: &[u32]) -> PyResult<Vec<u32>> {
+        let Some(job) = self.options.job else { return Ok(found.ranks.clone()) };
         if found.ranks.is_empty() {
             return Ok(Vec::new());
         }
@@ -176,14 +176,14 @@ impl<'py> Walk<'_, 'py> {
                 found.ranks, job.rank
             )));
         }
-        let is_whole = found.offset.iter().all(|o| *o == 0) && found.ranks.len() == all.len();
+        let is_unsharded = found.offset.iter().all(|o| *o == 0) && found.ranks.len() == all.len();
         let savers = |ranks: &[u32]| -> Vec<u32> {
             ranks.iter().copied().filter(|rank| job.savers.contains(rank)).collect()
         };
-        if !is_whole && savers(all).len() < all.len() {
+        if !is_unsharded && savers(all).len() < all.len() {
             return Err(self.refuse(format!(
                 "ranks {all:?} hold parts of it (shape {:?}), but only {:?} save: leave ranks= out",
-                whole.shape,
+                global.shape,
                 savers(all)
             )));
         }
@@ -198,7 +198,7 @@ impl<'py> Walk<'_, 'py> {
     }
 }
 
-fn leaf(path: &str, (lib, param): (Lib, bool), whole: Arc<Whole>) -> Value {
+fn leaf(path: &str, (lib, param): (Lib, bool), global: Arc<GlobalTensor>) -> Value {
     let name = name_of_all(path).into();
-    Value::Tensor(TensorRef { name, lib, param, whole: Some(whole) })
+    Value::Tensor(TensorRef { name, lib, param, whole: Some(global) })
 }

@@ -16,9 +16,9 @@ use tierkeep::state::{
 };
 
 use super::{
-    Cache, Walked, Wishes,
+    Cache, WalkOptions, Walked,
     attributes::Attributes,
-    form::{Form, Known, form_of},
+    form::{CachedTensor, Form, form_of},
     leaf,
     limits::{Usage, VALUES_MAX},
     pack::{PACKED_BYTES_MIN, Packed},
@@ -41,7 +41,7 @@ pub(super) struct Walk<'a, 'py> {
     pub(super) types: &'py Types,
     pub(super) torch: Option<&'py Torch>,
     pub(super) numpy: Option<&'py Numpy>,
-    pub(super) wishes: &'a Wishes<'a>,
+    pub(super) options: &'a WalkOptions<'a>,
     pub(super) cache: &'a mut Cache,
     /// The escaped path of the current value. Empty at the root.
     path: String,
@@ -79,7 +79,7 @@ impl<'a, 'py> Walk<'a, 'py> {
     pub(super) fn new(
         py: Python<'py>,
         cache: &'a mut Cache,
-        wishes: &'a Wishes<'a>,
+        options: &'a WalkOptions<'a>,
     ) -> PyResult<Self> {
         let types = types(py)?;
         let tensors = cache.tensors;
@@ -88,7 +88,7 @@ impl<'a, 'py> Walk<'a, 'py> {
             types,
             torch: types.torch(py)?,
             numpy: types.numpy(py)?,
-            wishes,
+            options,
             cache,
             path: String::new(),
             depth: 1,
@@ -461,7 +461,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         })?;
         let form = Arc::new(looked.map_err(|why| self.refuse(why))?);
         if let Some(torch) = torch {
-            self.cache.known.insert(identity, Known::of(tensor, torch, form.clone())?);
+            self.cache.known.insert(identity, CachedTensor::of(tensor, torch, form.clone())?);
         }
         Ok(form)
     }
@@ -515,7 +515,7 @@ impl<'a, 'py> Walk<'a, 'py> {
         let index = self.tensors.len();
         // A JAX array is immutable. So it may be copied late too, as long as its memory stays alive.
         let owned = self
-            .wishes
+            .options
             .owned
             .is_some_and(|owned| owned.contains(object) || !tensor.is(object) && self.lends);
         let on_device = form.device.is_some();

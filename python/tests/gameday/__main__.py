@@ -40,13 +40,13 @@ def strike(day: Day, fault: Fault, dice: Random, strikes: list[report.Strike]) -
     this.safe = time.monotonic()
 
 
-def play(day: Day, wish: argparse.Namespace, strikes: list[report.Strike]) -> str:
+def play(day: Day, args: argparse.Namespace, strikes: list[report.Strike]) -> str:
     day.begin("ram")
     day.wait_until_safe()
-    end = time.monotonic() + 60 * wish.minutes
+    end = time.monotonic() + 60 * args.minutes
     # The upgrade comes first, because the old release has faults of its own.
-    first = [(agents_rolled, Random(wish.seed))] if wish.old_command else []
-    later = schedule(wish.seed, [BY_NAME[name] for name in wish.faults])
+    first = [(agents_rolled, Random(args.seed))] if args.old_command else []
+    later = schedule(args.seed, [BY_NAME[name] for name in args.faults])
     for fault, dice in itertools.chain(first, later):
         if time.monotonic() > end:
             break
@@ -65,14 +65,14 @@ def keep_logs(day: Day, folder: Path) -> None:
 
 
 def main() -> int:
-    wish = arguments()
-    folder = wish.into / f"seed-{wish.seed}"
+    args = arguments()
+    folder = args.into / f"seed-{args.seed}"
     folder.mkdir(parents=True, exist_ok=True)
-    print(f"seed {wish.seed}, {wish.minutes:g} minutes", file=sys.stderr)
+    print(f"seed {args.seed}, {args.minutes:g} minutes", file=sys.stderr)
     strikes: list[report.Strike] = []
-    with cluster(replicated=wish.seed % 2 == 0, first_agent=wish.old_command) as day:
+    with cluster(replicated=args.seed % 2 == 0, first_agent=args.old_command) as day:
         try:
-            digest = play(day, wish, strikes)
+            digest = play(day, args, strikes)
             verdict = (
                 "PASSED: at each resume and at the end, all ranks had the bits of an undisturbed "
                 f"training (SHA-256 of rank 0: {digest[:16]}...)."
@@ -81,7 +81,7 @@ def main() -> int:
             verdict = f"FAILED: {str(error).splitlines()[0]}"
         finally:
             keep_logs(day, folder)
-        print(report.write(day, strikes, f"Gameday, seed {wish.seed}", verdict, folder))
+        print(report.write(day, strikes, f"Gameday, seed {args.seed}", verdict, folder))
     print(f"The report, its picture and the logs are in {folder}", file=sys.stderr)
     return int(verdict.startswith("FAILED"))
 

@@ -88,21 +88,21 @@ class Day(Job):
     def _place(self) -> dict[str, Any]:
         return {"destination": self.url}
 
-    def _note(self, said: dict[str, Any]) -> None:
-        match said["event"]:
+    def _note(self, report: dict[str, Any]) -> None:
+        match report["event"]:
             case "step":
-                self.steps.append((said["at"], said["step"]))
+                self.steps.append((report["at"], report["step"]))
             case "levels":
-                for level in said["levels"]:
-                    if said["step"] > self.acknowledged[level]:
-                        self.acknowledged[level] = said["step"]
-                        self.history.get(level, []).append((time.monotonic(), said["step"]))
+                for level in report["levels"]:
+                    if report["step"] > self.acknowledged[level]:
+                        self.acknowledged[level] = report["step"]
+                        self.history.get(level, []).append((time.monotonic(), report["step"]))
             case "fetched":
-                self.fetched.append({"at": time.monotonic(), **said})
+                self.fetched.append({"at": time.monotonic(), **report})
             case "log":
-                self.messages.append({"at": time.monotonic(), **said})
+                self.messages.append({"at": time.monotonic(), **report})
             case _:
-                super()._note(said)
+                super()._note(report)
 
     # -- what a scheduler or a person does ---------------------------------------------------
 
@@ -115,7 +115,10 @@ class Day(Job):
         step = self.has_resumed(PATIENCE_S)
         safe = max(self.acknowledged[survives], self.acknowledged["object"])
         ranks = [self.resumed[rank] for rank in range(NODES)]
-        tiers, digests = [said["tier"] for said in ranks], [said["digest"] for said in ranks]
+        tiers, digests = (
+            [report["tier"] for report in ranks],
+            [report["digest"] for report in ranks],
+        )
         self.resumes.append(Resume(time.monotonic(), step, self.step, tiers, digests))
         assert step >= safe, f"resumed from step {step}, but acknowledged were {self.acknowledged}"
         self.acknowledged = {level: min(step, had) for level, had in self.acknowledged.items()}

@@ -93,7 +93,7 @@ def link_cut(day: Day, dice: Random) -> str:
     node = dice.choice(day.nodes)
     node.cut()
     seconds = _lasts(day, dice)
-    node.mend()
+    node.reconnect()
     return f"{node.name}, for {seconds} s"
 
 
@@ -136,7 +136,7 @@ def bits_flipped(day: Day, dice: Random) -> str:
     except AssertionError:
         # The newest step may have had no other copy yet. Then one start fails, and the next one
         # skips that step.
-        if not any(said["why"].startswith("CorruptError") for said in day.failed):
+        if not any(report["why"].startswith("CorruptError") for report in day.failed):
             raise
         day.kill()
         day.begin("peer")

@@ -82,26 +82,26 @@ def main() -> int:
     parser = argparse.ArgumentParser("soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60, help="default: 60")
     parser.add_argument("--into", type=Path, default=Path("build/soak.png"), help="the picture")
-    wish = parser.parse_args()
+    args = parser.parse_args()
     series: Series = defaultdict(lambda: defaultdict(list))
     with cluster(replicated=True) as day:
         day.begin("ram")
         begun = time.monotonic()
         for index in range(1, SAMPLES + 1):
-            day.listen(begun + 60 * wish.minutes * index / SAMPLES - time.monotonic())
+            day.listen(begun + 60 * args.minutes * index / SAMPLES - time.monotonic())
             assert not day.failed, day.failed
             sample(day, series)
         day.wait_until_safe()
-    title = f"{wish.minutes:g} minutes, {day.step} steps, {len(day.messages)} warnings or errors"
-    wish.into.parent.mkdir(parents=True, exist_ok=True)
-    draw(series, wish.minutes, title).savefig(wish.into, dpi=110)
+    title = f"{args.minutes:g} minutes, {day.step} steps, {len(day.messages)} warnings or errors"
+    args.into.parent.mkdir(parents=True, exist_ok=True)
+    draw(series, args.minutes, title).savefig(args.into, dpi=110)
     print(title)
     has_grown = False
     for measure, allowed in ALLOWED.items():
         most = max(map(growth, series[measure].values()))
         has_grown |= most > allowed
         print(f"{measure:22} {most:+7.1f}  {'GROWS' if most > allowed else 'flat'}")
-    print(f"The picture is {wish.into}", file=sys.stderr)
+    print(f"The picture is {args.into}", file=sys.stderr)
     return int(has_grown)
 
 

@@ -19,14 +19,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch._dynamo  # Else each rank imports it when it makes its optimizer.
 import torch.distributed as dist
-from lab_job import join, say, serve
+from lab_job import join, send_report, serve
 from torch import nn
 
 import tierkeep
 
 WORDS, WIDTH, LAYERS, PLACES, BATCH = 256, 128, 2, 16, 2
 
-Wish = dict[str, Any]
+Options = dict[str, Any]
 
 
 class Gpt(nn.Module):
@@ -86,32 +86,37 @@ class Forward(logging.Handler):
     """Sends what tierkeep logs to the launcher."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        say(event="log", rank=dist.get_rank(), level=record.levelname, text=record.getMessage())
+        send_report(
+            event="log", rank=dist.get_rank(), level=record.levelname, text=record.getMessage()
+        )
 
 
-def train(wish: Wish) -> None:
+def train(options: Options) -> None:
     """Trains until SIGTERM. After SIGUSR1 it runs `cell` again, as a person in a notebook would."""
     asked: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, _: asked.append(number))
     logging.getLogger("tierkeep").addHandler(Forward(logging.WARNING))
-    while cell(wish, asked):
+    while cell(options, asked):
         asked.clear()
 
 
-def cell(wish: Wish, asked: list[int]) -> bool:
+def cell(options: Options, asked: list[int]) -> bool:
     """Resumes and trains. Returns true if it was interrupted: its Checkpointer then stays open."""
-    rank, training = wish["rank"], Training(wish["rank"])
+    rank, training = options["rank"], Training(options["rank"])
     ckpt = tierkeep.Checkpointer(
-        wish["destination"], agent=wish["agent"], stop_signals=["SIGTERM"], **wish["settings"]
+        options["destination"],
+        agent=options["agent"],
+        stop_signals=["SIGTERM"],
+        **options["settings"],
     )
-    ckpt.on_event(lambda event: event.kind == "fetched" and say_fetched(rank, str(event.text)))
+    ckpt.on_event(lambda event: event.kind == "fetched" and report_fetched(rank, str(event.text)))
     found = ckpt.restore(training.state)
     step, tier = (found.step, found.tier) if found else (0, None)
     ckpt.stop_requested()  # Installs the handler before anybody sends the signal.
-    say(event="resumed", rank=rank, step=step, tier=tier, digest=training.digest())
+    send_report(event="resumed", rank=rank, step=step, tier=tier, digest=training.digest())
     saves: list[tierkeep.Save] = []
     while not ckpt.stop_requested():
-        time.sleep(wish["pause_s"])
+        time.sleep(options["pause_s"])
         if training.step(bool(asked)):
             return True
         step += 1
@@ -119,40 +124,40 @@ def cell(wish: Wish, asked: list[int]) -> bool:
             saves.append(save)
         saves = [save for save in saves if not report(save, rank)]
         if rank == 0:
-            say(event="step", step=step, at=time.monotonic())
+            send_report(event="step", step=step, at=time.monotonic())
     ckpt.close()
-    say(event="end", rank=rank, step=step, digest=training.digest())
+    send_report(event="end", rank=rank, step=step, digest=training.digest())
     return False
 
 
-def say_fetched(rank: int, text: str) -> None:
+def report_fetched(rank: int, text: str) -> None:
     """The agent has brought the shard into RAM, which is then the tier that `restore` names."""
-    say(event="fetched", rank=rank, tier="object" if "from the bucket" in text else "peer")
+    send_report(event="fetched", rank=rank, tier="object" if "from the bucket" in text else "peer")
 
 
 def report(save: tierkeep.Save, rank: int) -> bool:
     """Says which tiers have acknowledged the save. Returns true if no more will."""
     progress = save.progress()
     levels = [level for level in ("ram", "peer", "disk", "object") if getattr(progress, level)]
-    say(event="levels", rank=rank, step=save.step, levels=levels)
+    send_report(event="levels", rank=rank, step=save.step, levels=levels)
     return progress.done
 
 
-def train_undisturbed(wish: Wish) -> None:
+def train_undisturbed(options: Options) -> None:
     """Trains without tierkeep and without pauses, and says the digests of some steps."""
-    training, wanted = Training(wish["rank"]), set(wish["digests_of"])
+    training, wanted = Training(options["rank"]), set(options["digests_of"])
     digests = {}
     for step in range(max(wanted) + 1):
         if step in wanted:
             digests[step] = training.digest()
         training.step()
-    say(event="end", rank=wish["rank"], digests=digests)
+    send_report(event="end", rank=options["rank"], digests=digests)
     dist.barrier()
 
 
-def rank_of(wish: Wish) -> None:
-    join(wish)
-    (train_undisturbed if "digests_of" in wish else train)(wish)
+def rank_of(options: Options) -> None:
+    join(options)
+    (train_undisturbed if "digests_of" in options else train)(options)
 
 
 if __name__ == "__main__":

@@ -50,8 +50,8 @@ def rank_main(run, action):
 
     if action == "save":
         for step in (10, 20):
-            whole = {**state(layers(step), 8 * step), "iteration": step}
-            tierkeep.megatron.save(whole, f"{run}/iter_{step:07}", level="ram")
+            full = {**state(layers(step), 8 * step), "iteration": step}
+            tierkeep.megatron.save(full, f"{run}/iter_{step:07}", level="ram")
     else:
         path = f"{run}/iter_{tierkeep.latest_step(run):07}"
         assert tierkeep.megatron.load({}, path) == {"iteration": 20}

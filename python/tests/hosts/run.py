@@ -126,11 +126,11 @@ def matches(test, patterns):
 
 def main():
     rows, has_failed = [], False
-    for wish in sys.argv[1:] or HOSTS:
-        name, _, wished = wish.partition("==")
+    for requirement in sys.argv[1:] or HOSTS:
+        name, _, requested = requirement.partition("==")
         if name not in HOSTS:
             sys.exit(f"error: there is no host {name}: choose from {', '.join(HOSTS)}")
-        for version in [wished] if wished else HOSTS[name].versions:
+        for version in [requested] if requested else HOSTS[name].versions:
             try:
                 of, results = judged(name, version)
             except (OSError, subprocess.CalledProcessError) as error:

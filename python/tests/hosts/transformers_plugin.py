@@ -39,13 +39,13 @@ def callback_in_place(monkeypatch):
             shutil.copytree(saved[0], run)
             with tierkeep.Checkpointer(run, keep_every=1) as ckpt:
                 driver(ckpt).find(saved[1], rollback=True)
-        keeper = tierkeep.transformers.CheckpointCallback(run, every=1, keep_every=1)
+        callback = tierkeep.transformers.CheckpointCallback(run, every=1, keep_every=1)
         noting = Noting(run, steps)
         trainer.add_callback(noting)
         try:
-            return train(trainer, keeper.newest(trainer) or resume_from_checkpoint, **options)
+            return train(trainer, callback.newest(trainer) or resume_from_checkpoint, **options)
         finally:
-            for ours in (keeper, noting):
+            for ours in (callback, noting):
                 trainer.pop_callback(ours)
 
     monkeypatch.setattr(Trainer, "train", train_and_save)

@@ -13,7 +13,7 @@ import signal
 import time
 from multiprocessing.connection import Client, Connection, Listener
 
-from lab_job import State, say
+from lab_job import State, send_report
 
 import tierkeep
 
@@ -67,7 +67,7 @@ def main() -> None:
     ckpt = tierkeep.Checkpointer(os.environ["DEST"], **json.loads(os.environ.get("OPTIONS", "{}")))
     found = ckpt.restore(tensors)
     step = found.step if found else 0
-    say(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
+    send_report(event="resumed", rank=rank, step=step, crc=state.crc(), tier=found and found.tier)
     while step < float(os.environ.get("STEPS", "inf")):
         total = meeting.sum(state.own())
         step += 1
@@ -75,10 +75,10 @@ def main() -> None:
         save = ckpt.save(step, tensors)
         for level in os.environ.get("LEVELS", "peer disk").split():
             save.wait(level, 240)
-        say(event="saved", rank=rank, step=step)
+        send_report(event="saved", rank=rank, step=step)
         time.sleep(0.3)
     ckpt.close()
-    say(event="done", rank=rank, step=step, crc=state.crc())
+    send_report(event="done", rank=rank, step=step, crc=state.crc())
 
 
 if __name__ == "__main__":

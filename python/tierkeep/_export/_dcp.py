@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.state_dict_saver import save
 
-from tierkeep._export._stored import Stored, Unread
+from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _encoded, _markers, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _wrappers
@@ -21,7 +21,7 @@ from tierkeep.errors import InvalidError
 from tierkeep.torch._items import is_pickled
 
 
-def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
+def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the state with the names that `get_state_dict` uses."""
     planner = _Planner(stored, task["keep_names"])
     state = planner.value(stored.tree, ())
@@ -42,7 +42,7 @@ def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
 class _Planner(DefaultSavePlanner):
     """Plans with tensors without data, and reads each when the writer asks for it."""
 
-    def __init__(self, stored: Stored, keep_names: bool) -> None:
+    def __init__(self, stored: TaskCheckpoint, keep_names: bool) -> None:
         super().__init__()
         self._stored, self._keep_names = stored, keep_names
         self._unread: dict[torch.Tensor, Unread] = {}

@@ -17,7 +17,7 @@ import torch
 import transformers
 
 from tierkeep._export._libraries import kept_in_fp32, plain_names
-from tierkeep._export._stored import Stored, Unread
+from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _markers, _types
 from tierkeep._tierkeep import path_matches, split_path
 from tierkeep._torch._trained import probe
@@ -29,7 +29,7 @@ _BY_HAND = (
 )
 
 
-def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
+def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the model, and the files of `--config`."""
     details, tree = task["details"], stored.tree
     transformers.logging.set_verbosity_error()  # `_fill` checks what it would warn of.

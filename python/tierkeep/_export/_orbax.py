@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import orbax.checkpoint as ocp
 
-from tierkeep._export._stored import Stored, Unread
+from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import InvalidError
@@ -19,7 +19,7 @@ from tierkeep.errors import InvalidError
 _LEAVES = (int, float, str, np.number, jax.Array)
 
 
-def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
+def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the state as `manager.save(step, args=StandardSave(state))` does."""
     config: Any = jax.config
     config.update("jax_platforms", "cpu")  # A job may be using the accelerators.
@@ -34,7 +34,7 @@ def write(stored: Stored, folder: Path, task: dict[str, Any]) -> None:
         manager.save(task["step"], args=ocp.args.PyTreeSave(_value(stored, stored.tree, ())))
 
 
-def _value(stored: Stored, saved: Any, keys: Keys) -> Any:
+def _value(stored: TaskCheckpoint, saved: Any, keys: Keys) -> Any:
     if isinstance(saved, _markers.Object):
         return _value(stored, saved.tree, keys)
     if _encoded.kind_of(saved) is _encoded.Key:

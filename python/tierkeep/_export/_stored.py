@@ -31,7 +31,7 @@ class Unread:
         return memory
 
 
-class Stored(Builder):
+class TaskCheckpoint(Builder):
     """The checkpoint that a task names. `make` returns an `Unread` for each tensor."""
 
     def __init__(self, task: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep import _tierkeep
-from tierkeep._export._stored import Stored
+from tierkeep._export._stored import TaskCheckpoint
 from tierkeep.errors import CheckpointNotFoundError, CorruptError, InvalidError, TierkeepError
 
 _EXIT_CODES: dict[type, int] = {InvalidError: 2, CheckpointNotFoundError: 3, CorruptError: 4}
@@ -73,7 +73,7 @@ def _write(task: dict[str, Any]) -> None:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with _staged(Path(task["to"])) as folder:
         writer = importlib.import_module(f"tierkeep._export._{task['kind']}")
-        writer.write(Stored(task), folder, task)
+        writer.write(TaskCheckpoint(task), folder, task)
         files = sorted(os.listdir(folder))
         size = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     is_model = task["kind"] == "merge"

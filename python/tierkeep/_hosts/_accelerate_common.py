@@ -87,7 +87,7 @@ def own(optimizer: Any) -> Any:
     return own(inside) if isinstance(inside, torch.optim.Optimizer) else optimizer
 
 
-class Held:
+class RankState:
     """The state that a rank restores, and the part of it that the rank saves.
 
     With DistributedDataParallel, all ranks have the same model and optimizer. The first rank saves

@@ -31,7 +31,7 @@ class Hooks:
         self._accelerator = accelerator
         #: (path, bytes) of each file, from the newest save or from a restore.
         self.files: list[tuple[str, np.ndarray[Any, Any]]] = []
-        self._is_told = False
+        self._has_warned = False
 
     def call(self) -> None:
         """Lets the script write its files for the next save."""
@@ -52,8 +52,8 @@ class Hooks:
                 for parent, _, names in os.walk(folder)
                 for name in sorted(names)
             ]
-        if self.files and not self._is_told:
-            self._is_told = True
+        if self.files and not self._has_warned:
+            self._has_warned = True
             logger.warning(
                 "the hooks of register_save_state_pre_hook write %d bytes to files at each save, "
                 "and the training waits for them. To avoid this, give an object with state_dict "

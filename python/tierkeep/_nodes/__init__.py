@@ -42,12 +42,19 @@ _STAGE = "_disk"
 
 
 class Nodes:
-    """One rank's part in that. `given` are its settings, and `wish` is what the user has said
-    about agents.
+    """One rank's part in that. `given` are its settings, and `requested_agent` is what the user has
+    said about agents.
     """
 
-    def __init__(self, path: str, given: dict[str, Any], wish: str | None, fresh: bool) -> None:
-        self._path, self._given, self._wish, self._fresh = path, given, wish, fresh
+    def __init__(
+        self, path: str, given: dict[str, Any], requested_agent: str | None, fresh: bool
+    ) -> None:
+        self._path, self._given, self._requested_agent, self._fresh = (
+            path,
+            given,
+            requested_agent,
+            fresh,
+        )
         self._rank: int = given["rank"]
         self._group: Group | None = None
         self._plan: Plan | None = None
@@ -57,7 +64,7 @@ class Nodes:
         self._has_saved = self._has_room = False
 
     def _look(self) -> Place:
-        return Place.look(self._path, self._given, self._wish)
+        return Place.look(self._path, self._given, self._requested_agent)
 
     def _find_group(self) -> Group | None:
         size = self._given["world_size"]
@@ -101,7 +108,9 @@ class Nodes:
         def look() -> dict[str, str]:
             if not self._leads:
                 return {}
-            seen: dict[str, str] = {key: it.look(said["up"].get(key)) for key, it in probes.items()}
+            seen: dict[str, str] = {
+                key: it.look(decision["up"].get(key)) for key, it in probes.items()
+            }
             try:
                 if place.bucket and place.agent != "lone":  # An agent has its own credentials.
                     check_bucket(self._path, self._given)
@@ -119,9 +128,9 @@ class Nodes:
             return {**dataclasses.asdict(chosen), "patience_s": chosen.patience_s - waited}
 
         try:
-            said = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
-            self._leads = self._rank in said["leads"]
-            return Plan(**(said.get("plan") or group.decide(look, choose, seconds)))
+            decision = group.decide(lambda: dataclasses.asdict(place), gather, seconds)
+            self._leads = self._rank in decision["leads"]
+            return Plan(**(decision.get("plan") or group.decide(look, choose, seconds)))
         finally:
             for probe in probes.values():
                 probe.remove()
@@ -161,7 +170,7 @@ class Nodes:
 
     def _has_nothing_to_do(self) -> bool:
         """True for most jobs. Asks no agent."""
-        if self.may_refuse or self._wish == "job" or (self._plan and self._plan.text):
+        if self.may_refuse or self._requested_agent == "job" or (self._plan and self._plan.text):
             return False
         place = Place.look(self._path, {**self._given, "agent": "off"}, None)
         had_agents = place.folder_id or os.path.isdir(place.agent_dir)

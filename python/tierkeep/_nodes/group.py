@@ -204,7 +204,7 @@ def _outcome(call: Callable[[], Any]) -> str:
 
 
 def _value(outcome: str) -> Any:
-    said = json.loads(outcome)
-    if "error" in said:
-        raise getattr(errors, said["error"], UnavailableError)(said["message"])
-    return said["value"]
+    decision = json.loads(outcome)
+    if "error" in decision:
+        raise getattr(errors, decision["error"], UnavailableError)(decision["message"])
+    return decision["value"]

@@ -46,14 +46,18 @@ class Place:
     lock_wait_s: float
 
     @classmethod
-    def look(cls, path: str, given: dict[str, Any], wish: str | None) -> Place:
-        """`given` are the rank's settings, and `wish` is what the user has said about agents."""
+    def look(cls, path: str, given: dict[str, Any], requested_agent: str | None) -> Place:
+        """`given` are the rank's settings, and `requested_agent` is what the user has said about
+        agents.
+        """
         settings, facts = settings_for(path, given), node_facts(path, given)
         socket, host = settings["agent"], os.uname().nodename
         names = None if socket is None else agent_peers(socket, settings["rank"] == 0)
         kind: AgentKind = "unknown" if names is None else "mesh" if names else "lone"
         if socket is None:
-            kind = "off" if wish == "off" else "job" if wish == "job" else "none"
+            kind = (
+                "off" if requested_agent == "off" else "job" if requested_agent == "job" else "none"
+            )
         ram = facts["ram_root"]
         boot = read(Path("/proc/sys/kernel/random/boot_id"))
         return cls(

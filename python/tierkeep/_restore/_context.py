@@ -12,7 +12,7 @@ from tierkeep._restore._copy_plan import CopyPlan
 from tierkeep._restore._differences import Differences
 from tierkeep._restore._loads import Loads
 from tierkeep._state._paths import Exclude, Include, Keys
-from tierkeep._torch._data_position import Worlds
+from tierkeep._torch._data_position import WorldSizes
 
 
 class Job(NamedTuple):
@@ -22,7 +22,7 @@ class Job(NamedTuple):
     new_rank: int | None = None
     #: This rank, if it never saves: it restores what another one has saved.
     guest: int | None = None
-    worlds: Worlds | None = None
+    worlds: WorldSizes | None = None
     #: Maps the path of each optimizer to the names of its parameters, in order: as
     #: saved, and as they are now.
     saved_params: Mapping[str, list[str]] = MappingProxyType({})

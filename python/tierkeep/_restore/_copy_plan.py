@@ -188,9 +188,9 @@ class CopyPlan:
             boxes, make = _jax.targets(live, saved.is_weak)
             shape, shards = tuple(live.shape), {}
             for offset, memory in boxes.items():
-                whole = tuple(memory.shape) == shape
+                is_unsharded = tuple(memory.shape) == shape
                 key = key_of(saved, shape)
-                if not whole:
+                if not is_unsharded:
                     key = Part(saved.name, shape, offset, tuple(memory.shape), saved.rank)
                 shards[key] = memory
             if _jax.has_accelerator() and not self._is_first:
@@ -404,7 +404,7 @@ class CopyPlan:
         except BaseException:
             self.loads.undo()
             raise
-        self._tell_casts()
+        self._log_casts()
         if self.first and len(self.first) == len(self.targets) + len(self.on_device):
             tier = first_tier
         return "ram" if self._is_mostly_direct else tier, list(dict.fromkeys([*damaged, *more]))
@@ -460,7 +460,7 @@ class CopyPlan:
                 for live in self.casts[key][1]:
                     _tensors.copy(live, memory)
 
-    def _tell_casts(self) -> None:
+    def _log_casts(self) -> None:
         for path, (before, rows) in self.grown.items():
             logger.warning(
                 "%s has %d rows and was saved with %d: the new rows keep the script's values",

@@ -29,10 +29,10 @@ from tierkeep._tierkeep import Found, split_path
 from tierkeep._torch import (
     _fsdp1,
 )
-from tierkeep._torch._data_position import Worlds
+from tierkeep._torch._data_position import WorldSizes
 
 
-class Wish(NamedTuple):
+class RestoreOptions(NamedTuple):
     """What to restore from a checkpoint, and how."""
 
     rename: _rename.Rename | None
@@ -57,7 +57,11 @@ class Plan:
     """The plan of one restore. `others` has the tensor tables of other ranks, for a merged tree."""
 
     def __init__(
-        self, found: Source, wish: Wish, job: Job, others: Mapping[int, _merge.Table] | None = None
+        self,
+        found: Source,
+        options: RestoreOptions,
+        job: Job,
+        others: Mapping[int, _merge.Table] | None = None,
     ) -> None:
         #: What messages call the checkpoint.
         self.name = "the checkpoint"
@@ -68,12 +72,17 @@ class Plan:
         self.loads = Loads()
         # What this rank saved may belong to other ranks now.
         has_moved = job.is_resized or others is not None
-        differences = Differences("state" if wish.strict and has_moved else wish.strict)
-        exclude = wish.exclude or Exclude()
-        builder = Builder(found, wish.allow_pickle, others, exclude)
+        differences = Differences("state" if options.strict and has_moved else options.strict)
+        exclude = options.exclude or Exclude()
+        builder = Builder(found, options.allow_pickle, others, exclude)
         copies = CopyPlan(builder, differences, self.loads)
-        copies.may_cast, copies.grow = wish.cast or wish.strict is False, Exclude(wish.grow, "grow")
-        self.context = Context(wish.include, exclude, job, differences, builder, copies, self.loads)
+        copies.may_cast, copies.grow = (
+            options.cast or options.strict is False,
+            Exclude(options.grow, "grow"),
+        )
+        self.context = Context(
+            options.include, exclude, job, differences, builder, copies, self.loads
+        )
         self._objects = Objects(self.context)
         self.context.match = Containers(self.context, self._objects, lambda k: self.is_new(k)).match
 
@@ -118,7 +127,7 @@ class Plan:
                 break
         return state
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Logs the warnings of a restore that has succeeded."""
         if paths := [place(keys) for keys in self.context.builder.not_created]:
             self.context.differences.warnings.append(
@@ -138,55 +147,55 @@ def _are_separated(one: Any, other: Any) -> bool:
 
 
 @collector_paused()
-def planned(found: Found, state: Any, wish: Wish) -> tuple[Plan, Make]:
+def planned(found: Found, state: Any, options: RestoreOptions) -> tuple[Plan, Make]:
     """Plans how to fill `state` from a checkpoint. Looks in this rank's own shard first. If that
     lacks something that the state has, or that `include` names, looks in the shards of all ranks.
     Returns the plan, and a function that produces the restored state; call it after `Plan.fill`.
     """
     numbers = imported_states()
     own_tree, record = _script.split_record(found.tree)
-    job = _job(found, state, wish, record)
+    job = _job(found, state, options, record)
     if isinstance(state, dict) and "optim" in state and "optimizer" not in state:
         # The key in `training_state` differs from the name of its argument.
         saved = [key for key, _ in getattr(own_tree, "entries", ())]
-        for patterns in () if "optimizer" in saved else (wish.include, wish.exclude):
+        for patterns in () if "optimizer" in saved else (options.include, options.exclude):
             if patterns is not None:
                 patterns.alias("optimizer", "optim")
 
     def plan_of(tree: Any, others: dict[int, _merge.Table] | None) -> tuple[Plan, Make]:
-        plan = Plan(found, wish, job, others)
+        plan = Plan(found, options, job, others)
         plan.loads.numbers, plan.record = numbers, record
         if record is not None:
             builder = plan.context.builder
             builder.strides, builder.requires_grad = record.strides, set(record.requires_grad)
-        return plan, plan.context.match(_rename.renamed(tree, wish.rename), state, (), False)
+        return plan, plan.context.match(_rename.renamed(tree, options.rename), state, (), False)
 
     plan, make = plan_of(own_tree, None)
-    if found.other_ranks and (plan.context.differences.lacks or wish.include.unused):
+    if found.other_ranks and (plan.context.differences.lacks or options.include.unused):
         plan, make = plan_of(*_resize.merged(found, job))
-    if found.other_ranks and job.is_resized and wish.rank == 0:
-        _resize.compare_ranks(plan.context, found, state, wish.savers, wish.strict is True)
+    if found.other_ranks and job.is_resized and options.rank == 0:
+        _resize.compare_ranks(plan.context, found, state, options.savers, options.strict is True)
     return plan, functools.partial(plan.finish, make)
 
 
-def _job(found: Found, state: Any, wish: Wish, record: _script.Record | None) -> Job:
+def _job(found: Found, state: Any, options: RestoreOptions, record: _script.Record | None) -> Job:
     savers = sorted([found.rank, *found.other_ranks])
-    is_new = wish.rank in wish.savers and wish.rank not in savers
+    is_new = options.rank in options.savers and options.rank not in savers
     worlds = None
-    if wish.world_size is not None:
+    if options.world_size is not None:
         saved = None if record is None else record.world_size
-        if saved is None and len(savers) > 1 and len(wish.savers) == wish.world_size:
+        if saved is None and len(savers) > 1 and len(options.savers) == options.world_size:
             saved = len(savers)
-        worlds = None if saved is None else Worlds(saved, wish.world_size)
+        worlds = None if saved is None else WorldSizes(saved, options.world_size)
     saved_params = record.params if record is not None else {}
     params = _script.param_names(state) if saved_params else {}
-    if wish.rename is not None and saved_params:
-        saved_params = _renamed_params(found.tree, wish.rename, saved_params, params)
-    guest = None if wish.rank in wish.savers else wish.rank
+    if options.rename is not None and saved_params:
+        saved_params = _renamed_params(found.tree, options.rename, saved_params, params)
+    guest = None if options.rank in options.savers else options.rank
     flat = _fsdp1.sharded_optimizers(state) if worlds and worlds.saved != worlds.now else ()
-    new_rank, settings = wish.rank if is_new else None, record.values if record else {}
+    new_rank, settings = options.rank if is_new else None, record.values if record else {}
     checksum, tensors = _script.loose_tensors(state) if record and record.forms else (None, set())
-    is_resized = savers != wish.savers
+    is_resized = savers != options.savers
     as_created = tensors if record and record.forms == checksum and not is_resized else ()
     return Job(
         new_rank, guest, worlds, saved_params, params, flat, is_resized, settings, as_created

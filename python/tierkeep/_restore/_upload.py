@@ -130,13 +130,13 @@ def _split(row: Row, size: int) -> Iterator[Row]:
         yield row
         return
     shape = tuple(lives[0].shape)
-    whole = Part(key, shape, (0,) * len(shape), shape, None) if isinstance(key, str) else key
+    full = Part(key, shape, (0,) * len(shape), shape, None) if isinstance(key, str) else key
     dim = next(dim for dim, length in enumerate(shape) if length > 1)
     step = max(1, size * shape[dim] // _room(row))
     for start in range(0, shape[dim], step):
         boxes = [live.detach().narrow(dim, start, min(step, shape[dim] - start)) for live in lives]
-        offset = (*whole.offset[:dim], whole.offset[dim] + start, *whole.offset[dim + 1 :])
-        part = whole._replace(offset=offset, size=tuple(boxes[0].shape))
+        offset = (*full.offset[:dim], full.offset[dim] + start, *full.offset[dim + 1 :])
+        part = full._replace(offset=offset, size=tuple(boxes[0].shape))
         yield from _split((part, dtype, boxes), size)
 
 

@@ -79,7 +79,7 @@ class Driver:
         """Restores only the paths that `include` matches. The trainer loads the rest."""
         session, request = self._session, Request(include=include)
         self._restorer.check(state, request)
-        part = Part(found, state, self._restorer.wish(request))
+        part = Part(found, state, self._restorer.restore_options(request))
         fill([part], session.run, session.settings["threads"])
 
     def wait_for_copy(self) -> None:

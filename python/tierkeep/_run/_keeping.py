@@ -1,4 +1,4 @@
-"""`Keeping`: warns where a script's saves leave out a step that it wants to keep.
+"""`RetentionCheck`: warns where a script's saves leave out a step that it wants to keep.
 
 The core sees to it that such a step stays once it is saved. It does not know `every`, nor the calls
 of `step` that save nothing.
@@ -18,7 +18,7 @@ from tierkeep._tierkeep import Save
 logger = logging.getLogger("tierkeep")
 
 
-class Keeping:
+class RetentionCheck:
     """What the `settings` of one Checkpointer keep, if `step` saves at multiples of `every`."""
 
     def __init__(self, settings: Mapping[str, Any], every: int) -> None:
@@ -28,7 +28,7 @@ class Keeping:
         self._metric_was_missing = False
         # A step that had the metric and was not saved; and whether such a step was told.
         self._unsaved: int | None = None
-        self._told_unsaved = False
+        self._warned_unsaved = False
         # For each setting that keeps steps for ever: its value, and which steps reach its tier.
         self._multiples: dict[str, tuple[int, int]] = {
             name: (settings[name], math.lcm(every, settings[schedule]))
@@ -79,12 +79,12 @@ class Keeping:
 
     def was_not_saved(self, step: int, metrics: Mapping[str, Any] | None) -> None:
         """Warns once of an evaluation between two saves. A metric that each step has is none."""
-        if self._metric is None or self._told_unsaved:
+        if self._metric is None or self._warned_unsaved:
             return
         if isinstance(metrics, Mapping) and metrics.get(self._metric) is not None:
             self._unsaved = step
         elif self._unsaved is not None and self._leads:
-            self._told_unsaved = True
+            self._warned_unsaved = True
             logger.warning(
                 "step %d has the metric %r, but no save was due, so keep_best cannot keep it: "
                 "after an evaluation, call save(step, state, metrics=...) on every rank",

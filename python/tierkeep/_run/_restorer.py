@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from tierkeep._facts import Restored
 from tierkeep._notes import add_note
 from tierkeep._restore import _direct
-from tierkeep._restore._plan import Wish, planned
+from tierkeep._restore._plan import RestoreOptions, planned
 from tierkeep._restore._request import Request
 from tierkeep._restore._upload import Row
 from tierkeep._run import _early
@@ -50,7 +50,7 @@ class Part(NamedTuple):
 
     found: Found
     state: Any
-    wish: Wish
+    restore_options: RestoreOptions
     #: See `CopyPlan.send_directly`.
     send_directly: Callable[[list[Row]], list[Row]] = list
 
@@ -62,7 +62,7 @@ def fill(
     parts fit. The result has the state of the last part.
     """
     found = parts[-1].found
-    plans = [planned(part.found, part.state, part.wish) for part in parts]
+    plans = [planned(part.found, part.state, part.restore_options) for part in parts]
     record = plans[-1][0].record
     for part, (plan, _) in zip(parts, plans, strict=True):
         plan.context.copies.send_directly = part.send_directly
@@ -78,7 +78,7 @@ def fill(
     if script is not None:
         script.restored(state, record)
     for plan, _ in plans:
-        plan.tell()
+        plan.report()
     damaged = tuple(message for _, messages in reads for message in messages)
     return Restored(found.step, found.attempt, reads[0][0], state, found.meta, damaged)
 
@@ -145,12 +145,14 @@ class Restorer:
             _fsdp1.check_savers(state, session.settings["savers"], session.world_size)
             _early.examine(session, state)
 
-    def wish(self, request: Request) -> Wish:
+    def restore_options(self, request: Request) -> RestoreOptions:
         """The request with the facts about this job that a plan needs."""
         session = self._session
         what = (request.rename, Include(request.include), request.strict)
         job = (session.settings["savers"], session.allow_pickle, Exclude(request.exclude))
-        return Wish(*what, *job, session.rank, session.world_size, request.cast, request.grow)
+        return RestoreOptions(
+            *what, *job, session.rank, session.world_size, request.cast, request.grow
+        )
 
     def restore(
         self,
@@ -167,12 +169,14 @@ class Restorer:
             self._lacks_source |= self.resume_from is not None and not request.read_only
             restored = self._start_new(state, request)
         else:
-            wish = self.wish(request)
+            options = self.restore_options(request)
             if not request.read_only:
                 self.failed_step = found.step
                 if session.rank == 0:
                     warn_of_newer(session.run, found.step)
-                self.rank_check.before_resume(found, state, wish.include, wish.exclude or Exclude())
+                self.rank_check.before_resume(
+                    found, state, options.include, options.exclude or Exclude()
+                )
                 if self.init_from is not None and request.include is not None:
                     logger.warning(
                         "this run has checkpoints of its own, so init_from has no effect, and "
@@ -181,10 +185,10 @@ class Restorer:
                         request.include,
                     )
             # This rank's own part comes last, because it has the random number generators.
-            parts = [Part(*shared, wish._replace(strict="state"))] if shared else []
+            parts = [Part(*shared, options._replace(strict="state"))] if shared else []
             # A plan has reference cycles, which must not keep the rank locked.
             send = functools.partial(_send_directly, weakref.proxy(session), found)
-            parts.append(Part(found, state, wish, list if request.read_only else send))
+            parts.append(Part(found, state, options, list if request.read_only else send))
             restored = fill(parts, session.run, session.settings["threads"], self.script)
         if not request.read_only:
             self.failed_step, self._lacks_source = None, False
@@ -223,7 +227,7 @@ class Restorer:
         from tierkeep._weights._init_from import Origin  # Only here: a restart does not need it.
 
         session = self._session
-        agree = (lambda wish: wish) if request.read_only else session.handle.agree_on_init
+        agree = (lambda proposal: proposal) if request.read_only else session.handle.agree_on_init
         savers, threads = session.settings["savers"], session.settings["threads"]
         options = session.storage_options
         origin = Origin(source, session.ram_dir, savers, session.shard_rank, agree, options)
@@ -235,10 +239,10 @@ class Restorer:
         from tierkeep._weights._resume_from import resume  # Only here, as above.
 
         session = self._session
-        agree = (lambda wish: wish) if request.read_only else session.handle.agree_on_init
-        wish, threads = self.wish(request), session.settings["threads"]
+        agree = (lambda proposal: proposal) if request.read_only else session.handle.agree_on_init
+        options, threads = self.restore_options(request), session.settings["threads"]
         try:
-            path, step, state = resume(source, self._resume_step, state, wish, agree, threads)
+            path, step, state = resume(source, self._resume_step, state, options, agree, threads)
         except TierkeepError as error:
             add_note(error, f"(resume_from={source!r})")
             raise

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._run import _stop
-from tierkeep._run._keeping import Keeping
+from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saves import (
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("tierkeep")
 
 # How long closing may take after an exception, when the process should end soon.
-_HURRY_SECONDS = 5.0
+_ABORT_SECONDS = 5.0
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class Saver:
         self._session, self._restorer, self.saves = session, restorer, saves
         self._policy, self._publisher = policy, publisher
         self.guarded = Guarded(session)
-        self._keeping = Keeping(session.settings, policy.every)
+        self._keeping = RetentionCheck(session.settings, policy.every)
         self._last_step = _stop.LastStep(policy.stop_signals)
         self._saved_at = time.monotonic()
         # How often `step` was called.
@@ -142,14 +142,16 @@ class Saver:
         self._raise_if_failing()
         self._session.place_near(state)
         self._restorer.begin_if_new()
-        said = (numbers(metrics), words("tags", tags))
-        self._keeping.was_saved(number, said[0])
+        metadata = (numbers(metrics), words("tags", tags))
+        self._keeping.was_saved(number, metadata[0])
         self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
-        self._restorer.left_out.tell(number, state)
+        self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
         self._session.nodes.will_save()
-        save = self._session.handle.save(number, beside, said, self._policy.skip_if_busy, guarded)
+        save = self._session.handle.save(
+            number, beside, metadata, self._policy.skip_if_busy, guarded
+        )
         self.saves.add(save)
         self._restorer.rank_check.after_step(number, state, is_saved=True)
         if self._publisher is not None:
@@ -201,7 +203,7 @@ class Saver:
             ):  # The last step would go ahead of kept steps that wait.
                 self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
             self._session.handle.end_with(newest.step)
-        done = self._session.close(left, _HURRY_SECONDS, failed=False)
+        done = self._session.close(left, _ABORT_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))
@@ -245,10 +247,10 @@ class Saver:
         if self._publisher is not None:
             self._publisher.close(0)
         try:
-            left = self._session.countdown(_HURRY_SECONDS)
+            left = self._session.countdown(_ABORT_SECONDS)
             self._restorer.rank_check.close()
-            self._session.fence(_HURRY_SECONDS)
-            self._session.close(left, _HURRY_SECONDS, failed=True)
+            self._session.fence(_ABORT_SECONDS)
+            self._session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
 

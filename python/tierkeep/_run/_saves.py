@@ -165,9 +165,9 @@ def disk_failures(saves: weakref.ref[Saves]) -> Callback:
     reference that would keep `saves` alive.
     """
 
-    def hear(event: Event) -> None:
+    def on_event(event: Event) -> None:
         kept = saves()
         if kept is not None and event.kind in ("disk_failed", "incomplete"):
             kept.disk_failed(event.step, event.text)
 
-    return hear
+    return on_event

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from tierkeep._cuda import Stager
-from tierkeep._events import Callback, Teller
+from tierkeep._events import Callback, EventDispatcher
 from tierkeep._facts import StepInfo
 from tierkeep._nodes import Nodes
 from tierkeep._settings import _numa
@@ -44,7 +44,7 @@ logger = logging.getLogger("tierkeep")
 #: The folder in the run's directory for slots that have no room in /dev/shm.
 _ON_DISK = "_memory"
 
-_HURRY_SECONDS = 5.0
+_ABORT_SECONDS = 5.0
 
 #: How long `close` waits without progress, unless it was given a timeout.
 IDLE_SECONDS = 1800.0
@@ -78,7 +78,7 @@ class Session:
         self._is_set_up = False
         self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._teller: Teller | None = None
+        self._dispatcher: EventDispatcher | None = None
         self.stager = Stager()
         #: The handle, after its first use.
         self.opened: Handle | None = None
@@ -138,12 +138,12 @@ class Session:
                     if given is not self._given:
                         self._given, self._expected = given, settings_for(self._path, given)
                     self._is_set_up = True
-                lies_on_disk = os.path.isdir(self._on_disk) and self._may_lie_on_disk()
-                if lies_on_disk:
+                is_on_disk = os.path.isdir(self._on_disk) and self._may_be_on_disk()
+                if is_on_disk:
                     self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
                 self.opened = self._open()
                 self.nodes.was_opened()
-                if lies_on_disk:  # Not before the rank is ours: another process may use the slots.
+                if is_on_disk:  # Not before the rank is ours: another process may use the slots.
                     _give_back(self._expected["ram_dir"])
         return self.opened
 
@@ -177,7 +177,7 @@ class Session:
         given = {**self._given, "numa_node": node}
         handle = Handle(self._path, given, self.allow_pickle, self.stager)
         rank, world = handle.settings["rank"], handle.settings["world_size"]
-        self._teller = Teller(handle.events(), rank, world, self.callbacks)
+        self._dispatcher = EventDispatcher(handle.events(), rank, world, self.callbacks)
         return handle
 
     def begin(self, how: str, step: int | None = None, attempt: int | None = None) -> Found | None:
@@ -189,7 +189,7 @@ class Session:
         except FencedError:
             if not self._has_begun and handle.settings["agent"] is not None:
                 # While the rank is taken, this node holds no replicas of the other job's rank.
-                handle.close(_HURRY_SECONDS, True)
+                handle.close(_ABORT_SECONDS, True)
                 self.opened = None
             raise
         except UnavailableError:
@@ -198,7 +198,7 @@ class Session:
             if settings_for(self._path, self._given)["agent"] is None:
                 raise
             logger.info("this node's agent has started: this rank uses it from now on")
-            handle.close(_HURRY_SECONDS, True)
+            handle.close(_ABORT_SECONDS, True)
             self.opened = self._open()
             found = self.opened.begin(how, step, attempt)
         self._has_begun = True
@@ -213,7 +213,7 @@ class Session:
         """Whether the slots lie in the run's directory, because /dev/shm has no room."""
         return self.ram_dir == self._on_disk
 
-    def _may_lie_on_disk(self) -> bool:
+    def _may_be_on_disk(self) -> bool:
         """Whether this rank may choose where its slots are: the script has set no directory and no
         limit, and no other rank and no agent needs to find them.
         """
@@ -225,7 +225,7 @@ class Session:
         """Opens the rank again with its slots on disk, and starts from the newest checkpoint.
         Returns False if the slots must stay where they are.
         """
-        if self.opened is None or self._given["ram_dir"] or not self._may_lie_on_disk():
+        if self.opened is None or self._given["ram_dir"] or not self._may_be_on_disk():
             return False
         logger.warning(
             "%s. tierkeep saves to files in %s instead: these also survive the process, but a slow "
@@ -234,7 +234,7 @@ class Session:
             self._on_disk,
         )
         in_memory = self.opened.settings["ram_dir"]
-        self.opened.close(_HURRY_SECONDS, True)
+        self.opened.close(_ABORT_SECONDS, True)
         _give_back(in_memory)
         os.makedirs(self._on_disk, exist_ok=True)
         self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
@@ -316,7 +316,7 @@ class Session:
 
         return left
 
-    def close(self, left: Callable[[], float], hurry_s: float, *, failed: bool) -> bool:
+    def close(self, left: Callable[[], float], abort_s: float, *, failed: bool) -> bool:
         """Releases the rank after all saves have arrived in their tiers, or when no time is
         `left`. Returns False if a save had not arrived.
         """
@@ -331,10 +331,10 @@ class Session:
         finally:
             # The wait was too long or was interrupted. Close anyway: what is in RAM is safe there.
             if not done:
-                self.opened.close(hurry_s, True)
+                self.opened.close(abort_s, True)
             self.closed = True
-            if self._teller is not None:
-                self._teller.join(hurry_s)
+            if self._dispatcher is not None:
+                self._dispatcher.join(abort_s)
             self.nodes.close(left(), is_final=done and not failed)
         if done and not failed and self.has_slots_on_disk:
             # Everything is in checkpoints on disk, so the next start can choose a

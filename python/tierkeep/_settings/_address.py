@@ -73,28 +73,28 @@ _OF_BUCKET = (
 )
 
 
-def of_disk(place: tuple[str, str | None], said: Mapping[str, Any]) -> dict[str, object]:
-    """The disk settings in `said`. Raises if there are some and the run has no disk. `place`
+def of_disk(place: tuple[str, str | None], arguments: Mapping[str, Any]) -> dict[str, object]:
+    """The disk settings in `arguments`. Raises if there are some and the run has no disk. `place`
     is what `places` returned.
     """
     path, url = place
     for name in _OF_DISK:
-        if path == url and said[name] is not None:
+        if path == url and arguments[name] is not None:
             raise InvalidError(
                 f"{name}= is for checkpoints on disk, and this run saves from RAM only to {path}: "
                 'name a directory on this node too, as in disk="/nvme"'
             )
-    return {name: said[name] for name in _OF_DISK}
+    return {name: arguments[name] for name in _OF_DISK}
 
 
 def bucket(
-    place: tuple[str, str | None, Mapping[str, str] | None], said: Mapping[str, Any]
+    place: tuple[str, str | None, Mapping[str, str] | None], arguments: Mapping[str, Any]
 ) -> dict[str, object]:
-    """The bucket settings in `said`. Raises if there are some and the run has no bucket. `place` is
-    (directory, URL, options).
+    """The bucket settings in `arguments`. Raises if there are some and the run has no bucket.
+    `place` is (directory, URL, options).
     """
     path, url, options = place
-    named = {name: said[name] for name in _OF_BUCKET}
+    named = {name: arguments[name] for name in _OF_BUCKET}
     if (limit := named["object_bytes_per_second_max"]) is not None:
         named["object_bytes_per_second_max"] = size("object_bytes_per_second_max", limit)
     given = {"storage_options": options, **named}

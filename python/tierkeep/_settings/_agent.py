@@ -8,12 +8,12 @@ from typing import Literal
 
 from tierkeep.errors import InvalidError
 
-Wish = str | os.PathLike[str] | Literal[False] | None
+AgentOption = str | os.PathLike[str] | Literal[False] | None
 
 _OFF = ("off", "0", "none")
 
 
-def said(agent: Wish) -> str | None:
+def explicit_setting(agent: AgentOption) -> str | None:
     """What the argument or the variable says: a socket, "off", "job", or nothing."""
     named = os.environ.get("TIERKEEP_AGENT") or None if agent is None else agent
     if named is False or (isinstance(named, str) and named in _OFF):
@@ -31,8 +31,8 @@ def _is_in_container(path: str) -> bool:
     return not any(os.path.ismount(folder) for folder in (real, *real.parents[:-1]))
 
 
-def wish(
-    agent: Wish,
+def requested(
+    agent: AgentOption,
     ram_dir: str | os.PathLike[str] | None,
     ram_bytes_max: int | None,
     place: tuple[str, str | None],
@@ -42,7 +42,7 @@ def wish(
     A script that gives a directory or a size for the RAM tier wants a RAM tier of its
     own, so it gets no installed agent.
     """
-    named = said(agent)
+    named = explicit_setting(agent)
     if named in ("off", "job"):
         return "off"
     own = "ram_dir" if ram_dir is not None else "ram_bytes_max" if ram_bytes_max else None

@@ -131,13 +131,13 @@ def names(allow_pickle: Iterable[str]) -> set[str]:
 
 def minutes_of(given: float | None) -> float:
     """`every_minutes` as a number; 0 if it is not set."""
-    said = os.environ.get("TIERKEEP_EVERY_MINUTES") or 0 if given is None else given
+    value = os.environ.get("TIERKEEP_EVERY_MINUTES") or 0 if given is None else given
     try:
-        minutes = float(said)
+        minutes = float(value)
     except ValueError:
         minutes = -1
     except TypeError:
-        raise TypeError(f"every_minutes = {said!r}: must be a number of minutes") from None
+        raise TypeError(f"every_minutes = {value!r}: must be a number of minutes") from None
     if not 0 <= minutes < math.inf:
-        raise InvalidError(f"every_minutes = {said!r}: must be a number of minutes, 0 or more")
+        raise InvalidError(f"every_minutes = {value!r}: must be a number of minutes, 0 or more")
     return minutes

@@ -29,7 +29,7 @@ def core_settings(
         "savers": savers,
         "replicated": _replicas.rules(arguments["replicated"], savers),
         "attempt_id": arguments["attempt_id"] or _ranks.shared_attempt_id(ranks),
-        "agent": _agent.wish(arguments["agent"], ram_dir, limit, place),
+        "agent": _agent.requested(arguments["agent"], ram_dir, limit, place),
         "ram_dir": None if ram_dir is None else absolute(os.fsdecode(ram_dir)),
         "ram_bytes_max": limit,
         "never_skips": not skip_if_busy,

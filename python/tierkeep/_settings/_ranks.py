@@ -139,7 +139,7 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
 @contextlib.contextmanager
 def warning_if_late(ranks: Ranks) -> Iterator[None]:
     """If only rank 0 creates a Checkpointer, as scripts do for torch.save, it waits in vain."""
-    late = threading.Timer(_LATE_SECONDS, _tell_late, [ranks])
+    late = threading.Timer(_LATE_SECONDS, _warn_late, [ranks])
     late.daemon = True
     late.start()
     try:
@@ -148,7 +148,7 @@ def warning_if_late(ranks: Ranks) -> Iterator[None]:
         late.cancel()
 
 
-def _tell_late(ranks: Ranks) -> None:
+def _warn_late(ranks: Ranks) -> None:
     logger.warning(
         "rank %d waits for the other %d ranks to create their Checkpointer. Every rank must create "
         "one, and call restore and save, even if only rank 0 stores the state (ranks=[0])",

@@ -107,7 +107,7 @@ class LeftOut:
         """Whether a save now would be between a backward pass and the optimizer's step."""
         return self._gradients is not None and self._gradients.are_waiting()
 
-    def tell(self, step: int, state: Any) -> None:
+    def report(self, step: int, state: Any) -> None:
         """Called with each state that is saved."""
         for keys, identity in self._copies:
             live = _tree.at(state, keys)

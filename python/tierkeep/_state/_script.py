@@ -45,7 +45,7 @@ _VISITS_MAX = 20_000
 _ITEMS_MAX = 32
 _TEXT_MAX = 200
 # The warning names at most this many changed values.
-_TOLD_MAX = 4
+_LOGGED_MAX = 4
 # If the state has more parameters than this outside of modules, their names are not recorded,
 # because every save would have to check them.
 _LOOSE_MAX = 1000
@@ -248,18 +248,18 @@ class Script:
                 # A learning rate is in several places: name only one of them.
                 changed.setdefault(json.dumps([ours, now]), (path, ours, now))
         if changed and self._rank == 0:
-            _tell(list(changed.values()))
+            _log_changes(list(changed.values()))
 
 
-def _tell(changed: list[tuple[str, Any, Any]]) -> None:
-    told = ", ".join(f"{path} {ours!r} -> {now!r}" for path, ours, now in changed[:_TOLD_MAX])
-    more = len(changed) - _TOLD_MAX
+def _log_changes(changed: list[tuple[str, Any, Any]]) -> None:
+    summary = ", ".join(f"{path} {ours!r} -> {now!r}" for path, ours, now in changed[:_LOGGED_MAX])
+    more = len(changed) - _LOGGED_MAX
     # `exclude` with `lr` also keeps `initial_lr`, with which a scheduler begins.
     paths = dict.fromkeys(path.replace("/initial_lr", "/lr") for path, _, _ in changed)
     logger.warning(
         "restore put back saved settings that the script has changed since: %s%s "
         "(restore(exclude=%r) keeps the new value%s)",
-        told,
+        summary,
         f" and {more} more" if more > 0 else "",
         list(paths),
         "s" * (len(paths) > 1),

@@ -64,14 +64,14 @@ def look(tensor: Any) -> Sharded | None:
     if mesh is None or local is None or hasattr(local, "__create_chunk_list__"):
         return _by_protocol(tensor)
     shape = tuple(tensor.shape)
-    offset, size, alike, ranks = _place(shape, mesh, tuple(tensor.placements))
-    if 0 in size or not alike:
+    offset, size, replica_ranks, ranks = _place(shape, mesh, tuple(tensor.placements))
+    if 0 in size or not replica_ranks:
         return Sharded(shape, (), ranks, tensor._spec)
     if hasattr(local, "wait"):  # torch is still gathering it in the background.
         local = local.wait()
     if tuple(local.shape) != size:
         raise InvalidError(f"a DTensor of local shape {tuple(local.shape)}: must be {size}")
-    return Sharded(shape, (Box(offset, local, alike),), ranks, tensor._spec)
+    return Sharded(shape, (Box(offset, local, replica_ranks),), ranks, tensor._spec)
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -97,8 +97,8 @@ def _place(
         slice(None) if placement.is_replicate() else index
         for placement, index in zip(placements, coordinate, strict=True)
     ]
-    alike = tuple(sorted(mesh.mesh[tuple(same)].flatten().tolist()))
-    return tuple(map(int, offset)), tuple(map(int, size)), alike, ranks
+    replica_ranks = tuple(sorted(mesh.mesh[tuple(same)].flatten().tolist()))
+    return tuple(map(int, offset)), tuple(map(int, size)), replica_ranks, ranks
 
 
 def _by_protocol(tensor: Any) -> Sharded:

@@ -34,7 +34,7 @@ LENGTH = "len(dataset)"
 Count = Callable[[int], int]
 
 
-class Worlds(NamedTuple):
+class WorldSizes(NamedTuple):
     """How many ranks the job had at the save, and has now."""
 
     saved: int
@@ -78,7 +78,7 @@ def is_iterating(loader: Any) -> bool:
 
 
 def fitted(
-    loader: Any, now: dict[str, Any], saved: dict[str, Any], worlds: Worlds | None, where: str
+    loader: Any, now: dict[str, Any], saved: dict[str, Any], worlds: WorldSizes | None, where: str
 ) -> dict[str, Any]:
     """The saved position, adapted to `loader`. `now` is the loader's own state.
 
@@ -91,7 +91,7 @@ def fitted(
     workers = _workers(saved)
     if workers == loader.num_workers and not other_ranks:
         return saved
-    if _lies_in_workers(loader, saved):
+    if _is_stored_in_workers(loader, saved):
         if workers != loader.num_workers:
             raise InvalidError(
                 f"the loader was saved with num_workers={workers} and has {loader.num_workers} "
@@ -103,7 +103,7 @@ def fitted(
     main, batches = _sampler_position(loader, saved)
     if worlds is not None and other_ranks:
         if _deals_out(loader, worlds.now):
-            main, batches = _dealt_anew(loader, main, batches, worlds, where)
+            main, batches = _redistributed(loader, main, batches, worlds, where)
         else:
             _warn(where, worlds, "only a DistributedSampler can divide its rows among other ranks")
     finished = saved["_iterator_finished"]
@@ -118,7 +118,7 @@ def fitted(
     return {"_snapshot": snapshot, "_steps_since_snapshot": 0, "_iterator_finished": finished}
 
 
-def _warn(where: str, worlds: Worlds | None, why: str) -> None:
+def _warn(where: str, worlds: WorldSizes | None, why: str) -> None:
     assert worlds is not None
     logger.warning(
         "%s: %d ranks saved the position in the data, the job has %d ranks now, and %s. Until the "
@@ -138,7 +138,7 @@ def _workers(saved: dict[str, Any]) -> int:
     return int(saved["_snapshot"]["_main_snapshot"]["_num_workers"])
 
 
-def _lies_in_workers(loader: Any, saved: dict[str, Any]) -> bool:
+def _is_stored_in_workers(loader: Any, saved: dict[str, Any]) -> bool:
     torch = sys.modules["torch"]
     if isinstance(loader.dataset, torch.utils.data.IterableDataset):
         return True
@@ -196,8 +196,8 @@ def _deals_out(loader: Any, ranks: int) -> bool:
     return isinstance(sampler, kind) and sampler.num_replicas == ranks
 
 
-def _dealt_anew(
-    loader: Any, main: dict[str, Any], batches: int, worlds: Worlds, where: str
+def _redistributed(
+    loader: Any, main: dict[str, Any], batches: int, worlds: WorldSizes, where: str
 ) -> tuple[dict[str, Any], int]:
     """The position from which all ranks go on together: after the last row that
     they had reached together.

@@ -38,8 +38,8 @@ def sharded_optimizers(state: Any) -> list[Keys]:
     flat = [keys for keys, live in leaves if is_flat(unnamed(live))]
     models = [live for _, live in leaves if flat and isinstance(live, torch.nn.Module)]
     parts = [part for model in models for part in fsdp.FullyShardedDataParallel.fsdp_modules(model)]
-    is_whole = parts and all(part.sharding_strategy.name == "NO_SHARD" for part in parts)
-    return [] if is_whole else flat
+    is_unsharded = parts and all(part.sharding_strategy.name == "NO_SHARD" for part in parts)
+    return [] if is_unsharded else flat
 
 
 def check_savers(state: Any, savers: list[int], world_size: int) -> None:

@@ -268,9 +268,11 @@ def load_optimizer(optimizer: Any, tree: Any, where: str) -> Any:
     if not may_refuse(optimizer):
         tree = _with_ranges(tree)
     load(optimizer, tree, where)
-    mended = _mend(optimizer, tree)
-    if mended is not None:
-        raise InvalidError(f"{where}/{mended}: load_state_dict of the optimizer changed the dtype")
+    repaired = _repair(optimizer, tree)
+    if repaired is not None:
+        raise InvalidError(
+            f"{where}/{repaired}: load_state_dict of the optimizer changed the dtype"
+        )
     has_own_saver = (
         type(optimizer).state_dict is not sys.modules["torch"].optim.Optimizer.state_dict
     )
@@ -326,7 +328,7 @@ def _with_ranges(tree: Any) -> Any:
     return {**tree, "param_groups": groups}
 
 
-def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
+def _repair(optimizer: Any, tree: dict[str, Any]) -> str | None:
     """Undoes the loader's casts. Returns the path of a value where this
     failed; None if all is well.
     """
@@ -337,7 +339,7 @@ def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
     saved, groups = tree["state"], tree["param_groups"]
     indices = [index for group in groups for index in group["params"]]
     params = [param for group in optimizer.param_groups for param in group["params"]]
-    whole = loads_by_reference(optimizer)
+    by_reference = loads_by_reference(optimizer)
     for index, param in zip(indices, params, strict=False):
         if index not in saved or param not in state:
             continue
@@ -346,15 +348,15 @@ def _mend(optimizer: Any, tree: dict[str, Any]) -> str | None:
             continue
         for name, value in ours.items():
             if name in theirs:
-                theirs[name] = _uncast(value, theirs[name], whole, torch)
+                theirs[name] = _uncast(value, theirs[name], by_reference, torch)
                 if _is_cast(value, theirs[name], torch):
                     return f"state/{index}/{name}"
     return None
 
 
-def _uncast(ours: Any, theirs: Any, whole: bool, torch: Any) -> Any:
+def _uncast(ours: Any, theirs: Any, by_reference: bool, torch: Any) -> Any:
     """The value `theirs` that the optimizer has loaded, without the loader's cast: the saved
-    value `ours` on the same device. `whole`: torch's own loader ran, which also changes
+    value `ours` on the same device. `by_reference`: torch's own loader ran, which also changes
     strings and NamedTuples.
     """
     if isinstance(ours, torch.Tensor) and isinstance(theirs, torch.Tensor):
@@ -364,12 +366,14 @@ def _uncast(ours: Any, theirs: Any, whole: bool, torch: Any) -> Any:
     if isinstance(ours, dict) and isinstance(theirs, dict):
         for name, value in ours.items():
             if name in theirs:
-                theirs[name] = _uncast(value, theirs[name], whole, torch)
+                theirs[name] = _uncast(value, theirs[name], by_reference, torch)
         return theirs
-    if not whole:
+    if not by_reference:
         return theirs
     if type(ours) in (list, tuple) and type(theirs) is type(ours) and len(ours) == len(theirs):
-        return type(ours)(_uncast(a, b, whole, torch) for a, b in zip(ours, theirs, strict=True))
+        return type(ours)(
+            _uncast(a, b, by_reference, torch) for a, b in zip(ours, theirs, strict=True)
+        )
     # The loader rebuilds each iterable from a generator. Other changes are the optimizer's own.
     is_garbled = isinstance(theirs, str) and theirs.startswith("<generator object")
     is_rebuilt = type(ours) is type(theirs) and type(ours) not in (list, tuple, str)

@@ -170,12 +170,12 @@ def entry_of(tensor: Any) -> Entry:
     return dtype, tuple(tensor.shape)
 
 
-def copy_box(target: Any, whole: Any, key: Key) -> None:
-    """Copies the part of `whole` that `key` selects into `target`."""
-    box = whole
+def copy_box(target: Any, full: Any, key: Key) -> None:
+    """Copies the part of `full` that `key` selects into `target`."""
+    box = full
     if isinstance(key, Part):
         index = (*_slices(key), ...)
-        box = whole[index]
+        box = full[index]
     if hasattr(box, "detach") != hasattr(target, "detach") and 0 not in box.shape:
         # torch and NumPy do not know each other's bfloat16, so the bytes are copied.
         dense = box.detach().contiguous() if hasattr(box, "detach") else box.copy()

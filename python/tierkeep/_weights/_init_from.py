@@ -21,7 +21,7 @@ from tierkeep._restore import _rename
 from tierkeep._restore._builder import Make, Source
 from tierkeep._restore._context import Job
 from tierkeep._restore._modules import ModulePlan
-from tierkeep._restore._plan import Plan, Wish
+from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._restore._request import Request
 from tierkeep._settings._address import is_url
 from tierkeep._state import _markers, _nnx, _tree
@@ -66,8 +66,10 @@ class Origin:
         filling, where = None, self.path
         try:
             source, where = self._source(allow_pickle)
-            wish = Wish(None, Include(request.include), False, self.savers, allow_pickle)
-            filling = _Filling(source, state, request, wish._replace(grow=request.grow), where)
+            options = RestoreOptions(
+                None, Include(request.include), False, self.savers, allow_pickle
+            )
+            filling = _Filling(source, state, request, options._replace(grow=request.grow), where)
             filled = filling.run(threads)
             for keys, live in _live.modules(state).items():
                 names = [at[-1] for at in filling.filled() if at[:-1] == keys]
@@ -110,17 +112,17 @@ class _Filling:
     """One `init_from`: its plan, and which weights the plan leaves out."""
 
     def __init__(
-        self, source: Source, state: Any, request: Request, wish: Wish, where: str
+        self, source: Source, state: Any, request: Request, options: RestoreOptions, where: str
     ) -> None:
         self._source, self._state, self._request, self._where = source, state, request, where
         self._view = View(source)
-        self._plan = Plan(self._view, wish, Job())
+        self._plan = Plan(self._view, options, Job())
         self._context, self.copies = self._plan.context, self._plan.context.copies
         self.copies.has_shortcut, self.copies.keeps_misfits = False, request.strict is False
         self.copies.may_cast = request.cast or request.partial_init or request.strict is False
         self._is_strict = bool(request.strict) and not request.partial_init
         # Not the plan's patterns, which must match something in the source.
-        self._include, self._exclude = Include(wish.include.patterns), Exclude(request.exclude)
+        self._include, self._exclude = Include(options.include.patterns), Exclude(request.exclude)
         self._weights = _live.weights(state)
         self._matched = self._context.builder.matched
         #: The paths that the source need not have, and whether a warning lists them even so.

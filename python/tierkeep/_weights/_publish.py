@@ -144,12 +144,12 @@ class Publisher:
             until = time.monotonic() + _FOUND_WITHIN_S
             while True:
                 for run in self._runs:
-                    code, said = self._run(["export", run, *arguments])
-                    if code != _NOT_FOUND or "no matching tensor" in said:
-                        return code, said or f"exit code {code}"
+                    code, stderr = self._run(["export", run, *arguments])
+                    if code != _NOT_FOUND or "no matching tensor" in stderr:
+                        return code, stderr or f"exit code {code}"
                 with self._changed:
                     if time.monotonic() > until or not self._steps:
-                        return code, said
+                        return code, stderr
                 time.sleep(_AGAIN_S)
 
     def _run(self, arguments: list[str]) -> tuple[int, str]:
@@ -165,8 +165,8 @@ class Publisher:
             self._process = process
             if not self._steps:  # `close` has given it up meanwhile.
                 process.terminate()
-        _, said = process.communicate(json.dumps(arguments))
+        _, stderr = process.communicate(json.dumps(arguments))
         with self._changed:
             self._process = None
-        lines = [line for line in said.splitlines() if line.startswith(("error:", "hint:"))]
+        lines = [line for line in stderr.splitlines() if line.startswith(("error:", "hint:"))]
         return process.returncode, "; ".join(lines)

@@ -21,7 +21,7 @@ from tierkeep._restore import _rename
 from tierkeep._restore._context import Job
 from tierkeep._restore._differences import some
 from tierkeep._restore._merge import Gap
-from tierkeep._restore._plan import Plan, Wish
+from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._rng import Rng
 from tierkeep._settings._address import is_url
 from tierkeep._state import _encoded, _markers, _nnx, _tree, _types
@@ -48,7 +48,7 @@ def resume(
     source: str,
     step: int | None,
     state: Any,
-    wish: Wish,
+    options: RestoreOptions,
     agree: Callable[[str], str],
     threads: int | None,
 ) -> tuple[str, int, Any]:
@@ -61,7 +61,7 @@ def resume(
             f"{source} has no complete checkpoint of torch.save, DCP, Orbax or the Trainer. To "
             "continue a run of tierkeep, give its path to Checkpointer instead"
         )
-    weights = _opened(path, wish)
+    weights = _opened(path, options)
     view, numbers = View(weights), Rng().state_dict()
     step = _step(view, weights.tree, path) if step is None else step
     names = os.listdir(source) if path != source else []
@@ -75,10 +75,10 @@ def resume(
             f"{source} has step {ours} of tierkeep, which is newer than {path}. To continue from "
             f"step {ours}, use Checkpointer({source!r}). For step {step}, pass resume_from={path!r}"
         )
-    arranged = _Arranged(view, state, wish)
+    arranged = _Arranged(view, state, options)
     tree = arranged.root(weights.tree, step)
-    _check_not_flattened(weights.tree, state, wish, path)
-    plan = Plan(view, wish, Job(params=arranged.params))
+    _check_not_flattened(weights.tree, state, options, path)
+    plan = Plan(view, options, Job(params=arranged.params))
     plan.name, plan.loads.numbers, plan.is_new = path, numbers, lambda keys: True
     plan.context.exclude.add(glob.escape(join_path(keys)) for keys in arranged.kept)
     make = plan.context.match(tree, state, (), False)
@@ -91,21 +91,22 @@ def resume(
     view.check(plan.context.copies.targets)
     plan.fill(threads)
     state = plan.finish(make)
-    plan.tell()
+    plan.report()
     for names, text in (
         (arranged.unused, "resume_from: %s has entries that the state lacks: %s"),
         (arranged.absent, "resume_from: %s lacks these, so they keep the script's values: %s"),
     ):
-        if names and wish.include.patterns is None:
+        if names and options.include.patterns is None:
             logger.warning(text, path, some(names, 10))
     return path, step, state
 
 
-def _check_not_flattened(saved: Any, state: Any, wish: Wish, path: str) -> None:
+def _check_not_flattened(saved: Any, state: Any, options: RestoreOptions, path: str) -> None:
     """Such an optimizer would look absent, and `strict=False` would drop its moments."""
     names = (str(name) for _, part in _parts(saved) for name in _rows(part))
     if any(name.startswith("param_groups.") for name in names) and any(
-        _types.is_optimizer(unnamed(live)) and not (wish.exclude and wish.exclude.covers(keys))
+        _types.is_optimizer(unnamed(live))
+        and not (options.exclude and options.exclude.covers(keys))
         for keys, live in _tree.leaves(state, tensors=False)
     ):
         raise InvalidError(
@@ -121,11 +122,11 @@ def _latest(run: str) -> int:
         return 0
 
 
-def _opened(path: str, wish: Wish) -> Weights:
+def _opened(path: str, options: RestoreOptions) -> Weights:
     tool = _formats.tool_of(path)
     if tool in (_formats.DCP, _formats.ORBAX):
-        return _trees.of_folder(path, tool, wish.allow_pickle)
-    weights = _sources.opened(path, wish.allow_pickle)
+        return _trees.of_folder(path, tool, options.allow_pickle)
+    weights = _sources.opened(path, options.allow_pickle)
     if weights is None or (tool != _formats.TRAINER and weights.tree is None):
         raise InvalidError(f"{path} is not a training state. For weights only, use init_from")
     if tool != _formats.TRAINER:
@@ -135,10 +136,10 @@ def _opened(path: str, wish: Wish) -> Weights:
         "step": _sources.read_json(os.path.join(path, "trainer_state.json"))["global_step"],
     }
     files = {name: f"{name}.pt" for name in ("optimizer", "scheduler", "scaler")}
-    files["rng"] = "rng_state.pth" if wish.world_size == 1 else f"rng_state_{wish.rank}.pth"
+    files["rng"] = "rng_state.pth" if options.world_size == 1 else f"rng_state_{options.rank}.pth"
     for key, name in files.items():
         if os.path.exists(file := os.path.join(path, name)):
-            tree[key] = _trees.torch_load(file, wish.allow_pickle)
+            tree[key] = _trees.torch_load(file, options.allow_pickle)
     rest = _trees.of_tree(tree)
     weights.add(rest, rest.tensors)
     weights.tree, weights.is_per_rank = rest.tree, True
@@ -225,8 +226,8 @@ def _step(view: View, tree: Any, path: str) -> int:
 class _Arranged:
     """Builds the stored tree for a live state."""
 
-    def __init__(self, view: View, state: Any, wish: Wish) -> None:
-        self._view, self._state, self._wish = view, state, wish
+    def __init__(self, view: View, state: Any, options: RestoreOptions) -> None:
+        self._view, self._state, self._options = view, state, options
         #: The names of the parameters of each optimizer that was saved by name.
         self.params: dict[str, list[str]] = {}
         #: The paths that keep their live value.
@@ -237,7 +238,7 @@ class _Arranged:
 
     def root(self, tree: Any, step: int) -> Any:
         """Finds each entry of the state in `tree`: by `rename`, by its key, or by its content."""
-        parts, state, rename = dict(_parts(tree)), self._state, self._wish.rename
+        parts, state, rename = dict(_parts(tree)), self._state, self._options.rename
         entries: dict[Keys, Any] = {(): state}
         if _tree.children(state) is not None and not _tree.is_node(state):
             entries = {(key,): live for key, live in _tree.items(_tree.children(state))}
@@ -275,7 +276,7 @@ class _Arranged:
         return _container(state, {at[0]: row for at, row in rows.items()})
 
     def _is_left_out(self, keys: Keys) -> bool:
-        return self._wish.exclude is not None and self._wish.exclude.covers(keys)
+        return self._options.exclude is not None and self._options.exclude.covers(keys)
 
     def _search(self, parts: dict[Keys, Any], at: Keys, live: Any) -> Keys | None:
         found = [keys for keys in parts if at and type(at[0]) is str and keys[-1:] == at]
@@ -342,7 +343,7 @@ class _Arranged:
         if _is_optimizer(saved) and (_types.is_optimizer(live) or isinstance(live, NamedOptimizer)):
             return self._optimizer(saved, live, keys)
         if _tree.is_object(live):
-            if _data_position.is_loader(live) and self._wish.world_size != 1:
+            if _data_position.is_loader(live) and self._options.world_size != 1:
                 logger.warning("resume_from: all ranks get the one saved state of %s", place(keys))
             return _markers.Object(self._like(saved, live.state_dict(), keys))
         if live is not MISSING and (accessors := _encoded.accessors(live)) is not None:
@@ -388,7 +389,7 @@ class _Arranged:
     def _module(self, saved: dict[Any, Any], live: Any, keys: Keys) -> Any:
         module = live.model if isinstance(live, Trained) else live
         now, prefix = _modules.module_state(module), f"{join_path(keys)}/" if keys else ""
-        if (how := self._wish.rename) is not None:
+        if (how := self._options.rename) is not None:
             saved = {
                 _rename.new_path(f"{prefix}{key}", how).rpartition("/")[2]: value
                 for key, value in saved.items()
@@ -397,7 +398,7 @@ class _Arranged:
         found = _matching.match(self._view, names, module, now)
         if isinstance(live, Trained) and (differ := unloaded_frozen(self._view, found, live)):
             error = frozen_error([prefix + name for name in differ])
-            if self._wish.strict:
+            if self._options.strict:
                 raise error
             logger.warning("%s", error)
         # tierkeep stores a tied weight once. Other tools repeat it, or omit its other names.
@@ -472,7 +473,7 @@ class _Arranged:
         rows = {"torch": saved} if self._is_generator(saved) else _rows(saved)
         cpu = [one for one in rows.values() if self._is_generator(one)]
         # One rank's numbers must not replace those of all ranks.
-        is_own = self._wish.world_size == 1 or self._file.is_per_rank
+        is_own = self._options.world_size == 1 or self._file.is_per_rank
         if not is_own or not (cpu or "python" in rows):
             self.kept.append(keys)
             self.absent.append(place(keys))

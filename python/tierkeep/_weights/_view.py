@@ -17,7 +17,7 @@ class Piece(NamedTuple):
     """A tensor of the source, and its index in a larger tensor."""
 
     name: str
-    index_in_whole: tuple[int | range, ...]
+    index_in_full: tuple[int | range, ...]
 
 
 class View:
@@ -65,7 +65,7 @@ class View:
     def tensor(self, name: str, lib: str = "torch") -> Any:
         """One tensor in new memory."""
         made = empty(lib, *self.tensors[name], (name,))
-        self.read([[(self._whole(name), made)]])
+        self.read([[(self._full_key(name), made)]])
         return made
 
     def are_equal(self, one: str, other: str) -> bool:
@@ -76,8 +76,8 @@ class View:
             tensor = self.tensor(name)
             return hashlib.sha256(memory(tensor)).digest()
 
-        is_alike = self.tensors[one] == self.tensors[other]
-        return one == other or (is_alike and digest(one) == digest(other))
+        is_identical = self.tensors[one] == self.tensors[other]
+        return one == other or (is_identical and digest(one) == digest(other))
 
     def check(self, wanted: Mapping[Key, Any]) -> None:
         """Raises what `read` would raise later, if the source can tell."""
@@ -134,9 +134,9 @@ class View:
         [name] = self._inputs[name_of(key)]
         lib = "torch" if hasattr(target, "detach") else "numpy"
         saved = empty(lib, self.tensors[name][0], target.shape, (name,))
-        there = key._replace(name=name) if isinstance(key, Part) else self._whole(name)
+        there = key._replace(name=name) if isinstance(key, Part) else self._full_key(name)
         self.base.read([[(there, saved)]], threads)
         _tensors.copy(target, saved)
 
-    def _whole(self, name: str) -> Key:
+    def _full_key(self, name: str) -> Key:
         return key_of(_markers.Tensor(name, "torch", False), self.tensors[name][1])

@@ -23,7 +23,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._settings._address import anywhere
 from tierkeep._tierkeep import Reader
 from tierkeep.deepspeed import _files, _values, _zero_to_fp32
-from tierkeep.deepspeed._reading import OWN, Reading, tag_of
+from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.torch import _runs
@@ -174,12 +174,12 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         self._saved: tuple[int, str] | None = None
         #: (step, tag) of the checkpoint that this process has loaded last from the run.
         self._loaded: tuple[int, str] | None = None
-        self._reading: Reading | None = None
+        self._reading: CheckpointShards | None = None
         #: The DeepSpeed engine that `attach` was given.
         self._engine: Any = None
         #: `_cut` has the checkpoint that is read, and how its files are made for another number of
         #: ranks. `_made` has the files that were made in advance.
-        self._cut: tuple[Reading | None, Repartition | None] = (None, None)
+        self._cut: tuple[CheckpointShards | None, Repartition | None] = (None, None)
         self._made: dict[str, Any] = {}
         self._glance: tuple[str, Any] | None = None
 
@@ -291,15 +291,15 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         found = driver(self.ckpt).find(step, rollback=step is not None, accept_older=accept_older)
         if found is None:
             return None
-        self._reading = Reading(self._run, found, driver(self.ckpt).reader())
+        self._reading = CheckpointShards(self._run, found, driver(self.ckpt).reader())
         tag = tag_of(found)
         self._saved = (found.step, tag)
         self._loaded = None
         try:
             if _is_first_here():
                 place = _files.Place(self._run, found.step)
-                anew, names = self._repartition(self._reading), self._reading.names()
-                names = names if anew is None else anew.names(names)
+                repartitioned, names = self._repartition(self._reading), self._reading.names()
+                names = names if repartitioned is None else repartitioned.names(names)
                 _files.lay(os.path.join(load_dir, tag), place, names)
                 _files.name_latest(load_dir, tag)
         finally:
@@ -315,12 +315,12 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             return value
         directory, name = os.path.split(path)
         reading = self._open(_files.place(directory))
-        if (anew := self._repartition(reading)) is None:
+        if (repartitioned := self._repartition(reading)) is None:
             value = self._read(reading, name, hint=_files.rank_of(path))
         else:
             if name.endswith("model_states.pt"):  # DeepSpeed looks for the other files after this.
-                _files.lay(directory, None, anew.names(reading.names()))
-            value = self._made.pop(name) if name in self._made else anew.load(name)
+                _files.lay(directory, None, repartitioned.names(reading.names()))
+            value = self._made.pop(name) if name in self._made else repartitioned.load(name)
         self._glance = (path, value) if name.endswith("model_states.pt") else None
         return value
 
@@ -338,10 +338,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         DeepSpeed changes anything.
         """
         reading = self._reading
-        anew = None if reading is None else self._repartition(reading)
-        if reading is not None and anew is not None:
-            name = anew.optimizer_file(reading.names())
-            self._made = {} if name is None else {name: anew.load(name)}
+        repartitioned = None if reading is None else self._repartition(reading)
+        if reading is not None and repartitioned is not None:
+            name = repartitioned.optimizer_file(reading.names())
+            self._made = {} if name is None else {name: repartitioned.load(name)}
 
     # -- helpers -----------------------------------------------------------------------------
 
@@ -350,7 +350,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         directory, name = os.path.split(path)
         return self._read(self._open(_files.place(directory)), name, hint=_files.rank_of(path))
 
-    def _repartition(self, reading: Reading) -> Repartition | None:
+    def _repartition(self, reading: CheckpointShards) -> Repartition | None:
         if self._engine is None:
             return None
         if self._cut[0] is not reading:
@@ -360,13 +360,17 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         return self._cut[1]
 
     def _read(
-        self, reading: Reading, name: str, keys: Collection[str] = (), hint: int | None = None
+        self,
+        reading: CheckpointShards,
+        name: str,
+        keys: Collection[str] = (),
+        hint: int | None = None,
     ) -> Any:
         return reading.load(
             name, hint, driver(self.ckpt).allow_pickle, self.ckpt.settings["threads"], keys
         )
 
-    def _open(self, place: _files.Place) -> Reading:
+    def _open(self, place: _files.Place) -> CheckpointShards:
         """Opens the checkpoint that `place` names, and notes that the job resumes from it."""
         known = self._reading
         ours = _same(place.run, self._run)
@@ -383,7 +387,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
                     f"{place.run} has no complete step {place.step}, though DeepSpeed's directory "
                     "names it: tierkeep.deepspeed.resume loads the newest complete checkpoint"
                 ) from error
-            known = self._reading = Reading(place.run, found, reader)
+            known = self._reading = CheckpointShards(place.run, found, reader)
         if ours:
             at = (known.found.step, tag_of(known.found))
             self._loaded = None if at == self._saved else at

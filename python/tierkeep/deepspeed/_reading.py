@@ -21,7 +21,7 @@ from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 OWN = "own"
 
 
-class Reading:
+class CheckpointShards:
     """One checkpoint: the shard of this rank, and shards of other ranks when they are needed."""
 
     def __init__(self, run: str, found: Found, reader: Reader) -> None:
@@ -119,7 +119,7 @@ def export(
     run, allowed = os.fspath(destination), names(allow_pickle)
     ram = None if ram_dir is None else os.fspath(ram_dir)
     reader = Reader(anywhere(run, storage_options), ram, dict(storage_options or {}))
-    reading = Reading(run, reader.choose_for(0, step), reader)
+    reading = CheckpointShards(run, reader.choose_for(0, step), reader)
     tag = tag_of(reading.found)
     into = os.path.join(directory, tag)
     os.makedirs(into, exist_ok=True)

@@ -62,8 +62,8 @@ def repartition(engine: Any, own: Iterable[str], read: Read) -> Repartition | No
     """
     if not engine.zero_optimization() or engine.load_universal_checkpoint():
         return None
-    whole = f"{_model_parallel(engine)}_model_states.pt"
-    facts = read(next(filter(_MODEL.fullmatch, own), whole), _FACTS)
+    model_file = f"{_model_parallel(engine)}_model_states.pt"
+    facts = read(next(filter(_MODEL.fullmatch, own), model_file), _FACTS)
     if facts.get("dp_world_size") in (None, engine.seq_dp_world_size) or _is_elastic(facts):
         return None
     return Repartition(engine, facts, read)
@@ -151,14 +151,14 @@ class Repartition:
             raise self._refusal(
                 f"the partitions of this job have {live} elements, in an unknown order"
             )
-        held = _Held(inner, keys, self._flats(before, nearest))
+        held = _SavedTensors(inner, keys, self._flats(before, nearest))
         new = self._empty(before, now, mine, held)
         for number, name in enumerate(files):
             flats = self._flats(before, number)
             wanted = [copies(one, flats) for one in mine]
             if any(wanted):
                 file = base if number == nearest else self._read(name, ())
-                theirs = _Held(file["optimizer_state_dict"], keys, flats)
+                theirs = _SavedTensors(file["optimizer_state_dict"], keys, flats)
                 self._check(theirs)
                 for target, takes in zip(new, wanted, strict=True):
                     target.copy(takes, theirs)
@@ -188,8 +188,8 @@ class Repartition:
         return before, now
 
     def _empty(
-        self, before: list[Group], now: list[Group], mine: list[Flat], held: _Held
-    ) -> list[_New]:
+        self, before: list[Group], now: list[Group], mine: list[Flat], held: _SavedTensors
+    ) -> list[_NewTensors]:
         """New tensors of zeros for each group of this rank. Values that are
         not tensors stay as saved.
         """
@@ -213,10 +213,10 @@ class Repartition:
                     raise self._refusal(
                         f"the optimizer's {key!r} has shape {tuple(value.shape)}, not ({size},)"
                     )
-            new.append(_New(held.masters[index].new_zeros(one.size), state))
+            new.append(_NewTensors(held.masters[index].new_zeros(one.size), state))
         return new
 
-    def _check(self, held: _Held) -> None:
+    def _check(self, held: _SavedTensors) -> None:
         """Raises if DeepSpeed has not partitioned the tensors as this module assumes."""
         sizes = [len(tensor) for tensor in held.masters]
         # Stages 1 and 2 save the tensors without the padding at their ends.
@@ -225,7 +225,7 @@ class Repartition:
             raise self._refusal(f"the saved partitions have {sizes} elements instead of {expected}")
 
     def _joined(
-        self, inner: dict[str, Any], keys: _Keys, mine: list[Flat], new: list[_New]
+        self, inner: dict[str, Any], keys: _Keys, mine: list[Flat], new: list[_NewTensors]
     ) -> dict[str, Any]:
         optimizer = self._engine.optimizer
         indices = range(len(new))
@@ -286,7 +286,7 @@ def _model_parallel(engine: Any) -> str:
     return str(part)
 
 
-class _Held:
+class _SavedTensors:
     """The tensors that one rank has saved."""
 
     def __init__(self, inner: dict[str, Any], keys: _Keys, flats: list[Flat]) -> None:
@@ -297,13 +297,13 @@ class _Held:
         self.states: list[dict[str, Any]] = [state["state"].get(number, {}) for number in numbers]
 
 
-class _New(NamedTuple):
+class _NewTensors(NamedTuple):
     """The new tensors of one group on this rank."""
 
     master: torch.Tensor
     state: dict[str, Any]
 
-    def copy(self, takes: Sequence[Copy], theirs: _Held) -> None:
+    def copy(self, takes: Sequence[Copy], theirs: _SavedTensors) -> None:
         """Copies the elements that another rank had."""
         _copy(self.master, takes, theirs.masters)
         for key, target in self.state.items():

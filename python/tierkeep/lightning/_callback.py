@@ -18,7 +18,7 @@ from tierkeep._run import _stop
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _host
 from tierkeep.lightning._loaders import orders, put_back
-from tierkeep.lightning._state import Rest, state_of
+from tierkeep.lightning._state import LightningState, state_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -82,7 +82,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         #: The checkpoint from which `fit` has resumed; None if it began anew.
         self.restored: Restored | None = None
         self._state: dict[str, Any] = {}
-        self._rest: Rest | None = None
+        self._rest: LightningState | None = None
         self._rng: dict[str, Any] | None = None
         self._handler: Any = None
         self._stopped = False

@@ -68,7 +68,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._options = options
         self._allow_pickle = frozenset(options.get("allow_pickle", ()))
         self._used: set[str] = set()
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: str | os.PathLike[str], storage_options: Any = None
@@ -90,7 +90,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         note = _markers.note_of(run, path)
         self._settle(run, note)
         step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
-        tree = without_code(checkpoint, self._allow_pickle, self._told)
+        tree = without_code(checkpoint, self._allow_pickle, self._warned)
         save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
         level = self._level or ("object" if not save.is_due_for_disk else "disk")
         save.wait(level, self._timeout_s)
@@ -175,7 +175,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._used.add(run)
         is_bucket_alone = is_url(run) and self._options.get("disk") is None
         kept = "object_keep_last" if is_bucket_alone else "keep_last"
-        return _runs.handle(run, 0, 1, None, {kept: 1, **self._options}, told=False).ckpt
+        return _runs.handle(run, 0, 1, None, {kept: 1, **self._options}, explicit=False).ckpt
 
     def _settle(self, run: str, note: str) -> None:
         """Finishes the change that a note describes. This process may have begun it, or one that

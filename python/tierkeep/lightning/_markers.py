@@ -52,11 +52,11 @@ def run_of(path: str | os.PathLike[str], destination: str | os.PathLike[str] | N
 def read(path: str | os.PathLike[str]) -> Marker | None:
     """The marker at `path`; None if there is none."""
     at = os.fspath(path)
-    said = _read(at, _KEY)
-    if said is None:
+    record = _read(at, _KEY)
+    if record is None:
         return None
-    run = said["run"] if said["absolute"] else _join(_directory(at), said["run"])
-    return Marker(run, int(said["step"]), int(said["attempt"]))
+    run = record["run"] if record["absolute"] else _join(_directory(at), record["run"])
+    return Marker(run, int(record["step"]), int(record["attempt"]))
 
 
 def write(path: str | os.PathLike[str], marker: Marker) -> None:
@@ -64,14 +64,14 @@ def write(path: str | os.PathLike[str], marker: Marker) -> None:
     at = os.fspath(path)
     start = _join(_directory(at), "")
     inside = marker.run.startswith(start)
-    said = {
+    record = {
         _KEY: _VERSION,
         "run": marker.run.removeprefix(start) if inside else marker.run,
         "absolute": not inside,
         "step": marker.step,
         "attempt": marker.attempt,
     }
-    _write(at, said)
+    _write(at, record)
 
 
 # -- notes -----------------------------------------------------------------------------------
@@ -89,11 +89,11 @@ def note_of(run: str, path: str | os.PathLike[str]) -> str:
 
 def read_note(note: str) -> Change | None:
     """The change that is not finished yet; None if there is none."""
-    said = _read(note, _NOTE)
-    if said is None:
+    record = _read(note, _NOTE)
+    if record is None:
         return None
-    path = said["path"] if said["absolute"] else _join(_parent(note), said["path"])
-    return Change(path, [int(step) for step in said["steps"]])
+    path = record["path"] if record["absolute"] else _join(_parent(note), record["path"])
+    return Change(path, [int(step) for step in record["steps"]])
 
 
 def write_note(note: str, path: str | os.PathLike[str], steps: list[int]) -> None:
@@ -104,8 +104,8 @@ def write_note(note: str, path: str | os.PathLike[str], steps: list[int]) -> Non
     if "://" not in at:
         at = _join(_parent(at), os.path.basename(at))
     inside = at.startswith(start)
-    said = {"path": at.removeprefix(start) if inside else at, "absolute": not inside}
-    _write(note, {_NOTE: _VERSION, **said, "steps": steps})
+    record = {"path": at.removeprefix(start) if inside else at, "absolute": not inside}
+    _write(note, {_NOTE: _VERSION, **record, "steps": steps})
 
 
 def remove_note(note: str) -> None:
@@ -125,18 +125,20 @@ def _read(at: str, key: str) -> dict[str, Any] | None:
     if not data.startswith(b"{"):
         return None
     try:
-        said: Any = json.loads(data)
+        record: Any = json.loads(data)
     except ValueError:
         return None
-    if not isinstance(said, dict) or key not in said:
+    if not isinstance(record, dict) or key not in record:
         return None
-    if said[key] != _VERSION:
-        raise InvalidError(f"{at} is from a newer tierkeep (version {said[key]}): upgrade tierkeep")
-    return said
+    if record[key] != _VERSION:
+        raise InvalidError(
+            f"{at} is from a newer tierkeep (version {record[key]}): upgrade tierkeep"
+        )
+    return record
 
 
-def _write(at: str, said: dict[str, Any]) -> None:
-    data = (json.dumps(said) + "\n").encode()
+def _write(at: str, record: dict[str, Any]) -> None:
+    data = (json.dumps(record) + "\n").encode()
     files = _host.get_filesystem(at)
     if "://" in at:
         files.pipe(at, data)

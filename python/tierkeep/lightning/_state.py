@@ -32,7 +32,7 @@ _REFUSED = {
 
 def state_of(
     trainer: Any, allow_pickle: Collection[str], trainable_only: bool
-) -> tuple[dict[str, Any], Rest]:
+) -> tuple[dict[str, Any], LightningState]:
     """The whole state of a training, and the part of it that belongs to Lightning.
 
     Raises:
@@ -48,7 +48,7 @@ def state_of(
                 "ZeroRedundancyOptimizer is not supported: it gathers its state on one rank. Use "
                 "ModelParallelStrategy (FSDP2), which keeps the state sharded"
             )
-    rest = Rest(trainer, allow_pickle)
+    rest = LightningState(trainer, allow_pickle)
     # `configure_optimizers` may return None. Then Lightning has a mock without state.
     optimizers = [one for one in trainer.optimizers if type(one).__name__ != "_MockOptimizer"]
     model = trainer.lightning_module
@@ -58,7 +58,7 @@ def state_of(
     return state, rest
 
 
-class Rest:
+class LightningState:
     """Lightning's part of the state: loops, callbacks, schedulers, precision,
     datamodule, and what hooks add.
     """
@@ -73,7 +73,7 @@ class Rest:
         #: The generators of samplers that cannot be saved themselves, as they were at the
         #: beginning of the epoch.
         self.orders: list[Any] = []
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     def state_dict(self) -> dict[str, Any]:
         """Lightning's checkpoint dict, without the model and the optimizers, which
@@ -90,7 +90,7 @@ class Rest:
         weights = dump["state_dict"]
         if weights.keys() == model.keys() and all(weights[k] is model[k] for k in model):
             del dump["state_dict"]  # No hook has replaced them, as WeightAveraging does.
-        dump = without_code(dump, self._allow_pickle, self._told)
+        dump = without_code(dump, self._allow_pickle, self._warned)
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": self.orders}
 
@@ -150,7 +150,7 @@ def _live(strategy: Any, model: dict[str, Any], is_seen: bool) -> Iterator[None]
 
 
 def without_code(
-    checkpoint: Mapping[str, Any], allow_pickle: Collection[str], told: set[str]
+    checkpoint: Mapping[str, Any], allow_pickle: Collection[str], warned: set[str]
 ) -> dict[str, Any]:
     """A checkpoint without hyperparameters that are code or objects. Logs each of them once.
 
@@ -160,24 +160,24 @@ def without_code(
     for owner in ("", "datamodule_"):
         given = kept.pop(f"{owner}hyper_parameters", None)
         if isinstance(given, dict):
-            kept[f"{owner}hyper_parameters"] = _storable(given, owner, allow_pickle, told)
+            kept[f"{owner}hyper_parameters"] = _storable(given, owner, allow_pickle, warned)
         elif given is not None:  # A tree of omegaconf, and the name of its type.
             both = {name: kept.pop(f"{owner}{name}", None) for name in ("hparams_type",)}
-            both = _storable({"hyper_parameters": given, **both}, owner, allow_pickle, told)
+            both = _storable({"hyper_parameters": given, **both}, owner, allow_pickle, warned)
             kept.update({f"{owner}{name}": value for name, value in both.items()})
     return kept
 
 
 def _storable(
-    given: dict[str, Any], owner: str, allow_pickle: Collection[str], told: set[str]
+    given: dict[str, Any], owner: str, allow_pickle: Collection[str], warned: set[str]
 ) -> dict[str, Any]:
     kept = {}
     for name, value in given.items():
         why = _refusal(value, allow_pickle)
         if why is None:
             kept[name] = value
-        elif owner + name not in told:
-            told.add(owner + name)
+        elif owner + name not in warned:
+            warned.add(owner + name)
             logger.warning("the hyperparameter %s is not in the checkpoint: %s", name, why)
     return kept
 

@@ -51,7 +51,7 @@ class Handler(ocp.AsyncCheckpointHandler):  # type: ignore[misc]
         processes = multiprocessing_options or ocp.options.MultiprocessingOptions()
         where = None if run is None else os.fsdecode(run).rstrip("/")
         _cleanup.name(where)
-        self._how = _runs.How(where, level, timeout_s, processes.primary_host, options)
+        self._how = _runs.HandlerSettings(where, level, timeout_s, processes.primary_host, options)
         self._keys: set[str] = set()
 
     # -- the protocol ------------------------------------------------------------------------

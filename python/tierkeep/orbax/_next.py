@@ -80,8 +80,8 @@ class PyTreeHandler:
         """Whether `abstract_checkpointable` is a tree with an abstract array."""
         return _trees.has_arrays(abstract_checkpointable)
 
-    def _how(self) -> _runs.How:
-        return _runs.How(self.run, self.level, self.timeout_s, 0, self.options)
+    def _how(self) -> _runs.HandlerSettings:
+        return _runs.HandlerSettings(self.run, self.level, self.timeout_s, 0, self.options)
 
 
 def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:

@@ -89,8 +89,8 @@ def write(directory: epath.Path, at: Place, reference: Reference) -> None:
     run, root = reference.run, f"{at.root}/"
     if run.startswith(root):
         run = "../" * at.depth + run.removeprefix(root)
-    said = {"format": _FORMAT, **reference._replace(run=run)._asdict()}
-    (directory / _FILE).write_text(json.dumps(said, indent=1) + "\n")
+    record = {"format": _FORMAT, **reference._replace(run=run)._asdict()}
+    (directory / _FILE).write_text(json.dumps(record, indent=1) + "\n")
 
 
 def read(directory: epath.Path) -> Reference | None:
@@ -99,9 +99,9 @@ def read(directory: epath.Path) -> Reference | None:
     if not path.exists():
         return None
     try:
-        said: dict[str, Any] = json.loads(path.read_text())
-        newer = said.pop("format") != _FORMAT
-        reference = None if newer else Reference(**said)
+        record: dict[str, Any] = json.loads(path.read_text())
+        newer = record.pop("format") != _FORMAT
+        reference = None if newer else Reference(**record)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise InvalidError(f"{path} cannot be read: {error}") from error
     if reference is None:

@@ -33,7 +33,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import StepInfo
 from tierkeep._notes import add_note
 from tierkeep._restore._builder import Builder
-from tierkeep._restore._plan import Wish
+from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
 from tierkeep._settings._address import anywhere, places, run_key
@@ -47,7 +47,7 @@ from tierkeep.orbax import _cleanup, _places, _shardings, _trees
 logger = logging.getLogger("tierkeep")
 
 
-class How(NamedTuple):
+class HandlerSettings(NamedTuple):
     """The settings of a handler."""
 
     run: str | None
@@ -69,7 +69,7 @@ class Open:
 
     ckpt: Checkpointer
     at: _places.Place
-    how: How
+    how: HandlerSettings
 
     @property
     def is_usable(self) -> bool:
@@ -115,7 +115,7 @@ class Commit:
             _places.write(directory, at, self.reference)
 
 
-def save(directory: epath.Path, tree: Any, how: How) -> Commit:
+def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     """Copies this process's part of `tree` into RAM. After this, the script
     may change or donate it.
     """
@@ -137,7 +137,12 @@ def is_ours(directory: epath.Path) -> bool:
 
 
 def restore(
-    directory: epath.Path, how: How, target: Any, *, partial: bool, restore_args: Any = None
+    directory: epath.Path,
+    how: HandlerSettings,
+    target: Any,
+    *,
+    partial: bool,
+    restore_args: Any = None,
 ) -> Any:
     """The tree of a committed directory. This takes no lock. An attempt that begins
     later resumes from this step.
@@ -163,14 +168,14 @@ def restore(
         savers = sorted(how.options.get("ranks") or range(who[1]))
         strict: Any = "state" if partial else True
         skipped = _trees.placeholders(mine)
-        wish = Wish(None, Include(None), strict, savers, allow_pickle, skipped, *who)
-        tree = fill([Part(found, mine, wish)], reference.run, threads).state
+        options = RestoreOptions(None, Include(None), strict, savers, allow_pickle, skipped, *who)
+        tree = fill([Part(found, mine, options)], reference.run, threads).state
     _seen.setdefault(run_key(reference.run), {})[found.step] = found.attempt
     new = _trees.with_keys(tree, kinds)
     return _trees.part(new, target) if partial and target is not None else new
 
 
-def metadata(directory: epath.Path, how: How) -> Any:
+def metadata(directory: epath.Path, how: HandlerSettings) -> Any:
     """The tree with a `jax.ShapeDtypeStruct` for each array."""
     reference = _reference(directory)
     found = _find(reference, how)
@@ -201,7 +206,7 @@ def close(key: str) -> None:
 # -- reading ---------------------------------------------------------------------------------
 
 
-def _find(reference: _places.Reference, how: How) -> Found:
+def _find(reference: _places.Reference, how: HandlerSettings) -> Found:
     """This process's part of the checkpoint, from the nearest place that has it."""
     run, step, attempt, _ = reference
     rank, _ = _who(how.options)
@@ -211,8 +216,10 @@ def _find(reference: _places.Reference, how: How) -> Found:
     options, ram_dir = how.options.get("storage_options"), how.options.get("ram_dir")
     homes = dict.fromkeys((places(run, how.options.get("disk"))[0], run))
     for home in homes:
-        said = options if home == run else None
-        reader = Reader(anywhere(home, said), ram_dir and os.fspath(ram_dir), dict(said or {}))
+        run_options = options if home == run else None
+        reader = Reader(
+            anywhere(home, run_options), ram_dir and os.fspath(ram_dir), dict(run_options or {})
+        )
         try:
             return reader.choose_for(rank, step, attempt)
         except CheckpointNotFoundError as error:
@@ -236,7 +243,7 @@ def _who(options: Mapping[str, Any]) -> tuple[int, int]:
 # -- saving ----------------------------------------------------------------------------------
 
 
-def _for_saving(run: str, at: _places.Place, how: How) -> Open:
+def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     """The handle on the run, with an attempt that can save the step `at`."""
     key = run_key(run)
     known = _open.get(key)

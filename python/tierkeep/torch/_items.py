@@ -170,7 +170,7 @@ def _walk(saved: Any, path: Path, split: Container[Path]) -> Iterator[tuple[Path
 
 def _lists(saved: Any, path: Path) -> Iterator[Path]:
     """The paths of lists that are flattened, because they contain tensors or dicts."""
-    if type(saved) is list and not _is_whole(saved):
+    if type(saved) is list and not _is_leaf_list(saved):
         yield path
     for key, value in _rows(saved) or ():
         yield from _lists(value, (*path, key))
@@ -186,11 +186,11 @@ def _rows(saved: Any) -> list[tuple[str | int, Any]] | None:
     return list(enumerate(saved)) if type(saved) is list else None
 
 
-def _is_whole(items: list[Any]) -> bool:
+def _is_leaf_list(items: list[Any]) -> bool:
     def holds(value: Any) -> bool:
         value = value.tree if isinstance(value, _markers.Object) else value
         return isinstance(value, _markers.Tensor | _markers.Mapping) or (
-            type(value) is list and not _is_whole(value)
+            type(value) is list and not _is_leaf_list(value)
         )
 
     return not any(map(holds, items))
@@ -201,13 +201,13 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
     chunks, and every other value.
     """
     boxes: dict[str, dict[tuple[tuple[int, ...], tuple[int, ...]], None]] = {}
-    wholes: dict[str, tuple[str, tuple[int, ...]]] = {}
+    restorable: dict[str, tuple[str, tuple[int, ...]]] = {}
     tables: dict[int, _merge.Table] = {}
     for found in shards:
         tables[found.rank] = found.tensors
         for name, offset, shape in found.boxes:
             boxes.setdefault(name, {})[tuple(offset), tuple(shape)] = None
-        wholes.update((n, form) for n, form in found.tensors.items() if n.endswith("#"))
+        restorable.update((n, form) for n, form in found.tensors.items() if n.endswith("#"))
     described: dict[str, TensorStorageMetadata | BytesStorageMetadata] = {}
     for fqn, leaf in places.items():
         saved = leaf.saved
@@ -215,7 +215,9 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
             described[fqn] = BytesStorageMetadata()
             continue
         rank = leaf.found.rank if saved.rank is None else saved.rank
-        dtype, size = wholes[saved.name] if saved.name in wholes else tables[rank][saved.name]
+        dtype, size = (
+            restorable[saved.name] if saved.name in restorable else tables[rank][saved.name]
+        )
         chunks = [
             ChunkStorageMetadata(torch.Size(offset), torch.Size(shape))
             for offset, shape in boxes.get(saved.name, {(((0,) * len(size)), size): None})
@@ -223,9 +225,9 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
         properties = TensorProperties(dtype=getattr(torch, _types.TORCH_DTYPES[dtype]))
         described[fqn] = TensorStorageMetadata(properties, torch.Size(size), chunks)
     planner_data = {fqn: leaf.path for fqn, leaf in places.items()}
-    whole = Metadata(state_dict_metadata=described, planner_data=planner_data, storage_data={})
-    whole.version = VERSION
-    return whole
+    merged = Metadata(state_dict_metadata=described, planner_data=planner_data, storage_data={})
+    merged.version = VERSION
+    return merged
 
 
 def to_bytes(saved: Any, make: Make) -> io.BytesIO:

@@ -17,7 +17,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._notes import add_note
 from tierkeep._settings._address import run_key
 from tierkeep.errors import InvalidError
-from tierkeep.torch._staged import Kept
+from tierkeep.torch._staged import LastWrite
 
 logger = logging.getLogger("tierkeep")
 
@@ -37,7 +37,7 @@ class Open:
     #: The id of the start of the job that the handle belongs to. It is the same on all ranks.
     start: str | None
     #: The items of the last save, by which the next one may be staged.
-    kept: Kept | None = None
+    kept: LastWrite | None = None
 
 
 _open: dict[str, Open] = {}
@@ -99,15 +99,15 @@ def opened(run: str) -> Open | None:
 
 
 def handle(
-    run: str, rank: int, world: int, start: str | None, options: dict[str, Any], *, told: bool
+    run: str, rank: int, world: int, start: str | None, options: dict[str, Any], *, explicit: bool
 ) -> Open:
-    """The handle of this process on the run; opened if there is none. `told`: the coordinator has
-    sent `start`, so a handle of another start is replaced.
+    """The handle of this process on the run; opened if there is none. `explicit`: the coordinator
+    has sent `start`, so a handle of another start is replaced.
     """
     who = (rank, world, tuple(sorted((name, repr(value)) for name, value in options.items())))
     known = opened(run)
     if known is not None:
-        if known.who == who and (known.start == start or not told):
+        if known.who == who and (known.start == start or not explicit):
             return known
         known.ckpt.close()
     _take_back(run)
@@ -225,13 +225,13 @@ def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
     return max((info.step for info in steps), default=None)
 
 
-def next_step(ckpt: Checkpointer, told: int | None = None) -> int:
-    """The step after the newest one, for a path that names no step. `told` is the step that the
-    coordinator has sent. It may be from an earlier save, because torch keeps plans. Then each rank
-    counts on by itself, and all get the same number.
+def next_step(ckpt: Checkpointer, requested: int | None = None) -> int:
+    """The step after the newest one, for a path that names no step. `requested` is the step that
+    the coordinator has sent. It may be from an earlier save, because torch keeps plans. Then each
+    rank counts on by itself, and all get the same number.
     """
-    if told is not None and told > driver(ckpt).newest_step:
-        return told
+    if requested is not None and requested > driver(ckpt).newest_step:
+        return requested
     newest = 0 if driver(ckpt).has_begun else ckpt.latest_step()
     return max(newest or 0, driver(ckpt).newest_step) + 1
 

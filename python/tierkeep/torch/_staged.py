@@ -21,7 +21,7 @@ from tierkeep.errors import InvalidError
 from tierkeep.torch import _items
 
 
-class Kept(NamedTuple):
+class LastWrite(NamedTuple):
     """What a rank wrote in its last save."""
 
     #: All names in the state, also those of items that other ranks wrote.
@@ -64,19 +64,19 @@ def _what(plan: SavePlan) -> list[Any]:
     ]
 
 
-def keep(plan: SavePlan, planner: Any) -> Kept | None:
+def keep(plan: SavePlan, planner: Any) -> LastWrite | None:
     """What the next save needs to be staged. None for a planner that is not torch's default,
     because it may change the state.
     """
     if type(planner) is not DefaultSavePlanner or not planner.flatten_state_dict:
         return None
-    return Kept(frozenset(planner.state_dict), plan)
+    return LastWrite(frozenset(planner.state_dict), plan)
 
 
 class Source(_items.Plain):
     """The state as torch's default planner will see it."""
 
-    def __init__(self, state_dict: dict[str, Any], kept: Kept) -> None:
+    def __init__(self, state_dict: dict[str, Any], kept: LastWrite) -> None:
         self._flat, _ = flatten_state_dict(state_dict)
         self._planner = DefaultSavePlanner()
         self.fits = self._flat.keys() == kept.names and all(

@@ -28,7 +28,7 @@ from tierkeep.torch._staged import Source, Staged, keep
 
 
 @dataclasses.dataclass(frozen=True)
-class _Told:
+class _SaveDecision:
     """What the coordinator sends to the ranks in their plans, so that no
     other collective is needed.
     """
@@ -41,7 +41,7 @@ class _Told:
 
 
 @dataclasses.dataclass(frozen=True)
-class _Has:
+class _RankStatus:
     """What a rank sends to the coordinator: the start that its open handle
     belongs to, if it has one.
     """
@@ -136,10 +136,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
     def __getstate__(self) -> dict[str, Any]:
         # For a separate process (`AsyncCheckpointerType.PROCESS`), which cannot use open saves.
         run = place(self.path).run
-        told = {"_seen": _runs.seen(run)}
+        extra = {"_seen": _runs.seen(run)}
         if self._staged is None:  # Else this process has the step, and the other must not write it.
             _runs.delegate(run)
-        return {**self.__dict__, **told, "_save": None, "_staged": None, "state_dict_cache": None}
+        return {**self.__dict__, **extra, "_save": None, "_staged": None, "state_dict_cache": None}
 
     # -- the protocol ------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         each rank stores its own bytes.
         """
         known = _runs.opened(place(self.path).run)
-        return dataclasses.replace(plan, storage_data=_Has(known.start if known else None))
+        return dataclasses.replace(plan, storage_data=_RankStatus(known.start if known else None))
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         """On the coordinator: decides which step this is, and which start of the job."""
@@ -205,7 +205,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         # ranks begin a new attempt.
         start = known.start if known else None
         if start is None or any(
-            isinstance(plan.storage_data, _Has) and plan.storage_data.start != start
+            isinstance(plan.storage_data, _RankStatus) and plan.storage_data.start != start
             for plan in plans
         ):
             start = uuid.uuid4().hex
@@ -213,18 +213,18 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             step = self._staged.save.step
         elif step is None:
             rank = self._rank or 0
-            known = _runs.handle(run, rank, world, start, self._options, told=True)
+            known = _runs.handle(run, rank, world, start, self._options, explicit=True)
             step = _runs.next_step(known.ckpt)
-        told = _Told(world, step, start, self._before(run, step))
-        return [dataclasses.replace(plan, storage_data=told) for plan in plans]
+        decision = _SaveDecision(world, step, start, self._before(run, step))
+        return [dataclasses.replace(plan, storage_data=decision) for plan in plans]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
         """Copies this rank's items into RAM. The copies to other tiers follow in the background."""
         run, step = place(self.path)
-        told = plan.storage_data if self._use_collectives else None
-        rank, world, start = self._who(told)
+        decision = plan.storage_data if self._use_collectives else None
+        rank, world, start = self._who(decision)
         was = _runs.opened(run)
-        known = _runs.handle(run, rank, world, start, self._options, told=told is not None)
+        known = _runs.handle(run, rank, world, start, self._options, explicit=decision is not None)
         staged, self._staged = self._staged, None
         if staged is not None and known is not was:
             raise InvalidError(
@@ -236,10 +236,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
             self._save = staged.check(plan)
         else:
             if step is None:
-                step = _runs.next_step(known.ckpt, told and told.step)
-            # If torch has kept the plan of an earlier save, `told` is out of date.
-            is_new = told is not None and told.step == step
-            before = told.before if told and is_new else self._before(run, step)
+                step = _runs.next_step(known.ckpt, decision and decision.step)
+            # If torch has kept the plan of an earlier save, `decision` is out of date.
+            is_new = decision is not None and decision.step == step
+            before = decision.before if decision and is_new else self._before(run, step)
             _runs.make_room(known.ckpt, run, step, before, overwrite=self._overwrite)
             self._save = known.ckpt.save(step, _items.tree(plan, planner))
         _runs.note(run, [self._save.step])
@@ -287,10 +287,10 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         _runs.note(run, self._seen)
         return _runs.newest_seen(run, step)
 
-    def _who(self, told: _Told | None) -> tuple[int, int, str | None]:
+    def _who(self, decision: _SaveDecision | None) -> tuple[int, int, str | None]:
         """(rank, world size, id of this start)."""
-        if told is not None:
-            return self._rank or 0, told.world, told.attempt_id
+        if decision is not None:
+            return self._rank or 0, decision.world, decision.attempt_id
         if dist.is_available() and dist.is_initialized():
             return dist.get_rank(), dist.get_world_size(), _shared_start()
         return 0, 1, None

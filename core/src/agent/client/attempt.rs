@@ -11,9 +11,9 @@ use super::{
 use crate::{
     catalog::attempt::AttemptRecord,
     error::{Error, ErrorKind, Result},
-    format::manifest::Described,
+    format::manifest::SlotDescription,
     persist::save::{Level, Save},
-    session::{Asked, FilledSlot, RunningAttempt, SlotLease},
+    session::{CancelCheck, FilledSlot, RunningAttempt, SlotLease},
     tier::memory::map::SlotMap,
     util::{events::add, notify::locked},
 };
@@ -27,32 +27,32 @@ const LOOK: Duration = Duration::from_millis(20);
 
 pub(super) struct AgentAttempt {
     shared: Arc<Shared>,
-    dial: Arc<AgentConnection>,
+    connection: Arc<AgentConnection>,
     record: AttemptRecord,
 }
 
 impl AgentAttempt {
     pub(super) fn new(
         shared: Arc<Shared>,
-        dial: Arc<AgentConnection>,
+        connection: Arc<AgentConnection>,
         record: AttemptRecord,
     ) -> Self {
-        Self { shared, dial, record }
+        Self { shared, connection, record }
     }
 
     /// Waits for a missing agent, for as long as one outage may delay saves. Returns false if the step
     /// is skipped instead.
-    fn wait_for_agent(&self, may_skip: bool, interrupted: Asked<'_>) -> Result<bool> {
-        while let Some(away) = self.dial.away() {
+    fn wait_for_agent(&self, may_skip: bool, interrupted: CancelCheck<'_>) -> Result<bool> {
+        while let Some(away) = self.connection.away() {
             if may_skip {
                 return Ok(false);
             }
             if away >= AWAY_MAX || interrupted.is_some_and(|interrupted| interrupted()) {
-                return Err(self.dial.is_away());
+                return Err(self.connection.is_away());
             }
             self.shared.check_fenced()?;
             self.shared.context.check_closed()?;
-            self.dial.rest(LOOK);
+            self.connection.rest(LOOK);
         }
         Ok(true)
     }
@@ -60,16 +60,16 @@ impl AgentAttempt {
     /// True if no agent knows yet which saves failed here. The other ranks wait for those shards. This
     /// keeps the rank busy for as long as one outage may delay saves.
     fn has_unreported(&self) -> bool {
-        let away = self.dial.away();
+        let away = self.connection.away();
         away.is_none_or(|away| away < AWAY_MAX) && self.shared.has_unreported()
     }
 
     /// Skips the step, because there is no agent and the caller does not want to wait.
     fn skip(&self, save: &Save) {
         let why = "the connection to this node's agent is down";
-        let observer = &self.shared.context.observer;
-        add(&observer.counters.saves_skipped, 1);
-        observer.warn("skipped", Some(save.step()), format!("step {}: {why}", save.step()));
+        let event_log = &self.shared.context.event_log;
+        add(&event_log.counters.saves_skipped, 1);
+        event_log.warn("skipped", Some(save.step()), format!("step {}: {why}", save.step()));
         save.skip_alone(why);
     }
 }
@@ -100,7 +100,7 @@ impl RunningAttempt for AgentAttempt {
         locked(&self.shared.state).published.insert(save.step());
         let follow = Call::Follow(wire::Follow { step: save.step() });
         // If there is no agent, the next one gets this request.
-        if let Err(e) = self.dial.ask_until(&follow, SHORT, None) {
+        if let Err(e) = self.connection.ask_until(&follow, SHORT, None) {
             save.fail(Level::Ram, &e);
         }
     }
@@ -110,7 +110,7 @@ impl RunningAttempt for AgentAttempt {
         save: &Save,
         len: u64,
         skip_if_busy: bool,
-        interrupted: Asked<'_>,
+        interrupted: CancelCheck<'_>,
     ) -> Result<Option<Box<dyn SlotLease>>> {
         let step = save.step();
         self.shared.follow(save);
@@ -127,7 +127,7 @@ impl RunningAttempt for AgentAttempt {
                 return Ok(None);
             }
             // Nobody would use a slot that arrives too late, so both sides compare their slots then.
-            match self.dial.ask_or_reset(&call, within, interrupted)? {
+            match self.connection.ask_or_reset(&call, within, interrupted)? {
                 Some((Answer::Leased(leased), fds)) => break (leased, fds),
                 Some(_) => return Err(connection::unexpected_answer("Lease")),
                 None => {}
@@ -139,12 +139,12 @@ impl RunningAttempt for AgentAttempt {
         }
         let slot = leased.slot;
         locked(&self.shared.state).filling.insert(slot, step);
-        let (shared, dial) = (self.shared.clone(), self.dial.clone());
+        let (shared, connection) = (self.shared.clone(), self.connection.clone());
         // From here on, dropping `lease` returns the slot.
-        let lease = LeasedSlot { shared, dial, slot };
+        let lease = LeasedSlot { shared, connection, slot };
         let map = match fds.into_iter().next() {
             Some(fd) => self.shared.map_slot(slot, fd)?,
-            None => self.shared.mapped_slot(slot, &self.dial)?,
+            None => self.shared.mapped_slot(slot, &self.connection)?,
         };
         let map = self.shared.resized(slot, map, len)?;
         if (map.capacity() as u64) < len {
@@ -156,8 +156,8 @@ impl RunningAttempt for AgentAttempt {
         Ok(Some(Box::new(AgentLease { lease, map })))
     }
 
-    fn is_due(&self, step: u64, wish: bool) -> Result<bool> {
-        match self.dial.ask_now(Call::Due(wire::Due { step, wish }), SHORT) {
+    fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
+        match self.connection.ask_now(Call::Due(wire::Due { step, wish: proposal }), SHORT) {
             Ok((Answer::Stopping(due), _)) => Ok(due.step.is_some()),
             Ok(_) => Err(connection::unexpected_answer("Due")),
             Err(e) if e.kind() == ErrorKind::Invalid => Err(Error::invalid(
@@ -168,8 +168,8 @@ impl RunningAttempt for AgentAttempt {
         }
     }
 
-    fn stop(&self, wish: Option<u64>) -> Result<Option<u64>> {
-        match self.dial.ask_now(Call::Stop(wire::Stop { wish }), SHORT)? {
+    fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
+        match self.connection.ask_now(Call::Stop(wire::Stop { wish: proposal }), SHORT)? {
             (Answer::Stopping(stopping), _) => Ok(stopping.step),
             _ => Err(connection::unexpected_answer("Stop")),
         }
@@ -186,14 +186,14 @@ impl RunningAttempt for AgentAttempt {
         saves.iter().for_each(|save| self.mark_due(save));
         // If there is no agent, the next one gets this request.
         let stop = Call::StopAfter(wire::StopAfter { step });
-        match self.dial.ask_until(&stop, SHORT, None) {
+        match self.connection.ask_until(&stop, SHORT, None) {
             Ok(answer) => answer.into_iter().for_each(|(answer, _)| self.shared.learn_from(answer)),
             Err(e) => tracing::warn!("could not report the last step to the agent: {}", e.chain()),
         }
     }
 
-    fn init(&self, wish: &str) -> Result<String> {
-        match self.dial.ask(Call::Init(wire::Init { wish: wish.into() }), SHORT)? {
+    fn init(&self, proposal: &str) -> Result<String> {
+        match self.connection.ask(Call::Init(wire::Init { wish: proposal.into() }), SHORT)? {
             (Answer::Text(text), _) => Ok(text.text),
             _ => Err(connection::unexpected_answer("Init")),
         }
@@ -202,7 +202,7 @@ impl RunningAttempt for AgentAttempt {
     fn give_up(&self, failed: &[u64]) {
         self.shared.add_failed(failed);
         let give_up = Call::GiveUp(wire::GiveUp { steps: failed.to_vec() });
-        match self.dial.ask_until(&give_up, SHORT, None) {
+        match self.connection.ask_until(&give_up, SHORT, None) {
             Ok(Some(_)) => self.shared.set_reported(failed),
             Ok(None) => {} // The next agent gets this request.
             Err(e) => {
@@ -220,7 +220,7 @@ impl RunningAttempt for AgentAttempt {
 /// A leased slot. Dropping it returns the slot to the agent.
 struct LeasedSlot {
     shared: Arc<Shared>,
-    dial: Arc<AgentConnection>,
+    connection: Arc<AgentConnection>,
     slot: u64,
 }
 
@@ -231,7 +231,7 @@ impl Drop for LeasedSlot {
         };
         // If there is no agent, the next one gets this request.
         let abandon = wire::Abandon { slot: self.slot, step: Some(step) };
-        let _ = self.dial.ask_until(&Call::Abandon(abandon), SHORT, None);
+        let _ = self.connection.ask_until(&Call::Abandon(abandon), SHORT, None);
     }
 }
 
@@ -246,9 +246,9 @@ impl SlotLease for AgentLease {
     }
 
     fn publish(self: Box<Self>, filled: FilledSlot) -> Result<()> {
-        let LeasedSlot { shared, dial, slot } = &self.lease;
+        let LeasedSlot { shared, connection, slot } = &self.lease;
         let FilledSlot { identity, len, described, save } = filled;
-        let Described { manifest, chunks, words } = described;
+        let SlotDescription { manifest, chunks, words } = described;
         let step = identity.step;
         let publish =
             wire::Publish { slot: *slot, step, bytes: len, chunks, manifest, words: Some(words) };
@@ -258,13 +258,13 @@ impl SlotLease for AgentLease {
         let unpublished = Unpublished { publish: publish.clone(), save: save.clone() };
         state.unpublished.insert(*slot, unpublished);
         drop(state);
-        let asked = dial.ask_until(&Call::Publish(publish), PUBLISH, None);
+        let asked = connection.ask_until(&Call::Publish(publish), PUBLISH, None);
         if let Ok(None) = asked {
             // The next agent gets this request. Until then the save is open.
             let text = format!(
                 "step {step} is copied to RAM, but becomes a checkpoint only when the agent is back"
             );
-            shared.context.observer.warn("agent_away", Some(step), text);
+            shared.context.event_log.warn("agent_away", Some(step), text);
             return Ok(());
         }
         // The thread that receives messages may have published the slot to the next agent by now.
@@ -281,8 +281,8 @@ impl SlotLease for AgentLease {
                 locked(&shared.state).filling.insert(*slot, step);
                 Err(e)
             }
-            Ok(Some((Answer::Published(wire::Published { save: Some(said) }), _))) => {
-                save.learn(said);
+            Ok(Some((Answer::Published(wire::Published { save: Some(published) }), _))) => {
+                save.learn(published);
                 Ok(())
             }
             _ => {

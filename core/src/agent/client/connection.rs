@@ -36,7 +36,7 @@ use crate::{
     config::job::JobNames,
     error::{Error, Result},
     ids::Id,
-    session::Asked,
+    session::CancelCheck,
     util::{
         clock::{Deadline, SharedClock},
         notify::locked,
@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// An answer, with its descriptors.
-pub(super) type Came = (Answer, Vec<OwnedFd>);
+pub(super) type Response = (Answer, Vec<OwnedFd>);
 
 /// How long the socket may take to transmit a message that has begun.
 const MESSAGE_WAIT: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ enum Timeout {
 struct State {
     socket: Option<Arc<UnixStream>>,
     last_id: u64,
-    waiting: HashMap<u64, Sender<Option<Came>>>,
+    waiting: HashMap<u64, Sender<Option<Response>>>,
     closed: bool,
     /// Since when there is no agent.
     away: Option<Duration>,
@@ -303,7 +303,7 @@ impl AgentConnection {
     ///
     /// # Errors
     /// The agent answered with an error, or there was no answer in time.
-    pub(super) fn ask(&self, call: Call, within: Duration) -> Result<Came> {
+    pub(super) fn ask(&self, call: Call, within: Duration) -> Result<Response> {
         self.ask_repeatedly(&call, Timeout::Fixed(Deadline::after(&*self.clock, within)), within)
     }
 
@@ -326,12 +326,17 @@ impl AgentConnection {
 
     /// Like [`ask`](Self::ask), for a request that moves a shard: `within` counts from the last progress.
     /// If there is no agent, waits for one only up to `away`.
-    pub(super) fn ask_long(&self, call: Call, within: Duration, away: Duration) -> Result<Came> {
+    pub(super) fn ask_long(
+        &self,
+        call: Call,
+        within: Duration,
+        away: Duration,
+    ) -> Result<Response> {
         let deadline = Deadline::after(&*self.clock, within);
         self.ask_repeatedly(&call, Timeout::Idle(deadline, within), away)
     }
 
-    fn ask_repeatedly(&self, call: &Call, timeout: Timeout, away: Duration) -> Result<Came> {
+    fn ask_repeatedly(&self, call: &Call, timeout: Timeout, away: Duration) -> Result<Response> {
         loop {
             match self.try_once(call, timeout, None)? {
                 Some(came) => return answer(came),
@@ -347,7 +352,7 @@ impl AgentConnection {
     ///
     /// # Errors
     /// The agent answered with an error, went away, or did not answer in time.
-    pub(super) fn ask_now(&self, call: Call, within: Duration) -> Result<Came> {
+    pub(super) fn ask_now(&self, call: Call, within: Duration) -> Result<Response> {
         let deadline = Deadline::after(&*self.clock, within);
         match self.try_once(&call, Timeout::Fixed(deadline), None)? {
             Some(came) => answer(came),
@@ -363,8 +368,8 @@ impl AgentConnection {
         &self,
         call: &Call,
         within: Duration,
-        interrupted: Asked<'_>,
-    ) -> Result<Option<Came>> {
+        interrupted: CancelCheck<'_>,
+    ) -> Result<Option<Response>> {
         let deadline = Deadline::after(&*self.clock, within);
         self.try_once(call, Timeout::Fixed(deadline), interrupted)?.map(answer).transpose()
     }
@@ -378,8 +383,8 @@ impl AgentConnection {
         &self,
         call: &Call,
         (within, extends): (Duration, bool),
-        interrupted: Asked<'_>,
-    ) -> Result<Option<Came>> {
+        interrupted: CancelCheck<'_>,
+    ) -> Result<Option<Response>> {
         let end = Deadline::after(&*self.clock, within);
         let timeout = if extends { Timeout::Idle(end, within) } else { Timeout::Fixed(end) };
         let came = self.try_once(call, timeout, interrupted);
@@ -394,8 +399,8 @@ impl AgentConnection {
         &self,
         call: &Call,
         timeout: Timeout,
-        interrupted: Asked<'_>,
-    ) -> Result<Option<Came>> {
+        interrupted: CancelCheck<'_>,
+    ) -> Result<Option<Response>> {
         let (sender, receiver) = channel();
         let (id, socket) = {
             let mut state = locked(&self.state);
@@ -419,7 +424,7 @@ impl AgentConnection {
             hang_up(Some(&socket)); // Perhaps half a message was sent.
             return Ok(None);
         }
-        let mut told = false;
+        let mut has_warned = false;
         loop {
             let Some(left) = self.time_left(timeout) else {
                 let (Timeout::Fixed(deadline) | Timeout::Idle(deadline, _)) = timeout;
@@ -432,8 +437,8 @@ impl AgentConnection {
                 Err(RecvTimeoutError::Disconnected) => return Ok(None),
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            if !told && interrupted.is_some_and(|interrupted| interrupted()) {
-                told = true;
+            if !has_warned && interrupted.is_some_and(|interrupted| interrupted()) {
+                has_warned = true;
                 let interrupt = Call::Interrupt(Interrupt { request: id });
                 if self.send(&socket, 0, interrupt).is_err() {
                     hang_up(Some(&socket));
@@ -482,7 +487,7 @@ impl AgentConnection {
     }
 }
 
-fn answer((answer, fds): Came) -> Result<Came> {
+fn answer((answer, fds): Response) -> Result<Response> {
     match answer {
         Answer::Failure(failure) => Err(convert::error(failure)),
         answer => Ok((answer, fds)),
@@ -583,11 +588,11 @@ mod tests {
     #[test]
     fn long_request_times_out_sooner_if_the_agent_is_gone() {
         let clock = Arc::new(Fast::default());
-        let dial =
+        let connection =
             AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());
         let hour = Duration::from_secs(3600);
         let call = Call::Restored(tierkeep_proto::trainer::Restored {});
-        let failed = dial.ask_long(call, hour, Duration::from_secs(20)).unwrap_err();
+        let failed = connection.ask_long(call, hour, Duration::from_secs(20)).unwrap_err();
         assert!(failed.chain().contains("has not come back"), "{}", failed.chain());
         assert!(clock.monotonic() < Duration::from_secs(60), "{:?}", clock.monotonic());
     }

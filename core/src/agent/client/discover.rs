@@ -65,7 +65,7 @@ pub enum Agent {
 
 impl Agent {
     /// Reports that there is no agent, unless the user wants none.
-    pub(crate) fn report(&self, observer: &EventLog) {
+    pub(crate) fn report(&self, event_log: &EventLog) {
         match self {
             Self::None { gone: Some(socket), .. } => {
                 let text = format!(
@@ -73,7 +73,7 @@ impl Agent {
                      and if the process dies, its steps in RAM do not reach the disk",
                     socket.display()
                 );
-                observer.warn("embedded", None, text);
+                event_log.warn("embedded", None, text);
             }
             Self::None { looked, .. } => {
                 let looked: Vec<_> = looked.iter().map(|s| s.display().to_string()).collect();
@@ -81,7 +81,7 @@ impl Agent {
                     "no agent listens at {}: this process continues without an agent",
                     looked.join(" or ")
                 );
-                observer.info("embedded", None, text);
+                event_log.info("embedded", None, text);
             }
             Self::At { .. } | Self::Off => {}
         }
@@ -97,14 +97,15 @@ pub fn default_sockets() -> Vec<PathBuf> {
 /// An agent that is being upgraded is back within this time.
 const UPGRADE: Duration = Duration::from_secs(3);
 
-/// Finds the agent: `wish`, else `TIERKEEP_AGENT`, else the first default socket at which somebody
+/// Finds the agent: `requested`, else `TIERKEEP_AGENT`, else the first default socket at which somebody
 /// listens. `off` (or `0`, `none`) means no agent. This does not check whether a named agent answers.
 ///
 /// # Errors
 /// The named socket is not an absolute path.
-pub fn find_agent(wish: Option<&OsStr>) -> Result<Agent> {
+pub fn find_agent(requested: Option<&OsStr>) -> Result<Agent> {
     let variable = std::env::var_os("TIERKEEP_AGENT").filter(|value| !value.is_empty());
-    if let Some(named) = wish.map(OsStr::to_owned).or(variable).filter(|named| named != "job") {
+    if let Some(named) = requested.map(OsStr::to_owned).or(variable).filter(|named| named != "job")
+    {
         if matches!(named.as_bytes(), b"off" | b"0" | b"none") {
             return Ok(Agent::Off);
         }
@@ -144,8 +145,8 @@ pub fn find_agent(wish: Option<&OsStr>) -> Result<Agent> {
 /// # Errors
 /// As [`find_agent`].
 #[doc(hidden)]
-pub fn agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
-    Ok(match find_agent(wish)? {
+pub fn agent_of(config: &Config, requested: Option<&OsStr>) -> Result<Agent> {
+    Ok(match find_agent(requested)? {
         Agent::None { .. } if config.token_file.is_some() || is_mounted_in_pod() => {
             Agent::At { socket: SYSTEM_SOCKET.into(), named: false }
         }
@@ -161,8 +162,8 @@ pub(super) fn is_mounted_in_pod() -> bool {
 }
 
 /// The same, but waits for an agent if the run's last attempt on this node had one that gossips.
-pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result<Agent> {
-    let found = agent_of(config, wish)?;
+pub(crate) fn wait_for_agent_of(config: &Config, requested: Option<&OsStr>) -> Result<Agent> {
+    let found = agent_of(config, requested)?;
     if !matches!(found, Agent::None { .. }) || !has_used_peers(config) {
         return Ok(found);
     }
@@ -171,7 +172,7 @@ pub(crate) fn wait_for_agent_of(config: &Config, wish: Option<&OsStr>) -> Result
     while !has_default_agent() && deadline.left(&SystemClock).is_some() {
         SystemClock.pause(Duration::from_millis(100));
     }
-    agent_of(config, wish)
+    agent_of(config, requested)
 }
 
 /// Whether the run's last attempt on this node had an installed agent that gossips.

@@ -35,108 +35,111 @@ const PAUSES: [Duration; 3] =
 /// Starts the thread.
 pub(super) fn begin(
     shared: &Arc<Shared>,
-    dial: &Arc<AgentConnection>,
+    connection: &Arc<AgentConnection>,
     stream: UnixStream,
 ) -> Result<()> {
-    let (shared, dial) = (shared.clone(), dial.clone());
+    let (shared, connection) = (shared.clone(), connection.clone());
     let stream = Arc::new(stream);
-    dial.install(stream.clone());
+    connection.install(stream.clone());
     let thread = std::thread::Builder::new().name("tierkeep-hear".into());
-    thread.spawn(move || run(&shared, &dial, stream)).map(drop).doing(|| "start a thread".into())
+    thread
+        .spawn(move || run(&shared, &connection, stream))
+        .map(drop)
+        .with_context(|| "start a thread".into())
 }
 
-fn run(shared: &Arc<Shared>, dial: &Arc<AgentConnection>, mut stream: Arc<UnixStream>) {
+fn run(shared: &Arc<Shared>, connection: &Arc<AgentConnection>, mut stream: Arc<UnixStream>) {
     loop {
-        let ended = listen(shared, dial, &stream);
-        if dial.lose() {
+        let ended = listen(shared, connection, &stream);
+        if connection.lose() {
             return;
         }
         let why = ended.err().map_or_else(String::new, |e| format!(": {e}"));
         let text = format!(
             "the agent went away{why}; training continues, and tierkeep keeps trying to reconnect"
         );
-        shared.context.observer.warn("agent_away", None, text);
-        match find_next(shared, dial) {
+        shared.context.event_log.warn("agent_away", None, text);
+        match find_next(shared, connection) {
             Some(next) => stream = next,
             None => return,
         }
-        shared.context.observer.info("agent_back", None, "the agent is back");
+        shared.context.event_log.info("agent_back", None, "the agent is back");
     }
 }
 
 /// Receives messages until the other side closes the connection.
-fn listen(shared: &Shared, dial: &AgentConnection, stream: &UnixStream) -> io::Result<()> {
+fn listen(shared: &Shared, connection: &AgentConnection, stream: &UnixStream) -> io::Result<()> {
     while let Some((reply, fds)) = receive::<Reply>(stream, FRAME_BYTES_MAX)? {
         match reply {
-            Reply { id: 0, answer: Some(Answer::Told(told)) } => {
+            Reply { id: 0, answer: Some(Answer::Told(update)) } => {
                 // Other events may be failures that repeat for ever.
-                if told.events.is_empty()
-                    || told.events.iter().any(|event| event.kind == PROGRESS_EVENT)
+                if update.events.is_empty()
+                    || update.events.iter().any(|event| event.kind == PROGRESS_EVENT)
                 {
-                    dial.note_progress();
-                    shared.context.observer.note_progress(&*shared.context.clock);
+                    connection.note_progress();
+                    shared.context.event_log.note_progress(&*shared.context.clock);
                 }
-                learn(shared, told);
+                learn(shared, update);
             }
-            other => dial.receive(other, fds),
+            other => connection.receive(other, fds),
         }
     }
     Ok(())
 }
 
 /// Finds the next agent. `None`: the handle is closed, or another process has the rank.
-fn find_next(shared: &Arc<Shared>, dial: &Arc<AgentConnection>) -> Option<Arc<UnixStream>> {
-    let mut told = String::new();
+fn find_next(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> Option<Arc<UnixStream>> {
+    let mut last_logged = String::new();
     for tries in 0.. {
-        if dial.is_closed() {
+        if connection.is_closed() {
             return None;
         }
         let back = shared.back();
-        match dial.reconnect(back.clone()) {
+        match connection.reconnect(back.clone()) {
             Ok((stream, opened)) => {
                 let stream = Arc::new(stream);
-                dial.install(stream.clone());
+                connection.install(stream.clone());
                 shared.set_reported(&back.failed);
-                reconnect(shared, dial, &opened, &back);
+                reconnect(shared, connection, &opened, &back);
                 return Some(stream);
             }
             Err(e) if e.kind() == ErrorKind::Fenced => {
                 shared.fence(&e.chain(), true);
-                dial.give_up(&e.chain());
+                connection.give_up(&e.chain());
                 return None;
             }
             Err(e) => {
                 let why = e.chain();
                 let away = matches!(&e, Error::Io { source, .. } if is_away(source));
-                if !away && why != told {
+                if !away && why != last_logged {
                     let text = format!("the agent does not accept this rank yet: {why}");
-                    shared.context.observer.warn("agent_away", None, text);
-                    told = why;
+                    shared.context.event_log.warn("agent_away", None, text);
+                    last_logged = why;
                 }
             }
         }
-        dial.rest(PAUSES[(tries / 10).min(PAUSES.len() - 1)]);
+        connection.rest(PAUSES[(tries / 10).min(PAUSES.len() - 1)]);
     }
     None
 }
 
-/// Brings the next agent up to date. The agent knows `said`, the state that the trainer sent when it
+/// Brings the next agent up to date. The agent knows `reply`, the state that the trainer sent when it
 /// connected. This function publishes filled slots, returns slots that were dropped since then, and
 /// sends what else has changed.
 fn reconnect(
     shared: &Arc<Shared>,
-    dial: &Arc<AgentConnection>,
+    connection: &Arc<AgentConnection>,
     opened: &Opened,
-    said: &wire::Back,
+    reply: &wire::Back,
 ) {
     if shared.context.config.keep_best.is_some() && !opened.keeps_best {
         let text = "the agent that came back is too old for keep_best and deletes the best \
                     checkpoints with the others: upgrade the agent, or keep a checkpoint with \
                     `tierkeep pin`";
-        shared.context.observer.error("agent_older", None, text);
+        shared.context.event_log.error("agent_older", None, text);
     }
     // Compare now, because from here on other threads reach the agent themselves.
-    let late = late(shared, said);
+    let late = late(shared, reply);
     let mut state = locked(&shared.state);
     state.busy = opened.busy;
     for slot in &opened.lost {
@@ -151,28 +154,29 @@ fn reconnect(
         state.unpublished.values().map(|unpublished| unpublished.publish.clone()).collect();
     let is_gone = |slot| !state.filling.contains_key(slot) && !state.unpublished.contains_key(slot);
     let abandoned: Vec<wire::Filling> =
-        said.filling.iter().filter(|filling| is_gone(&filling.slot)).copied().collect();
+        reply.filling.iter().filter(|filling| is_gone(&filling.slot)).copied().collect();
     drop(state);
     if publish.is_empty() && abandoned.is_empty() && late.is_empty() {
         return;
     }
     // The requests need a thread of their own, because the current thread receives the answers.
-    let (shared, dial) = (shared.clone(), dial.clone());
+    let (shared, connection) = (shared.clone(), connection.clone());
     let work = move || {
         for call in late {
             // If the agent goes away again, the next one gets this request.
-            if let Ok(Some(_)) = dial.ask_until(&call, SHORT, None)
-                && let Call::GiveUp(told) = call
+            if let Ok(Some(_)) = connection.ask_until(&call, SHORT, None)
+                && let Call::GiveUp(update) = call
             {
-                shared.set_reported(&told.steps);
+                shared.set_reported(&update.steps);
             }
         }
         for wire::Filling { slot, step } in abandoned {
             // If the agent goes away again, the next one gets this request.
-            let _ = dial.ask_now(Call::Abandon(wire::Abandon { slot, step: Some(step) }), SHORT);
+            let _ =
+                connection.ask_now(Call::Abandon(wire::Abandon { slot, step: Some(step) }), SHORT);
         }
         for publish in publish {
-            shared.republish(&dial, publish);
+            shared.republish(&connection, publish);
         }
     };
     if let Err(e) = std::thread::Builder::new().name("tierkeep-publish".into()).spawn(work) {
@@ -180,19 +184,19 @@ fn reconnect(
     }
 }
 
-/// What has changed while the agent received `said`.
-fn late(shared: &Shared, said: &wire::Back) -> Vec<Call> {
+/// What has changed while the agent received `reply`.
+fn late(shared: &Shared, reply: &wire::Back) -> Vec<Call> {
     let now = shared.back();
     let mut late = Vec::new();
-    if let Some(step) = now.stop_after.filter(|_| now.stop_after != said.stop_after) {
+    if let Some(step) = now.stop_after.filter(|_| now.stop_after != reply.stop_after) {
         late.push(Call::StopAfter(wire::StopAfter { step }));
     }
-    let steps: Vec<u64> = now.failed.into_iter().filter(|s| !said.failed.contains(s)).collect();
+    let steps: Vec<u64> = now.failed.into_iter().filter(|s| !reply.failed.contains(s)).collect();
     if !steps.is_empty() {
         late.push(Call::GiveUp(wire::GiveUp { steps }));
     }
     if !shared.context.config.saves() {
-        let follow = now.saves.into_iter().filter(|step| !said.saves.contains(step));
+        let follow = now.saves.into_iter().filter(|step| !reply.saves.contains(step));
         late.extend(follow.map(|step| Call::Follow(wire::Follow { step })));
     }
     late
@@ -200,10 +204,10 @@ fn late(shared: &Shared, said: &wire::Back) -> Vec<Call> {
 
 impl Shared {
     /// Publishes a slot whose agent went away before it answered.
-    fn republish(&self, dial: &AgentConnection, publish: wire::Publish) {
+    fn republish(&self, connection: &AgentConnection, publish: wire::Publish) {
         let (slot, step) = (publish.slot, publish.step);
-        let asked = dial.ask_until(&Call::Publish(publish), super::attempt::PUBLISH, None);
-        let (said, failed) = match asked {
+        let asked = connection.ask_until(&Call::Publish(publish), super::attempt::PUBLISH, None);
+        let (reply, failed) = match asked {
             Ok(None) => return, // The next agent gets this request.
             Ok(Some((Answer::Published(published), _))) => (published.save, None),
             Ok(Some(_)) => (None, Some(unexpected_answer("Publish"))),
@@ -215,49 +219,49 @@ impl Shared {
             state.published.insert(unpublished.publish.step);
         }
         drop(state);
-        if let Some(said) = said {
-            unpublished.save.learn(said);
+        if let Some(reply) = reply {
+            unpublished.save.learn(reply);
         }
         if let Some(e) = failed {
-            add(&self.context.observer.counters.saves_failed, 1);
+            add(&self.context.event_log.counters.saves_failed, 1);
             let text = format!("step {step} was not saved: {}", e.chain());
-            self.context.observer.error("save_failed", Some(step), text);
+            self.context.event_log.error("save_failed", Some(step), text);
             unpublished.save.fail(Level::Ram, &e);
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 }
 
-fn learn(shared: &Shared, told: wire::Told) {
-    let observer = &shared.context.observer;
-    if let Some(counts) = told.counts {
-        count(&observer.counters, &counts);
+fn learn(shared: &Shared, update: wire::Told) {
+    let event_log = &shared.context.event_log;
+    if let Some(counts) = update.counts {
+        count(&event_log.counters, &counts);
     }
     // Do this before the waiting threads wake up, because they may read the events at once.
-    told.events.into_iter().for_each(|event| observer.tell(convert::event_of(event)));
+    update.events.into_iter().for_each(|event| event_log.report(convert::event_of(event)));
     let mut state = locked(&shared.state);
-    state.busy = told.busy;
-    state.busy_until.take_if(|_| told.busy);
+    state.busy = update.busy;
+    state.busy_until.take_if(|_| update.busy);
     let mut gone = Vec::new();
-    for slot in &told.gone {
+    for slot in &update.gone {
         if !state.filling.contains_key(slot) {
             gone.extend(state.slots.remove(slot));
         }
     }
-    let known: Vec<_> = told
+    let known: Vec<_> = update
         .saves
         .into_iter()
-        .filter_map(|said| state.saves.get(&said.step).map(|save| (save.clone(), said)))
+        .filter_map(|reply| state.saves.get(&reply.step).map(|save| (save.clone(), reply)))
         .collect();
     drop(state);
     drop(gone); // Unmaps the slots, which takes a while.
-    for (save, said) in known {
-        save.learn(said);
+    for (save, reply) in known {
+        save.learn(reply);
     }
-    if !told.fenced.is_empty() {
-        shared.fence(&told.fenced, true);
+    if !update.fenced.is_empty() {
+        shared.fence(&update.fenced, true);
     }
-    shared.context.signal.notify();
+    shared.context.notifier.notify();
 }
 
 fn count(counters: &Counters, new: &wire::Counts) {

@@ -32,29 +32,29 @@ const MAPPING: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 /// The thread cannot be started.
-pub(super) fn fetch(shared: &Arc<Shared>, dial: &Arc<AgentConnection>) -> Result<()> {
+pub(super) fn fetch(shared: &Arc<Shared>, connection: &Arc<AgentConnection>) -> Result<()> {
     if shared.mapping.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
-    let (theirs, dial) = (shared.clone(), dial.clone());
+    let (theirs, connection) = (shared.clone(), connection.clone());
     let work = move || {
-        if let Err(e) = fetch_all(&theirs, &dial)
+        if let Err(e) = fetch_all(&theirs, &connection)
             && !theirs.context.closed.load(Ordering::Acquire)
         {
             let text = format!("could not reserve shared memory for saves: {}", e.chain());
-            theirs.context.observer.warn("prepare_failed", None, text);
+            theirs.context.event_log.warn("prepare_failed", None, text);
         }
         drop(theirs.take_resumed());
         theirs.mapping.store(false, Ordering::Release);
         theirs.slots_changed.notify_all();
     };
     let spawned = std::thread::Builder::new().name("tierkeep-map".into()).spawn(work);
-    spawned.map(drop).doing(|| "start a thread".into())
+    spawned.map(drop).with_context(|| "start a thread".into())
 }
 
-fn fetch_all(shared: &Shared, dial: &AgentConnection) -> Result<()> {
+fn fetch_all(shared: &Shared, connection: &AgentConnection) -> Result<()> {
     loop {
-        let (answer, fds) = dial.ask(Call::Slots(wire::Slots {}), 2 * SHORT)?;
+        let (answer, fds) = connection.ask(Call::Slots(wire::Slots {}), 2 * SHORT)?;
         let Answer::Mapped(mapped) = answer else {
             return Err(connection::unexpected_answer("Slots"));
         };
@@ -73,15 +73,19 @@ fn fetch_all(shared: &Shared, dial: &AgentConnection) -> Result<()> {
 impl Shared {
     /// Maps a slot that is open for reading. [`Self::map_slot`] takes the map over, so it is pinned once.
     pub(super) fn map_resumed(&self, file: &File) -> Result<Arc<SlotMap>> {
-        let meta =
-            file.metadata().doing(|| "get the size of a checkpoint's shared memory file".into())?;
+        let meta = file
+            .metadata()
+            .with_context(|| "get the size of a checkpoint's shared memory file".into())?;
         if let Some(map) = locked(&self.state).slots.get(&meta.ino()) {
             return Ok(map.clone());
         }
         drop(self.take_resumed());
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let file =
-            File::options().read(true).write(true).open(path).doing(|| "open a slot".into())?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .with_context(|| "open a slot".into())?;
         let map = Arc::new(SlotMap::new(Arc::new(file), meta.len())?);
         *locked(&self.resumed) = Some((meta.ino(), map.clone()));
         Ok(map)
@@ -96,7 +100,7 @@ impl Shared {
         let file = Arc::new(File::from(fd));
         let len = file
             .metadata()
-            .doing(|| "get the size of a checkpoint's shared memory file".into())?
+            .with_context(|| "get the size of a checkpoint's shared memory file".into())?
             .len();
         // Without the mapping thread, the agent may never pass the resumed slot, nor report its removal.
         let is_last = !self.mapping.load(Ordering::Acquire);
@@ -122,16 +126,22 @@ impl Shared {
         if map.resize(len)? {
             return Ok(map);
         }
-        let file =
-            map.file().try_clone().doing(|| "map a checkpoint's shared memory file".into())?;
+        let file = map
+            .file()
+            .try_clone()
+            .with_context(|| "map a checkpoint's shared memory file".into())?;
         locked(&self.state).slots.remove(&slot);
         drop(map); // Unpins the pages before they are pinned again.
         self.map_slot(slot, file.into())
     }
 
     /// The map of a slot that the agent has passed before. Another thread may still be mapping it.
-    pub(super) fn mapped_slot(&self, slot: u64, dial: &AgentConnection) -> Result<Arc<SlotMap>> {
-        let deadline = Deadline::after(&**dial.clock(), MAPPING);
+    pub(super) fn mapped_slot(
+        &self,
+        slot: u64,
+        connection: &AgentConnection,
+    ) -> Result<Arc<SlotMap>> {
+        let deadline = Deadline::after(&**connection.clock(), MAPPING);
         let mut state = locked(&self.state);
         loop {
             if let Some(map) = state.slots.get(&slot) {
@@ -142,12 +152,12 @@ impl Shared {
                 }
                 return Ok(map);
             }
-            let left = deadline.left(&**dial.clock());
+            let left = deadline.left(&**connection.clock());
             let (true, Some(left)) = (self.mapping.load(Ordering::Acquire), left) else {
                 drop(state);
                 // The two sides disagree about the mapped slots. After a reconnect the agent has the
                 // right list.
-                dial.reset();
+                connection.reset();
                 return Err(Error::Io {
                     what: "find the shared memory file that the agent assigned to this save".into(),
                     source: std::io::ErrorKind::NotFound.into(),

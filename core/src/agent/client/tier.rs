@@ -24,14 +24,14 @@ const WAIT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 pub(super) struct AgentTier {
-    dial: Arc<AgentConnection>,
+    connection: Arc<AgentConnection>,
     kind: TierKind,
     address: String,
 }
 
 impl AgentTier {
-    pub(super) fn new(dial: Arc<AgentConnection>, kind: TierKind, address: String) -> Self {
-        Self { dial, kind, address }
+    pub(super) fn new(connection: Arc<AgentConnection>, kind: TierKind, address: String) -> Self {
+        Self { connection, kind, address }
     }
 
     fn refused<T>(&self) -> Result<T> {
@@ -61,9 +61,9 @@ impl Tier for AgentTier {
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let read = wire::Read { tier: convert::tier(self.kind).into(), name: name.into() };
         let (answer, fds) = if self.kind == TierKind::Peer {
-            self.dial.ask_long(Call::Read(read), FETCH, FETCH)?
+            self.connection.ask_long(Call::Read(read), FETCH, FETCH)?
         } else {
-            self.dial.ask(Call::Read(read), WAIT)?
+            self.connection.ask(Call::Read(read), WAIT)?
         };
         let (Answer::Found(_), Some(fd)) = (answer, fds.into_iter().next()) else {
             return Err(connection::unexpected_answer("Read"));
@@ -74,7 +74,7 @@ impl Tier for AgentTier {
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let list = wire::List { tier: convert::tier(self.kind).into(), dir: dir.into() };
-        let (Answer::Entries(found), _) = self.dial.ask(Call::List(list), WAIT)? else {
+        let (Answer::Entries(found), _) = self.connection.ask(Call::List(list), WAIT)? else {
             return Err(connection::unexpected_answer("List"));
         };
         let entry = |e: wire::Entry| Entry { name: e.name, is_dir: e.is_dir };

@@ -187,24 +187,24 @@ const SLOTS_MAX: usize = 64;
 /// More replicas cost more than they save.
 const REPLICAS_MAX: u32 = 16;
 
-pub(crate) fn begin(how: &StartOptions) -> wire::Begin {
+pub(crate) fn begin(options: &StartOptions) -> wire::Begin {
     wire::Begin {
-        step: how.wish.step.map(|step| step.0),
-        attempt: how.wish.attempt,
-        accept_older: how.wish.accept_older,
-        rollback: how.rollback,
-        fresh: how.fresh,
-        only_new: how.only_new,
+        step: options.wish.step.map(|step| step.0),
+        attempt: options.wish.attempt,
+        accept_older: options.wish.accept_older,
+        rollback: options.rollback,
+        fresh: options.fresh,
+        only_new: options.only_new,
     }
 }
 
-pub(crate) fn how_to_begin(said: &wire::Begin) -> StartOptions {
-    let (step, attempt) = (said.step.map(Step), said.attempt);
+pub(crate) fn start_options_of(message: &wire::Begin) -> StartOptions {
+    let (step, attempt) = (message.step.map(Step), message.attempt);
     StartOptions {
-        wish: ResumeRequest { step, attempt, accept_older: said.accept_older },
-        rollback: said.rollback,
-        fresh: said.fresh,
-        only_new: said.only_new,
+        wish: ResumeRequest { step, attempt, accept_older: message.accept_older },
+        rollback: message.rollback,
+        fresh: message.fresh,
+        only_new: message.only_new,
     }
 }
 
@@ -231,16 +231,16 @@ pub(crate) fn shard(found: &ShardReader) -> wire::Shard {
     }
 }
 
-/// A reader of the shard in `said`. It reads from `tiers`, and asks `care` for repairs.
+/// A reader of the shard in `message`. It reads from `tiers`, and asks `repair_service` for repairs.
 pub(crate) fn restorable(
-    said: &wire::Shard,
+    message: &wire::Shard,
     tiers: &[Arc<dyn Tier>],
-    observer: &EventLog,
-    care: &Arc<dyn RepairService>,
+    event_log: &EventLog,
+    repair_service: &Arc<dyn RepairService>,
 ) -> Result<ShardReader> {
-    let attempt = AttemptDir::parse(&said.attempt);
-    let attempt = attempt.ok_or_else(|| Error::Bug(format!("attempt {:?}", said.attempt)))?;
-    let (key, rank) = (CheckpointKey { step: Step(said.step), attempt }, Rank(said.rank));
+    let attempt = AttemptDir::parse(&message.attempt);
+    let attempt = attempt.ok_or_else(|| Error::Bug(format!("attempt {:?}", message.attempt)))?;
+    let (key, rank) = (CheckpointKey { step: Step(message.step), attempt }, Rank(message.rank));
     let mut first: Option<ShardCopy> = None;
     let mut copy = |copy: &wire::Copy| {
         let kind = tier_kind(copy.tier)?;
@@ -257,19 +257,20 @@ pub(crate) fn restorable(
     };
     let bad =
         |bad: &wire::Bad| tier_kind(bad.tier).map(|tier| BadCopy { tier, why: bad.why.clone() });
-    let copies: Vec<ShardCopy> = said.copies.iter().map(&mut copy).collect::<Result<_>>()?;
+    let copies: Vec<ShardCopy> = message.copies.iter().map(&mut copy).collect::<Result<_>>()?;
     if copies.is_empty() {
         return Err(Error::Bug(format!(
             "{key}, {rank}: the agent listed a shard but no location for it"
         )));
     }
-    let others = said.others.iter().map(|other| restorable(other, tiers, observer, care));
-    let bad = said.bad.iter().map(bad).collect::<Result<_>>()?;
-    let found = ShardReader::of(key, rank, tiers.to_vec(), (copies, bad), observer.clone());
+    let others =
+        message.others.iter().map(|other| restorable(other, tiers, event_log, repair_service));
+    let bad = message.bad.iter().map(bad).collect::<Result<_>>()?;
+    let found = ShardReader::of(key, rank, tiers.to_vec(), (copies, bad), event_log.clone());
     Ok(ShardReader {
-        repairs: said.mends,
-        marks: said.marks,
-        repair_service: Some(care.clone()),
+        repairs: message.mends,
+        marks: message.marks,
+        repair_service: Some(repair_service.clone()),
         others: others.collect::<Result<_>>()?,
         ..found
     })
@@ -289,11 +290,11 @@ pub(crate) fn event(event: &Event) -> wire::Event {
     }
 }
 
-pub(crate) fn event_of(said: wire::Event) -> Event {
-    let severity = match said.severity() {
+pub(crate) fn event_of(message: wire::Event) -> Event {
+    let severity = match message.severity() {
         wire::event::Severity::Info => Severity::Info,
         wire::event::Severity::Warning => Severity::Warning,
         wire::event::Severity::Error => Severity::Error,
     };
-    Event { severity, kind: Cow::Owned(said.kind), text: said.text, step: said.step }
+    Event { severity, kind: Cow::Owned(message.kind), text: message.text, step: message.step }
 }

@@ -21,7 +21,7 @@ use tierkeep_proto::trainer::{
 
 use super::{
     AgentServer,
-    process::{Came, Peer, Who, wait},
+    process::{ClientEvent, Peer, UserIds, wait},
     rank::HostedRank,
     tenants::Tenant,
     workers::{OPEN_MAX, WorkerPool},
@@ -83,10 +83,10 @@ impl Connection {
             socket.set_write_timeout(Some(GREETING))?;
             Peer::of(&socket)
         };
-        let mut peer = set_up().doing(|| "set up the socket of a client process".into())?;
-        let is_private = is_private && [0, Who::own().uid].contains(&peer.who.uid);
+        let mut peer = set_up().with_context(|| "set up the socket of a client process".into())?;
+        let is_private = is_private && [0, UserIds::own().uid].contains(&peer.who.uid);
         if host.node.settings.tenancy.is_some() {
-            peer.who = Who::own(); // The agent's user owns all files.
+            peer.who = UserIds::own(); // The agent's user owns all files.
         }
         Ok(Arc::new(Self {
             host,
@@ -135,7 +135,7 @@ impl Connection {
             // known, its attempt continues, and ranks of the next start of the job would join that
             // attempt.
             let dead = dead || (!self.host.is_ending() && self.peer.dies_within(DYING));
-            hosted.session.storage.signal.notify();
+            hosted.session.storage.notifier.notify();
             hosted.hung_up(self.id, dead, &self.host.clock);
             self.host.node.changed.notify();
         }
@@ -233,9 +233,9 @@ impl Connection {
                 return Ok(false);
             }
             match wait(&self.socket, &self.peer, LISTEN)? {
-                Came::Death => return Ok(true),
-                Came::Nothing => continue,
-                Came::Bytes => {}
+                ClientEvent::Death => return Ok(true),
+                ClientEvent::Nothing => continue,
+                ClientEvent::Bytes => {}
             }
             let Some((request, _)) = receive::<Request>(&self.socket, FRAME_BYTES_MAX)? else {
                 return Ok(self.peer.is_dead().unwrap_or(false));
@@ -246,7 +246,7 @@ impl Connection {
                     *interrupted = true;
                 }
                 if let Some(hosted) = self.hosted() {
-                    hosted.session.storage.signal.notify();
+                    hosted.session.storage.notifier.notify();
                 }
                 continue;
             }
@@ -307,4 +307,4 @@ impl Connection {
     }
 }
 
-pub(super) type Answered = Result<(Answer, Vec<OwnedFd>)>;
+pub(super) type AnswerResult = Result<(Answer, Vec<OwnedFd>)>;

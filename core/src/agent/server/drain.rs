@@ -53,7 +53,8 @@ fn flush(hosted_ranks: &[Arc<HostedRank>]) {
         Some((peers, record.attempt.dir()))
     });
     for (peers, attempt) in request.take(1) {
-        let leader = peers.cluster.led(&peers.site).filter(|led| led.node != peers.network.me());
+        let leader =
+            peers.cluster.led(&peers.location).filter(|led| led.node != peers.network.me());
         let ask = Ask::Decide(Decide { attempt, name: DRAIN.into(), ..Decide::default() });
         if let Some(Err(e)) = leader.map(|led| peers.ask_within(&led.node, ask, LEADER_WITHIN)) {
             tracing::debug!("could not ask the leader to write the newest step: {}", e.chain());

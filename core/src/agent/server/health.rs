@@ -87,7 +87,7 @@ impl AgentServer {
         let service = &self.peer_service;
         let network = service.network_or_self();
         let alive = alive(&*network);
-        let (mut sites, mut findings) = (service.known_sites(), Vec::new());
+        let (mut locations, mut findings) = (service.known_locations(), Vec::new());
         let mut certificates = BTreeMap::new();
         certificates.extend(network.certificate_expiry().map(|at| (network.me(), at)));
         let mut silent = BTreeMap::new();
@@ -96,20 +96,22 @@ impl AgentServer {
                 match report {
                     Ok(report) => {
                         certificates.extend(report.certificate_expiry.map(|at| (node, at)));
-                        sites.extend(report.runs.iter().filter_map(|site| site.location()));
+                        locations
+                            .extend(report.runs.iter().filter_map(|location| location.location()));
                     }
                     Err(e) => drop(silent.insert(node, e.chain())),
                 }
             }
         }
-        sites.sort_by_key(run_id);
-        sites.dedup_by_key(|site| run_id(site));
+        locations.sort_by_key(run_id);
+        locations.dedup_by_key(|location| run_id(location));
         let check = Check { service, network: &network, alive: &alive, silent: Mutex::new(silent) };
         check.expire_results(is_periodic);
-        let runs = parallel_map(RUNS_AT_ONCE, &sites, |site| {
+        let runs = parallel_map(RUNS_AT_ONCE, &locations, |location| {
             // A thread that has acted as one user cannot act as another.
-            let run = std::thread::scope(|threads| threads.spawn(|| check.run(site, scope)).join());
-            run.unwrap_or_else(|_| Some(findings::unchecked(site, "the check has panicked")))
+            let run =
+                std::thread::scope(|threads| threads.spawn(|| check.run(location, scope)).join());
+            run.unwrap_or_else(|_| Some(findings::unchecked(location, "the check has panicked")))
         });
         let mut runs: Vec<RunHealth> = runs.into_iter().flatten().collect();
         runs.sort_by_key(|run| (std::cmp::Reverse(run.level), !run.is_running));
@@ -132,8 +134,8 @@ impl AgentServer {
     }
 }
 
-fn run_id(site: &RunLocation) -> RunId {
-    (site.destination.clone(), site.uid)
+fn run_id(location: &RunLocation) -> RunId {
+    (location.destination.clone(), location.uid)
 }
 
 /// The sorted names of the live nodes, including this one.
@@ -153,30 +155,32 @@ struct Check<'a> {
 
 impl Check<'_> {
     fn expire_results(&self, is_periodic: bool) {
-        let (in_ram, now) = (self.service.sites(), self.service.clock.monotonic());
+        let (in_ram, now) = (self.service.locations(), self.service.clock.monotonic());
         let mut resting = locked(&self.service.health.resting);
         if !is_periodic || resting.alive != self.alive {
             *resting = RestingRuns { alive: self.alive.to_vec(), results: BTreeMap::new() };
         }
         resting.results.retain(|id, (at, _)| {
-            now < *at + RESTING_FOR && !in_ram.iter().any(|site| run_id(site) == *id)
+            now < *at + RESTING_FOR && !in_ram.iter().any(|location| run_id(location) == *id)
         });
     }
 
     /// `None` if the run is outside `scope`, or does not exist any more.
-    fn run(&self, site: &RunLocation, scope: Scope) -> Option<RunHealth> {
+    fn run(&self, location: &RunLocation, scope: Scope) -> Option<RunHealth> {
         let resting = &self.service.health.resting;
-        let checked = self.service.act_as(site).and_then(|()| {
-            if scope == Scope::Monitored && !self.is_monitor(site) {
+        let checked = self.service.act_as(location).and_then(|()| {
+            if scope == Scope::Monitored && !self.is_monitor(location) {
                 return Ok(None);
             }
-            if let Some((_, run)) = locked(resting).results.get(&run_id(site)) {
+            if let Some((_, run)) = locked(resting).results.get(&run_id(location)) {
                 return Ok(run.clone());
             }
             // A live job moves shards while the nodes answer, so an alarm needs a second opinion.
-            let run = match self.assess(site) {
-                Ok(Some(run)) if run.is_running && run.level > Level::Ok => self.assess(site)?,
-                Err(_) => self.assess(site)?,
+            let run = match self.assess(location) {
+                Ok(Some(run)) if run.is_running && run.level > Level::Ok => {
+                    self.assess(location)?
+                }
+                Err(_) => self.assess(location)?,
                 Ok(run) => run,
             };
             let is_resting = |run: &RunHealth| {
@@ -185,28 +189,28 @@ impl Check<'_> {
             };
             if run.as_ref().is_none_or(is_resting) && locked(&self.silent).is_empty() {
                 let now = self.service.clock.monotonic();
-                locked(resting).results.insert(run_id(site), (now, run.clone()));
+                locked(resting).results.insert(run_id(location), (now, run.clone()));
             }
             Ok(run)
         });
-        checked.unwrap_or_else(|e| Some(findings::unchecked(site, &e.chain())))
+        checked.unwrap_or_else(|e| Some(findings::unchecked(location, &e.chain())))
     }
 
     /// True on the leader's node and on the job's first live nodes. Others take over if few are left.
-    fn is_monitor(&self, site: &RunLocation) -> bool {
-        let ram = MemoryTier::reader(&self.service.ram_dir(site));
-        let disk = DiskTier::reader(&self.service.home(site));
+    fn is_monitor(&self, location: &RunLocation) -> bool {
+        let ram = MemoryTier::reader(&self.service.ram_dir(location));
+        let disk = DiskTier::reader(&self.service.home(location));
         let Ok(Some(roster)) = Roster::newest(&[&ram, &disk]) else { return true };
         let live = roster.nodes().filter(|node| self.alive.binary_search(node).is_ok());
         let first: Vec<&String> = live.take(MONITORS).collect();
         first.len() < MONITORS
             || first.contains(&&self.network.me())
-            || self.service.hosted_of(site).any(|hosted| hosted.session.storage.config.leads())
+            || self.service.hosted_of(location).any(|hosted| hosted.session.storage.config.leads())
     }
 
-    fn assess(&self, site: &RunLocation) -> Result<Option<RunHealth>> {
+    fn assess(&self, location: &RunLocation) -> Result<Option<RunHealth>> {
         let (service, network) = (self.service, self.network.clone());
-        let peers = Peers { network, site: site.clone(), cluster: service.cluster.clone() };
+        let peers = Peers { network, location: location.clone(), cluster: service.cluster.clone() };
         let mut silent = locked(&self.silent).clone();
         let asked: Vec<_> =
             self.alive.iter().filter(|n| !silent.contains_key(*n)).cloned().collect();
@@ -219,10 +223,10 @@ impl Check<'_> {
         let report = RunReport::collect(&peers, inventory.nodes());
         let is_empty = inventory.newest_attempt().is_none();
         if let Some(why) = silent.get(&self.network.me()).filter(|_| is_empty) {
-            return Ok(Some(findings::unchecked(site, why)));
+            return Ok(Some(findings::unchecked(location, why)));
         }
         if !report.is_running && (is_empty || inventory.is_deleted()) {
-            service.health.known.is_gone(site);
+            service.health.known.is_gone(location);
             return Ok(None);
         }
         let located = Located::find(&inventory, report.is_on_file_server)?;
@@ -232,7 +236,7 @@ impl Check<'_> {
         times.retain(|_, time| time.is_some());
         let mut survivor = |key: &Option<_>| {
             let key = key.as_ref()?;
-            let read = || service.saved_at(site, &inventory, key);
+            let read = || service.saved_at(location, &inventory, key);
             let saved_unix_ms = *times.entry(Clone::clone(key)).or_insert_with(read);
             Some(Survivor { step: key.step.0, attempt: key.attempt.number, saved_unix_ms })
         };
@@ -252,7 +256,7 @@ impl Check<'_> {
             critical_nodes: claims.fallbacks.keys().map(step_without).collect(),
             lost_nodes: job_nodes().filter(is_lost).cloned().collect(),
             shards: shard_places(&inventory),
-            ..RunHealth::of(site)
+            ..RunHealth::of(location)
         };
         // A node outside the job may hold replicas, but that matters only if some are missing.
         if claims.node.is_some() && claims.node == claims.process {

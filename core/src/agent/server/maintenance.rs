@@ -56,9 +56,9 @@ impl AgentServer {
                     || hosted.is_done(&self.clock, self.node.idle())
                 {
                     let host = self.clone();
-                    let care = move || host.retire_or_recover(&place, &rank_entry, &hosted);
+                    let maintain = move || host.retire_or_recover(&place, &rank_entry, &hosted);
                     let thread = std::thread::Builder::new().name("tierkeep-care".into());
-                    if let Err(e) = thread.spawn(care) {
+                    if let Err(e) = thread.spawn(maintain) {
                         tracing::error!("could not start a thread to clean up idle ranks: {e}");
                     }
                 }

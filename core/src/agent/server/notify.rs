@@ -12,7 +12,7 @@ use tierkeep_proto::trainer::{self as wire, reply::Answer};
 use super::{
     connection::Connection,
     rank::{HostedRank, is_busy},
-    reported::Seen,
+    reported::SaveProgress,
 };
 use crate::{
     agent::protocol::convert,
@@ -33,34 +33,34 @@ const EVENTS_MAX: usize = 64;
 pub(super) fn begin(connection: &Arc<Connection>, hosted: &Arc<HostedRank>) -> Result<()> {
     let (connection, hosted) = (connection.clone(), hosted.clone());
     let thread = std::thread::Builder::new().name("tierkeep-tell".into());
-    let told = thread.spawn(move || send_news(&connection, &hosted));
-    told.map(drop).doing(|| "start a thread".into())
+    let spawned = thread.spawn(move || send_news(&connection, &hosted));
+    spawned.map(drop).with_context(|| "start a thread".into())
 }
 
 fn send_news(connection: &Connection, hosted: &HostedRank) {
-    let signal = &hosted.session.storage.signal;
-    let mut told = Known::default();
+    let notifier = &hosted.session.storage.notifier;
+    let mut reported = LastSent::default();
     while !connection.is_over() {
-        let seen = signal.seen();
-        told.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
+        let seen = notifier.seen();
+        reported.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
         let progress = hosted.progress();
         if hosted.trainer().is_none() {
             // The trainer is closing. It must not learn that the agent has made its last step due for disk.
             return;
         }
-        if let Some(news) = told.news(hosted, &progress)
+        if let Some(news) = reported.news(hosted, &progress)
             && !connection.answer(0, Answer::Told(news), &[])
         {
             return;
         }
-        hosted.told_progress(&progress);
-        signal.wait(seen, if told.busy { BUSY } else { IDLE });
+        hosted.mark_reported(&progress);
+        notifier.wait(seen, if reported.busy { BUSY } else { IDLE });
     }
 }
 
 /// What was last sent through this connection.
 #[derive(Default)]
-struct Known {
+struct LastSent {
     /// The number of the attempt that `saves` belong to.
     attempt: Option<u32>,
     saves: BTreeMap<u64, wire::SaveState>,
@@ -72,7 +72,7 @@ struct Known {
     progress_at: Option<Duration>,
 }
 
-impl Known {
+impl LastSent {
     /// A new attempt may save a step again, and reach the state that was last sent for the old save.
     fn follow_attempt(&mut self, hosted: &HostedRank) {
         let attempt = hosted.session.running().map(|(record, _)| record.attempt.number);
@@ -81,16 +81,20 @@ impl Known {
         }
     }
 
-    fn news(&mut self, hosted: &HostedRank, progress: &BTreeMap<u64, Seen>) -> Option<wire::Told> {
+    fn news(
+        &mut self,
+        hosted: &HostedRank,
+        progress: &BTreeMap<u64, SaveProgress>,
+    ) -> Option<wire::Told> {
         let mut news =
             wire::Told { busy: is_busy(hosted), gone: hosted.gone(), ..Default::default() };
         let saves: BTreeMap<u64, _> =
             progress.iter().map(|(step, seen)| (*step, seen.state.clone())).collect();
         let changed = saves.iter().filter(|(step, state)| self.saves.get(step) != Some(state));
         news.saves = changed.map(|(_, state)| state.clone()).collect();
-        let observer = &hosted.session.storage.observer;
+        let event_log = &hosted.session.storage.event_log;
         while news.events.len() < EVENTS_MAX
-            && let Ok(Some(event)) = observer.next(Duration::ZERO)
+            && let Ok(Some(event)) = event_log.next(Duration::ZERO)
         {
             news.events.push(convert::event(&event));
         }
@@ -100,8 +104,8 @@ impl Known {
             news.fenced = e.chain();
             self.fenced = true;
         }
-        news.counts = new_counts(&observer.counters, &mut locked(&hosted.told));
-        let before = std::mem::replace(&mut self.progress_at, observer.progress_at());
+        news.counts = new_counts(&event_log.counters, &mut locked(&hosted.reported_counts));
+        let before = std::mem::replace(&mut self.progress_at, event_log.progress_at());
         let any = !self.begun
             || before != self.progress_at
             || news.busy != self.busy
@@ -116,14 +120,14 @@ impl Known {
 }
 
 /// How much the counters have grown since the last message.
-fn new_counts(counters: &Counters, told: &mut wire::Counts) -> Option<wire::Counts> {
+fn new_counts(counters: &Counters, reported: &mut wire::Counts) -> Option<wire::Counts> {
     macro_rules! now {
         ($($name:ident)*) => {
             wire::Counts { $($name: counters.$name.load(Ordering::Relaxed)),* }
         };
     }
     let now = each_counter!(now);
-    let before = std::mem::replace(told, now);
+    let before = std::mem::replace(reported, now);
     macro_rules! difference {
         ($($name:ident)*) => {
             wire::Counts { $($name: now.$name - before.$name),* }

@@ -4,7 +4,7 @@
 use tierkeep_proto::trainer::{self as wire, reply::Answer};
 
 use super::{
-    connection::{Answered, Connection},
+    connection::{AnswerResult, Connection},
     rank::HostedRank,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The manifests of these ranks' shards, and whether the shards are on this node.
-pub(super) fn shards(hosted: &HostedRank, record: &AttemptRecord, ranks: &[u32]) -> Answered {
+pub(super) fn shards(hosted: &HostedRank, record: &AttemptRecord, ranks: &[u32]) -> AnswerResult {
     let key = parent(record)?;
     let ranks: Vec<Rank> = ranks.iter().map(|rank| Rank(*rank)).collect();
     let found = find_others(&hosted.session.storage, record, &key, &ranks)?;
@@ -46,7 +46,7 @@ pub(super) fn read(
     hosted: &HostedRank,
     record: &AttemptRecord,
     name: &str,
-) -> Answered {
+) -> AnswerResult {
     let key = parent(record)?;
     let file = name.strip_prefix(&format!("{}/", key.dir()));
     let rank = file.and_then(parse_payload_name);
@@ -60,7 +60,7 @@ pub(super) fn read(
     let opened = source.file().ok_or_else(|| {
         Error::Bug("a checkpoint file was opened but has no file descriptor".into())
     })?;
-    let fd = opened.try_clone().doing(|| format!("pass {name} to the training process"))?;
+    let fd = opened.try_clone().with_context(|| format!("pass {name} to the training process"))?;
     Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
 }
 

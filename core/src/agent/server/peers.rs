@@ -80,7 +80,7 @@ pub struct Outgoing {
     chunk_bytes: u64,
     /// Reading may have to wait for a disk.
     waits: bool,
-    tally: Arc<TransferCounters>,
+    transfer_counters: Arc<TransferCounters>,
 }
 
 impl std::fmt::Debug for Outgoing {
@@ -103,7 +103,7 @@ impl Outgoing {
             ))
         })?;
         let length = (self.source.len() - at).min(self.chunk_bytes);
-        add(&self.tally.given_bytes, length); // The caller reads it next.
+        add(&self.transfer_counters.given_bytes, length); // The caller reads it next.
         Ok((at, length))
     }
 
@@ -139,12 +139,12 @@ pub(super) struct Transfers {
 pub(super) struct TransferCounters {
     pub(super) received_bytes: AtomicU64,
     pub(super) given_bytes: AtomicU64,
-    pub(super) healed_bytes: AtomicU64,
+    pub(super) repaired_bytes: AtomicU64,
     pub(super) offers_refused: AtomicU64,
 }
 
 /// The run that a rank of another node belongs to, and the replicas that this node holds for that rank.
-type Stand = (RunLocation, Arc<ReplicaStore>);
+type RemoteRank = (RunLocation, Arc<ReplicaStore>);
 
 /// The part of an agent that serves other agents.
 #[derive(Debug)]
@@ -153,15 +153,15 @@ pub(super) struct PeerService {
     /// Transfers of shards to and from other agents.
     transfers: Mutex<Transfers>,
     /// Replicas for ranks of other nodes, by the run's directory and the rank.
-    pub(super) replica_stores: Mutex<HashMap<(PathBuf, u32), Stand>>,
+    pub(super) replica_stores: Mutex<HashMap<(PathBuf, u32), RemoteRank>>,
     /// Ranks of lost nodes whose replicas this node has to repair.
-    healing: Mutex<HashMap<(PathBuf, u32), repair::Repair>>,
+    repairs: Mutex<HashMap<(PathBuf, u32), repair::Repair>>,
     /// Ranks that are expected on this node, and whose shards are being fetched.
     prefetching: Mutex<HashSet<(PathBuf, u32)>>,
     /// The thread that repairs replicas holds a clone, so that there is only one such thread.
-    healer: Arc<()>,
+    repair_token: Arc<()>,
     /// Bytes that went to and from other agents.
-    pub(super) tally: Arc<TransferCounters>,
+    pub(super) transfer_counters: Arc<TransferCounters>,
 }
 
 impl Deref for PeerService {
@@ -177,10 +177,10 @@ impl PeerService {
             node,
             transfers: Mutex::default(),
             replica_stores: Mutex::default(),
-            healing: Mutex::default(),
+            repairs: Mutex::default(),
             prefetching: Mutex::default(),
-            healer: Arc::default(),
-            tally: Arc::default(),
+            repair_token: Arc::default(),
+            transfer_counters: Arc::default(),
         }
     }
 
@@ -194,26 +194,26 @@ impl PeerService {
     }
 
     fn answer_peer(&self, request: wire::Request) -> Result<Answer> {
-        let site = request
+        let location = request
             .site
             .ok_or_else(|| Error::invalid("the request from another agent does not name a run"))?;
-        let site = RunLocation::of(site)?;
+        let location = RunLocation::of(location)?;
         if let Some(query) = request.ask.as_ref().and_then(Query::of) {
-            return self.answer_query(&site, query?);
+            return self.answer_query(&location, query?);
         }
-        self.act_as(&site)?;
+        self.act_as(&location)?;
         let from = request.from;
         if from == READER && !matches!(request.ask, Some(Ask::Relay(_))) {
-            self.check_owner(&site)?;
+            self.check_owner(&location)?;
         }
         let Some(Ask::Batch(batch)) = request.ask else {
-            return self.answer_one(&site, &from, request.ask);
+            return self.answer_one(&location, &from, request.ask);
         };
         let answer = |request: &wire::Request| {
             use Ask::{Confirm, Decide, Finish, Offer, Release};
             reply_of(match request.ask {
                 Some(Confirm(_) | Decide(_) | Finish(_) | Offer(_) | Release(_)) => {
-                    self.answer_one(&site, &from, request.ask.clone())
+                    self.answer_one(&location, &from, request.ask.clone())
                 }
                 // One long answer would hold up the others, and many would take too much memory.
                 _ => Err(Error::invalid(
@@ -230,41 +230,41 @@ impl PeerService {
 
     pub(super) fn answer_one(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: &str,
         ask: Option<Ask>,
     ) -> Result<Answer> {
-        ask.iter().try_for_each(|ask| self.check_not_removed(site, ask))?;
+        ask.iter().try_for_each(|ask| self.check_not_removed(location, ask))?;
         match ask {
-            Some(Ask::Look(look)) => self.list_tier(site, &look),
+            Some(Ask::Look(look)) => self.list_tier(location, &look),
             Some(Ask::Offer(offer)) => {
-                let offered = self.offer(site, from.into(), offer);
-                offered.inspect_err(|_| add(&self.tally.offers_refused, 1))
+                let offered = self.offer(location, from.into(), offer);
+                offered.inspect_err(|_| add(&self.transfer_counters.offers_refused, 1))
             }
             Some(Ask::Finish(finish)) => self.finish(&finish.ticket),
-            Some(Ask::Open(open)) => self.open_for(site, &open),
-            Some(Ask::Records(records)) => self.keep_records(site, records),
-            Some(Ask::Confirm(confirm)) => self.confirm(site, &confirm),
-            Some(Ask::Release(release)) => self.release(site, &release),
-            Some(Ask::Lead(lead)) => self.is_led(site, from.into(), lead),
-            Some(Ask::WhoLeads(_)) => self.who_leads(site),
-            Some(Ask::Join(join)) => self.join(site, from, join),
-            Some(Ask::Joins(joins)) => self.admit(site, &joins, false).map(Answer::Admitted),
-            Some(Ask::Report(report)) => self.report(site, &report),
-            Some(Ask::Forward(forward)) => self.forward(site, from, *forward),
-            Some(Ask::Roster(roster)) => self.roster(site, &roster),
-            Some(Ask::Holders(holders)) => self.holders(site, &holders),
-            Some(Ask::Decide(decide)) if shared_fetch::is_request(&decide) => {
-                Ok(shared_fetch::answer(self.ram_dir(site).display().to_string(), from, &decide))
-            }
+            Some(Ask::Open(open)) => self.open_for(location, &open),
+            Some(Ask::Records(records)) => self.keep_records(location, records),
+            Some(Ask::Confirm(confirm)) => self.confirm(location, &confirm),
+            Some(Ask::Release(release)) => self.release(location, &release),
+            Some(Ask::Lead(lead)) => self.is_led(location, from.into(), lead),
+            Some(Ask::WhoLeads(_)) => self.who_leads(location),
+            Some(Ask::Join(join)) => self.join(location, from, join),
+            Some(Ask::Joins(joins)) => self.admit(location, &joins, false).map(Answer::Admitted),
+            Some(Ask::Report(report)) => self.report(location, &report),
+            Some(Ask::Forward(forward)) => self.forward(location, from, *forward),
+            Some(Ask::Roster(roster)) => self.roster(location, &roster),
+            Some(Ask::Holders(holders)) => self.holders(location, &holders),
+            Some(Ask::Decide(decide)) if shared_fetch::is_request(&decide) => Ok(
+                shared_fetch::answer(self.ram_dir(location).display().to_string(), from, &decide),
+            ),
             Some(Ask::Decide(decide)) => match request_in(&decide) {
-                Some(request) => self.answer_disk_replicas(site, from, request),
-                None => self.decide(site, decide),
+                Some(request) => self.answer_disk_replicas(location, from, request),
+                None => self.decide(location, decide),
             },
-            Some(Ask::News(news)) => self.news(site, from, &news),
-            Some(Ask::Relay(relay)) => self.relay(site, from, *relay),
-            Some(Ask::TakeInventory(_)) => self.take_inventory(site, from == READER),
-            Some(Ask::CheckShards(check)) => self.check_shards(site, &check),
+            Some(Ask::News(news)) => self.news(location, from, &news),
+            Some(Ask::Relay(relay)) => self.relay(location, from, *relay),
+            Some(Ask::TakeInventory(_)) => self.take_inventory(location, from == READER),
+            Some(Ask::CheckShards(check)) => self.check_shards(location, &check),
             Some(Ask::Batch(_)) | None => {
                 Err(Error::invalid("this agent is too old to understand the request: upgrade it"))
             }
@@ -355,7 +355,7 @@ impl PeerService {
         });
     }
 
-    fn offer(&self, site: &RunLocation, from: String, offer: wire::Offer) -> Result<Answer> {
+    fn offer(&self, location: &RunLocation, from: String, offer: wire::Offer) -> Result<Answer> {
         let (key, rank) = (key_of(offer.key.as_ref())?, Rank(offer.rank));
         let keep: Vec<CheckpointKey> =
             offer.keep.iter().map(|key| key_of(Some(key))).collect::<Result<_>>()?;
@@ -363,7 +363,7 @@ impl PeerService {
         // all stay.
         let keep = Some(&*keep).filter(|_| offer.owner.is_empty());
         // A node that was cut off may send steps before it hears of the attempt that has replaced its own.
-        if let Some(led) = self.cluster.led(site).filter(|_| offer.owner.is_empty())
+        if let Some(led) = self.cluster.led(location).filter(|_| offer.owner.is_empty())
             && led.record.attempt.number > offer.attempt
             && led.record.run_id
                 == decode(
@@ -383,7 +383,7 @@ impl PeerService {
             attempt: offer.attempt,
             replicas: usize::try_from(offer.replicas).unwrap_or(usize::MAX),
         };
-        let (place, replica_store) = self.replica_store(site, rank)?;
+        let (place, replica_store) = self.replica_store(location, rank)?;
         let store = replica_store.store().0.to_vec();
         // The offer may be a repeated one. Then keep the chunks that have arrived, unless somebody has
         // truncated the file.
@@ -404,7 +404,7 @@ impl PeerService {
             OfferResult::Held => Vec::new(),
             OfferResult::Wanted(incoming) => {
                 if replica_store.bytes() > bytes_before
-                    && let Err(e) = self.check_room_for_own_slots(site)
+                    && let Err(e) = self.check_room_for_own_slots(location)
                 {
                     drop(incoming.take());
                     replica_store.evict(None, replica_store.owner().as_ref())?;
@@ -435,24 +435,24 @@ impl PeerService {
         let missing: Vec<u64> = incoming.missing().iter().map(|chunk| *chunk as u64).collect();
         if missing.is_empty() {
             // The ticket stays for a while, because the answer may be lost and the request repeated.
-            add(&self.tally.received_bytes, replica_store.publish(&incoming)?);
+            add(&self.transfer_counters.received_bytes, replica_store.publish(&incoming)?);
         }
         Ok(Answer::Finished(wire::Finished { missing, store }))
     }
 
-    fn confirm(&self, site: &RunLocation, confirm: &wire::Confirm) -> Result<Answer> {
+    fn confirm(&self, location: &RunLocation, confirm: &wire::Confirm) -> Result<Answer> {
         let (key, rank) = (key_of(confirm.key.as_ref())?, Rank(confirm.rank));
-        let (_, replica_store) = self.replica_store(site, rank)?;
+        let (_, replica_store) = self.replica_store(location, rank)?;
         if replica_store.store().0 != confirm.store.as_slice() || !replica_store.holds(&key) {
             return Err(Error::NotFound { what: format!("{key} of {rank}") });
         }
         Ok(Answer::Done(wire::Done {}))
     }
 
-    fn release(&self, site: &RunLocation, release: &wire::Release) -> Result<Answer> {
+    fn release(&self, location: &RunLocation, release: &wire::Release) -> Result<Answer> {
         let keep: Vec<CheckpointKey> =
             release.keep.iter().map(|key| key_of(Some(key))).collect::<Result<_>>()?;
-        let (place, replica_store) = self.replica_store(site, Rank(release.rank))?;
+        let (place, replica_store) = self.replica_store(location, Rank(release.rank))?;
         // The job may have left this node, and then no rank here frees its parity.
         let age = |key: &CheckpointKey| (key.attempt.number, key.step);
         parity::free(&**replica_store.ram(), |key| Some(age(key)) < keep.iter().map(age).min())?;
@@ -463,23 +463,23 @@ impl PeerService {
     }
 
     /// A tier of the run on this node, for reading. `None`: the run has nothing here.
-    pub(super) fn tier_of(&self, site: &RunLocation, kind: TierKind) -> Option<Box<dyn Tier>> {
+    pub(super) fn tier_of(&self, location: &RunLocation, kind: TierKind) -> Option<Box<dyn Tier>> {
         let root = match kind {
-            TierKind::Ram => self.ram_dir(site),
-            _ => self.home(site),
+            TierKind::Ram => self.ram_dir(location),
+            _ => self.home(location),
         };
         root.is_dir().then(|| match kind {
             TierKind::Ram => Box::new(MemoryTier::reader(&root)) as Box<dyn Tier>,
-            _ => Box::new(FallbackTier::new(DiskTier::reader(&root), &self.ram_dir(site))),
+            _ => Box::new(FallbackTier::new(DiskTier::reader(&root), &self.ram_dir(location))),
         })
     }
 
-    fn list_tier(&self, site: &RunLocation, look: &wire::Look) -> Result<Answer> {
-        let Some(tier) = self.tier_of(site, convert::tier_kind(look.tier)?) else {
+    fn list_tier(&self, location: &RunLocation, look: &wire::Look) -> Result<Answer> {
+        let Some(tier) = self.tier_of(location, convert::tier_kind(look.tier)?) else {
             return Ok(Answer::Seen(wire::Seen::default()));
         };
         let left = if look.names_only { 0 } else { SEEN_BYTES_MAX };
-        let mut seen = Looking { tier: &*tier, files: Vec::new(), left };
+        let mut seen = FileCollector { tier: &*tier, files: Vec::new(), left };
         if !look.files.is_empty() || look.key.is_some() {
             look.files.iter().try_for_each(|file| seen.file(file.clone()))?;
             if let Some(key) = &look.key {
@@ -504,7 +504,7 @@ impl PeerService {
         Ok(Answer::Seen(wire::Seen { address, files }))
     }
 
-    fn open_for(&self, site: &RunLocation, open: &wire::Open) -> Result<Answer> {
+    fn open_for(&self, location: &RunLocation, open: &wire::Open) -> Result<Answer> {
         let chunk_bytes = open.chunk_bytes;
         if !(CHUNK_BYTES_MIN..=CHUNK_BYTES_MAX).contains(&chunk_bytes) {
             return Err(Error::invalid(format!(
@@ -513,13 +513,13 @@ impl PeerService {
         }
         let kind = convert::tier_kind(open.tier)?;
         let absent = || Error::NotFound { what: open.name.clone() };
-        let source = self.tier_of(site, kind).ok_or_else(absent)?.open(&open.name)?;
+        let source = self.tier_of(location, kind).ok_or_else(absent)?.open(&open.name)?;
         let length = source.len();
         let outgoing = Outgoing {
             source,
             chunk_bytes,
             waits: kind != TierKind::Ram,
-            tally: self.tally.clone(),
+            transfer_counters: self.transfer_counters.clone(),
         };
         let ticket = self.ticket_for(Transfer::Out(Arc::new(outgoing)))?;
         Ok(Answer::Opened(wire::Opened { ticket: ticket.to_vec(), length }))
@@ -527,14 +527,14 @@ impl PeerService {
 
     /// Stores the attempt records of a run whose shards this node holds. Without them, nobody could
     /// find out the run's lineage.
-    fn keep_records(&self, site: &RunLocation, records: wire::Records) -> Result<Answer> {
-        let ram_dir = self.ram_dir(site);
-        self.ram.touch(self, site);
-        let budget = self.budget(site, false)?;
+    fn keep_records(&self, location: &RunLocation, records: wire::Records) -> Result<Answer> {
+        let ram_dir = self.ram_dir(location);
+        self.ram.touch(self, location);
+        let budget = self.budget(location, false)?;
         let ram = MemoryTier::open(&ram_dir, budget)?;
         for bytes in &records.records {
             let record = convert::record_of(bytes)?;
-            self.check_same_run(site, &record, bytes)?;
+            self.check_same_run(location, &record, bytes)?;
             attempt::keep(&ram, &record, bytes)?;
         }
         for number in &records.joined {
@@ -545,13 +545,13 @@ impl PeerService {
 }
 
 /// Collects the files of one tier for an answer.
-struct Looking<'a> {
+struct FileCollector<'a> {
     tier: &'a dyn Tier,
     files: Vec<wire::File>,
     left: usize,
 }
 
-impl Looking<'_> {
+impl FileCollector<'_> {
     fn dir(&mut self, dir: &str) -> Result<()> {
         let entries = self.tier.list(dir)?.into_iter().filter(|entry| !entry.is_dir);
         entries.map(|entry| format!("{dir}/{}", entry.name)).try_for_each(|name| self.file(name))

@@ -19,7 +19,7 @@ use crate::util::sys;
 
 /// The user and groups that own a process, and that files are accessed as.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Who {
+pub(crate) struct UserIds {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) groups: Vec<u32>,
@@ -30,7 +30,7 @@ pub(crate) struct Who {
 pub(super) struct Peer {
     /// 0 if the process is in another pid namespace, which the agent cannot look into.
     pub(super) pid: u32,
-    pub(super) who: Who,
+    pub(super) who: UserIds,
     /// When the process started, in ticks since the boot. 0: unknown.
     pub(super) started: u64,
     /// Becomes readable when the process is dead. The pid alone could belong to another process by
@@ -40,7 +40,7 @@ pub(super) struct Peer {
     name: OnceLock<String>,
 }
 
-impl Who {
+impl UserIds {
     /// The user that this process runs as.
     pub(super) fn own() -> Self {
         let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
@@ -57,7 +57,7 @@ impl Peer {
         let pid = creds.pid.unsigned_abs();
         let started = started(pid).unwrap_or(0);
         let groups = sys::peer_groups(socket)?;
-        let who = Who { uid: creds.uid, gid: creds.gid, groups };
+        let who = UserIds { uid: creds.uid, gid: creds.gid, groups };
         let pidfd = pidfd.map_or_else(OnceLock::new, OnceLock::from);
         Ok(Self { pid, who, started, pidfd, name: OnceLock::new() })
     }
@@ -77,7 +77,7 @@ impl Peer {
     }
 
     /// The process that an earlier agent knew, if it is still alive.
-    pub(super) fn still_there(pid: u32, since: u64, who: Who) -> Option<Self> {
+    pub(super) fn still_there(pid: u32, since: u64, who: UserIds) -> Option<Self> {
         let number = Pid::from_raw(i32::try_from(pid).ok()?)?;
         let pidfd = pidfd_open(number, PidfdFlags::empty()).ok()?;
         // Check this after the pidfd is open, because the pid may belong to another process by now.
@@ -147,7 +147,7 @@ pub(super) fn readable(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
 
 /// What a thread that serves a client process has waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Came {
+pub(super) enum ClientEvent {
     /// Bytes, or the end of the connection.
     Bytes,
     /// Nothing within the timeout.
@@ -158,22 +158,22 @@ pub(super) enum Came {
 }
 
 /// Waits for bytes or for the death of the process, up to `timeout`.
-pub(super) fn wait(socket: &UnixStream, peer: &Peer, timeout: Duration) -> io::Result<Came> {
+pub(super) fn wait(socket: &UnixStream, peer: &Peer, timeout: Duration) -> io::Result<ClientEvent> {
     loop {
         let pidfd = peer.pidfd();
         let mut fds = vec![PollFd::new(socket, PollFlags::IN)];
         fds.extend(pidfd.as_ref().map(|fd| PollFd::new(fd, PollFlags::IN)));
         match poll(&mut fds, Some(&timespec(timeout))) {
             Err(rustix::io::Errno::INTR) => continue,
-            Ok(0) => return Ok(Came::Nothing),
+            Ok(0) => return Ok(ClientEvent::Nothing),
             other => other?,
         };
         // First read what the process sent before it died.
         if !fds[0].revents().is_empty() {
-            return Ok(Came::Bytes);
+            return Ok(ClientEvent::Bytes);
         }
         if fds.len() > 1 && !fds[1].revents().is_empty() {
-            return Ok(Came::Death);
+            return Ok(ClientEvent::Death);
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) use self::evidence::FLUSH;
 use self::{
     evidence::Scope,
     order::Reason,
-    run::{Assessment, Eviction, Holding},
+    run::{Allocation, Assessment, Eviction},
 };
 use super::{NodeState, peers::PeerService};
 use crate::{
@@ -87,7 +87,7 @@ pub(super) struct RamManager {
 /// A run that has a directory in the RAM tier.
 #[derive(Debug)]
 struct TrackedRun {
-    site: RunLocation,
+    location: RunLocation,
     ram_dir: PathBuf,
     /// When the run last had a trainer on this node, or a request about its replicas.
     active: Duration,
@@ -123,7 +123,7 @@ impl TrackedRun {
 struct RunMemory {
     service: Arc<PeerService>,
     key: RunKey,
-    site: RunLocation,
+    location: RunLocation,
     ram_dir: PathBuf,
     active: Duration,
     writing: Arc<Mutex<()>>,
@@ -131,24 +131,28 @@ struct RunMemory {
 
 impl fmt::Display for RunMemory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.site.destination.display().fmt(f)
+        self.location.destination.display().fmt(f)
     }
 }
 
 impl RunMemory {
     fn new(service: &Arc<PeerService>, key: &RunKey, run: &TrackedRun) -> Self {
-        let (site, ram_dir) = (run.site.clone(), run.ram_dir.clone());
+        let (location, ram_dir) = (run.location.clone(), run.ram_dir.clone());
         let (active, writing) = (run.active, run.writing.clone());
-        Self { service: service.clone(), key: key.clone(), site, ram_dir, active, writing }
+        Self { service: service.clone(), key: key.clone(), location, ram_dir, active, writing }
     }
 
     fn act_as_user(&self) -> Result<()> {
-        self.service.act_as(&self.site)
+        self.service.act_as(&self.location)
     }
 
     fn peers(&self) -> Option<Peers> {
         let network = self.service.network.get()?.clone();
-        Some(Peers { network, site: self.site.clone(), cluster: self.service.cluster.clone() })
+        Some(Peers {
+            network,
+            location: self.location.clone(),
+            cluster: self.service.cluster.clone(),
+        })
     }
 }
 
@@ -208,17 +212,18 @@ impl RamManager {
         let _ = self.service.set(Arc::downgrade(service));
     }
 
-    pub(super) fn requester(&self, site: &RunLocation, is_session: bool) -> Requester {
+    pub(super) fn requester(&self, location: &RunLocation, is_session: bool) -> Requester {
         let service = self.service.get().cloned().unwrap_or_default();
-        Requester { service, run: key_of(site), is_session }
+        Requester { service, run: key_of(location), is_session }
     }
 
     /// Records that a run is active on this node.
-    pub(super) fn touch(&self, node: &NodeState, site: &RunLocation) {
-        let (key, ram_dir, now) = (key_of(site), node.ram_dir(site), node.clock.monotonic());
+    pub(super) fn touch(&self, node: &NodeState, location: &RunLocation) {
+        let (key, ram_dir, now) =
+            (key_of(location), node.ram_dir(location), node.clock.monotonic());
         let mut runs = locked(&self.runs);
         let run = runs.entry(key).or_insert_with(|| TrackedRun {
-            site: site.clone(),
+            location: location.clone(),
             ram_dir,
             active: now,
             checked: None,
@@ -233,11 +238,11 @@ impl RamManager {
 
     /// The runs that have a directory in the RAM tier.
     pub(super) fn locations(&self) -> Vec<RunLocation> {
-        locked(&self.runs).values().map(|run| run.site.clone()).collect()
+        locked(&self.runs).values().map(|run| run.location.clone()).collect()
     }
 
-    pub(super) fn forget(&self, site: &RunLocation) {
-        let key = key_of(site);
+    pub(super) fn forget(&self, location: &RunLocation) {
+        let key = key_of(location);
         locked(&self.runs).remove(&key);
     }
 
@@ -257,10 +262,11 @@ impl RamManager {
     fn track_dir(&self, node: &NodeState, dir: &Path) -> Result<()> {
         let Some(origin) = Origin::read(dir) else { return Ok(()) };
         let meta = std::fs::symlink_metadata(dir).at("stat", dir)?;
-        let site = RunLocation::new(origin.destination, meta.uid(), meta.gid(), vec![meta.gid()])?;
-        node.act_as(&site)?;
-        if node.ram_dir(&site) == dir && !locked(&self.runs).contains_key(&key_of(&site)) {
-            self.touch(node, &site);
+        let location =
+            RunLocation::new(origin.destination, meta.uid(), meta.gid(), vec![meta.gid()])?;
+        node.act_as(&location)?;
+        if node.ram_dir(&location) == dir && !locked(&self.runs).contains_key(&key_of(&location)) {
+            self.touch(node, &location);
         }
         Ok(())
     }
@@ -398,7 +404,7 @@ impl RamManager {
         &self,
         service: &Arc<PeerService>,
         shortage: &Shortage,
-    ) -> Vec<(RunMemory, Holding)> {
+    ) -> Vec<(RunMemory, Allocation)> {
         let (runs, now) = (locked(&self.runs), service.clock.monotonic());
         let may_go = |run: &TrackedRun| {
             run.records.is_some()
@@ -409,7 +415,7 @@ impl RamManager {
         if found().filter_map(|(_, run)| run.records).sum::<u64>() < shortage.bytes {
             return Vec::new();
         }
-        found().map(|(key, run)| (RunMemory::new(service, key, run), Holding::RECORDS)).collect()
+        found().map(|(key, run)| (RunMemory::new(service, key, run), Allocation::RECORDS)).collect()
     }
 
     /// Runs `change`, unless the run has been active since `memory` was made. The run cannot become active
@@ -425,8 +431,8 @@ impl RamManager {
     }
 }
 
-fn key_of(site: &RunLocation) -> RunKey {
-    (crate::config::real(&site.destination), site.uid)
+fn key_of(location: &RunLocation) -> RunKey {
+    (crate::config::real(&location.destination), location.uid)
 }
 
 /// How long this node waits for its turn to ask all nodes, and how long the turns of all nodes take.

@@ -15,8 +15,8 @@ use std::{
 use tierkeep_proto::trainer as wire;
 
 use super::{
-    process::{Peer, Who},
-    reported::{ReportedSaves, Seen},
+    process::{Peer, UserIds},
+    reported::{ReportedSaves, SaveProgress},
 };
 use crate::{
     error::{Error, Result},
@@ -67,12 +67,12 @@ struct State {
 /// One rank that an agent owns.
 pub(super) struct HostedRank {
     pub(super) session: Arc<LocalSession>,
-    pub(super) who: Who,
+    pub(super) who: UserIds,
     /// The message with which the trainer took the rank.
     pub(super) open: wire::Open,
     state: Mutex<State>,
     /// The counters as they were last sent to the trainer.
-    pub(super) told: Mutex<wire::Counts>,
+    pub(super) reported_counts: Mutex<wire::Counts>,
     /// When its last checkpoints were saved. An upload may end after their manifests have left the node.
     pub(super) save_times: Mutex<VecDeque<(CheckpointKey, u64)>>,
 }
@@ -100,14 +100,21 @@ impl HostedRank {
         let open = wire::Open { back: None, ..open.clone() };
         let trainer = Trainer::Alive { connection, peer, hung_up: None };
         let state = State { trainer, ..State::default() };
-        let (state, told) = (Mutex::new(state), Mutex::default());
-        Self { session: Arc::new(session), who, open, state, told, save_times: Mutex::default() }
+        let (state, reported_counts) = (Mutex::new(state), Mutex::default());
+        Self {
+            session: Arc::new(session),
+            who,
+            open,
+            state,
+            reported_counts,
+            save_times: Mutex::default(),
+        }
     }
 
     /// A rank that an earlier agent owned. `peer` is its trainer, if that is still alive.
     pub(super) fn left(
         session: LocalSession,
-        who: Who,
+        who: UserIds,
         open: wire::Open,
         peer: Option<Peer>,
         clock: &dyn Clock,
@@ -120,8 +127,15 @@ impl HostedRank {
             None => Trainer::Gone { since: now },
         };
         let state = State { trainer, ..State::default() };
-        let (state, told) = (Mutex::new(state), Mutex::default());
-        Self { session: Arc::new(session), who, open, state, told, save_times: Mutex::default() }
+        let (state, reported_counts) = (Mutex::new(state), Mutex::default());
+        Self {
+            session: Arc::new(session),
+            who,
+            open,
+            state,
+            reported_counts,
+            save_times: Mutex::default(),
+        }
     }
 
     /// `rank 3 of /ckpt/run`, for messages.
@@ -265,7 +279,7 @@ impl HostedRank {
         let count = in_hand.len();
         drop(in_hand);
         self.session.end_start();
-        self.session.storage.signal.notify();
+        self.session.storage.notifier.notify();
         tracing::info!(
             "the client process of {} is gone{}",
             self.name(),
@@ -363,7 +377,7 @@ impl HostedRank {
 
     /// Creates the save of a step. From now on, its progress is reported to the trainer.
     pub(super) fn follow_save(&self, step: u64) -> Save {
-        locked(&self.state).saves.follow(step, self.session.storage.signal.clone())
+        locked(&self.state).saves.follow(step, self.session.storage.notifier.clone())
     }
 
     pub(super) fn save(&self, step: u64) -> Option<Save> {
@@ -371,18 +385,18 @@ impl HostedRank {
     }
 
     /// How far each save is, by step.
-    pub(super) fn progress(&self) -> BTreeMap<u64, Seen> {
+    pub(super) fn progress(&self) -> BTreeMap<u64, SaveProgress> {
         locked(&self.state).saves.progress()
     }
 
     /// Called after the trainer was told `progress`.
-    pub(super) fn told_progress(&self, progress: &BTreeMap<u64, Seen>) {
-        locked(&self.state).saves.told(progress);
+    pub(super) fn mark_reported(&self, progress: &BTreeMap<u64, SaveProgress>) {
+        locked(&self.state).saves.mark_reported(progress);
     }
 
     pub(super) fn forget_saves(&self) {
         locked(&self.state).saves.clear();
-        locked(&self.session.storage.observer.failures).restart();
+        locked(&self.session.storage.event_log.failures).restart();
     }
 
     /// Leases the slot to the trainer. Returns true if the trainer has mapped it before. Fails if the
@@ -428,7 +442,7 @@ impl HostedRank {
     /// Called when publishing the slot has ended, with or without success.
     pub(super) fn is_published(&self, slot: u64) {
         locked(&self.state).publishing.remove(&slot);
-        self.session.storage.signal.notify();
+        self.session.storage.notifier.notify();
     }
 
     /// True while some request is publishing the slot.

@@ -26,12 +26,12 @@ pub(super) struct RankEntry {
     taken: Mutex<Option<Arc<HostedRank>>>,
     /// The rank as it was when the entry was last unlocked.
     seen: Mutex<Option<Arc<HostedRank>>>,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<RankWaiters>,
 }
 
 /// Trainers that wait for a rank, and the session that they wait for.
 #[derive(Debug, Default)]
-struct Waiting {
+struct RankWaiters {
     trainers: usize,
     /// The flag of a session that the agent recovers at this moment (`SessionContext::is_awaited`).
     recovered: Option<Arc<AtomicBool>>,
@@ -43,7 +43,7 @@ pub(super) struct Recovering<'a>(&'a RankEntry);
 impl RankEntry {
     /// Locks the entry for a trainer. If the agent is recovering the rank, it stops waiting for a leader that
     /// may be gone for good.
-    pub(super) fn lock_for_trainer(&self) -> Taken<'_> {
+    pub(super) fn lock_for_trainer(&self) -> RankGuard<'_> {
         {
             let mut waiting = locked(&self.waiting);
             waiting.trainers += 1;
@@ -62,22 +62,22 @@ impl RankEntry {
         Recovering(self)
     }
 
-    pub(super) fn lock(&self) -> Taken<'_> {
-        Taken { rank_entry: self, guard: locked(&self.taken) }
+    pub(super) fn lock(&self) -> RankGuard<'_> {
+        RankGuard { rank_entry: self, guard: locked(&self.taken) }
     }
 
     /// `None`: another thread has locked the entry at this moment.
-    pub(super) fn try_lock(&self) -> Option<Taken<'_>> {
+    pub(super) fn try_lock(&self) -> Option<RankGuard<'_>> {
         let guard = match self.taken.try_lock() {
             Ok(guard) => guard,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             Err(TryLockError::WouldBlock) => return None,
         };
-        Some(Taken { rank_entry: self, guard })
+        Some(RankGuard { rank_entry: self, guard })
     }
 
     /// `None`: another thread has kept the entry locked until `deadline`.
-    pub(super) fn lock_by(&self, clock: &dyn Clock, deadline: &Deadline) -> Option<Taken<'_>> {
+    pub(super) fn lock_by(&self, clock: &dyn Clock, deadline: &Deadline) -> Option<RankGuard<'_>> {
         loop {
             if let Some(taken) = self.try_lock() {
                 return Some(taken);
@@ -103,25 +103,25 @@ impl Drop for Recovering<'_> {
 }
 
 /// A locked [`RankEntry`].
-pub(super) struct Taken<'a> {
+pub(super) struct RankGuard<'a> {
     rank_entry: &'a RankEntry,
     guard: MutexGuard<'a, Option<Arc<HostedRank>>>,
 }
 
-impl Deref for Taken<'_> {
+impl Deref for RankGuard<'_> {
     type Target = Option<Arc<HostedRank>>;
     fn deref(&self) -> &Self::Target {
         &self.guard
     }
 }
 
-impl DerefMut for Taken<'_> {
+impl DerefMut for RankGuard<'_> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.guard
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for RankGuard<'_> {
     fn drop(&mut self) {
         locked(&self.rank_entry.seen).clone_from(&self.guard);
     }

@@ -34,7 +34,7 @@ use crate::{
     },
     catalog::{nodes::ROSTER, notes::NOTES},
     cluster::{
-        ANSWER_WITHIN, Arriving, Broken, ChunkSink, Chunks, Flow, RunLocation,
+        ANSWER_WITHIN, Broken, ChunkSink, Chunks, Flow, IncomingChunk, RunLocation,
         convert::FRAME_BYTES_MAX, parity::PARITY, reply_of, some_of, ticket,
     },
     config::real,
@@ -90,7 +90,7 @@ impl AgentServer {
             }
         };
         let thread = std::thread::Builder::new().name("tierkeep-operator".into());
-        thread.spawn(serve).map(drop).doing(|| "start a thread".into())
+        thread.spawn(serve).map(drop).with_context(|| "start a thread".into())
     }
 }
 
@@ -163,25 +163,30 @@ impl Connection {
     }
 
     /// The run that this reader gets for the one that it names, and the runs that it may list.
-    fn authorize(&self, mut site: wire::Site) -> Result<(RunLocation, Scope)> {
+    fn authorize(&self, mut location: wire::Site) -> Result<(RunLocation, Scope)> {
         if self.is_operator() {
-            return Ok((RunLocation::of(site)?, Scope::All));
+            return Ok((RunLocation::of(location)?, Scope::All));
         }
         let (settings, who) = (self.host.settings(), self.peer.who.clone());
         let mut scope = Scope::User(who.uid);
         if let Some((tenancy, tenant)) = settings.tenancy.as_ref().zip(self.tenant.get()) {
-            let open = trainer::Open { destination: site.destination, ..Default::default() };
-            site.destination = tenancy.own(tenant, &settings.buckets, &open)?.destination;
+            let open = trainer::Open { destination: location.destination, ..Default::default() };
+            location.destination = tenancy.own(tenant, &settings.buckets, &open)?.destination;
             scope = Scope::Below(tenancy.disk_dir.join(tenant.to_string()));
         }
         Ok((
-            RunLocation::of(wire::Site { uid: who.uid, gid: who.gid, groups: who.groups, ..site })?,
+            RunLocation::of(wire::Site {
+                uid: who.uid,
+                gid: who.gid,
+                groups: who.groups,
+                ..location
+            })?,
             scope,
         ))
     }
 
     fn pass_on(&self, nodes: &[String], request: wire::Request) -> Result<Vec<wire::Reply>> {
-        let (site, scope) = self.authorize(request.site.unwrap_or_default())?;
+        let (location, scope) = self.authorize(request.site.unwrap_or_default())?;
         let refused = || Error::invalid("a reader may ask only for the files of a run");
         let ask = request.ask.ok_or_else(refused)?;
         let ask = match (Query::of(&ask).transpose()?, &ask) {
@@ -198,10 +203,10 @@ impl Connection {
         };
         if nodes == [self.host.node.name()] {
             let request =
-                wire::Request { from: READER.into(), site: Some(site.wire()), ask: Some(ask) };
+                wire::Request { from: READER.into(), site: Some(location.wire()), ask: Some(ask) };
             return on_own_thread(|| Ok(vec![self.host.answer(request)]));
         }
-        let answers = self.host.peer_service.peers_of(&site)?.ask_each_for(
+        let answers = self.host.peer_service.peers_of(&location)?.ask_each_for(
             READER,
             nodes,
             &ask,
@@ -223,7 +228,7 @@ impl Connection {
             Ok(file.read_at(start + done, &mut piece[..padded(len)]).map(|()| len)?)
         });
         sent.or_else(|broken| match broken {
-            Broken::Flow(e) => Err(e).doing(|| "read a chunk".into()),
+            Broken::Flow(e) => Err(e).with_context(|| "read a chunk".into()),
             Broken::Place(e) => Err(e),
         })
     }
@@ -256,11 +261,11 @@ impl Stream<'_> {
             .into());
         }
         let what = || "send a chunk to a reader".into();
-        send(self.socket, &reply_of(Ok(Answer::Done(wire::Done {}))), &[]).doing(what)?;
+        send(self.socket, &reply_of(Ok(Answer::Done(wire::Done {}))), &[]).with_context(what)?;
         let (mut socket, mut piece, mut done) = (self.socket, AlignedBuf::new(PIECE_BYTES), 0);
         while done < self.len {
             let len = read(done, &mut piece, PIECE_BYTES.min((self.len - done) as usize))?;
-            socket.write_all(&piece[..len]).doing(what)?;
+            socket.write_all(&piece[..len]).with_context(what)?;
             done += len as u64;
         }
         Ok(())
@@ -268,12 +273,12 @@ impl Stream<'_> {
 }
 
 impl ChunkSink for Stream<'_> {
-    fn chunk(&self, _index: usize) -> Result<Box<dyn Arriving + '_>> {
+    fn chunk(&self, _index: usize) -> Result<Box<dyn IncomingChunk + '_>> {
         Ok(Box::new(self))
     }
 }
 
-impl Arriving for &Stream<'_> {
+impl IncomingChunk for &Stream<'_> {
     fn len(&self) -> u64 {
         self.len
     }

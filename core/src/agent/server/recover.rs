@@ -25,7 +25,7 @@ use tierkeep_proto::trainer as wire;
 
 use super::{
     AgentServer, NodeState,
-    process::{Peer, Who},
+    process::{Peer, UserIds},
     rank::HostedRank,
 };
 use crate::{
@@ -88,28 +88,31 @@ impl HostedRank {
 
 impl NodeState {
     /// Whether a trainer of an earlier agent may still come back for this rank.
-    pub(super) fn may_reconnect(&self, site: &RunLocation, rank: Rank) -> bool {
-        let Ok(bytes) = read_words(&self.ram_dir(site).join(name(rank.0))) else { return false };
+    pub(super) fn may_reconnect(&self, location: &RunLocation, rank: Rank) -> bool {
+        let Ok(bytes) = read_words(&self.ram_dir(location).join(name(rank.0))) else {
+            return false;
+        };
         let is_alive =
-            |kept: wire::Kept| Peer::still_there(kept.pid, kept.started, Who::own()).is_some();
+            |kept: wire::Kept| Peer::still_there(kept.pid, kept.started, UserIds::own()).is_some();
         !self.has_recovered.load(Ordering::Acquire)
             || wire::Kept::decode(&*bytes).is_ok_and(is_alive)
     }
 
     /// Whether some rank of the run has a trainer on this node, or may have one that reconnects.
-    pub(super) fn may_have_trainer(&self, site: &RunLocation) -> bool {
-        let dir = crate::config::real(&site.destination);
+    pub(super) fn may_have_trainer(&self, location: &RunLocation) -> bool {
+        let dir = crate::config::real(&location.destination);
         let hosted = |rank: u32| self.entry_at(&(dir.clone(), rank))?.seen();
-        let files = std::fs::read_dir(self.ram_dir(site).join(DIR)).into_iter().flatten().flatten();
+        let files =
+            std::fs::read_dir(self.ram_dir(location).join(DIR)).into_iter().flatten().flatten();
         let mut noted = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
         let has_trainer = |rank: u32| hosted(rank).is_some_and(|hosted| hosted.trainer().is_some());
         self.rank_entries().iter().any(|(place, _)| place.0 == dir && has_trainer(place.1))
-            || noted.any(|rank| hosted(rank).is_none() && self.may_reconnect(site, Rank(rank)))
+            || noted.any(|rank| hosted(rank).is_none() && self.may_reconnect(location, Rank(rank)))
     }
 
     /// Reads a file that an earlier agent left in a user's ram tier. From now on this thread acts as
     /// that user, because the user may replace the file by a link at any moment.
-    pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(Who, Vec<u8>)> {
+    pub(super) fn read_as_its_user(&self, file: &Path) -> Result<(UserIds, Vec<u8>)> {
         let meta = std::fs::symlink_metadata(file).at("stat", file)?;
         if !meta.is_file() || meta.len() > BYTES_MAX {
             return Err(Error::damaged(
@@ -117,7 +120,7 @@ impl NodeState {
                 "it is too large for a state file of the agent, or is not a regular file",
             ));
         }
-        let who = Who { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
+        let who = UserIds { uid: meta.uid(), gid: meta.gid(), groups: vec![meta.gid()] };
         self.users.act_as(&who)?;
         Ok((who, read_words(file).at("read", file)?))
     }

@@ -19,7 +19,7 @@ const ENDED_KEPT: usize = 64;
 const FOLLOWED_MOST: usize = 2048;
 
 /// How far a save was when its progress was read.
-pub(super) struct Seen {
+pub(super) struct SaveProgress {
     pub(super) state: wire::SaveState,
     has_ended: bool,
 }
@@ -30,9 +30,9 @@ pub(super) struct ReportedSaves {
 }
 
 impl ReportedSaves {
-    /// Creates the save of a step, which notifies `signal` of each change.
-    pub(super) fn follow(&mut self, step: u64, signal: Arc<Notifier>) -> Save {
-        let save = Save::notifying(step, signal);
+    /// Creates the save of a step, which notifies `notifier` of each change.
+    pub(super) fn follow(&mut self, step: u64, notifier: Arc<Notifier>) -> Save {
+        let save = Save::notifying(step, notifier);
         self.saves.insert(step, save.clone());
         while self.saves.len() > FOLLOWED_MOST {
             self.saves.pop_first();
@@ -49,16 +49,16 @@ impl ReportedSaves {
     }
 
     /// How far each save is, by step.
-    pub(super) fn progress(&self) -> BTreeMap<u64, Seen> {
+    pub(super) fn progress(&self) -> BTreeMap<u64, SaveProgress> {
         let seen = |save: &Save| {
             let has_ended = !save.is_open(); // Before its state is read, which may change until then.
-            Seen { state: save.state(), has_ended }
+            SaveProgress { state: save.state(), has_ended }
         };
         self.saves.iter().map(|(step, save)| (*step, seen(save))).collect()
     }
 
     /// Called after the trainer was told `progress`. Forgets the oldest saves that had ended in it.
-    pub(super) fn told(&mut self, progress: &BTreeMap<u64, Seen>) {
+    pub(super) fn mark_reported(&mut self, progress: &BTreeMap<u64, SaveProgress>) {
         let surplus = self.saves.len().saturating_sub(ENDED_KEPT);
         let ended = progress.iter().filter(|(_, seen)| seen.has_ended).map(|(step, _)| step);
         for step in ended.take(surplus) {
@@ -77,18 +77,18 @@ mod tests {
     #[test]
     fn a_save_is_forgotten_only_after_its_trainer_knows_how_it_ended() {
         let mut reported = ReportedSaves::default();
-        let signal = Arc::new(Notifier::default());
+        let notifier = Arc::new(Notifier::default());
         let waiting: Vec<Save> =
-            (0..200).map(|step| reported.follow(step, signal.clone())).collect();
+            (0..200).map(|step| reported.follow(step, notifier.clone())).collect();
         let before = reported.progress();
         // The bucket is back: all these saves end at once, and the trainer goes on saving.
         waiting.iter().for_each(|save| save.skip("a newer step is in the bucket"));
-        reported.follow(200, signal.clone());
-        reported.told(&before);
+        reported.follow(200, notifier.clone());
+        reported.mark_reported(&before);
 
         let now = reported.progress();
         assert_eq!(now.values().filter(|seen| !seen.state.skipped.is_empty()).count(), 200);
-        reported.told(&now);
+        reported.mark_reported(&now);
         assert_eq!(reported.progress().len(), ENDED_KEPT);
         assert!(reported.get(200).is_some_and(|save| save.is_open()));
     }
@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn agent_tracks_a_bounded_number_of_saves_per_trainer() {
         let mut reported = ReportedSaves::default();
-        let signal = Arc::new(Notifier::default());
-        (0..5000).for_each(|step| drop(reported.follow(step, signal.clone())));
+        let notifier = Arc::new(Notifier::default());
+        (0..5000).for_each(|step| drop(reported.follow(step, notifier.clone())));
         assert_eq!(reported.progress().len(), FOLLOWED_MOST);
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc, time::Duration};
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
-    connection::Answered,
+    connection::AnswerResult,
     connection::Connection,
     notify, other_ranks,
     rank::is_busy,
@@ -23,7 +23,7 @@ use crate::{
     error::{Context, Error, Result},
     format::{
         chunk::{CHUNK_BYTES, chunk_count},
-        manifest::{Described, Identity, replicated::TOO_MUCH},
+        manifest::{Identity, SlotDescription, replicated::TOO_MUCH},
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
@@ -53,12 +53,12 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 /// Answers how far the save is, but not whether it failed. A failure comes with the events that explain
 /// it. Otherwise a waiting trainer would learn of the failure before it can report the reason.
-fn published(save: Option<&Save>) -> Answered {
+fn published(save: Option<&Save>) -> AnswerResult {
     let published = wire::Published { save: save.map(Save::reached) };
     Ok((Answer::Published(published), Vec::new()))
 }
 
-fn done() -> Answered {
+fn done() -> AnswerResult {
     Ok((Answer::Done(wire::Done {}), Vec::new()))
 }
 
@@ -96,7 +96,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn call(self: &Arc<Self>, id: u64, call: Call) -> Answered {
+    pub(super) fn call(self: &Arc<Self>, id: u64, call: Call) -> AnswerResult {
         match call {
             Call::Hello(_) => Err(Error::invalid("the client repeated the handshake")),
             Call::Interrupt(_) => done(), // `Connection::listen` has handled it.
@@ -110,7 +110,7 @@ impl Connection {
         }
     }
 
-    fn call_on(self: &Arc<Self>, hosted: &Arc<HostedRank>, id: u64, call: Call) -> Answered {
+    fn call_on(self: &Arc<Self>, hosted: &Arc<HostedRank>, id: u64, call: Call) -> AnswerResult {
         let session = &hosted.session;
         if matches!(call, Call::Begin(_) | Call::Restored(_) | Call::Lease(_)) {
             *crate::util::notify::locked(&self.last_fetch) = None;
@@ -179,10 +179,10 @@ impl Connection {
                 })?;
                 let fd = file
                     .try_clone()
-                    .doing(|| format!("pass {} to the training process", read.name))?;
+                    .with_context(|| format!("pass {} to the training process", read.name))?;
                 Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
             }
-            Call::Mend(mend) => repair_shard(hosted, &mend),
+            Call::Mend(repair) => repair_shard(hosted, &repair),
             Call::Pin(pin) => {
                 session.pin(pin.step, pin.pinned)?;
                 done()
@@ -205,7 +205,7 @@ impl Connection {
         }
     }
 
-    fn open(self: &Arc<Self>, open: &wire::Open) -> Answered {
+    fn open(self: &Arc<Self>, open: &wire::Open) -> AnswerResult {
         if self.hosted().is_some() {
             return Err(Error::invalid("the client has already opened a run on this connection"));
         }
@@ -295,10 +295,11 @@ impl Connection {
         }
     }
 
-    fn begin(&self, hosted: &HostedRank, how: &wire::Begin) -> Answered {
+    fn begin(&self, hosted: &HostedRank, how: &wire::Begin) -> AnswerResult {
         let quiet = || Ok(()); // The trainer has waited for its copies before it asked.
-        let found =
-            hosted.session.begin(&convert::how_to_begin(how), &quiet, &|| hosted.forget_saves())?;
+        let found = hosted
+            .session
+            .begin(&convert::start_options_of(how), &quiet, &|| hosted.forget_saves())?;
         let record = attempt(hosted)?.record;
         // Not earlier, because the slots belong to the earlier attempt until this one has started.
         self.remember(hosted);
@@ -310,16 +311,16 @@ impl Connection {
             decisions: hosted.session.resume_decisions(),
         };
         hosted.set_shard(found);
-        hosted.session.storage.signal.notify(); // The rank may be busy now.
+        hosted.session.storage.notifier.notify(); // The rank may be busy now.
         Ok((Answer::Begun(begun), Vec::new()))
     }
 
     /// Sends slots that the trainer has not mapped yet, so that it can map them before the first save.
-    fn slots(&self, hosted: &HostedRank) -> Answered {
+    fn slots(&self, hosted: &HostedRank) -> AnswerResult {
         let storage = &hosted.session.storage;
         let deadline = Deadline::after(&self.host.clock, SLOTS_WAIT);
         loop {
-            let seen = storage.signal.seen();
+            let seen = storage.notifier.seen();
             // Read this before the slots. Otherwise a slot that is made in between would be missed.
             let more = hosted.session.is_preparing();
             let slots = hosted.unmapped(FDS_MAX);
@@ -328,7 +329,7 @@ impl Connection {
                 && !self.is_over()
                 && let Some(left) = deadline.left(&self.host.clock)
             {
-                storage.signal.wait(seen, left.min(Duration::from_millis(50)));
+                storage.notifier.wait(seen, left.min(Duration::from_millis(50)));
                 continue;
             }
             let more = more || slots.len() == FDS_MAX;
@@ -338,7 +339,7 @@ impl Connection {
         }
     }
 
-    fn lease(&self, hosted: &HostedRank, id: u64, lease: &wire::Lease) -> Answered {
+    fn lease(&self, hosted: &HostedRank, id: u64, lease: &wire::Lease) -> AnswerResult {
         let since = self.host.clock.monotonic();
         let persister = attempt(hosted)?.persister;
         // Fails also if this rank has tried to start a newer attempt without success, because then
@@ -367,7 +368,7 @@ impl Connection {
         Ok((Answer::Leased(leased), fds))
     }
 
-    fn publish(&self, hosted: &HostedRank, publish: wire::Publish) -> Answered {
+    fn publish(&self, hosted: &HostedRank, publish: wire::Publish) -> AnswerResult {
         let (slot, step) = (publish.slot, publish.step);
         let LocalAttempt { record, persister, .. } = attempt(hosted)?;
         let Some(in_hand) = hosted.take_filled(slot, step) else {
@@ -392,14 +393,14 @@ impl Connection {
     /// Waits for the same request from a lost connection, which may still be running.
     fn wait_for_publish(&self, hosted: &HostedRank, slot: u64) {
         let deadline = Deadline::after(&self.host.clock, PUBLISH_WAIT);
-        let signal = &hosted.session.storage.signal;
+        let notifier = &hosted.session.storage.notifier;
         loop {
-            let seen = signal.seen();
+            let seen = notifier.seen();
             if !hosted.is_publishing(slot) || self.is_over() {
                 return;
             }
             let Some(left) = deadline.left(&self.host.clock) else { return };
-            signal.wait(seen, left.min(Duration::from_millis(50)));
+            notifier.wait(seen, left.min(Duration::from_millis(50)));
         }
     }
 
@@ -409,7 +410,7 @@ impl Connection {
         record: &AttemptRecord,
         in_hand: LeasedSlot,
         publish: wire::Publish,
-    ) -> Answered {
+    ) -> AnswerResult {
         let wire::Publish { step, bytes, chunks, manifest, words, .. } = publish;
         let LeasedSlot { filling, persister, save, since } = in_hand;
         let file = filling.slot();
@@ -441,17 +442,17 @@ impl Connection {
             savers: config.savers.clone(),
         };
         let words = words.unwrap_or_else(|| TOO_MUCH.into());
-        let described = Described { manifest, chunks, words };
+        let described = SlotDescription { manifest, chunks, words };
         let filled = FilledSlot { identity, len: bytes, described, save: save.clone() };
         hosted.session.publish(filling, filled, &persister)?;
         hosted.was_saved(CheckpointKey::new(Step(step), &record.attempt));
         let took = self.host.clock.monotonic().saturating_sub(since);
-        let counters = &hosted.session.storage.observer.counters;
+        let counters = &hosted.session.storage.event_log.counters;
         add(&counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));
         published(Some(&save))
     }
 
-    fn close(&self, hosted: &Arc<HostedRank>, close: &wire::Close) -> Answered {
+    fn close(&self, hosted: &Arc<HostedRank>, close: &wire::Close) -> AnswerResult {
         let config = hosted.session.storage.config.clone();
         hosted.died(&self.host.clock);
         hosted.announce_close();
@@ -491,8 +492,8 @@ fn attempt(hosted: &HostedRank) -> Result<LocalAttempt> {
     })
 }
 
-fn tier(hosted: &HostedRank, said: i32) -> Result<Arc<dyn Tier>> {
-    let kind = convert::tier_kind(said)?;
+fn tier(hosted: &HostedRank, code: i32) -> Result<Arc<dyn Tier>> {
+    let kind = convert::tier_kind(code)?;
     let tier = hosted.session.tiers().into_iter().find(|tier| tier.kind() == kind);
     tier.ok_or_else(|| Error::Bug(format!("this run has no {kind} tier")))
 }
@@ -501,7 +502,7 @@ fn descriptor(slot: &Slot) -> Result<OwnedFd> {
     Ok(slot
         .file()
         .try_clone()
-        .doing(|| "pass a shared memory file to the training process".into())?
+        .with_context(|| "pass a shared memory file to the training process".into())?
         .into())
 }
 
@@ -538,40 +539,42 @@ fn reconnect(
 
 /// Repairs chunks that the trainer found damaged. The trainer only names the chunks. The good bytes
 /// come from copies that the agent reads.
-fn repair_shard(hosted: &HostedRank, mend: &wire::Mend) -> Answered {
+fn repair_shard(hosted: &HostedRank, repair: &wire::Mend) -> AnswerResult {
     let shard = hosted.shard().ok_or_else(|| {
         Error::invalid("the client reported damaged checkpoint data before it began a restore")
     })?;
-    let rank = Rank(mend.rank);
+    let rank = Rank(repair.rank);
     let all = std::iter::once(&shard).chain(&shard.others);
     let storage = &hosted.session.storage;
     let found = &match all.into_iter().find(|shard| shard.rank == rank) {
         Some(found) => found.clone(),
         // The trainer reads parts of it, because its tensors are cut in another way now.
-        None if mend.from_peers => shard_here(storage, &attempt(hosted)?.record, &shard.key, rank)?,
+        None if repair.from_peers => {
+            shard_here(storage, &attempt(hosted)?.record, &shard.key, rank)?
+        }
         None => {
             return Err(Error::invalid(format!(
                 "the client reported damaged data of {rank}, but has not restored that rank"
             )));
         }
     };
-    if mend.lost {
+    if repair.lost {
         found.mark_lost();
         return done();
     }
     // A rank repairs another rank's shard only if it cannot go on otherwise.
-    if !found.repairs && !mend.from_peers {
+    if !found.repairs && !repair.from_peers {
         return done();
     }
     let mut damaged = vec![BTreeSet::new(); found.copies.len()];
-    for wire::Damage { copy, chunks } in &mend.damage {
+    for wire::Damage { copy, chunks } in &repair.damage {
         let index = usize::try_from(*copy).unwrap_or(usize::MAX);
         let Some(bad) = damaged.get_mut(index) else { continue };
         let count = found.copies[index].manifest.payload.chunks.len();
         let chunks = chunks.iter().filter_map(|chunk| usize::try_from(*chunk).ok());
         bad.extend(chunks.filter(|chunk| *chunk < count));
     }
-    if !mend.from_peers {
+    if !repair.from_peers {
         found.repair(&damaged);
         return done();
     }

@@ -70,16 +70,16 @@ impl AgentServer {
     /// How much of each share of a tier is in use, for all runs with ranks or replicas on this node. Blocks
     /// as long as a disk hangs.
     pub fn shares(&self, tier: TierKind) -> Vec<ShareView> {
-        let quotas = self.peer_service.sites();
-        let quotas = quotas.iter().flat_map(|site| self.node.quotas(site));
+        let quotas = self.peer_service.locations();
+        let quotas = quotas.iter().flat_map(|location| self.node.quotas(location));
         let quotas: BTreeMap<String, Quota> = quotas
             .filter(|quota| quota.tier == tier)
             .map(|quota| (quota.owner.clone(), quota))
             .collect();
         let view = |(owner, quota): (String, Quota)| {
-            let told =
+            let reported =
                 |e: &std::io::Error| tracing::warn!("could not count the files of {owner}: {e}");
-            let bytes = quota.used().inspect_err(told).ok()?;
+            let bytes = quota.used().inspect_err(reported).ok()?;
             Some(ShareView { owner, tier, bytes, bytes_max: quota.bytes_max })
         };
         quotas.into_iter().filter_map(view).collect()
@@ -88,34 +88,34 @@ impl AgentServer {
 
 impl NodeState {
     /// The memory budget of a run: for a rank of this node if `is_session`, else for replicas.
-    pub(super) fn budget(&self, site: &RunLocation, is_session: bool) -> Result<Budget> {
+    pub(super) fn budget(&self, location: &RunLocation, is_session: bool) -> Result<Budget> {
         if self.settings.tenancy.is_some() {
-            let ram_dir = self.ram_dir(site); // This may wait for a disk. So do not lock before.
+            let ram_dir = self.ram_dir(location); // This may wait for a disk. So do not lock before.
             let mut runs = locked(&self.runs_in_ram);
             if runs.len() >= RUNS_MAX {
                 runs.retain(|ram_dir, _| ram_dir.exists());
             }
-            runs.insert(ram_dir, site.destination.clone());
+            runs.insert(ram_dir, location.destination.clone());
         }
-        let quotas = self.quotas(site).into_iter().filter(|quota| quota.tier == TierKind::Ram);
-        let budget = self.users.budget(site.uid, &self.settings)?;
+        let quotas = self.quotas(location).into_iter().filter(|quota| quota.tier == TierKind::Ram);
+        let budget = self.users.budget(location.uid, &self.settings)?;
         Ok(budget
             .with_quotas(quotas.collect())
-            .evicting_by(Arc::new(self.ram.requester(site, is_session))))
+            .evicting_by(Arc::new(self.ram.requester(location, is_session))))
     }
 
     /// The limits for a run's files on disk.
-    pub(super) fn disk_quotas(&self, site: &RunLocation) -> Arc<[Quota]> {
-        let quotas = self.quotas(site).into_iter().filter(|quota| quota.tier == TierKind::Disk);
+    pub(super) fn disk_quotas(&self, location: &RunLocation) -> Arc<[Quota]> {
+        let quotas = self.quotas(location).into_iter().filter(|quota| quota.tier == TierKind::Disk);
         quotas.collect()
     }
 
     /// All limits that hold for a run.
-    fn quotas(&self, site: &RunLocation) -> Vec<Quota> {
+    fn quotas(&self, location: &RunLocation) -> Vec<Quota> {
         let shares = self.shares.get().copied().unwrap_or_default();
-        let run = format!("run {}", site.destination.display());
-        let (user, ram, disk) = self.user_of(site);
-        let (run_ram, run_disk) = (only(self.ram_dir(site)), only(self.home(site)));
+        let run = format!("run {}", location.destination.display());
+        let (user, ram, disk) = self.user_of(location);
+        let (run_ram, run_disk) = (only(self.ram_dir(location)), only(self.home(location)));
         let limit = |max: Option<u64>, setting, tier, owner: &str, dirs: Dirs| {
             max.map(|bytes_max| Quota { owner: owner.into(), tier, bytes_max, setting, dirs })
         };
@@ -140,16 +140,16 @@ impl NodeState {
 
     /// The user whose share a run belongs to, with that user's directories in RAM and on disk. `None` for the
     /// disk: they may be anywhere.
-    fn user_of(&self, site: &RunLocation) -> (String, Dirs, Option<Dirs>) {
+    fn user_of(&self, location: &RunLocation) -> (String, Dirs, Option<Dirs>) {
         let tenancy = self.settings.tenancy.as_ref();
         let disk_dir = tenancy.map(|tenancy| tenancy.disk_dir.clone());
         let places = self.settings.buckets.clone();
         let of = move |destination: &Path| {
             namespace_of(disk_dir.as_deref()?, &places, destination).map(String::from)
         };
-        let root = self.users.root_of(site.uid);
-        let Some((tenancy, namespace)) = tenancy.zip(of(&site.destination)) else {
-            return (format!("user {}", site.uid), only(root), None);
+        let root = self.users.root_of(location.uid);
+        let Some((tenancy, namespace)) = tenancy.zip(of(&location.destination)) else {
+            return (format!("user {}", location.uid), only(root), None);
         };
         let disk = only(tenancy.disk_dir.join(&namespace));
         let (runs, name) = (self.runs_in_ram.clone(), format!("namespace {namespace}"));

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use super::{AgentServer, process::Who, rank::HostedRank};
+use super::{AgentServer, process::UserIds, rank::HostedRank};
 use crate::{
     cluster::RunLocation,
     each_counter,
@@ -147,10 +147,10 @@ impl AgentServer {
                 replica_stores.iter().map(|replica_store| replica_store.held().len()).sum(),
             ),
             held_bytes: replica_stores.iter().map(|replica_store| replica_store.bytes()).sum(),
-            received_bytes: sum(&self.peer_service.tally.received_bytes),
-            given_bytes: sum(&self.peer_service.tally.given_bytes),
-            healed_bytes: sum(&self.peer_service.tally.healed_bytes),
-            offers_refused: sum(&self.peer_service.tally.offers_refused),
+            received_bytes: sum(&self.peer_service.transfer_counters.received_bytes),
+            given_bytes: sum(&self.peer_service.transfer_counters.given_bytes),
+            healed_bytes: sum(&self.peer_service.transfer_counters.repaired_bytes),
+            offers_refused: sum(&self.peer_service.transfer_counters.offers_refused),
         })
     }
 }
@@ -158,8 +158,8 @@ impl AgentServer {
 const SAVE_TIMES_MAX: usize = 1024;
 
 impl HostedRank {
-    pub(super) fn site(&self) -> RunLocation {
-        let Who { uid, gid, groups } = self.who.clone();
+    pub(super) fn location(&self) -> RunLocation {
+        let UserIds { uid, gid, groups } = self.who.clone();
         RunLocation {
             destination: self.session.storage.config.destination.clone(),
             uid,
@@ -184,7 +184,7 @@ impl HostedRank {
             Error::Skipped { .. } => error.chain(),
             _ => format!("step {step} was not saved: {}", error.chain()),
         };
-        locked(&self.session.storage.observer.failures).add(Stage::Ram, step, &reason, false);
+        locked(&self.session.storage.event_log.failures).add(Stage::Ram, step, &reason, false);
     }
 
     /// The trainer has given up these steps. After a reconnect it repeats old ones, which do not count again.
@@ -192,13 +192,13 @@ impl HostedRank {
         let newest = self.session.storage.pool.holds().into_iter().map(|key| key.step.0).max();
         for step in steps.iter().filter(|step| Some(**step) > newest) {
             let reason = format!("step {step} failed in the trainer, whose log has the reason");
-            locked(&self.session.storage.observer.failures).add(Stage::Ram, *step, &reason, true);
+            locked(&self.session.storage.event_log.failures).add(Stage::Ram, *step, &reason, true);
         }
     }
 
     /// The stages at which saves have failed, or are stuck.
     pub(super) fn failed_saves(&self) -> BTreeMap<Stage, FailedSaves> {
-        let mut all = locked(&self.session.storage.observer.failures).by_stage();
+        let mut all = locked(&self.session.storage.event_log.failures).by_stage();
         let Some((_, persister)) = self.session.running() else { return all };
         for (stage, newest, stuck) in [
             (Stage::Ram, persister.newest().map(|key| key.step.0), None),
@@ -222,7 +222,7 @@ impl HostedRank {
         let running = self.session.running();
         let persister = running.as_ref().map(|(_, persister)| persister);
         let (wanted, there) = persister.map_or((0, 0), |c| c.copies(alive));
-        let counters = &self.session.storage.observer.counters;
+        let counters = &self.session.storage.event_log.counters;
         let sum = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let failed = self.failed_saves();
         macro_rules! view {

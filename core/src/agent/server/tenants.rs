@@ -230,16 +230,16 @@ mod tests {
     }
 
     #[derive(Debug)]
-    struct Nobody;
+    struct RejectAll;
 
-    impl Identify for Nobody {
+    impl Identify for RejectAll {
         fn identify(&self, _: &str) -> Result<Tenant> {
             Err(Error::invalid("nobody's"))
         }
     }
 
     fn tenancy() -> Tenancy {
-        Tenancy { disk_dir: "/disk".into(), identify: Arc::new(Nobody) }
+        Tenancy { disk_dir: "/disk".into(), identify: Arc::new(RejectAll) }
     }
 
     fn tenant() -> Tenant {

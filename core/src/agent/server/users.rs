@@ -19,12 +19,12 @@ use std::{
 
 use super::{
     Settings,
-    process::{Peer, Who},
+    process::{Peer, UserIds},
 };
 use crate::{
     config::bucket::Bucket,
     error::{Context, Error, Result},
-    tier::memory::budget::{Budget, Counted},
+    tier::memory::budget::{Budget, BudgetScope},
     util::{notify::locked, sys},
 };
 
@@ -37,7 +37,7 @@ pub(super) struct Users {
     template: PathBuf,
     own: u32,
     /// The existing ram tiers of all users.
-    roots: Counted,
+    roots: BudgetScope,
 }
 
 impl Users {
@@ -87,7 +87,7 @@ impl Users {
     ///
     /// # Errors
     /// The agent does not serve that user.
-    pub(super) fn act_as(&self, who: &Who) -> Result<()> {
+    pub(super) fn act_as(&self, who: &UserIds) -> Result<()> {
         let uid = who.uid;
         if uid == self.own {
             return Ok(());
@@ -96,7 +96,7 @@ impl Users {
             return Err(Error::invalid(format!("the agent does not serve user {uid}")));
         }
         sys::files_as(uid, who.gid, &who.groups)
-            .doing(|| format!("switch to the file permissions of user {uid}"))
+            .with_context(|| format!("switch to the file permissions of user {uid}"))
     }
 
     /// The existing ram tiers of all users.
@@ -144,7 +144,7 @@ impl Users {
     }
 
     /// The memory budget that all users share.
-    pub(super) fn whole_budget(&self, settings: &Settings) -> Result<Budget> {
+    pub(super) fn total_budget(&self, settings: &Settings) -> Result<Budget> {
         Ok(Budget::open(&self.own_root(), settings.ram_bytes_max)?.among(self.roots.clone()))
     }
 
@@ -177,7 +177,7 @@ pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) ->
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()
             .spawn_scoped(scope, work)
-            .doing(|| "start a thread".into())?;
+            .with_context(|| "start a thread".into())?;
         thread
             .join()
             .unwrap_or_else(|_| Err(Error::Bug("the handler of a request panicked".into())))

@@ -21,12 +21,12 @@ const BATCH: usize = 64;
 
 /// The numbers of the records and of the marks that any tier lists.
 #[derive(Default, PartialEq)]
-struct Listed {
+struct ListedAttempts {
     records: BTreeSet<u32>,
     joined: BTreeSet<u32>,
 }
 
-impl Listed {
+impl ListedAttempts {
     fn of(tiers: &[&dyn Tier]) -> Result<Self> {
         let mut listed = Self::default();
         for tier in tiers {
@@ -47,12 +47,12 @@ impl Attempts {
     /// A tier did not answer, or a record has a newer format. Damaged records are no error here:
     /// [`check_lineage`](Self::check_lineage) reports them.
     pub fn load(tiers: &[&dyn Tier]) -> Result<Self> {
-        let mut listed = Listed::of(tiers)?;
+        let mut listed = ListedAttempts::of(tiers)?;
         loop {
             match Self::read_listed(tiers, &listed) {
                 // A leader may have written a summary after the listing.
                 Err(e) if e.is_not_found() => {
-                    let before = std::mem::replace(&mut listed, Listed::of(tiers)?);
+                    let before = std::mem::replace(&mut listed, ListedAttempts::of(tiers)?);
                     if before == listed {
                         return Err(e);
                     }
@@ -62,7 +62,7 @@ impl Attempts {
         }
     }
 
-    fn read_listed(tiers: &[&dyn Tier], listed: &Listed) -> Result<Self> {
+    fn read_listed(tiers: &[&dyn Tier], listed: &ListedAttempts) -> Result<Self> {
         if listed.records.is_empty() {
             return Ok(Self { are_copied: true, ..Self::of(copied::records_of(tiers)?) });
         }

@@ -44,10 +44,10 @@ impl StartInfo {
     /// The member of a record that was checked already.
     pub(crate) fn of(bytes: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
-        struct Stored {
+        struct StoredRecord {
             start: Option<StartInfo>,
         }
-        serde_json::from_slice::<Stored>(bytes).ok()?.start
+        serde_json::from_slice::<StoredRecord>(bytes).ok()?.start
     }
 
     /// The same as [`create`](super::create), for a record with this member.
@@ -67,12 +67,12 @@ impl StartInfo {
 
     fn encode(&self, record: &AttemptRecord) -> Result<Vec<u8>> {
         #[derive(Serialize)]
-        struct Stored<'a> {
+        struct StoredRecord<'a> {
             #[serde(flatten)]
             record: &'a AttemptRecord,
             start: &'a StartInfo,
         }
-        let body = serde_json::to_vec(&Stored { record, start: self });
+        let body = serde_json::to_vec(&StoredRecord { record, start: self });
         Ok(record::seal(&body.map_err(|e| Error::Bug(format!("attempt: {e}")))?))
     }
 }

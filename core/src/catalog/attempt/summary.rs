@@ -61,7 +61,7 @@ impl Outline {
 
 /// Older attempts in short, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Written", into = "Written")]
+#[serde(try_from = "StoredSummary", into = "StoredSummary")]
 pub struct Summary(pub(super) Arc<[Outline]>);
 
 impl Summary {
@@ -77,7 +77,7 @@ fn find(outlines: &[Outline], number: u32) -> Option<&Outline> {
 
 /// A summary as it is stored.
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct StoredSummary {
     savers: Vec<String>,
     attempts: Vec<Row>,
 }
@@ -86,7 +86,7 @@ struct Written {
 /// and its attempt's id unless the row of that number has the same.
 type Row = (u32, Id, Option<(u32, u64, Option<Id>)>, usize, String, Option<u32>);
 
-impl From<Summary> for Written {
+impl From<Summary> for StoredSummary {
     fn from(Summary(all): Summary) -> Self {
         let sets: BTreeSet<&str> = all.iter().map(|one| &*one.savers).collect();
         let indexes: BTreeMap<&str, usize> = sets.iter().copied().zip(0..).collect();
@@ -105,10 +105,10 @@ impl From<Summary> for Written {
     }
 }
 
-impl TryFrom<Written> for Summary {
+impl TryFrom<StoredSummary> for Summary {
     type Error = String;
 
-    fn try_from(written: Written) -> Result<Self, String> {
+    fn try_from(written: StoredSummary) -> Result<Self, String> {
         let sets: Vec<Arc<str>> = written.savers.into_iter().map(Arc::from).collect();
         let mut all: Vec<Outline> = Vec::new();
         for (number, id, parent, savers, flags, withdraws) in written.attempts {

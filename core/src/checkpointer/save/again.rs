@@ -19,14 +19,14 @@ use crate::{
     catalog::{attempt::Parent, commit::TierListing, notes},
     checkpointer::{
         Checkpointer, Inner, SaveRequest,
-        snapshot::{Snapshot, Taken},
+        snapshot::{CopyChecksums, Snapshot},
     },
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
     ids::Step,
-    persist::save::{Judged, Level, Save},
+    persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
-    state::copy::floats::Worst,
+    state::copy::floats::FloatClass,
     tier::{Tier, TierKind},
     util::notify::locked,
 };
@@ -37,7 +37,7 @@ const NOTE_WAIT: Duration = Duration::from_secs(5);
 
 /// After how many saves in a row without a change a warning is reported. One or two are normal, because a
 /// warm-up may begin with a learning rate of 0.
-const UNCHANGED_TOLD: u32 = 3;
+const WARN_AFTER_UNCHANGED: u32 = 3;
 
 /// How many tensors with NaN or infinity a manifest names.
 const NAMED_MAX: usize = 16;
@@ -64,19 +64,19 @@ impl Checkpointer {
         &self,
         save: &Save,
         request: SaveRequest,
-        going: &dyn RunningAttempt,
+        running: &dyn RunningAttempt,
     ) -> Result<()> {
         let news = notes::news(&save.remembered().meta, &request.meta);
         let newest = locked(&self.inner.saves).last_key_value().map_or(0, |(step, _)| *step);
         if news.is_none() && newest > save.step() {
             // The weights of older saves are not remembered, so they cannot be compared.
-            if !self.inner.told_older.swap(true, Ordering::Relaxed) {
+            if !self.inner.warned_older.swap(true, Ordering::Relaxed) {
                 let text = format!(
                     "step {} was saved before step {newest} and cannot be saved again: steps must \
                      increase, so count them over all epochs",
                     save.step()
                 );
-                self.observer().error("not_saved", Some(save.step()), text);
+                self.event_log().error("not_saved", Some(save.step()), text);
             }
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Checkpointer {
             false => None,
         };
         if let Some(changed) = changed {
-            if std::mem::replace(&mut save.remembered().told_changed, true) {
+            if std::mem::replace(&mut save.remembered().reported_changed, true) {
                 return Ok(());
             }
             let step = save.step();
@@ -96,12 +96,12 @@ impl Checkpointer {
                  save({}, ...), and count steps over all epochs; or change it before the first save",
                 step + 1
             );
-            self.observer().error("not_saved", Some(step), text);
+            self.event_log().error("not_saved", Some(step), text);
             return Ok(());
         }
         let Some(mut news) = news else { return Ok(()) };
         news.saved_unix_ms = self.inner.context().clock.unix_ms();
-        let key = CheckpointKey::new(Step(save.step()), &going.record().attempt);
+        let key = CheckpointKey::new(Step(save.step()), &running.record().attempt);
         self.inner.note(save, key, news)
     }
 
@@ -177,7 +177,7 @@ impl Checkpointer {
              place. Save a state that has changed since as a later step",
             key.step
         );
-        self.observer().warn("already_saved", Some(key.step.0), text);
+        self.event_log().warn("already_saved", Some(key.step.0), text);
         if let Some(mut news) = notes::news(&Meta::default(), meta) {
             news.saved_unix_ms = self.inner.context().clock.unix_ms();
             self.inner.note(&save, key.clone(), news)?;
@@ -215,7 +215,7 @@ impl Checkpointer {
 
 impl Inner {
     /// Checks what the copy found in the floats, and names the tensors that have gone bad.
-    pub(super) fn judge(self: &Arc<Self>, save: &Save, taken: &mut Taken) {
+    pub(super) fn judge(self: &Arc<Self>, save: &Save, taken: &mut CopyChecksums) {
         let older: Vec<Save> =
             locked(&self.saves).range(..save.step()).map(|s| s.1.clone()).collect();
         let mut floats = None;
@@ -228,19 +228,20 @@ impl Inner {
         let unchanged =
             before.as_ref().filter(|_| is_unchanged).map_or(0, |before| before.unchanged + 1);
         // Weights that are NaN stay so, and that has its own warning.
-        if unchanged == UNCHANGED_TOLD && !before.as_ref().is_some_and(|before| before.is_bad) {
+        if unchanged == WARN_AFTER_UNCHANGED && !before.as_ref().is_some_and(|before| before.is_bad)
+        {
             self.warn_unchanged(save.step());
         }
-        let worst = |wanted: Worst| {
+        let worst = |wanted: FloatClass| {
             let found = taken.floats.non_finite().filter(move |(_, worst)| *worst == wanted);
             found.map(|(name, _)| name.clone()).collect::<HashSet<_>>()
         };
         let infinite = match &before {
             Some(before) => before.infinite.clone(),
-            None => Arc::new(worst(Worst::Infinite)),
+            None => Arc::new(worst(FloatClass::Infinite)),
         };
-        let mut bad: Vec<Arc<str>> = worst(Worst::Nan).into_iter().collect();
-        bad.extend(worst(Worst::Infinite).difference(&infinite).cloned());
+        let mut bad: Vec<Arc<str>> = worst(FloatClass::Nan).into_iter().collect();
+        bad.extend(worst(FloatClass::Infinite).difference(&infinite).cloned());
         bad.sort_unstable();
         let good = match (&before, bad.is_empty()) {
             (_, true) => Some(save.step()),
@@ -251,14 +252,15 @@ impl Inner {
             self.warn_non_finite(save.step(), &bad, good);
         }
         let mut remembered = save.remembered();
-        remembered.judged = Some(Judged { infinite, is_bad: !bad.is_empty(), good, unchanged });
+        remembered.judged =
+            Some(WeightCheck { infinite, is_bad: !bad.is_empty(), good, unchanged });
         remembered.floats = Some(taken.floats.clone());
         taken.non_finite = bad.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     }
 
     /// The step that this start resumed from, if its weights have no NaN or infinity.
     fn good_parent(self: &Arc<Self>) -> Option<u64> {
-        let parent = self.owner.going()?.record().parent?;
+        let parent = self.owner.running_attempt()?.record().parent?;
         let tiers = Checkpointer { inner: self.clone() }.tiers();
         let is_bad = |tier: &Arc<dyn Tier>| {
             TierListing::of(&**tier, &parent.key()).is_ok_and(|listing| listing.non_finite)
@@ -268,11 +270,11 @@ impl Inner {
 
     fn warn_unchanged(&self, step: u64) {
         let text = format!(
-            "step {step} and the {UNCHANGED_TOLD} saves before it have the same weights: check \
+            "step {step} and the {WARN_AFTER_UNCHANGED} saves before it have the same weights: check \
              that the state holds the model that trains. After creating a new model, create the \
              state again"
         );
-        self.context().observer.warn("unchanged", Some(step), text);
+        self.context().event_log.warn("unchanged", Some(step), text);
     }
 
     fn warn_non_finite(&self, step: u64, tensors: &[Arc<str>], good: Option<u64>) {
@@ -292,13 +294,13 @@ impl Inner {
             }
         };
         let text = format!("step {step} has NaN or infinity in {}{more}: {way_out}", tensors[0]);
-        self.context().observer.warn("non_finite", Some(step), text);
+        self.context().event_log.warn("non_finite", Some(step), text);
     }
 
     /// Stores metrics and tags that came after the save. If a tier is slow, this
     /// continues in the background.
     fn note(self: &Arc<Self>, save: &Save, key: CheckpointKey, news: Meta) -> Result<()> {
-        let (noting, save) = (Noting::new(self.clone()), save.clone());
+        let (noting, save) = (PendingMetrics::new(self.clone()), save.clone());
         let (done, wait) = mpsc::channel();
         let work = move || {
             let inner = &noting.0;
@@ -309,7 +311,7 @@ impl Inner {
                         "could not keep the metrics and tags that came after the save of {key}: {}",
                         e.chain()
                     );
-                    inner.context().observer.error("note_failed", Some(key.step.0), text);
+                    inner.context().event_log.error("note_failed", Some(key.step.0), text);
                 }
             }
             let _ = done.send(()); // The caller may have stopped waiting.
@@ -322,18 +324,18 @@ impl Inner {
 }
 
 /// Metrics that are being stored. Closing the handle waits for them.
-struct Noting(Arc<Inner>);
+struct PendingMetrics(Arc<Inner>);
 
-impl Noting {
+impl PendingMetrics {
     fn new(inner: Arc<Inner>) -> Self {
         inner.publishing.fetch_add(1, Ordering::AcqRel);
         Self(inner)
     }
 }
 
-impl Drop for Noting {
+impl Drop for PendingMetrics {
     fn drop(&mut self) {
         self.0.publishing.fetch_sub(1, Ordering::AcqRel);
-        self.0.context().signal.notify();
+        self.0.context().notifier.notify();
     }
 }

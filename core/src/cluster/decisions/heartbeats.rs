@@ -7,7 +7,7 @@
 
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
-use super::{Decisions, RankProgress, WHOLE, topic::Topic};
+use super::{COMPLETE, Decisions, RankProgress, topic::Topic};
 use crate::{cluster::Peers, error::Result, ids::AttemptRef};
 
 impl Decisions {
@@ -21,22 +21,26 @@ impl Decisions {
         if count > seen {
             return Ok(count);
         }
-        self.record(&Topic::Heartbeat(towards).at(step).with(count), WHOLE).map(|_| count + 1)
+        self.record(&Topic::Heartbeat(towards).at(step).with(count), COMPLETE).map(|_| count + 1)
     }
 }
 
 /// The heartbeat of a rank that still fetches its shard of the resumed `step`, for which all lanes wait.
 /// It cannot read the decisions yet, so `number` comes from the time since its start.
 pub(crate) fn beat_while_fetching(peers: &Peers, attempt: &AttemptRef, step: u64, number: u128) {
-    let Some(led) = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == *attempt)
+    let Some(led) = peers.cluster.led(&peers.location).filter(|led| led.record.attempt == *attempt)
     else {
         return;
     };
     for towards in [RankProgress::Held, RankProgress::OnDisk] {
         let name =
             Topic::Heartbeat(towards).at(step).with(format_args!("fetch{number}")).to_string();
-        let beat =
-            wire::Decide { attempt: attempt.dir(), name, text: Some(WHOLE.into()), remove: false };
+        let beat = wire::Decide {
+            attempt: attempt.dir(),
+            name,
+            text: Some(COMPLETE.into()),
+            remove: false,
+        };
         if let Err(e) = peers.ask_leader(&led.node, Ask::Decide(beat)) {
             return tracing::debug!("could not report the progress of a fetch: {}", e.chain());
         }

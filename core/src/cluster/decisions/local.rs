@@ -44,7 +44,7 @@ const MARK: &str = "=:";
 const NEWS_MAX: usize = 4096;
 
 /// One change: the name of a decision, and its text now. `None`: it was deleted.
-pub(crate) type Word = (String, Option<String>);
+pub(crate) type DecisionChange = (String, Option<String>);
 
 /// The decisions of one start of the job, in a directory. Listeners learn only of changes made
 /// through this value.
@@ -53,10 +53,10 @@ pub(crate) struct LocalDecisions {
     dir: PathBuf,
     /// A random id of this value. A listener that knows another id receives all decisions again.
     life: Id,
-    news: Mutex<News>,
+    news: Mutex<ChangeLog>,
     changed: Notifier,
     /// Set if only this process writes to the directory.
-    sole: Option<Sole>,
+    sole: Option<SingleWriter>,
     /// The ranks on this node. They are notified of every change.
     ranks: Mutex<Vec<Weak<Notifier>>>,
     /// The reports of a job on several nodes, and how many of its ranks save.
@@ -65,14 +65,14 @@ pub(crate) struct LocalDecisions {
 
 /// The decisions of a directory that has one writer.
 #[derive(Debug)]
-struct Sole {
+struct SingleWriter {
     /// The directory in RAM for links that the disk refuses.
     fallback: PathBuf,
     /// The texts by name, once both directories were read. Locked while a link is created or deleted.
     known: Mutex<Option<BTreeMap<String, String>>>,
 }
 
-impl Sole {
+impl SingleWriter {
     /// Lets `work` read or change the decisions. `dir` is their directory on disk.
     fn with<T>(
         &self,
@@ -95,10 +95,10 @@ impl Sole {
 }
 
 #[derive(Debug, Default)]
-struct News {
+struct ChangeLog {
     /// How many older changes are no longer kept.
     before: u64,
-    kept: VecDeque<Word>,
+    kept: VecDeque<DecisionChange>,
     /// How many changes there were when the last one came that listeners are woken for. The deletions
     /// after it wait for the next one, so that they cost no answer of their own.
     urgent_upto: u64,
@@ -106,19 +106,19 @@ struct News {
 
 /// What a listener receives.
 #[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct DecisionUpdate {
     pub(crate) life: Id,
     /// How many changes there were so far.
     pub(crate) upto: u64,
     /// True: `words` has all decisions. False: it has only the changes.
-    pub(crate) whole: bool,
-    pub(crate) words: Vec<Word>,
+    pub(crate) is_snapshot: bool,
+    pub(crate) words: Vec<DecisionChange>,
 }
 
 /// What has changed for a listener.
 enum Changes {
     None,
-    Some(Heard),
+    Some(DecisionUpdate),
     /// The listener does not know these decisions, or is too far behind, so it needs all of them.
     Unknown {
         upto: u64,
@@ -144,7 +144,7 @@ impl LocalDecisions {
     pub(crate) fn sole(roots: [&Path; 2], attempt: &AttemptRef, savers: usize) -> Self {
         let reports = roots.map(|root| root.join("_claims").join(attempt.dir()).join("reports"));
         let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
-        let sole = Some(Sole { fallback, known: Mutex::default() });
+        let sole = Some(SingleWriter { fallback, known: Mutex::default() });
         Self { sole, reports: Some((Reports::new(reports), savers)), ..Self::new(dir) }
     }
 
@@ -187,11 +187,11 @@ impl LocalDecisions {
         self.reports()?.0.forget(is_old)
     }
 
-    /// Notifies `signal` of every change from now on.
-    pub(crate) fn notify_of_changes(&self, signal: &Arc<Notifier>) {
+    /// Notifies `notifier` of every change from now on.
+    pub(crate) fn notify_of_changes(&self, notifier: &Arc<Notifier>) {
         let mut ranks = locked(&self.ranks);
         ranks.retain(|rank| rank.strong_count() > 0);
-        ranks.push(Arc::downgrade(signal));
+        ranks.push(Arc::downgrade(notifier));
     }
 
     /// The recorded names that begin with `prefix`, sorted.
@@ -308,16 +308,20 @@ impl LocalDecisions {
         }
         let skip = usize::try_from(since - news.before).unwrap_or(usize::MAX);
         let words = news.kept.iter().skip(skip).cloned().collect();
-        Changes::Some(Heard { life: self.life, upto, whole: false, words })
+        Changes::Some(DecisionUpdate { life: self.life, upto, is_snapshot: false, words })
     }
 
     /// Waits without a thread for an urgent change after `since`. Returns `None` if this listener needs all
     /// decisions: [`wait_for_changes`](Self::wait_for_changes) reads them.
-    pub(crate) async fn next_changes(&self, life: Option<Id>, since: u64) -> Option<Heard> {
+    pub(crate) async fn next_changes(
+        &self,
+        life: Option<Id>,
+        since: u64,
+    ) -> Option<DecisionUpdate> {
         loop {
             let seen = self.changed.seen();
             match self.changes_after(life, since) {
-                Changes::Some(heard) => return Some(heard),
+                Changes::Some(update) => return Some(update),
                 Changes::Unknown { .. } => return None,
                 Changes::None => self.changed.changed(seen).await,
             }
@@ -331,7 +335,7 @@ impl LocalDecisions {
         since: u64,
         clock: &dyn Clock,
         wait: Duration,
-    ) -> Result<Heard> {
+    ) -> Result<DecisionUpdate> {
         let deadline = Deadline::after(clock, wait);
         loop {
             let seen = self.changed.seen();
@@ -339,17 +343,22 @@ impl LocalDecisions {
                 // `upto` is older than the list that is read now. So a decision that is recorded meanwhile is
                 // received twice, and never missed.
                 Changes::Unknown { upto } => return self.everything(upto),
-                Changes::Some(heard) => return Ok(heard),
+                Changes::Some(update) => return Ok(update),
                 Changes::None => {}
             }
             let Some(left) = deadline.left(clock) else {
-                return Ok(Heard { life: self.life, upto: since, whole: false, words: vec![] });
+                return Ok(DecisionUpdate {
+                    life: self.life,
+                    upto: since,
+                    is_snapshot: false,
+                    words: vec![],
+                });
             };
             self.changed.wait(seen, left);
         }
     }
 
-    fn everything(&self, upto: u64) -> Result<Heard> {
+    fn everything(&self, upto: u64) -> Result<DecisionUpdate> {
         let mut words = Vec::new();
         for name in self.names("")? {
             if !is_own(&name) {
@@ -357,7 +366,7 @@ impl LocalDecisions {
                 words.extend(text.map(|text| (name, Some(text))));
             }
         }
-        Ok(Heard { life: self.life, upto, whole: true, words })
+        Ok(DecisionUpdate { life: self.life, upto, is_snapshot: true, words })
     }
 }
 
@@ -435,18 +444,18 @@ mod tests {
     fn listeners_learn_of_a_deleted_record_with_the_next_change() {
         let dir = tempfile::tempdir().expect("tempdir");
         let decisions = sole(dir.path());
-        let heard_after = |since| {
+        let update_after = |since| {
             let clock = crate::util::clock::SystemClock;
             let life = Some(decisions.life);
             decisions.wait_for_changes(life, since, &clock, Duration::ZERO).expect("changes")
         };
         decisions.record("save-1", "save").expect("record");
         decisions.forget("save-1").expect("forget");
-        assert_eq!(heard_after(0).upto, 2);
+        assert_eq!(update_after(0).upto, 2);
         decisions.forget("save-0").expect("forget");
-        assert_eq!((heard_after(2).upto, heard_after(2).words), (2, vec![]));
+        assert_eq!((update_after(2).upto, update_after(2).words), (2, vec![]));
         decisions.record("save-2", "save").expect("record");
-        let names = heard_after(2).words.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+        let names = update_after(2).words.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
         assert_eq!(names, ["save-0", "save-2"]);
     }
 

@@ -26,7 +26,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{RankProgress, WHOLE, local::LocalDecisions, poll_interval, topic::Topic};
+use super::{COMPLETE, RankProgress, local::LocalDecisions, poll_interval, topic::Topic};
 use crate::{
     config::Config,
     error::Result,
@@ -100,7 +100,7 @@ impl NodeView {
         let (notes, rank) = (LocalDecisions::new(dir.clone()), config.rank);
         let _ = make_dirs(&dir, false);
         if config.saves() {
-            let _ = notes.record(&format!("{MEMBER}{rank}"), WHOLE);
+            let _ = notes.record(&format!("{MEMBER}{rank}"), COMPLETE);
         }
         let (leads, poll) = (config.leads(), poll_interval(config));
         let (spans_nodes, state) = Default::default();
@@ -183,7 +183,7 @@ impl NodeView {
                 (_, topic) => {
                     now.changed = listed;
                     match topic {
-                        Some(Topic::Sealed) => Some(WHOLE.into()),
+                        Some(Topic::Sealed) => Some(COMPLETE.into()),
                         _ => self.shared.get(&name)?,
                     }
                 }
@@ -195,7 +195,7 @@ impl NodeView {
 
     /// Reports that this rank has its shard of `step` in RAM.
     pub(super) fn report_in_ram(&self, step: u64) -> Result<()> {
-        let is_noted = self.notes.record(&format!("{step}-{}", self.rank), WHOLE).is_ok();
+        let is_noted = self.notes.record(&format!("{step}-{}", self.rank), COMPLETE).is_ok();
         self.expect_news();
         if is_noted && !self.noted(MEMBER).is_subset(&self.noted(&format!("{step}-"))) {
             locked(&self.state).unreported.insert(step, SystemClock.monotonic());
@@ -238,7 +238,7 @@ impl NodeView {
     fn report_noted(&self, step: u64) -> Result<()> {
         let ranks = Vec::from_iter(&self.noted(&format!("{step}-")) | &[self.rank].into());
         let name = Topic::Report(RankProgress::InRam).at(step);
-        let report = |ranks| self.shared.record(&name.with(ranges(ranks)), WHOLE).map(drop);
+        let report = |ranks| self.shared.record(&name.with(ranges(ranks)), COMPLETE).map(drop);
         ranks.chunks(RANKS_A_NAME).try_for_each(report)
     }
 }

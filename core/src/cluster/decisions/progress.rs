@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::{
-    At, Decisions, RankProgress, StepOutcome, WHOLE,
+    Backend, COMPLETE, Decisions, RankProgress, StepOutcome,
     local::LocalDecisions,
     node::NodeView,
     reason_in,
@@ -21,14 +21,14 @@ impl Decisions {
     /// The decisions of a job on several nodes, if this node keeps them.
     pub(crate) fn kept_here(&self) -> Option<&LocalDecisions> {
         match &self.at {
-            At::Here(local) if self.spread => Some(local),
+            Backend::Here(local) if self.spread => Some(local),
             _ => None,
         }
     }
 
     /// Reports a text under each of these topics, in their order.
     fn report(&self, rank: u32, entries: Vec<(Name, String)>) -> Result<()> {
-        if let At::Home(remote) = &self.at {
+        if let Backend::Home(remote) = &self.at {
             let entries = entries.into_iter().map(|(name, text)| (name.to_string(), text));
             return remote.report(rank, entries.collect());
         }
@@ -40,7 +40,7 @@ impl Decisions {
 
     /// Reports to the leader how far the shard of `rank` is at `step`.
     pub(crate) fn report_progress(&self, step: u64, rank: u32, what: RankProgress) -> Result<()> {
-        self.report(rank, vec![(Topic::Report(what).at(step), WHOLE.into())])
+        self.report(rank, vec![(Topic::Report(what).at(step), COMPLETE.into())])
     }
 
     /// Reports that the shard is in RAM, with the digest of the rank's replicated tensors.
@@ -49,14 +49,14 @@ impl Decisions {
             return node.report_in_ram(step); // The digest was recorded before the shard was published.
         }
         let digest = digest.map(|digest| (Topic::Digest.at(step), format!("!{digest}")));
-        let in_ram = (Topic::Report(RankProgress::InRam).at(step), WHOLE.into());
+        let in_ram = (Topic::Report(RankProgress::InRam).at(step), COMPLETE.into());
         self.report(rank, digest.into_iter().chain([in_ram]).collect())
     }
 
     /// In a shared directory: deletes such reports, after the step's outcome in RAM was recorded. All nodes
     /// list the directory often, so it must not grow by one entry for each node and step.
     pub(crate) fn forget_in_ram(&self, step: u64) -> Result<()> {
-        let (At::Here(local), Some(node)) = (&self.at, &self.node) else { return Ok(()) };
+        let (Backend::Here(local), Some(node)) = (&self.at, &self.node) else { return Ok(()) };
         if node.leads || !node.spans_nodes() {
             let reports = self.names(&Topic::Report(RankProgress::InRam).at(step))?;
             reports.iter().try_for_each(|name| local.forget(name))?;
@@ -86,7 +86,7 @@ impl Decisions {
 
     /// In a shared directory: records that some rank does not share the leader's RAM.
     pub(crate) fn record_several_nodes(&self) -> Result<()> {
-        self.record(&Topic::SeveralNodes.name(), WHOLE).map(drop)
+        self.record(&Topic::SeveralNodes.name(), COMPLETE).map(drop)
     }
 
     /// Whether [`record_several_nodes`](Self::record_several_nodes) was called.
@@ -129,15 +129,19 @@ impl Decisions {
         let end = if has_other_savers { ADOPTED } else { "" };
         self.report(
             rank,
-            vec![(Topic::Report(what).at(step), format!("{}{end}", parity.unwrap_or(WHOLE)))],
+            vec![(Topic::Report(what).at(step), format!("{}{end}", parity.unwrap_or(COMPLETE)))],
         )
     }
 
     /// For the leader: the ranks whose report covers their own shard only.
     pub(crate) fn ranks_without_adopted(&self, step: u64, what: RankProgress) -> Result<Vec<u32>> {
         let Some(local) = self.kept_here() else { return Ok(Vec::new()) };
-        local.topic(&Topic::Report(what).at(step), |said| {
-            said.iter().filter(|(_, text)| !text.ends_with(ADOPTED)).map(|(rank, _)| rank).collect()
+        local.topic(&Topic::Report(what).at(step), |recorded| {
+            recorded
+                .iter()
+                .filter(|(_, text)| !text.ends_with(ADOPTED))
+                .map(|(rank, _)| rank)
+                .collect()
         })
     }
 
@@ -147,7 +151,7 @@ impl Decisions {
         local.topic(&Topic::Report(RankProgress::Held).at(step), |held| {
             held.iter()
                 .map(|(_, text)| text.trim_end_matches(ADOPTED))
-                .filter(|text| *text != WHOLE)
+                .filter(|text| *text != COMPLETE)
                 .map(Into::into)
                 .collect()
         })
@@ -159,7 +163,7 @@ impl Decisions {
     /// The leader's agent still does not answer.
     pub(crate) fn resend_reports(&self) -> Result<()> {
         match &self.at {
-            At::Home(remote) => remote.resend_reports(),
+            Backend::Home(remote) => remote.resend_reports(),
             _ => self.node.as_ref().map_or(Ok(()), NodeView::report_late),
         }
     }
@@ -173,14 +177,15 @@ impl Decisions {
     ) -> Result<Vec<u32>> {
         let (topic, ranks) = (Topic::Report(what).at(step), ranks.iter().copied());
         if let Some(local) = self.kept_here() {
-            return local
-                .topic(&topic, |said| ranks.filter(|rank| said.text(*rank).is_none()).collect());
+            return local.topic(&topic, |recorded| {
+                ranks.filter(|rank| recorded.text(*rank).is_none()).collect()
+            });
         }
-        if matches!(self.at, At::Nobody) {
+        if matches!(self.at, Backend::Nobody) {
             return Ok(Vec::new());
         }
-        let said = self.recorded_by(&topic)?;
-        Ok(ranks.filter(|rank| !said.contains(rank)).collect())
+        let recorded = self.recorded_by(&topic)?;
+        Ok(ranks.filter(|rank| !recorded.contains(rank)).collect())
     }
 
     /// The ranks that have reported in a shared directory.
@@ -192,13 +197,13 @@ impl Decisions {
     /// The digests that `ranks` have reported for `step`. Ranks without one are left out.
     pub(crate) fn all_digests(&self, step: u64, ranks: &[u32]) -> Result<Vec<String>> {
         if let Some(local) = self.kept_here() {
-            return local.topic(&Topic::Digest.at(step), |said| {
-                ranks.iter().filter_map(|rank| said.text(*rank)).map(reason_in).collect()
+            return local.topic(&Topic::Digest.at(step), |recorded| {
+                ranks.iter().filter_map(|rank| recorded.text(*rank)).map(reason_in).collect()
             });
         }
-        let said = self.recorded_by(&Topic::Digest.at(step))?;
-        let said = ranks.iter().filter(|rank| said.contains(rank));
-        said.filter_map(|rank| self.said_alike(step, *rank).transpose()).collect()
+        let recorded = self.recorded_by(&Topic::Digest.at(step))?;
+        let recorded = ranks.iter().filter(|rank| recorded.contains(rank));
+        recorded.filter_map(|rank| self.recorded_digest(step, *rank).transpose()).collect()
     }
 
     /// Reports that `rank` has closed, so that it will not ask the leader for anything more.
@@ -206,8 +211,10 @@ impl Decisions {
         let name = Topic::Closed.name();
         match &self.at {
             // Try only once. Closing does not wait for a leader's agent that is gone.
-            At::Home(remote) => remote.try_report(rank, &vec![(name.to_string(), WHOLE.into())]),
-            _ => self.report(rank, vec![(name, WHOLE.into())]),
+            Backend::Home(remote) => {
+                remote.try_report(rank, &vec![(name.to_string(), COMPLETE.into())])
+            }
+            _ => self.report(rank, vec![(name, COMPLETE.into())]),
         }
     }
 

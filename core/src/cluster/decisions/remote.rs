@@ -66,7 +66,7 @@ pub(crate) struct DecisionFeed {
     node: String,
     /// The name of the attempt's directory.
     attempt: String,
-    heard: Mutex<BTreeMap<String, String>>,
+    received: Mutex<BTreeMap<String, String>>,
     clock: SharedClock,
     /// The ranks of this node. They are notified when changes arrive.
     ranks: Mutex<Vec<Weak<Notifier>>>,
@@ -81,26 +81,26 @@ impl RemoteDecisions {
         node: String,
         attempt: String,
         clock: &SharedClock,
-        signal: &Arc<Notifier>,
+        notifier: &Arc<Notifier>,
         is_awaited: &Arc<AtomicBool>,
     ) -> Result<Self> {
         let begin = |node, attempt| {
-            let (heard, ranks, begun) = (Mutex::default(), Mutex::default(), Mutex::default());
+            let (received, ranks, begun) = (Mutex::default(), Mutex::default(), Mutex::default());
             DecisionFeed {
                 peers: peers.clone(),
                 node,
                 attempt,
-                heard,
+                received,
                 clock: clock.clone(),
                 ranks,
                 begun,
             }
         };
-        let line = peers.cluster.line(&peers.site, node, attempt, begin);
+        let line = peers.cluster.line(&peers.location, node, attempt, begin);
         {
             let mut ranks = locked(&line.ranks);
             ranks.retain(|rank| rank.strong_count() > 0);
-            ranks.push(Arc::downgrade(signal));
+            ranks.push(Arc::downgrade(notifier));
         }
         DecisionFeed::begin(&line, is_awaited)?;
         Ok(Self { line, unsent: Arc::default(), is_awaited: is_awaited.clone() })
@@ -108,13 +108,13 @@ impl RemoteDecisions {
 
     /// The recorded names that begin with `prefix`, sorted.
     pub(crate) fn names(&self, prefix: &str) -> Vec<String> {
-        let heard = locked(&self.line.heard);
-        let from = heard.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let received = locked(&self.line.received);
+        let from = received.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         from.map(|(name, _)| name).take_while(|name| name.starts_with(prefix)).cloned().collect()
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<String> {
-        locked(&self.line.heard).get(name).cloned()
+        locked(&self.line.received).get(name).cloned()
     }
 
     /// The text that the leader's agent has now.
@@ -123,8 +123,8 @@ impl RemoteDecisions {
     }
 
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
-        let said = self.line.decide(name, Some(text), false, &self.is_awaited)?;
-        said.ok_or_else(|| unexpected_answer(&self.line.node))
+        let reply = self.line.decide(name, Some(text), false, &self.is_awaited)?;
+        reply.ok_or_else(|| unexpected_answer(&self.line.node))
     }
 
     /// Sends a report in the background, because it waits for those of other ranks.
@@ -137,7 +137,7 @@ impl RemoteDecisions {
             }
         };
         let thread = std::thread::Builder::new().name("tierkeep-report".into());
-        thread.spawn(send).map(drop).doing(|| "start a thread".into())
+        thread.spawn(send).map(drop).with_context(|| "start a thread".into())
     }
 
     /// Sends a report now, and tries only once.
@@ -160,7 +160,7 @@ impl RemoteDecisions {
 
 /// How far changes were received.
 #[derive(Default)]
-struct Known {
+struct FeedPosition {
     life: Option<Id>,
     upto: u64,
 }
@@ -196,15 +196,15 @@ impl DecisionFeed {
         if *begun {
             return Ok(());
         }
-        let mut known = Known::default();
+        let mut known = FeedPosition::default();
         line.listen(&mut known, Duration::ZERO)?;
         let (listening, clock) = (Arc::downgrade(line), line.clock.clone());
         let listen = move || {
             let mut pause = AGAIN;
             // The thread ends after the last rank of this node has dropped the feed.
             while let Some(line) = listening.upgrade() {
-                let heard = line.listen(&mut known, NEWS_WAIT);
-                if let Err(e) = &heard {
+                let received = line.listen(&mut known, NEWS_WAIT);
+                if let Err(e) = &received {
                     tracing::debug!(
                         "could not receive checkpoint status updates from {}: {}",
                         line.node,
@@ -212,7 +212,7 @@ impl DecisionFeed {
                     );
                 }
                 drop(line);
-                match heard {
+                match received {
                     Ok(()) => pause = AGAIN,
                     Err(_) => {
                         clock.pause(pause);
@@ -230,11 +230,11 @@ impl DecisionFeed {
     fn retried<T>(
         &self,
         is_awaited: &AtomicBool,
-        mut deed: impl FnMut() -> Result<T>,
+        mut operation: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         let deadline = Deadline::after(&*self.clock, AWAY);
         loop {
-            match deed() {
+            match operation() {
                 Err(e)
                     if is_lost_answer(&e)
                         && !is_awaited.load(Ordering::Acquire)
@@ -269,7 +269,7 @@ impl DecisionFeed {
                 entries.iter().try_for_each(|(topic, text)| {
                     let name = format!("{topic}-{rank}");
                     self.try_decide(&name, Some(text), false)
-                        .map(|_| drop(locked(&self.heard).remove(&name)))
+                        .map(|_| drop(locked(&self.received).remove(&name)))
                 })
             }
             other => other.map(drop),
@@ -287,39 +287,39 @@ impl DecisionFeed {
         else {
             return Err(unexpected_answer(&self.node));
         };
-        let said = decided.text;
-        let mut heard = locked(&self.heard);
-        match &said {
-            Some(said) => heard.insert(name.into(), said.clone()),
-            None => heard.remove(name),
+        let reply = decided.text;
+        let mut received = locked(&self.received);
+        match &reply {
+            Some(reply) => received.insert(name.into(), reply.clone()),
+            None => received.remove(name),
         };
-        Ok(said)
+        Ok(reply)
     }
 
-    fn listen(&self, known: &mut Known, wait: Duration) -> Result<()> {
+    fn listen(&self, known: &mut FeedPosition, wait: Duration) -> Result<()> {
         let news = wire::News {
             attempt: self.attempt.clone(),
             life: known.life.map_or_else(Vec::new, |life| life.0.to_vec()),
             since: known.upto,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         };
-        let Answer::Heard(said) = self.peers.ask_leader(&self.node, Ask::News(news))? else {
+        let Answer::Heard(reply) = self.peers.ask_leader(&self.node, Ask::News(news))? else {
             return Err(unexpected_answer(&self.node));
         };
-        let mut heard = locked(&self.heard);
-        if said.whole {
-            heard.clear();
+        let mut received = locked(&self.received);
+        if reply.whole {
+            received.clear();
         }
-        let any = !said.words.is_empty();
-        for word in said.words {
+        let any = !reply.words.is_empty();
+        for word in reply.words {
             match word.text {
-                Some(text) => heard.insert(word.name, text),
-                None => heard.remove(&word.name),
+                Some(text) => received.insert(word.name, text),
+                None => received.remove(&word.name),
             };
         }
-        drop(heard);
-        known.life = said.life.try_into().ok().map(Id);
-        known.upto = said.upto;
+        drop(received);
+        known.life = reply.life.try_into().ok().map(Id);
+        known.upto = reply.upto;
         if any {
             let ranks = locked(&self.ranks).clone();
             ranks.iter().filter_map(Weak::upgrade).for_each(|rank| rank.notify());
@@ -349,9 +349,9 @@ mod tests {
             Err(Error::NotFound { what: node.into() })
         });
         let begin = |is_awaited: &Arc<AtomicBool>| {
-            let (clock, signal): (SharedClock, _) = (Arc::new(SystemClock), Arc::default());
+            let (clock, notifier): (SharedClock, _) = (Arc::new(SystemClock), Arc::default());
             let (node, attempt) = ("lost".into(), "00000001-0a0a0a0a".into());
-            RemoteDecisions::new(&peers, node, attempt, &clock, &signal, is_awaited)
+            RemoteDecisions::new(&peers, node, attempt, &clock, &notifier, is_awaited)
         };
         let (first, second) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
         std::thread::scope(|scope| {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Decisions, WHOLE,
+    COMPLETE, Decisions,
     topic::{Expiry, Topic, step_of},
 };
 use crate::{
@@ -19,7 +19,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_mark(&self, step: u64, reason: &str) -> Result<()> {
-        self.record(&Topic::Mark.at(step).with(reason), WHOLE).map(drop)
+        self.record(&Topic::Mark.at(step).with(reason), COMPLETE).map(drop)
     }
 
     /// The steps and reasons that [`record_mark`](Self::record_mark) has recorded.
@@ -49,11 +49,11 @@ impl Decisions {
 
     /// For the leader: records that the backlog has no further steps.
     pub(crate) fn end_backlog(&self) -> Result<()> {
-        self.record(&Topic::Backlog.name().with("end"), WHOLE).map(drop)
+        self.record(&Topic::Backlog.name().with("end"), COMPLETE).map(drop)
     }
 
     /// Whether [`end_backlog`](Self::end_backlog) was called.
-    pub(crate) fn has_whole_backlog(&self) -> Result<bool> {
+    pub(crate) fn has_complete_backlog(&self) -> Result<bool> {
         Ok(self.get(&Topic::Backlog.name().with("end"))?.is_some())
     }
 
@@ -72,7 +72,7 @@ impl Decisions {
     /// # Errors
     /// The directory did not answer.
     pub(crate) fn record_non_finite(&self, step: u64) -> Result<()> {
-        self.record(&Topic::NonFinite.at(step), WHOLE).map(drop)
+        self.record(&Topic::NonFinite.at(step), COMPLETE).map(drop)
     }
 
     /// Whether a rank has recorded NaN or infinity at `step`.
@@ -95,8 +95,9 @@ impl Decisions {
     ) -> Result<BTreeSet<CheckpointKey>> {
         let words: Vec<String> =
             keys.iter().map(|key| format!("{}.{}", key.step.0, key.attempt)).collect();
-        let said = self.record(&Topic::Retained.at(step.0), &format!("!{}", words.join(" ")))?;
-        Ok(said.iter().flat_map(|text| parse(text)).chain(keys.iter().cloned()).collect())
+        let recorded =
+            self.record(&Topic::Retained.at(step.0), &format!("!{}", words.join(" ")))?;
+        Ok(recorded.iter().flat_map(|text| parse(text)).chain(keys.iter().cloned()).collect())
     }
 
     /// The checkpoints that the leader recorded last, and the step up to which that decision holds.
@@ -105,8 +106,8 @@ impl Decisions {
     /// The directory did not answer.
     pub(crate) fn kept(&self) -> Result<Option<(Step, BTreeSet<CheckpointKey>)>> {
         let Some(step) = self.steps(Topic::Retained)?.into_iter().max() else { return Ok(None) };
-        let said = self.get(&Topic::Retained.at(step))?;
-        Ok(said.map(|text| (Step(step), parse(&text).collect())))
+        let recorded = self.get(&Topic::Retained.at(step))?;
+        Ok(recorded.map(|text| (Step(step), parse(&text).collect())))
     }
 }
 

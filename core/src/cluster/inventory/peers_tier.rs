@@ -16,12 +16,13 @@ use std::{
 use super::Inventory;
 use crate::{
     catalog::{attempt::number_of, nodes::ROSTER},
-    cluster::remote_tier::{Small, open_file, read_files},
+    cluster::remote_tier::{InlineFile, open_file, read_files},
     error::{Error, Result},
     format::{
         paths::{
-            ATTEMPTS, AttemptDir, BAD, CheckpointKey, NON_FINITE, TOMBSTONE, WHOLE, attempt_file,
-            manifest_name, parse_manifest_name, parse_payload_name, parse_step_dir, step_dir,
+            ATTEMPTS, AttemptDir, BAD, COMPLETE_MARK, CheckpointKey, NON_FINITE, TOMBSTONE,
+            attempt_file, manifest_name, parse_manifest_name, parse_payload_name, parse_step_dir,
+            step_dir,
         },
         record,
     },
@@ -143,14 +144,16 @@ impl PeersTier {
     /// Opens a file on one node, and checks it if it is a record.
     fn open_at(&self, name: &str, node: &str) -> Result<Box<dyn Source>> {
         if name.starts_with(ATTEMPTS) {
-            return self.record(name, node).map(|bytes| Box::new(Small(bytes)) as Box<dyn Source>);
+            return self
+                .record(name, node)
+                .map(|bytes| Box::new(InlineFile(bytes)) as Box<dyn Source>);
         }
         let (peers, kind) = (&self.inventory.peers, self.kind);
         if name.ends_with(".json") {
             let read = read_files(peers, node, kind, &[name.to_owned()])?;
             if let Some((_, bytes)) = read.into_iter().next() {
                 return match record::is_sound(&bytes) {
-                    true => Ok(Box::new(Small(bytes.into()))),
+                    true => Ok(Box::new(InlineFile(bytes.into()))),
                     false => Err(damaged(node, name)),
                 };
             }
@@ -202,7 +205,7 @@ impl Tier for PeersTier {
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let absent = || Error::NotFound { what: format!("{}/{name}", self.address()) };
         if name.strip_suffix(".joined").is_some() {
-            return Ok(Box::new(Small(Arc::default())));
+            return Ok(Box::new(InlineFile(Arc::default())));
         }
         let nodes = self.nodes_with(name).filter(|_| !self.only_parity).unwrap_or_default();
         let mut last = Err(absent());
@@ -238,8 +241,11 @@ impl Tier for PeersTier {
         if let Some((key, found)) =
             key(dir).and_then(|key| contents.checkpoints.get_key_value(&key))
         {
-            let marks =
-                [(TOMBSTONE, found.deleted), (NON_FINITE, found.non_finite), (WHOLE, found.sealed)];
+            let marks = [
+                (TOMBSTONE, found.deleted),
+                (NON_FINITE, found.non_finite),
+                (COMPLETE_MARK, found.sealed),
+            ];
             let marks = marks.into_iter().filter(|(_, is_there)| *is_there);
             let mut ranks: BTreeSet<Rank> = found.shards.keys().copied().collect();
             let on_disk = self.inventory.disk.checkpoints.get(key);

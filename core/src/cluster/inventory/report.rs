@@ -79,11 +79,11 @@ pub(crate) fn tier_report(tier: &dyn Tier) -> Result<wire::TierInventory> {
 
 /// The answer to a request to check shards.
 pub(crate) fn check_reply(checked: CheckedShards) -> wire::CheckedShards {
-    let mut alike: BTreeMap<Arc<ShardFacts>, Vec<u32>> = BTreeMap::new();
+    let mut ranks_by_facts: BTreeMap<Arc<ShardFacts>, Vec<u32>> = BTreeMap::new();
     let mut bad = Vec::new();
     for (rank, shard) in checked {
         match shard {
-            Ok(facts) => alike.entry(facts).or_default().push(rank.0),
+            Ok(facts) => ranks_by_facts.entry(facts).or_default().push(rank.0),
             Err(why) => bad.push(wire::BadShard { rank: rank.0, why }),
         }
     }
@@ -95,16 +95,16 @@ pub(crate) fn check_reply(checked: CheckedShards) -> wire::CheckedShards {
         savers: facts.savers.to_string(),
         replicated: facts.replicated.to_string(),
     };
-    wire::CheckedShards { good: alike.into_iter().map(good).collect(), bad }
+    wire::CheckedShards { good: ranks_by_facts.into_iter().map(good).collect(), bad }
 }
 
 /// The inverse of [`check_reply`].
 ///
 /// # Errors
 /// The other agent sent something else.
-pub(super) fn checked_of(said: wire::CheckedShards) -> Result<CheckedShards> {
+pub(super) fn checked_of(message: wire::CheckedShards) -> Result<CheckedShards> {
     let mut checked = CheckedShards::new();
-    for good in said.good {
+    for good in message.good {
         let attempt = AttemptRef { number: good.attempt, id: convert::id(&good.attempt_id)? };
         let facts = Arc::new(ShardFacts {
             run_id: convert::id(&good.run_id)?,
@@ -114,7 +114,7 @@ pub(super) fn checked_of(said: wire::CheckedShards) -> Result<CheckedShards> {
         });
         checked.extend(numbers(&good.ranks)?.into_iter().map(|r| (Rank(r), Ok(facts.clone()))));
     }
-    checked.extend(said.bad.into_iter().map(|bad| (Rank(bad.rank), Err(bad.why))));
+    checked.extend(message.bad.into_iter().map(|bad| (Rank(bad.rank), Err(bad.why))));
     Ok(checked)
 }
 
@@ -150,7 +150,7 @@ mod tests {
             assert!(numbers(text).is_err(), "{text}");
         }
         let good = wire::GoodShards { ranks: "0-3".into(), ..wire::GoodShards::default() };
-        let said = wire::CheckedShards { good: vec![good], bad: vec![] };
-        assert!(checked_of(said).is_err(), "without the ids of the run and the attempt");
+        let message = wire::CheckedShards { good: vec![good], bad: vec![] };
+        assert!(checked_of(message).is_err(), "without the ids of the run and the attempt");
     }
 }

@@ -18,7 +18,7 @@ pub fn decompress(stored: &[u8], into: &mut [u8], scratch: &mut Scratch) -> Resu
 }
 
 fn unpack(stored: &[u8], mut into: &mut [u8], scratch: &mut Scratch) -> Result<(), String> {
-    let mut stored = Stored(stored);
+    let mut stored = EncodedInput(stored);
     let version = stored.next(1)?[0];
     if version != VERSION {
         return Err(format!(
@@ -54,7 +54,7 @@ impl Scratch {
         segment: &mut [u8],
         width: usize,
         float: bool,
-        stored: &mut Stored<'_>,
+        stored: &mut EncodedInput<'_>,
     ) -> Result<(), String> {
         let Self { planes: rooms, decompressor, .. } = self;
         let count = segment.len() / width;
@@ -95,14 +95,14 @@ fn expand(frame: &[u8], zstd: &mut Decompressor<'_>, plane: &mut [u8]) -> Result
 }
 
 /// The stored bytes that are left to read.
-struct Stored<'a>(&'a [u8]);
+struct EncodedInput<'a>(&'a [u8]);
 
 enum Plane<'a> {
     Raw(&'a [u8]),
     Frame(&'a [u8]),
 }
 
-impl<'a> Stored<'a> {
+impl<'a> EncodedInput<'a> {
     fn next(&mut self, len: usize) -> Result<&'a [u8], String> {
         let left = self.0.len();
         let (next, rest) = self.0.split_at_checked(len).ok_or_else(|| {

@@ -160,16 +160,16 @@ fn all_words(replicated: &Replicated) -> serde_json::Result<String> {
 /// True if all ranks of every group have sent the same word. False does not prove a difference: only the
 /// manifests do.
 #[must_use]
-pub(crate) fn say_the_same<'a>(ranks: impl IntoIterator<Item = &'a str>) -> bool {
+pub(crate) fn digests_match<'a>(ranks: impl IntoIterator<Item = &'a str>) -> bool {
     let mut count: BTreeMap<&str, usize> = BTreeMap::new();
     for word in ranks.into_iter().flat_map(str::split_whitespace) {
         *count.entry(word).or_default() += 1;
     }
-    count.into_iter().all(|(word, said)| word.split(':').next() == Some(&said.to_string()))
+    count.into_iter().all(|(word, holders)| word.split(':').next() == Some(&holders.to_string()))
 }
 
 /// The entry of one rank for one tensor.
-struct Said<'a> {
+struct RankTensor<'a> {
     rank: u32,
     tensor: &'a ReplicatedTensor,
     crc: Option<u32>,
@@ -179,22 +179,22 @@ struct Said<'a> {
 /// on which they differ, with the ranks.
 #[must_use]
 pub fn differences<'a>(shards: impl IntoIterator<Item = &'a ShardManifest>) -> Vec<String> {
-    let mut all: BTreeMap<(&str, &[u32]), Vec<Said<'_>>> = BTreeMap::new();
+    let mut all: BTreeMap<(&str, &[u32]), Vec<RankTensor<'_>>> = BTreeMap::new();
     for shard in shards {
         let Some(replicated) = &shard.replicated else { continue };
         for (tensor, crc) in replicated.tensors.iter().zip(&replicated.crcs) {
-            let said = Said { rank: shard.identity.rank, tensor, crc: *crc };
-            all.entry((&tensor.name, replicated.group(tensor))).or_default().push(said);
+            let entries = RankTensor { rank: shard.identity.rank, tensor, crc: *crc };
+            all.entry((&tensor.name, replicated.group(tensor))).or_default().push(entries);
         }
     }
-    let told = all.into_iter().filter_map(|((name, group), s)| difference(name, group, &s));
-    let mut told: Vec<(Kind, String)> = told.collect();
+    let differences = all.into_iter().filter_map(|((name, group), s)| difference(name, group, &s));
+    let mut differences: Vec<(Kind, String)> = differences.collect();
     // If a rank lacks a tensor or has it in another size, the ranks also choose other savers for the
     // remaining tensors. These differences are consequences, so they are not reported.
-    let worst = told.iter().map(|(kind, _)| *kind).min();
-    told.retain(|(kind, _)| *kind < Kind::Share || worst == Some(Kind::Share));
-    told.sort_by_key(|(kind, _)| *kind);
-    told.into_iter().map(|(_, text)| text).collect()
+    let worst = differences.iter().map(|(kind, _)| *kind).min();
+    differences.retain(|(kind, _)| *kind < Kind::Share || worst == Some(Kind::Share));
+    differences.sort_by_key(|(kind, _)| *kind);
+    differences.into_iter().map(|(_, text)| text).collect()
 }
 
 /// The kind of a difference. The most likely cause comes first.
@@ -206,17 +206,17 @@ enum Kind {
     Share,
 }
 
-fn difference(name: &str, group: &[u32], said: &[Said<'_>]) -> Option<(Kind, String)> {
+fn difference(name: &str, group: &[u32], entries: &[RankTensor<'_>]) -> Option<(Kind, String)> {
     let silent: Vec<u32> =
-        group.iter().copied().filter(|rank| said.iter().all(|s| s.rank != *rank)).collect();
+        group.iter().copied().filter(|rank| entries.iter().all(|s| s.rank != *rank)).collect();
     if !silent.is_empty() {
         let (all, not) = (in_words(group), in_words(&silent));
         let text = format!("{name} is declared replicated over {all}, but not by {not}");
         return Some((Kind::Silence, text));
     }
-    let first = &said[0];
-    let form = |s: &Said<'_>| (s.tensor.dtype.clone(), s.tensor.shape.clone());
-    if let Some(other) = said.iter().find(|s| form(s) != form(first)) {
+    let first = &entries[0];
+    let form = |s: &RankTensor<'_>| (s.tensor.dtype.clone(), s.tensor.shape.clone());
+    if let Some(other) = entries.iter().find(|s| form(s) != form(first)) {
         let text = format!(
             "{name} is {} {:?} on rank {} and {} {:?} on rank {}",
             first.tensor.dtype,
@@ -230,7 +230,7 @@ fn difference(name: &str, group: &[u32], said: &[Said<'_>]) -> Option<(Kind, Str
     }
     // The checksum that most ranks have. In a tie, that of the lowest rank.
     let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-    let known = || said.iter().filter_map(|s| Some((s.rank, s.crc?)));
+    let known = || entries.iter().filter_map(|s| Some((s.rank, s.crc?)));
     known().for_each(|(_, crc)| *counts.entry(crc).or_default() += 1);
     let most = known().rev().max_by_key(|(_, crc)| counts[crc]).map(|(_, crc)| crc);
     let with = |same: bool| -> Vec<u32> {
@@ -242,7 +242,7 @@ fn difference(name: &str, group: &[u32], said: &[Said<'_>]) -> Option<(Kind, Str
         return Some((Kind::Bytes, format!("{name} has other bytes on {odd} than on {others}")));
     }
     // The ranks chose savers from different lists of tensors. The tensors that differ are reported too.
-    let other = said.iter().find(|s| s.tensor.saver != first.tensor.saver)?;
+    let other = entries.iter().find(|s| s.tensor.saver != first.tensor.saver)?;
     let text = format!(
         "the ranks disagree on which of them stores {name}: rank {} according to rank {}, rank {} \
          according to rank {}",

@@ -32,7 +32,7 @@ impl BucketLane {
                 let shards = context.shards_of(step, &[rank])?;
                 shards.into_iter().try_for_each(|shard| self.send_shard(&key, Rank(shard)))?;
                 context.decisions.report_progress(step, rank, RankProgress::InBucket)?;
-                context.signal.notify();
+                context.notifier.notify();
             }
         }
         Ok(())

@@ -44,7 +44,7 @@ impl BucketLane {
             }
         }
         locked(&self.state).collect_after.take_if(|newest| *newest == step);
-        self.context.signal.notify();
+        self.context.notifier.notify();
         Turn::Moved
     }
 }

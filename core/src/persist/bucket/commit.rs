@@ -139,7 +139,7 @@ impl BucketLane {
         // Metrics and tags that came after a save are copied too, for readers that have only the bucket.
         let keys = found.iter().map(|f| f.key.clone()).collect();
         notes::copy(&*self.context.disk, tier, &keys)?;
-        let known = retention::Known {
+        let known = retention::RetentionFacts {
             saved: &saved,
             found: &found,
             lineage: &lineage,

@@ -93,7 +93,7 @@ impl BucketLane {
         }
         let waiting = locked(&self.state).waiting();
         for step in waiting {
-            if self.context.decisions.was_passed_over(Lane::Bucket, step)? {
+            if self.context.decisions.was_step_skipped(Lane::Bucket, step)? {
                 let mut state = locked(&self.state);
                 state.offered.remove(&step);
                 state.urgent.take_if(|urgent| *urgent == step);

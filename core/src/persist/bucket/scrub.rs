@@ -52,8 +52,8 @@ impl BucketLane {
     }
 
     fn rest(&self, time: Duration) {
-        let seen = self.context.signal.seen();
-        self.context.signal.wait(seen, time);
+        let seen = self.context.notifier.seen();
+        self.context.notifier.wait(seen, time);
     }
 
     /// Reads every sealed checkpoint in the bucket once.
@@ -96,9 +96,9 @@ impl BucketLane {
         if !now.sealed || now.deleted {
             return Ok(()); // Retention deleted it during the read.
         }
-        add(&self.context.observer.counters.checksum_failures, 1);
+        add(&self.context.event_log.counters.checksum_failures, 1);
         let text = format!("{key}, {rank}, is damaged in the bucket: {}", e.chain());
-        self.context.observer.error("object_damaged", Some(key.step.0), text);
+        self.context.event_log.error("object_damaged", Some(key.step.0), text);
         Ok(())
     }
 }

@@ -97,7 +97,7 @@ impl BucketLane {
         let why = e.chain();
         if locked(&self.state).is_away(self.context.clock.monotonic(), why.clone()) {
             let text = format!("step {step}: {what}: {why}");
-            self.context.observer.warn("object_away", Some(step), text);
+            self.context.event_log.warn("object_away", Some(step), text);
         }
     }
 
@@ -114,10 +114,11 @@ impl BucketLane {
         };
         let identity = &shard.manifest().identity;
         let save = locked(&self.state).saves.get(&key.step.0).cloned();
-        let whole = shard.payload();
+        let full_payload = shard.payload();
         let packed = match self.settings.compress {
             true => {
-                let payload = ObservedPayload::new(&whole, |_, _| self.context.lifecycle.check());
+                let payload =
+                    ObservedPayload::new(&full_payload, |_, _| self.context.lifecycle.check());
                 match pack(&payload, shard.manifest(), shard.manifest_bytes(), &self.room()) {
                     // Without room for the compressed file, the shard is uploaded as it is.
                     Err(e @ Error::Io { .. }) => {
@@ -134,7 +135,7 @@ impl BucketLane {
         };
         let (name, manifest, payload): (_, _, &dyn Payload) = match &packed {
             Some(packed) => (packed.name.clone(), packed.manifest.as_slice(), packed),
-            None => (identity.payload_name(), shard.manifest_bytes(), &whole),
+            None => (identity.payload_name(), shard.manifest_bytes(), &full_payload),
         };
         let giving_way = RESTORES.giving_way(self.settings.wait);
         let moved =
@@ -153,7 +154,7 @@ impl BucketLane {
         }
         publish_shard(&*self.tier, identity, manifest, receipt)?;
         let took = self.context.clock.monotonic().saturating_sub(begun);
-        let counters = &self.context.observer.counters;
+        let counters = &self.context.event_log.counters;
         add(&counters.object_bytes, payload.len());
         add(&counters.object_ns, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         Ok(())

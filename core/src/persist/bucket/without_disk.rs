@@ -48,7 +48,7 @@ impl BucketLane {
 
     /// Reports a failed upload. While the disk fails too, each cause is logged once.
     pub(super) fn report_failure(&self, step: u64, error: &Error) {
-        let (log, text) = (&self.context.observer, error.to_string());
+        let (log, text) = (&self.context.event_log, error.to_string());
         match self.is_not_on_disk(step) {
             true => self.failures.report(log, "object_failed", Some(step), &text),
             false => log.error("object_failed", Some(step), text),

@@ -31,8 +31,8 @@ impl DiskLane {
         let is_stored = decisions.is_spread()
             && match self.context.config.leads() {
                 true if self.parent_waits() || self.shards.get(step).is_some() => false,
-                true => decisions.pass_over(Lane::Disk, step)?,
-                false => decisions.was_passed_over(Lane::Disk, step)?,
+                true => decisions.skip_step(Lane::Disk, step)?,
+                false => decisions.was_step_skipped(Lane::Disk, step)?,
             };
         if is_stored {
             let mut state = locked(&self.state);
@@ -165,7 +165,7 @@ impl DiskLane {
         };
         let mut moved = false;
         for step in waiting {
-            if self.context.decisions.was_passed_over(Lane::Disk, step)? {
+            if self.context.decisions.was_step_skipped(Lane::Disk, step)? {
                 self.was_skipped(step);
                 moved = true;
             }
@@ -188,7 +188,7 @@ impl DiskLane {
             self.skip_backlog(step, newest);
         }
         self.context.settle_backlog(|other| other == step);
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// A step of the backlog is not written, because `newer` cannot wait.

@@ -24,7 +24,7 @@ use crate::{
 
 /// What the leader has found on other nodes. It asks once for an attempt.
 #[derive(Debug, Default)]
-pub(super) struct Elsewhere {
+pub(super) struct RemoteSteps {
     /// The sealed checkpoints whose metrics are not on this node.
     found: Vec<CheckpointListing>,
     pub(super) values: Values,
@@ -35,7 +35,7 @@ pub(super) struct Elsewhere {
     pub(super) unknown: BTreeSet<CheckpointKey>,
 }
 
-impl Elsewhere {
+impl RemoteSteps {
     /// `here` is what the leader's own disk has.
     pub(super) fn find(
         context: &PersistContext,

@@ -29,7 +29,7 @@ impl DiskLane {
         let old = state.failed.iter().nth_back(FAILED_KEPT).copied();
         drop(state);
         self.context.settle_backlog(|other| other == step);
-        self.context.signal.notify();
+        self.context.notifier.notify();
         // Else only a seal deletes decisions, and a job may run for days without one.
         if let Some(old) = old.filter(|_| self.context.config.leads())
             && self.context.decisions.is_spread()
@@ -50,7 +50,7 @@ impl DiskLane {
         let is_older = self.context.is_earlier(step) && !self.context.is_parent(step);
         if !is_older {
             self.report_failure(Some(step), error.to_string());
-            add(&self.context.observer.counters.saves_failed, 1);
+            add(&self.context.event_log.counters.saves_failed, 1);
         }
         let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
         let is_unnamed = self.is_logged_once() && !goes_on;
@@ -76,8 +76,8 @@ impl DiskLane {
     /// Reports a failure of the disk.
     pub(in crate::persist) fn report_failure(&self, step: Option<u64>, text: String) {
         match self.is_logged_once() {
-            true => self.failures.report(&self.context.observer, "disk_failed", step, &text),
-            false => self.context.observer.error("disk_failed", step, text),
+            true => self.failures.report(&self.context.event_log, "disk_failed", step, &text),
+            false => self.context.event_log.error("disk_failed", step, text),
         }
     }
 

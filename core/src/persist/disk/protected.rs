@@ -49,7 +49,7 @@ impl DiskLane {
     /// Asks for the slot of the protected step `key`. Its shard is written in the background.
     pub(in crate::persist) fn want_slot_of(&self, key: CheckpointKey) {
         if locked(&self.state).protected.wanted.replace(key.clone()) != Some(key) {
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
     }
 
@@ -115,7 +115,7 @@ impl DiskLane {
             }
             let needed = self.to_spare();
             locked(&self.state).protected.spared.retain(|key| needed.contains(key));
-            self.context.signal.notify();
+            self.context.notifier.notify();
         }
         let Some(key) = self.protected_to_write() else { return false };
         let failure = self.write_protected(&key).err().map(|e| e.chain());
@@ -128,9 +128,9 @@ impl DiskLane {
         let is_news = !had_failed && !self.context.lifecycle.is_stopped();
         if let Some(why) = self.why_protected_stays().filter(|_| is_news) {
             let text = format!("saves may have to wait for a free RAM buffer, because {why}");
-            self.context.observer.error("disk_failed", Some(key.step.0), text);
+            self.context.event_log.error("disk_failed", Some(key.step.0), text);
         }
-        self.context.signal.notify();
+        self.context.notifier.notify();
         true
     }
 

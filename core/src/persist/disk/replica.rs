@@ -113,7 +113,7 @@ impl DiskReplica {
             let text = format!(
                 "no other node keeps a copy of the checkpoints on this node's disk, because {why}"
             );
-            self.context.observer.info("no_disk_replicas", None, text);
+            self.context.event_log.info("no_disk_replicas", None, text);
         }
     }
 
@@ -135,7 +135,7 @@ impl DiskReplica {
             best: config.keep_best.map(|count| Best { count, ..Best::default() }),
         };
         let (run, id) = (self.target.run.clone(), (attempt, config.rank));
-        match SavingRank::join(run, id, rules.clone(), context.signal.clone()) {
+        match SavingRank::join(run, id, rules.clone(), context.notifier.clone()) {
             Ok(rank) => {
                 self.joined.get_or_init(|| rank.map(|rank| (rank, rules)));
                 why_off.into_iter().for_each(|why| self.log_off(why));
@@ -201,7 +201,7 @@ impl DiskReplica {
                     "step {step} has no disk replica, so a power cut together with the loss of this node \
                      would lose it: {why}"
                 );
-                self.context.observer.warn("no_disk_replicas", Some(step), text);
+                self.context.event_log.warn("no_disk_replicas", Some(step), text);
             }
             Outcome::Failed(_) | Outcome::Stored => {}
         }

@@ -10,11 +10,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{DiskLane, elsewhere::Elsewhere};
+use super::{DiskLane, elsewhere::RemoteSteps};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
-        commit::{mark_non_finite, mark_whole},
+        commit::{mark_complete, mark_non_finite},
         disk_replicas::Best,
         notes,
         resume_point::lineage_of,
@@ -58,7 +58,7 @@ impl DiskLane {
         if self.context.decisions.is_non_finite(key.step.0)? {
             mark_non_finite(disk, key, &[])?;
         }
-        mark_whole(disk, key)
+        mark_complete(disk, key)
     }
 
     /// If each node has only its own ranks' shards: reports to the leader that this rank's weights have NaN
@@ -147,7 +147,7 @@ impl DiskLane {
             let upto = newest.map_or(0, |newest| newest.key.step.min(upto).0);
             replica.set_best(Best { count, upto, keys: stays.clone() });
         }
-        let known = retention::Known {
+        let known = retention::RetentionFacts {
             saved: &retention::Saved::new(),
             found: &found,
             lineage: &lineage,
@@ -237,7 +237,7 @@ impl DiskLane {
         let known = locked(&self.state).elsewhere.clone();
         let elsewhere = match known {
             Some(known) => known,
-            None => Elsewhere::find(context, peers.agents(), found, &best.metric)?.into(),
+            None => RemoteSteps::find(context, peers.agents(), found, &best.metric)?.into(),
         };
         locked(&self.state).elsewhere = Some(elsewhere.clone());
         let mut values = merit::learn_values(disk, found, &best, metas)?;

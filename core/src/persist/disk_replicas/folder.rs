@@ -22,11 +22,11 @@ use super::{message::Summary, run_list::RunList};
 use crate::{
     catalog::{
         attempt::{self, Attempts, StartInfo},
-        commit::{TierListing, mark_non_finite, mark_whole},
+        commit::{TierListing, mark_complete, mark_non_finite},
         disk_replicas::{self, DISK_REPLICAS, RECORD, ReplicaRecord, user_mark},
         nodes::ROSTER,
         notes,
-        retention::{self, Grace, Known, Policy, Victim, merit},
+        retention::{self, Grace, Policy, RetentionFacts, Victim, merit},
         survey::{CheckpointListing, survey},
     },
     cluster::{Peers, RunLocation, convert, remote_tier::read_files},
@@ -312,7 +312,7 @@ impl Folder {
         if theirs.non_finite.contains(key) {
             mark_non_finite(&self.disk, key, &[])?;
         }
-        if theirs.sealed.contains(key) { mark_whole(&self.disk, key) } else { Ok(()) }
+        if theirs.sealed.contains(key) { mark_complete(&self.disk, key) } else { Ok(()) }
     }
 
     /// Deletes the checkpoints that have expired, judging by this disk and by those of `peers`. Returns them,
@@ -330,8 +330,15 @@ impl Folder {
         let plan = |policy: &Policy, pins: &BTreeSet<CheckpointKey>| {
             let (none, saved) = (&BTreeSet::new(), &retention::Saved::new());
             let (found, lineage, attempts) = (&found, &lineage, &attempts);
-            let known =
-                Known { found, lineage, attempts, pins, in_flight: none, given_up: none, saved };
+            let known = RetentionFacts {
+                found,
+                lineage,
+                attempts,
+                pins,
+                in_flight: none,
+                given_up: none,
+                saved,
+            };
             let mut victims = retention::plan(policy, &known);
             victims.retain(|victim| here.iter().any(|own| own.key == victim.key));
             victims

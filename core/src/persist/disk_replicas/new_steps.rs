@@ -33,7 +33,7 @@ pub(super) struct NewSteps(Mutex<BTreeMap<RankId, RankState>>);
 #[derive(Debug)]
 struct RankState {
     /// The [`SavingRank`] has a clone. Notified when an outcome is known.
-    signal: Arc<Notifier>,
+    notifier: Arc<Notifier>,
     /// The step that the rank has written and that is not sealed yet.
     step: Option<(CheckpointKey, Stage)>,
     /// The last step that the rank has finished with.
@@ -63,7 +63,7 @@ impl NewSteps {
 pub(in crate::persist) struct SavingRank {
     run: Arc<RunReplicas>,
     id: RankId,
-    signal: Arc<Notifier>,
+    notifier: Arc<Notifier>,
 }
 
 impl SavingRank {
@@ -72,7 +72,7 @@ impl SavingRank {
         run: Arc<RunReplicas>,
         id: RankId,
         rules: Rules,
-        signal: Arc<Notifier>,
+        notifier: Arc<Notifier>,
     ) -> Result<Option<Self>> {
         if rules.is_on {
             run.folder.forget_shared();
@@ -81,13 +81,13 @@ impl SavingRank {
         } else if run.folder.record()?.is_none() {
             return Ok(None);
         }
-        let state = RankState { signal: signal.clone(), step: None, finished: None };
+        let state = RankState { notifier: notifier.clone(), step: None, finished: None };
         let is_first = {
             let mut ranks = locked(&run.new_steps.0);
             ranks.insert(id, state);
             ranks.keys().filter(|(attempt, _)| *attempt == id.0).count() == 1
         };
-        let rank = Self { run, id, signal };
+        let rank = Self { run, id, notifier };
         rank.set_rules(rules)?;
         if is_first {
             rank.run.repair.greet();
@@ -208,7 +208,7 @@ impl SavingRank {
 impl Drop for SavingRank {
     fn drop(&mut self) {
         // A newer session of the same rank and attempt may have taken this one's place.
-        let is_own = |rank: &RankState| Arc::ptr_eq(&rank.signal, &self.signal);
+        let is_own = |rank: &RankState| Arc::ptr_eq(&rank.notifier, &self.notifier);
         locked(&self.run.new_steps.0).retain(|id, rank| *id != self.id || !is_own(rank));
     }
 }
@@ -226,7 +226,7 @@ fn set_outcome(
         let is_asked = matches!(&rank.step, Some((step, Stage::Asked)) if step == key);
         if id.0 == attempt && ranks.contains(&id.1) && is_asked {
             rank.step = Some((key.clone(), Stage::Ended(outcome.clone())));
-            rank.signal.notify();
+            rank.notifier.notify();
         }
     }
 }

@@ -167,7 +167,7 @@ pub(super) fn check(run: &Arc<RunReplicas>) {
         let failure = checked.err().filter(|_| run.check_running().is_ok()).map(|e| e.chain());
         let was_logged = std::mem::replace(&mut locked(&run.repair.0).is_logged, failure.is_some());
         if let Some(why) = failure.filter(|_| !was_logged) {
-            tracing::warn!("{}: {why}", run.peers.site.destination.display());
+            tracing::warn!("{}: {why}", run.peers.location.destination.display());
         }
     }
 }
@@ -207,7 +207,7 @@ impl<'a> Check<'a> {
             check.ask_peer(node, &request);
         }
         // After the job has left this node and its peers, only its leader knows the newer steps.
-        let led = run.peers.cluster.led(&run.peers.site).filter(|led| {
+        let led = run.peers.cluster.led(&run.peers.location).filter(|led| {
             let saved_in =
                 check.answers.values().map(|peer| peer.saved_in).chain([check.record.saved_in]);
             Some(led.record.attempt.number) > saved_in.max()
@@ -253,7 +253,7 @@ impl<'a> Check<'a> {
     fn finish(self, is_idle: bool) -> Result<()> {
         let (run, folder) = (self.run, &self.run.folder);
         if !self.waits && self.is_run_deleted()? {
-            let path = run.peers.site.destination.display();
+            let path = run.peers.location.destination.display();
             tracing::info!("{path}: deleting the disk replicas, because the run was deleted");
             return folder.delete_run();
         }
@@ -292,21 +292,21 @@ impl<'a> Check<'a> {
     /// The leader's node sends changed pins to all nodes of the job, because a script may pin on rank 0 only.
     fn spread_pins(&self, own: &Summary) -> Result<()> {
         let (run, me) = (self.run, self.run.peers.network.me());
-        let leads = run.peers.cluster.led(&run.peers.site).is_some_and(|led| led.node == me);
+        let leads = run.peers.cluster.led(&run.peers.location).is_some_and(|led| led.node == me);
         if !leads || own.pins == Pins::default() {
             return Ok(());
         }
         let Some(roster) = Roster::newest(&[&run.folder.disk])? else { return Ok(()) };
-        let (pins, mut told) = std::mem::take(&mut locked(&run.repair.0).spread);
+        let (pins, mut notified) = std::mem::take(&mut locked(&run.repair.0).spread);
         if pins != own.pins {
-            told = [me].into();
+            notified = [me].into();
         }
-        let mut nodes = roster.missing(&told);
+        let mut nodes = roster.missing(&notified);
         nodes.retain(|node| self.members.alive.contains(node));
         let request = Request { summary: own.clone(), is_one_off: true, ..Request::default() };
-        let tell = |node: &String| exchange(run, node, &request).is_ok().then(|| node.clone());
-        told.extend(parallel_map(ASKED_AT_ONCE, &nodes, tell).into_iter().flatten());
-        locked(&run.repair.0).spread = (own.pins.clone(), told);
+        let notify = |node: &String| exchange(run, node, &request).is_ok().then(|| node.clone());
+        notified.extend(parallel_map(ASKED_AT_ONCE, &nodes, notify).into_iter().flatten());
+        locked(&run.repair.0).spread = (own.pins.clone(), notified);
         Ok(())
     }
 
@@ -371,7 +371,7 @@ impl<'a> Check<'a> {
                 }
                 _ => tracing::info!(
                     "{}: {shards}: a second disk has a copy again",
-                    run.peers.site.destination.display()
+                    run.peers.location.destination.display()
                 ),
             }
         }

@@ -86,7 +86,7 @@ impl JobWatch {
 /// `own` is what this node's disk has. `was_running`: the job has been active since this agent started.
 pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Result<()> {
     let (peers, members) = (&run.peers, run.peers.members());
-    let is_resumed = peers.cluster.led(&peers.site).is_some_and(|led| {
+    let is_resumed = peers.cluster.led(&peers.location).is_some_and(|led| {
         led.record.attempt.number > own.rules.attempt && members.alive.contains(&led.node)
     });
     // Most often this node's RAM shows that there is nothing to do, and nobody has to be asked.
@@ -134,7 +134,7 @@ pub(super) fn rescue(run: &RunReplicas, own: &Summary, was_running: bool) -> Res
     ask_all(run, &writers, &key, &summary)?;
     tracing::info!(
         "{}: a node of the job is gone; {key} is on disk now",
-        peers.site.destination.display()
+        peers.location.destination.display()
     );
     Ok(())
 }

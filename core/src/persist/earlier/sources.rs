@@ -58,7 +58,7 @@ impl PersistContext {
         if found.0.is_empty() {
             return none;
         }
-        Ok(Some(ShardReader::of(key.clone(), rank, having, found, self.observer.clone())))
+        Ok(Some(ShardReader::of(key.clone(), rank, having, found, self.event_log.clone())))
     }
 
     /// The shard in this node's RAM or on its disk.
@@ -77,7 +77,7 @@ impl PersistContext {
             return Vec::new();
         };
         let ask = Ask::Holders(wire::Holders { attempt: self.record.attempt.dir(), rank: rank.0 });
-        let answer = peers.cluster.led(&peers.site).map(|led| peers.ask_leader(&led.node, ask));
+        let answer = peers.cluster.led(&peers.location).map(|led| peers.ask_leader(&led.node, ask));
         let Some(Ok(Answer::Places(found))) = answer else { return Vec::new() };
         let mut nodes: Vec<String> = found.places.into_iter().map(|place| place.node).collect();
         nodes.sort();

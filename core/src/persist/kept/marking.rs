@@ -34,7 +34,7 @@ impl PersistContext {
         }
         self.kept.add(step, reason);
         self.kept.set(step, reason, true);
-        self.signal.notify();
+        self.notifier.notify();
     }
 
     /// Ranks `step` by its metric; true if it is among the best. Only the leader's metric counts.

@@ -14,7 +14,7 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use super::PeerLane;
 use crate::{
-    cluster::{batch::Company, parity::build::Group, send::PeerReceipt, wire_key},
+    cluster::{batch::BatchWait, parity::build::Group, send::PeerReceipt, wire_key},
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -82,8 +82,12 @@ impl PeerLane {
             let (keep, attempt) = (vec![wire_key(key)], context.record.attempt.number);
             let release = Ask::Release(wire::Release { rank: rank.0, keep, attempt });
             for node in nodes {
-                let released =
-                    self.peers.ask_batched(&node, "release".into(), Company::NONE, release.clone());
+                let released = self.peers.ask_batched(
+                    &node,
+                    "release".into(),
+                    BatchWait::NONE,
+                    release.clone(),
+                );
                 if let Err(e) = released {
                     tracing::debug!("{node} keeps its replicas of {rank}: {}", e.chain());
                 }

@@ -37,8 +37,8 @@ impl PeerLane {
         );
         // Each node has one reason, the last one.
         let of_node = |line: &String| line.split_once(": ").map(|(node, _)| node.to_owned());
-        let mut told = BTreeSet::new();
-        for line in trouble.iter().rev().filter(|line| told.insert(of_node(line))) {
+        let mut reported = BTreeSet::new();
+        for line in trouble.iter().rev().filter(|line| reported.insert(of_node(line))) {
             who = format!("{who}; {line}");
         }
         who
@@ -73,14 +73,14 @@ impl PeerLane {
         if let Some(known) = locked(&self.node.protection).clone() {
             return Ok(known);
         }
-        let Some(said) = self.nodes_of_ranks()? else { return Ok(Protection::Copies) };
+        let Some(reported) = self.nodes_of_ranks()? else { return Ok(Protection::Copies) };
         let mut known = locked(&self.node.protection);
         if let Some(known) = &*known {
             return Ok(known.clone());
         }
-        let (me, nodes) = (self.peers.network.me(), convert::nodes_of(&said.nodes)?);
+        let (me, nodes) = (self.peers.network.me(), convert::nodes_of(&reported.nodes)?);
         let protection = match nodes.iter().find(|at| at.node == me) {
-            _ if !said.has_parity => Protection::Copies,
+            _ if !reported.has_parity => Protection::Copies,
             None => {
                 return Err(Error::NotFound {
                     what: "the list of which node each rank runs on".into(),
@@ -95,7 +95,7 @@ impl PeerLane {
                 )
             }
         };
-        if self.store_roster(nodes, said) {
+        if self.store_roster(nodes, reported) {
             *known = Some(protection.clone());
         }
         Ok(protection)
@@ -108,7 +108,7 @@ impl PeerLane {
             let ranks = vec![wire::RankAt { rank: config.rank, node: self.peers.network.me() }];
             return Ok(Some(wire::Ranks { ranks, ..Default::default() }));
         }
-        let Some(led) = self.peers.cluster.led(&self.peers.site) else { return Ok(None) };
+        let Some(led) = self.peers.cluster.led(&self.peers.location) else { return Ok(None) };
         let roster = wire::Roster { attempt: self.context.record.attempt.dir(), by_node: true };
         match self.peers.ask_leader(&led.node, Ask::Roster(roster))? {
             Answer::Ranks(ranks) => Ok(Some(ranks)),
@@ -117,15 +117,15 @@ impl PeerLane {
     }
 
     /// False if some ranks have not joined yet.
-    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, said: wire::Ranks) -> bool {
+    fn store_roster(&self, nodes: Vec<wire::NodeRanks>, reported: wire::Ranks) -> bool {
         // An older agent names the node of each rank.
-        let (mut ranks, savers) = (said.ranks, &self.context.config.savers);
+        let (mut ranks, savers) = (reported.ranks, &self.context.config.savers);
         ranks.retain(|at| savers.binary_search(&at.rank).is_ok());
         if nodes.is_empty() && ranks.len() < savers.len() {
             return false;
         }
         let of_node = |wire::NodeRanks { node, ranks, group }| {
-            (node, JobNode { ranks, group: said.has_parity.then_some(group) })
+            (node, JobNode { ranks, group: reported.has_parity.then_some(group) })
         };
         let of_rank =
             |wire::RankAt { rank, node }| (node, JobNode { ranks: rank.to_string(), group: None });

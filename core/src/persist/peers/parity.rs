@@ -100,7 +100,7 @@ impl PeerLane {
         self.free_parity(&needed)?;
         // An agent that was killed in the middle of this has left a file of the full size.
         sweep_dead(&self.context.config.ram_dir(), Duration::ZERO)?;
-        let (shard, counters) = (self.shards.get(key.step.0), &self.context.observer.counters);
+        let (shard, counters) = (self.shards.get(key.step.0), &self.context.event_log.counters);
         let moved = activity::meter(&self.context, key.step.0, RankProgress::Held, 0);
         let progress = |bytes| {
             moved(bytes);

@@ -27,13 +27,13 @@ const REPAIR_WITHIN: Duration = Duration::from_secs(10);
 impl PeerLane {
     /// Sends the newest step that other nodes hold once more, if one of its holders is lost.
     pub(super) fn repair(&self) -> Result<bool> {
-        let (whole, receipts) = {
+        let (complete, receipts) = {
             let state = locked(&self.state);
-            let whole = state.whole.as_ref().filter(|_| state.now.is_none());
+            let complete = state.complete.as_ref().filter(|_| state.now.is_none());
             let receipts = state.adopted.values().flatten().chain(&state.receipts);
-            (whole.map(|key| key.step.0), receipts.cloned().collect::<Vec<_>>())
+            (complete.map(|key| key.step.0), receipts.cloned().collect::<Vec<_>>())
         };
-        let Some(step) = whole else { return Ok(false) };
+        let Some(step) = complete else { return Ok(false) };
         let members = self.peers.members();
         let holders: BTreeSet<&String> = receipts.iter().map(|receipt| &receipt.node).collect();
         let others = members.staying.iter().any(|node| !holders.contains(node));
@@ -66,7 +66,7 @@ impl PeerLane {
             sent => sent?,
         };
         let mut state = locked(&self.state);
-        if state.whole.as_ref() == Some(&key) {
+        if state.complete.as_ref() == Some(&key) {
             state.holders.extend(receipts.iter().map(|receipt| receipt.node.clone()));
             // The nodes that stay may be full. Then try again later.
             let mut all = state.adopted.values().flatten().chain(&receipts);

@@ -18,7 +18,7 @@ use tierkeep_proto::peer::{self as wire, request::Ask};
 use super::{PeerLane, ReplicaProgress};
 use crate::{
     cluster::{
-        batch::Company,
+        batch::BatchWait,
         send::{PeerReceipt, TOGETHER_WITHIN},
         wire_key,
     },
@@ -33,7 +33,7 @@ impl PeerLane {
         let receipts = locked(&self.state).receipts.clone();
         let rank = self.context.config.rank;
         let topic = format!("confirm {key} in {}", self.context.record.attempt);
-        let company = Company { count: Arc::strong_count(&self.node), within: TOGETHER_WITHIN };
+        let company = BatchWait { count: Arc::strong_count(&self.node), within: TOGETHER_WITHIN };
         let has = |receipt: &&PeerReceipt| {
             let (key, store) = (Some(wire_key(key)), receipt.store.clone());
             let asked = self.peers.ask_batched(
@@ -42,10 +42,10 @@ impl PeerLane {
                 company,
                 Ask::Confirm(wire::Confirm { key, rank, store }),
             );
-            let told = asked.inspect_err(|e| {
+            let result = asked.inspect_err(|e| {
                 tracing::warn!("{} does not confirm its replica: {}", receipt.node, e.chain());
             });
-            told.is_ok()
+            result.is_ok()
         };
         let good: BTreeSet<String> = receipts.iter().filter(has).map(|r| r.node.clone()).collect();
         let all = good.len() == receipts.len();
@@ -55,11 +55,11 @@ impl PeerLane {
     /// Asks the holders of the newest step once more. If all confirm, the older step that
     /// was kept is released.
     pub(super) fn confirm_older(&self) {
-        let (whole, is_unsure) = {
+        let (complete, is_unsure) = {
             let copies = locked(&self.state);
-            (copies.whole.clone(), copies.unsure.is_some())
+            (copies.complete.clone(), copies.unsure.is_some())
         };
-        let Some(key) = whole.filter(|_| is_unsure) else { return };
+        let Some(key) = complete.filter(|_| is_unsure) else { return };
         let (good, all) = self.confirm_copies(&key);
         let mut state = locked(&self.state);
         match &mut state.unsure {
@@ -99,7 +99,7 @@ impl PeerLane {
             // A node that does not answer keeps its replicas until it is asked again.
             if self
                 .peers
-                .ask_batched(&node, "release".into(), Company::NONE, Ask::Release(release))
+                .ask_batched(&node, "release".into(), BatchWait::NONE, Ask::Release(release))
                 .is_ok()
             {
                 locked(&self.state).holders.remove(&node);
@@ -132,13 +132,13 @@ impl PeerLane {
     /// has none yet, the checkpoint that it resumed from, or the one before, if only that had all replicas.
     fn needed(&self, state: &ReplicaProgress) -> Option<CheckpointKey> {
         let parent = || self.context.record.parent.map(|parent| parent.key());
-        state.whole.clone().or_else(|| self.fallback.clone()).or_else(parent)
+        state.complete.clone().or_else(|| self.fallback.clone()).or_else(parent)
     }
 
     /// The same, if other nodes do hold something of it.
     pub(in crate::persist) fn protected_step(&self) -> Option<CheckpointKey> {
         let (state, me) = (locked(&self.state), self.peers.network.me());
-        let is_held = state.whole.is_some()
+        let is_held = state.complete.is_some()
             || self.fallback.is_some()
             || self.context.config.redundancy != Default::default()
             || state.holders.iter().any(|node| *node != me);
@@ -188,7 +188,7 @@ impl PeerLane {
 
     /// The newest step of which all ranks have their replicas, or else the one that this start resumed from.
     pub(super) fn protected(&self, state: &ReplicaProgress) -> Option<CheckpointKey> {
-        state.whole.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
+        state.complete.clone().or_else(|| self.context.record.parent.map(|parent| parent.key()))
     }
 
     /// Whether this rank must keep its own slot of `key` because of its replicas. Before the first step of

@@ -31,7 +31,7 @@ impl PeerLane {
         let mut sizes = locked(&self.node.sizes);
         let is_new = sizes.by_rank.insert(self.context.config.rank, bytes) != Some(bytes);
         sizes.is_unchecked |= is_new && !sizes.has_warned;
-        self.context.signal.notify();
+        self.context.notifier.notify();
     }
 
     /// Warns, once for the node, if its replicas or its parity will not fit. Other nodes' ranks are taken to
@@ -70,7 +70,7 @@ impl PeerLane {
                  {lack}. Raise ram_bytes_max of the agents, or save memory with slots=1 or \
                  redundancy=\"xor:8\""
             );
-            self.context.observer.warn("replicas_do_not_fit", None, text);
+            self.context.event_log.warn("replicas_do_not_fit", None, text);
         }
     }
 
@@ -132,7 +132,7 @@ impl PeerLane {
                 even.holders.join(" and "),
                 senders.len()
             );
-            self.context.observer.warn("replicas_in_same_domain", None, text);
+            self.context.event_log.warn("replicas_in_same_domain", None, text);
         }
         even.holders.clone()
     }

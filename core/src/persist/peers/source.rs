@@ -18,11 +18,11 @@ pub(super) struct OwnShard<'a> {
     pub(super) rank: Rank,
     pub(super) manifest: Arc<Vec<u8>>,
     pub(super) save: Save,
-    payload: Stored,
+    payload: ShardBytes,
     lifecycle: &'a Lifecycle,
 }
 
-enum Stored {
+enum ShardBytes {
     InSlot(SlotPayload),
     InFile(Box<dyn Source>),
 }
@@ -33,11 +33,11 @@ impl PeerLane {
         let key = self.context.key_of(step);
         let in_slot = self.shards.get(step).filter(|shard| shard.identity.rank == rank.0);
         let (manifest, save, payload) = match in_slot {
-            Some(shard) => (shard.manifest, shard.save, Stored::InSlot(shard.payload)),
+            Some(shard) => (shard.manifest, shard.save, ShardBytes::InSlot(shard.payload)),
             None if self.context.is_parent(step) => {
                 let here = self.context.bring_here(&key, rank)?;
                 let manifest = here.manifest_bytes().to_vec().into();
-                (manifest, Save::new(step), Stored::InFile(here.open_first()?))
+                (manifest, Save::new(step), ShardBytes::InFile(here.open_first()?))
             }
             None => return Ok(None),
         };
@@ -55,14 +55,16 @@ impl PeerLane {
 impl Source for OwnShard<'_> {
     fn len(&self) -> u64 {
         match &self.payload {
-            Stored::InSlot(payload) => payload.len,
-            Stored::InFile(file) => file.len(),
+            ShardBytes::InSlot(payload) => payload.len,
+            ShardBytes::InFile(file) => file.len(),
         }
     }
 
     fn file(&self) -> Option<&std::fs::File> {
         match &self.payload {
-            Stored::InSlot(payload) if !self.lifecycle.is_stopped() => Some(payload.slot.file()),
+            ShardBytes::InSlot(payload) if !self.lifecycle.is_stopped() => {
+                Some(payload.slot.file())
+            }
             _ => None,
         }
     }
@@ -70,8 +72,8 @@ impl Source for OwnShard<'_> {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> Result<()> {
         self.lifecycle.check()?;
         match &self.payload {
-            Stored::InSlot(payload) => payload.read_into(offset, into),
-            Stored::InFile(file) => file.read_at(offset, into),
+            ShardBytes::InSlot(payload) => payload.read_into(offset, into),
+            ShardBytes::InFile(file) => file.read_at(offset, into),
         }
     }
 }

@@ -26,14 +26,14 @@ const REPORT_SILENT_AFTER: Duration = Duration::from_secs(30);
 
 /// What the leader knows of missing ranks, and what it has reported.
 #[derive(Debug, Default)]
-pub(super) struct Absent(Mutex<Waiting>);
+pub(super) struct Absent(Mutex<IncompleteStep>);
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct IncompleteStep {
     /// The oldest incomplete step, and when it has waited long enough for each of the warnings.
     step: Option<(Step, [Deadline; 2])>,
-    told_absent: bool,
-    told_silent: bool,
+    warned_absent: bool,
+    warned_silent: bool,
 }
 
 impl RamShards {
@@ -62,11 +62,11 @@ impl RamShards {
                 return Ok(());
             }
         };
-        let (tells_absent, tells_silent) =
-            (absent && !waiting.told_absent, silent && !waiting.told_silent);
-        waiting.told_absent |= tells_absent;
+        let (warns_absent, warns_silent) =
+            (absent && !waiting.warned_absent, silent && !waiting.warned_silent);
+        waiting.warned_absent |= warns_absent;
         drop(waiting);
-        if !tells_absent && !tells_silent {
+        if !warns_absent && !warns_silent {
             return Ok(());
         }
         let (attempt, mut here, mut gone) = (&self.context.record.attempt, Vec::new(), Vec::new());
@@ -80,28 +80,28 @@ impl RamShards {
             }
         }
         let config = &self.context.config;
-        if tells_absent && !gone.is_empty() {
+        if warns_absent && !gone.is_empty() {
             let text = format!(
                 "{step} waits for {}, not started yet in {}{}",
                 ranks(&gone),
                 config.destination.display(),
                 if_alone(config)
             );
-            self.context.observer.warn("waiting", Some(step.0), text);
+            self.context.event_log.warn("waiting", Some(step.0), text);
         }
-        if tells_silent {
+        if warns_silent {
             let mut waiting = locked(&self.absent.0);
             // Ranks that have not started yet may be silent later, so look again after the same time.
-            (waiting.told_silent, waiting.step) = (!here.is_empty(), None);
+            (waiting.warned_silent, waiting.step) = (!here.is_empty(), None);
         }
-        if tells_silent && !here.is_empty() {
+        if warns_silent && !here.is_empty() {
             let text = format!(
                 "{step} has waited {} s for {}: a checkpoint is complete only when every rank has saved \
                  it, so call save on every rank, also with `ranks=[0]`",
                 silent_for.as_secs(),
                 ranks(&here),
             );
-            self.context.observer.warn("waiting", Some(step.0), text);
+            self.context.event_log.warn("waiting", Some(step.0), text);
         }
         Ok(())
     }

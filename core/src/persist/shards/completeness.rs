@@ -16,7 +16,7 @@ use crate::{
     cluster::decisions::{RankProgress, StepOutcome},
     error::{Error, Result},
     format::{
-        manifest::replicated::{TOO_MUCH, differences_in_words, say_the_same},
+        manifest::replicated::{TOO_MUCH, differences_in_words, digests_match},
         paths::CheckpointKey,
     },
 };
@@ -26,7 +26,7 @@ use crate::{
 pub(in crate::persist) enum Completeness {
     /// Every rank has its shard, or had it until the slot was reused, and their
     /// replicated tensors are equal.
-    Whole,
+    Complete,
     /// These ranks have no shard yet.
     Missing(Vec<u32>),
     /// The step will not be complete, for this reason.
@@ -64,11 +64,11 @@ impl RamShards {
     /// function before it reuses a slot, so a rank that checks later finds the record.
     pub(in crate::persist) fn completeness(&self, key: &CheckpointKey) -> Result<Completeness> {
         if self.context.is_parent(key.step.0) {
-            return Ok(Completeness::Whole);
+            return Ok(Completeness::Complete);
         }
         let missing = self.missing_in_ram(key)?;
         Ok(match self.outcome_in_ram(key, &missing)? {
-            Some(StepOutcome::Whole) => Completeness::Whole,
+            Some(StepOutcome::Whole) => Completeness::Complete,
             Some(StepOutcome::GivenUp(why)) => Completeness::GivenUp(why),
             None => Completeness::Missing(missing),
         })
@@ -82,8 +82,8 @@ impl RamShards {
         missing: &[u32],
     ) -> Result<Option<StepOutcome>> {
         let decisions = &self.context.decisions;
-        if let Some(said) = decisions.was_in_ram(key.step.0)? {
-            return Ok(Some(said));
+        if let Some(recorded) = decisions.was_in_ram(key.step.0)? {
+            return Ok(Some(recorded));
         }
         if !missing.is_empty() || decisions.relies_on_leader()? {
             return Ok(None);
@@ -125,9 +125,9 @@ impl RamShards {
     /// which tensors are replicated, every rank has to.
     fn has_equal_digests(&self, step: u64) -> Result<bool> {
         let (decisions, savers) = (&self.context.decisions, &self.context.config.savers);
-        let said = decisions.all_digests(step, savers)?;
-        let all = said.len() == savers.len() || self.context.config.replicated.is_empty();
-        if all && self.has_remote_shards() && said.iter().any(|words| words == TOO_MUCH) {
+        let recorded = decisions.all_digests(step, savers)?;
+        let all = recorded.len() == savers.len() || self.context.config.replicated.is_empty();
+        if all && self.has_remote_shards() && recorded.iter().any(|words| words == TOO_MUCH) {
             // No node can read the manifests of all others, so nothing proves a difference either.
             static REPORTED: Once = Once::new();
             REPORTED.call_once(|| {
@@ -138,6 +138,6 @@ impl RamShards {
             });
             return Ok(true);
         }
-        Ok(all && say_the_same(said.iter().map(String::as_str)))
+        Ok(all && digests_match(recorded.iter().map(String::as_str)))
     }
 }

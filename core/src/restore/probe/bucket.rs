@@ -77,9 +77,9 @@ pub fn bucket(url: &str, options: &Options) -> Result<Option<Bucket>> {
         other => other?,
     };
     let clock = SystemClock;
-    let timed = |deed: &mut dyn FnMut() -> Result<()>| -> Result<Duration> {
+    let timed = |operation: &mut dyn FnMut() -> Result<()>| -> Result<Duration> {
         let begun = clock.monotonic();
-        deed()?;
+        operation()?;
         Ok(clock.monotonic().saturating_sub(begun))
     };
     let mut answers = Vec::new();

@@ -12,8 +12,8 @@ use crate::{
     persist::{Persister, save::Save},
     restore::shard::ShardReader,
     session::{
-        Asked, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease, context::SessionContext,
-        start::StartOptions,
+        CancelCheck, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease,
+        context::SessionContext, start::StartOptions,
     },
     tier::{
         Tier,
@@ -35,14 +35,14 @@ impl Session for Arc<LocalSession> {
 
     fn begin(
         &self,
-        how: &StartOptions,
+        options: &StartOptions,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
-        LocalSession::begin(self, how, quiet, forget)
+        LocalSession::begin(self, options, quiet, forget)
     }
 
-    fn going(&self) -> Option<Arc<dyn RunningAttempt>> {
+    fn running_attempt(&self) -> Option<Arc<dyn RunningAttempt>> {
         Some(Arc::new(self.attempt()?))
     }
 
@@ -107,7 +107,7 @@ impl RunningAttempt for LocalAttempt {
         save: &Save,
         len: u64,
         skip_if_busy: bool,
-        interrupted: Asked<'_>,
+        interrupted: CancelCheck<'_>,
     ) -> Result<Option<Box<dyn SlotLease>>> {
         let filling = self.session.lease(save, len, skip_if_busy, interrupted, &self.persister)?;
         let Some(filling) = filling else { return Ok(None) };
@@ -119,20 +119,20 @@ impl RunningAttempt for LocalAttempt {
         Ok(Some(Box::new(LocalLease { session, persister, filling, map })))
     }
 
-    fn is_due(&self, step: u64, wish: bool) -> Result<bool> {
-        self.persister.is_due_by_clock(step, wish)
+    fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
+        self.persister.is_due_by_clock(step, proposal)
     }
 
-    fn stop(&self, wish: Option<u64>) -> Result<Option<u64>> {
-        self.persister.decisions().stop(wish)
+    fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
+        self.persister.decisions().stop(proposal)
     }
 
     fn stop_after(&self, step: u64) {
         self.persister.stop_after(step);
     }
 
-    fn init(&self, wish: &str) -> Result<String> {
-        self.persister.decisions().init(wish)
+    fn init(&self, proposal: &str) -> Result<String> {
+        self.persister.decisions().init(proposal)
     }
 
     fn give_up(&self, failed: &[u64]) {

@@ -50,7 +50,7 @@ impl Running {
     fn join(self, storage: &RankStorage, wait: Duration) -> Result<()> {
         let deadline = Deadline::after(&*storage.clock, wait);
         loop {
-            let seen = storage.signal.seen();
+            let seen = storage.notifier.seen();
             let over = |t: &Worker| t.over.load(Ordering::Acquire) || t.thread.is_finished();
             if self.threads.iter().all(over) {
                 break;
@@ -59,7 +59,7 @@ impl Running {
                 let what = "the threads that copy shards to end";
                 return Err(deadline.passed(what, "the disk or another node does not answer"));
             };
-            storage.signal.wait(seen, left.min(Duration::from_millis(50)));
+            storage.notifier.wait(seen, left.min(Duration::from_millis(50)));
         }
         for behind in self.threads {
             if behind.thread.join().is_err() {
@@ -107,11 +107,11 @@ impl LocalSession {
         if let Some(slot) = locked(&self.storage.fetched_into).take()
             && let Err(e) = crate::util::files::remove(&slot)
         {
-            self.storage.observer.error("stop_failed", None, e.chain());
+            self.storage.event_log.error("stop_failed", None, e.chain());
         }
         let preparing = locked(&self.preparing).take();
         if preparing.is_some_and(|thread| thread.join().is_err()) {
-            self.storage.observer.error(
+            self.storage.event_log.error(
                 "stop_failed",
                 None,
                 "the thread that reserves shared memory panicked",
@@ -137,7 +137,7 @@ impl LocalSession {
             let has_time = ending == CloseMode::Done && !self.storage.is_hosted;
             let stopped = running.join(&self.storage, if has_time { DONE_WAIT } else { STOP_WAIT });
             if let Err(e) = &stopped {
-                self.storage.observer.error("stop_failed", None, e.chain());
+                self.storage.event_log.error("stop_failed", None, e.chain());
                 is_over = false;
             }
             let durable = persister.newest().is_some() && persister.is_durable();
@@ -159,7 +159,7 @@ impl LocalSession {
                     self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {
                 let text = format!("could not free the memory: {}", e.chain());
-                self.storage.observer.warn("give_back_failed", None, text);
+                self.storage.event_log.warn("give_back_failed", None, text);
             }
         }
         // After Ctrl-C, a resume decision may still be running on its thread, and may still record an
@@ -178,7 +178,7 @@ impl LocalSession {
                 self.end_start(); // No other rank needs the lock.
             }
         }
-        self.storage.observer.close();
+        self.storage.event_log.close();
     }
 }
 

@@ -38,9 +38,9 @@ use crate::{
 const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
 
 /// Clears [`RankStorage::is_starting`] when it is dropped.
-pub(super) struct Starting<'a>(pub(super) &'a RankStorage);
+pub(super) struct StartingGuard<'a>(pub(super) &'a RankStorage);
 
-impl Drop for Starting<'_> {
+impl Drop for StartingGuard<'_> {
     fn drop(&mut self) {
         self.0.is_starting.store(false, Ordering::SeqCst);
     }
@@ -119,7 +119,7 @@ impl LocalSession {
         let lead = Ask::Lead(wire::Lead { record: bytes.clone(), relay: None });
         let led =
             LeaderInfo { node: peers.network.me(), relay: None, record: record.clone(), bytes };
-        peers.cluster.lead(&peers.site, led);
+        peers.cluster.lead(&peers.location, led);
         let (context, leading) = (self.storage.context.clone(), Arc::downgrade(&self.leading()));
         let (ram, disk, ours) =
             (self.storage.ram.clone(), self.storage.disk.clone(), record.attempt);
@@ -127,9 +127,9 @@ impl LocalSession {
             Ok((stored, _)) => stored.attempt != ours,
             Err(e) => e.is_not_found(),
         };
-        let tell = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
+        let announce = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
         let thread = std::thread::Builder::new().name("tierkeep-announce".into());
-        thread.spawn(tell).map(drop).doing(|| "start a thread".into())
+        thread.spawn(announce).map(drop).with_context(|| "start a thread".into())
     }
 
     /// The attempt records that a rank on another node needs.
@@ -178,7 +178,7 @@ impl LocalSession {
                 "other nodes hold full copies in place of {}, because {why}",
                 config.redundancy
             );
-            self.storage.observer.warn("no_parity", None, text);
+            self.storage.event_log.warn("no_parity", None, text);
             roster.has_parity = false;
         }
         let (storage, replicas) = (&self.storage, self.storage.replicas());
@@ -205,7 +205,7 @@ fn keep_announcing(
     leading: &Weak<Leading>,
     is_set_aside: impl Fn() -> bool,
 ) {
-    let mut told = BTreeSet::new();
+    let mut notified = BTreeSet::new();
     let mut nodes: Vec<String> = peers.others().into_iter().map(|node| node.name).collect();
     loop {
         for (node, answer) in nodes.iter().zip(peers.ask_each(&nodes, lead, ANSWER_WITHIN)) {
@@ -216,7 +216,7 @@ fn keep_announcing(
                         e.chain()
                     );
                 }
-                _ => drop(told.insert(node.clone())),
+                _ => drop(notified.insert(node.clone())),
             }
         }
         context.clock.pause(ANNOUNCE_AGAIN);
@@ -225,8 +225,9 @@ fn keep_announcing(
             return;
         }
         let members = peers.members();
-        told.retain(|node| members.alive.contains(node));
-        nodes = members.neighbours().filter(|node| !told.contains(*node)).map(Into::into).collect();
+        notified.retain(|node| members.alive.contains(node));
+        nodes =
+            members.neighbours().filter(|node| !notified.contains(*node)).map(Into::into).collect();
         if !nodes.is_empty() && is_set_aside() {
             return;
         }

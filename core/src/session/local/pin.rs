@@ -48,7 +48,7 @@ impl LocalSession {
             locked(&self.leading().sent_pins).remove(&step); // The user may be trying again.
             return self.share_pin(step, key, is_pinned);
         }
-        if let Some((key, led)) = key.filter(|_| is_news).zip(peers.cluster.led(&peers.site)) {
+        if let Some((key, led)) = key.filter(|_| is_news).zip(peers.cluster.led(&peers.location)) {
             self.send_pin(peers, std::slice::from_ref(&led.node), key, is_pinned);
         }
         Ok(())
@@ -91,7 +91,8 @@ impl LocalSession {
         let (Some(peers), Some((record, _))) = (&storage.peers, self.running()) else {
             return Ok(());
         };
-        let is_current = peers.cluster.led(&peers.site).is_some_and(|led| led.record == *record);
+        let is_current =
+            peers.cluster.led(&peers.location).is_some_and(|led| led.record == *record);
         let mut sent = locked(&leading.sent_pins);
         if !storage.config.leads() || !is_current || sent.get(&step) == Some(&is_pinned) {
             return Ok(());
@@ -128,7 +129,7 @@ impl LocalSession {
                  again, on all ranks",
                 failures.join(", ")
             );
-            self.storage.observer.warn("not_kept", Some(step.0), text);
+            self.storage.event_log.warn("not_kept", Some(step.0), text);
         }
     }
 }

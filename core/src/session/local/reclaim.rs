@@ -56,17 +56,17 @@ pub(super) fn announce(config: &Config, clock: &dyn Clock) -> Result<Ownership> 
 pub(super) fn reclaim(config: &Config, clock: &dyn Clock) -> Vec<String> {
     let own = config.ram_dir();
     let Ok(runs) = fs::read_dir(&config.ram_root) else { return Vec::new() };
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for dir in runs.flatten().map(|entry| entry.path()).filter(|dir| *dir != own && dir.is_dir()) {
         match reclaim_from(&dir, clock) {
-            Ok(Some(sentence)) => told.push(sentence),
+            Ok(Some(sentence)) => reported.push(sentence),
             Ok(None) => {}
             Err(e) => {
                 tracing::warn!("could not free the memory of {}: {}", dir.display(), e.chain())
             }
         }
     }
-    told
+    reported
 }
 
 fn reclaim_from(dir: &Path, clock: &dyn Clock) -> Result<Option<String>> {

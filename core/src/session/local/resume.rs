@@ -47,7 +47,7 @@ impl LocalSession {
         let is_newer =
             |found: &CheckpointListing| found.sealed() && found.key.attempt.is(&record.attempt);
         let durable = stands.on_disk
-            || stands.whole_in_bucket
+            || stands.complete_in_bucket
             || (record.parent.is_some() && survey(&[&*storage.disk])?.iter().any(is_newer));
         let in_ram = record.parent.is_some() && !durable && !stands.stays;
         let step = record.parent.map(|parent| parent.step);
@@ -94,7 +94,7 @@ impl LocalSession {
             return;
         };
         let knows = || {
-            let led = peers.cluster.led(&peers.site);
+            let led = peers.cluster.led(&peers.location);
             led.is_some_and(|led| led.record.attempt == record.attempt)
         };
         for node in peers.members().neighbours() {
@@ -115,7 +115,7 @@ impl LocalSession {
         let (manifest, bytes) = match read {
             Ok(found) => found,
             Err(e) => {
-                storage.observer.warn("damaged_copy", Some(key.step.0), e.chain());
+                storage.event_log.warn("damaged_copy", Some(key.step.0), e.chain());
                 return None;
             }
         };

@@ -53,13 +53,13 @@ impl Worker {
         storage: &RankStorage,
         work: fn(&Persister),
     ) -> Result<Self> {
-        let (runner, signal) = (persister.clone(), storage.signal.clone());
+        let (runner, notifier) = (persister.clone(), storage.notifier.clone());
         let over = Arc::new(AtomicBool::new(false));
-        let told = over.clone();
+        let is_over = over.clone();
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
             work(&runner);
-            told.store(true, Ordering::Release);
-            signal.notify();
+            is_over.store(true, Ordering::Release);
+            notifier.notify();
         });
         let thread = thread
             .map_err(|source| Error::Io { what: format!("start the thread {name}"), source })?;
@@ -94,7 +94,8 @@ impl LocalSession {
         let storage = &self.storage;
         // Before the first request for decisions, which tells a relay whether this node will report.
         let saver = storage.peers.as_ref().filter(|_| storage.config.saves());
-        let node = saver.map(|peers| peers.cluster.add_saver(&peers.site, record.attempt.dir()));
+        let node =
+            saver.map(|peers| peers.cluster.add_saver(&peers.location, record.attempt.dir()));
         let decisions = self.decisions(&record)?;
         if storage.peers.is_some() {
             deleted::note_records(&storage.config, &record.attempt)?;
@@ -106,9 +107,9 @@ impl LocalSession {
             ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
             decisions,
-            observer: storage.observer.clone(),
+            event_log: storage.event_log.clone(),
             clock: storage.clock.clone(),
-            signal: storage.signal.clone(),
+            notifier: storage.notifier.clone(),
             is_embedded: !storage.is_hosted,
             schedule: Schedule::default(),
             kept: KeptSteps::default(),

@@ -14,12 +14,12 @@ use crate::{
     cluster::decisions::Saving,
     error::{Error, Result},
     format::{
-        manifest::{Described, replicated::NOTHING},
+        manifest::{SlotDescription, replicated::NOTHING},
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
     persist::{Persister, save::Save, shards::Shard, slot_wait::SlotWait},
-    session::{Asked, FilledSlot},
+    session::{CancelCheck, FilledSlot},
     tier::memory::{
         budget::await_room,
         slot::SlotPayload,
@@ -59,7 +59,7 @@ impl LocalSession {
         save: &Save,
         len: u64,
         skip_if_busy: bool,
-        interrupted: Asked<'_>,
+        interrupted: CancelCheck<'_>,
         persister: &Arc<Persister>,
     ) -> Result<Option<SlotGuard>> {
         let storage = &self.storage;
@@ -87,12 +87,12 @@ impl LocalSession {
             self.with_room(acquire)
         })?;
         let may_skip = skip_if_busy && persister.may_skip(save.step());
-        let wish = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
-        if persister.saving(save.step(), wish)? == Saving::Skip {
+        let proposal = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
+        if persister.saving(save.step(), proposal)? == Saving::Skip {
             let why =
                 "every slot is in use (no RAM buffer is free): the disk is slower than the saves";
-            add(&storage.observer.counters.saves_skipped, 1);
-            storage.observer.warn(
+            add(&storage.event_log.counters.saves_skipped, 1);
+            storage.event_log.warn(
                 "skipped",
                 Some(save.step()),
                 format!("step {}: {why}", save.step()),
@@ -102,7 +102,7 @@ impl LocalSession {
         }
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
-            let seen = storage.signal.seen();
+            let seen = storage.notifier.seen();
             filling = acquire()?;
             if filling.is_some() {
                 break;
@@ -124,7 +124,7 @@ impl LocalSession {
                     persister.why_no_slot(),
                 ));
             }
-            storage.signal.wait(seen, Duration::from_millis(20));
+            storage.notifier.wait(seen, Duration::from_millis(20));
         }
         Ok(filling)
     }
@@ -138,7 +138,7 @@ impl LocalSession {
         persister: &Persister,
     ) -> Result<()> {
         let FilledSlot { identity, len, described, save } = filled;
-        let Described { manifest, chunks, words } = described;
+        let SlotDescription { manifest, chunks, words } = described;
         // Without a map here, another process filled the slot and may still write to it. So the
         // persister checks the chunks before it copies them.
         let chunks = filling.slot().map().is_none().then_some(chunks);
@@ -156,7 +156,7 @@ impl LocalSession {
         // On several nodes the digest goes with the report that the shard is in RAM.
         let has_digest = words != NOTHING || !self.storage.config.replicated.is_empty();
         if has_digest && !persister.decisions().is_spread() {
-            persister.decisions().say_alike(identity.step, identity.rank, &words)?;
+            persister.decisions().record_digest(identity.step, identity.rank, &words)?;
         }
         persister.announce(Shard {
             key: key.clone(),
@@ -181,8 +181,8 @@ impl LocalSession {
             }
             return Err(e);
         }
-        add(&self.storage.observer.counters.saves, 1);
-        add(&self.storage.observer.counters.captured_bytes, payload.len);
+        add(&self.storage.event_log.counters.saves, 1);
+        add(&self.storage.event_log.counters.captured_bytes, payload.len);
         persister.confirm(identity.step);
         self.storage.pool.hold(filling, key);
         self.storage.pool.tidy();

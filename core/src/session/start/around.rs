@@ -27,7 +27,7 @@ use crate::{
 
 /// Which nodes answer. Without an agent that gossips, all lists are empty.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Attendance {
+pub(super) struct NodeLiveness {
     /// The newest roster that any node has.
     pub(super) roster: Option<Roster>,
     /// The nodes that answer, this one included.
@@ -42,7 +42,7 @@ pub(super) struct Attendance {
     pub(super) is_unsettled: bool,
 }
 
-impl Attendance {
+impl NodeLiveness {
     pub(super) fn of(
         peers: &Peers,
         found: &Inventory,
@@ -86,20 +86,20 @@ impl Attendance {
 }
 
 /// A leader, and what it sees.
-pub(super) struct Around<'a> {
+pub(super) struct LeaderView<'a> {
     pub(super) storage: &'a RankStorage,
-    sight: Sight<'a>,
+    sight: ResumeTiers<'a>,
 }
 
-impl<'a> Deref for Around<'a> {
-    type Target = Sight<'a>;
-    fn deref(&self) -> &Sight<'a> {
+impl<'a> Deref for LeaderView<'a> {
+    type Target = ResumeTiers<'a>;
+    fn deref(&self) -> &ResumeTiers<'a> {
         &self.sight
     }
 }
 
 /// All tiers that a resume decision reads. A reader has them too (`preview`).
-pub(super) struct Sight<'a> {
+pub(super) struct ResumeTiers<'a> {
     pub(super) destination: &'a Path,
     pub(super) ram: &'a dyn Tier,
     pub(super) disk: &'a dyn Tier,
@@ -111,37 +111,46 @@ pub(super) struct Sight<'a> {
     pub(super) bucket: Option<&'a dyn Tier>,
     /// The bucket, if it does not answer and the caller goes on without it.
     pub(super) skipped: Vec<String>,
-    pub(super) nodes: Attendance,
+    pub(super) nodes: NodeLiveness,
 }
 
-impl<'a> Around<'a> {
+impl<'a> LeaderView<'a> {
     /// Asks all live agents what they have. Each may take as long as `within`.
     pub(super) fn find(
         storage: &'a RankStorage,
-        wish: &ResumeRequest,
+        request: &ResumeRequest,
         within: Duration,
     ) -> Result<Self> {
         let (remotes, inventory, bucket, skipped, nodes) = Default::default();
         let (ram, disk) = (&*storage.ram, &*storage.disk);
         let (destination, peers) = (&*storage.config.destination, storage.peers.as_ref());
-        let mut around =
-            Sight { destination, ram, disk, peers, remotes, inventory, bucket, skipped, nodes };
+        let mut around = ResumeTiers {
+            destination,
+            ram,
+            disk,
+            peers,
+            remotes,
+            inventory,
+            bucket,
+            skipped,
+            nodes,
+        };
         if let Some(peers) = &storage.peers {
             let is_unsettled = !peers.network.is_settled();
             let (found, silent) = take_inventory(storage, peers, &peers.other_names(), within)?;
             let [rams, disks] = PeersTier::both(&found);
             around.nodes =
-                Attendance::of(peers, &found, silent, &[ram, disk, &rams, &disks], is_unsettled)?;
+                NodeLiveness::of(peers, &found, silent, &[ram, disk, &rams, &disks], is_unsettled)?;
             (around.remotes, around.inventory) = (Some([rams, disks]), Some(found));
         }
         if let Some(bucket) = &storage.bucket {
-            around.bucket = answering(&[&**bucket], wish, &mut around.skipped)?.first().copied();
+            around.bucket = answering(&[&**bucket], request, &mut around.skipped)?.first().copied();
         }
         Ok(Self { storage, sight: around })
     }
 }
 
-impl Sight<'_> {
+impl ResumeTiers<'_> {
     pub(super) fn own(&self) -> [&dyn Tier; 2] {
         [self.disk, self.ram]
     }
@@ -160,10 +169,10 @@ impl Sight<'_> {
     }
 
     /// The RAM of all nodes that answer, and their disks.
-    pub(super) fn on_nodes(&self, wish: &ResumeRequest) -> Result<[Vec<&dyn Tier>; 2]> {
+    pub(super) fn on_nodes(&self, request: &ResumeRequest) -> Result<[Vec<&dyn Tier>; 2]> {
         let of_kind = |index: usize, own| {
             let others = self.remotes.iter().map(|remotes| &remotes[index] as &dyn Tier);
-            answering(&Vec::from_iter(std::iter::once(own).chain(others)), wish, &mut Vec::new())
+            answering(&Vec::from_iter(std::iter::once(own).chain(others)), request, &mut Vec::new())
         };
         Ok([of_kind(0, self.ram)?, of_kind(1, self.disk)?])
     }
@@ -186,7 +195,7 @@ impl Sight<'_> {
         if nodes.is_empty() { String::new() } else { format!(" on {}", names(&nodes)) }
     }
 
-    pub(super) fn attempts(&self, wish: &ResumeRequest) -> Result<Attempts> {
-        Attempts::load(&answering(&self.durable_first(), wish, &mut Vec::new())?)
+    pub(super) fn attempts(&self, request: &ResumeRequest) -> Result<Attempts> {
+        Attempts::load(&answering(&self.durable_first(), request, &mut Vec::new())?)
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn take_over(
     let config = &storage.config;
     let decisions = match &storage.peers {
         // Also for a single rank, because the agents of other nodes ask.
-        Some(peers) => Decisions::spread_from(peers.cluster.board(config, record)),
+        Some(peers) => Decisions::spread_from(peers.cluster.local_decisions(config, record)),
         None => Decisions::new(&config.home(), &record.attempt, config.is_lone()),
     };
     // The persister records it again, and reports an error.
@@ -85,7 +85,7 @@ pub(crate) fn find(
              disk or to the bucket: {}",
             e.chain()
         );
-        storage.observer.warn("not_kept", None, text);
+        storage.event_log.warn("not_kept", None, text);
         Vec::new()
     })
 }
@@ -194,20 +194,20 @@ impl Search<'_> {
         }
         // Nodes that only share a folder do not see each other's RAM. Their seal checks the shards.
         let may_be_elsewhere = self.storage.peers.is_none() && *savers == self.record.savers;
-        let is_whole = (may_be_elsewhere && savers.len() > 1)
+        let is_complete = (may_be_elsewhere && savers.len() > 1)
             || matches!(
                 availability(&self.tiers, found, Some(&self.record.run_id))?.0,
                 Availability::Whole(_)
             );
-        if !is_whole {
+        if !is_complete {
             let (number, why) = (step.key.step.0, step.reason.in_words());
             let tier = if step.for_disk { "disk" } else { "bucket" };
             let text = format!(
                 "step {number} {why}, but it cannot be copied to the {tier}: some shards are lost"
             );
-            self.storage.observer.warn("not_kept", Some(number), text);
+            self.storage.event_log.warn("not_kept", Some(number), text);
         }
-        Ok(is_whole.then(|| BacklogStep { for_bucket, ..step.clone() }))
+        Ok(is_complete.then(|| BacklogStep { for_bucket, ..step.clone() }))
     }
 
     /// The best of `candidates`. As during a start, a step with an equal value displaces no older one.

@@ -9,7 +9,7 @@
 
 use super::{
     StartOptions,
-    around::Around,
+    around::LeaderView,
     deleted::is_deleted,
     deleted_step::DeletedStep,
     doubt::{Doubt, Situation},
@@ -17,13 +17,15 @@ use super::{
     histories::{Conflict, SET_ASIDE_MAX},
     identity::{self, Identity},
     overtaken, rescue,
-    waiting::Waiting,
+    waiting::ResumeWait,
     without_peers::{self, has_had_peers},
 };
 use crate::{
     catalog::{
         attempt::Attempts,
-        resume_point::{ResumePoint, ResumeRequest, Wholes, decide, decide_before, decide_once},
+        resume_point::{
+            RestorableCache, ResumePoint, ResumeRequest, decide, decide_before, decide_once,
+        },
     },
     error::{Error, ErrorKind, Hint, Result},
     ids::Id,
@@ -35,7 +37,7 @@ use crate::{
 pub(super) struct Choice {
     pub(super) attempts: Attempts,
     pub(super) decided: ResumePoint,
-    pub(super) wholes: Wholes,
+    pub(super) restorable: RestorableCache,
     /// The id of a run that only nodes which do not answer have.
     pub(super) absent_run: Option<Id>,
     /// The highest attempt number of those nodes, and of histories that were set aside.
@@ -66,19 +68,19 @@ enum Round {
 /// A tier did not answer, the request cannot be met, or the start might leave a complete checkpoint behind.
 pub(super) fn choose<'a>(
     storage: &'a RankStorage,
-    how: &StartOptions,
+    options: &StartOptions,
     decision: u32,
-) -> Result<(Around<'a>, Choice)> {
-    let mut waiting = Waiting::new(storage);
+) -> Result<(LeaderView<'a>, Choice)> {
+    let mut waiting = ResumeWait::new(storage);
     let (mut times_set_aside, mut highest_set_aside) = (0, 0);
     loop {
         // Read the clock first, so that the last round asks the nodes after the whole wait.
         let (is_late, is_over) = (waiting.is_late(), waiting.is_over());
-        let around = Around::find(storage, &how.wish, waiting.within)?;
-        let deleted = is_deleted(&around, how);
+        let around = LeaderView::find(storage, &options.wish, waiting.within)?;
+        let deleted = is_deleted(&around, options);
         let is_deleted = matches!(deleted, Ok(true));
-        let how = &how.fresh_if(is_deleted);
-        let (mut choice, doubt) = match deleted.and_then(|_| round(&around, how, decision)) {
+        let options = &options.fresh_if(is_deleted);
+        let (mut choice, doubt) = match deleted.and_then(|_| round(&around, options, decision)) {
             Ok(Round::Chosen(choice, doubt)) => (*choice, doubt),
             Ok(Round::Conflict(..)) if around.nodes.is_unsettled && !is_over => {
                 waiting.pause()?;
@@ -105,15 +107,15 @@ pub(super) fn choose<'a>(
             }
             Err(e) => return Err(e),
         };
-        choice.goes_back = !how.fresh && matches!(doubt, Some(Doubt::Serious(_)));
+        choice.goes_back = !options.fresh && matches!(doubt, Some(Doubt::Serious(_)));
         let skipped = match doubt {
             None => None,
             Some(Doubt::Minor { why, waits }) if is_late || !waits => Some(why),
-            Some(Doubt::Serious(risk)) if how.fresh && is_late => {
+            Some(Doubt::Serious(risk)) if options.fresh && is_late => {
                 Some(format!("nodes that do not answer: {}", risk.who))
             }
-            Some(Doubt::Serious(risk)) if !how.fresh && (is_over || !risk.may_appear) => {
-                match risk.older.as_ref().filter(|_| how.wish.accept_older) {
+            Some(Doubt::Serious(risk)) if !options.fresh && (is_over || !risk.may_appear) => {
+                match risk.older.as_ref().filter(|_| options.wish.accept_older) {
                     Some(older) => Some(risk.accepted(older)),
                     None if risk.may_appear => {
                         return Err(risk.advise(|who| waiting.timed_out(who)));
@@ -121,7 +123,7 @@ pub(super) fn choose<'a>(
                     None => return Err(risk.advise(Error::invalid)),
                 }
             }
-            Some(Doubt::Serious(risk)) if !how.fresh => {
+            Some(Doubt::Serious(risk)) if !options.fresh => {
                 waiting.pause_for(&risk.who)?;
                 continue;
             }
@@ -132,23 +134,24 @@ pub(super) fn choose<'a>(
         };
         choice.decided.passed_over.splice(0..0, skipped);
         choice.numbers_used = choice.numbers_used.max(highest_set_aside);
-        let identity = identity::check(&around, how, &choice.attempts, choice.decided.parent)?;
+        let identity = identity::check(&around, options, &choice.attempts, choice.decided.parent)?;
         choice.refusal.take().map_or(Ok(()), Err)?;
         return Ok((around, Choice { is_deleted, identity, ..choice }));
     }
 }
 
 /// Chooses from the tiers and nodes that answer now.
-fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round> {
+fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Result<Round> {
     let storage = around.storage;
-    let mut attempts = around.attempts(&how.wish)?;
+    let mut attempts = around.attempts(&options.wish)?;
     let highest = attempts.newest().map_or(0, |record| record.attempt.number);
-    let replaces = how.replaces().is_some();
-    let is_first_save = how.only_new && !replaces;
+    let replaces = options.replaces().is_some();
+    let is_first_save = options.only_new && !replaces;
     let (mut evidence, mut conflict) = (None, None);
     if storage.peers.is_some() {
-        let evidence = evidence.insert(Evidence::gather(around, &how.wish)?);
-        if !is_first_save && let Some(mut found) = Conflict::find(around, evidence, &attempts, how)?
+        let evidence = evidence.insert(Evidence::gather(around, &options.wish)?);
+        if !is_first_save
+            && let Some(mut found) = Conflict::find(around, evidence, &attempts, options)?
         {
             let Some(chosen) = found.take_attempts() else {
                 return Ok(Round::Conflict(found, highest));
@@ -156,17 +159,17 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
             (attempts, conflict) = (chosen, Some(found));
         }
     }
-    let deleted_step = DeletedStep::find(around, how, &attempts)?;
-    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(how));
-    let how = rollback.as_ref().unwrap_or(how);
+    let deleted_step = DeletedStep::find(around, options, &attempts)?;
+    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(options));
+    let options = rollback.as_ref().unwrap_or(options);
     let (mut tiers, mut skipped) = (around.nearest_first(), around.skipped.clone());
-    if rescue::lead(storage, how, decision, &attempts, &mut skipped)? {
+    if rescue::lead(storage, options, decision, &attempts, &mut skipped)? {
         tiers.retain(|tier| tier.kind() != TierKind::Ram); // Ranks on other nodes cannot read it.
     }
-    let mut wholes = Wholes::default();
-    let mut decided = match how.replaces() {
-        Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut wholes)?,
-        None => decide_once(&tiers, &*storage.disk, &attempts, &how.wish, &mut wholes)?,
+    let mut restorable = RestorableCache::default();
+    let mut decided = match options.replaces() {
+        Some(step) => decide_before(&tiers, &*storage.disk, &attempts, step, &mut restorable)?,
+        None => decide_once(&tiers, &*storage.disk, &attempts, &options.wish, &mut restorable)?,
     };
     decided.passed_over.splice(0..0, skipped);
     if is_first_save && decided.has_history {
@@ -184,7 +187,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     };
     if let Some(bucket) = around.skipped.first()
         && decided.parent.is_none()
-        && !(how.fresh || replaces)
+        && !(options.fresh || replaces)
         && had_checkpoint()
     {
         let message = format!(
@@ -193,7 +196,10 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         );
         return Err(Error::Shared { kind: ErrorKind::Unavailable, message });
     }
-    if (how.wish.step.is_some() || how.wish.attempt.is_some()) && !how.rollback && !replaces {
+    if (options.wish.step.is_some() || options.wish.attempt.is_some())
+        && !options.rollback
+        && !replaces
+    {
         check_newest(storage, &tiers, &attempts, &decided)?;
     }
     let evidence = match evidence {
@@ -205,7 +211,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         {
             Evidence::default()
         }
-        None => Evidence::gather(around, &how.wish)?,
+        None => Evidence::gather(around, &options.wish)?,
     };
     let chosen = decided.parent.map(|parent| parent.key());
     let situation = Situation {
@@ -214,7 +220,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
         attempts: &attempts,
         chosen: chosen.as_ref(),
     };
-    let is_named = how.fresh || how.rollback || replaces;
+    let is_named = options.fresh || options.rollback || replaces;
     // The user has not chosen between two jobs by deleting a step.
     let deleted = deleted_step.as_ref().filter(|_| rollback.is_some()).map(|step| &step.key);
     let refusal = overtaken::refusal(around, &evidence, &attempts, deleted.or(chosen.as_ref()))
@@ -233,7 +239,7 @@ fn round(around: &Around<'_>, how: &StartOptions, decision: u32) -> Result<Round
     let choice = Choice {
         attempts,
         decided,
-        wholes,
+        restorable,
         absent_run,
         numbers_used,
         is_deleted,

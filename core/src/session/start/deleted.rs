@@ -21,7 +21,7 @@ use std::{
 
 use super::{
     StartOptions,
-    around::{Around, Sight, names},
+    around::{LeaderView, ResumeTiers, names},
 };
 use crate::{
     catalog::{attempt::number_of, survey::survey},
@@ -80,35 +80,35 @@ pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
 ///
 /// # Errors
 /// A tier did not answer, or the run may have been deleted only in part.
-pub(super) fn is_deleted(around: &Around<'_>, how: &StartOptions) -> Result<bool> {
+pub(super) fn is_deleted(around: &LeaderView<'_>, options: &StartOptions) -> Result<bool> {
     let config = &around.storage.config;
     let own = around.peers.and_then(|_| deleted_after(&config.ram_dir(), &config.home()));
-    was_deleted(around, own, how)
+    was_deleted(around, own, options)
 }
 
 /// The same, where `own` is what this node has seen ([`deleted_after`]).
 pub(super) fn was_deleted(
-    around: &Sight<'_>,
+    around: &ResumeTiers<'_>,
     own: Option<String>,
-    how: &StartOptions,
+    options: &StartOptions,
 ) -> Result<bool> {
     let Some((peers, inventory)) = around.peers.zip(around.inventory.as_ref()) else {
         return Ok(false);
     };
-    let is_chosen = how.fresh || how.wish.step.is_some() || how.wish.attempt.is_some();
+    let is_chosen = options.fresh || options.wish.step.is_some() || options.wish.attempt.is_some();
     let (me, nodes) = (peers.network.me(), &around.nodes);
     let mut seen = inventory.deletions();
     seen.extend(own.as_deref().map(|attempt| (attempt, me.as_str())));
     if is_chosen || seen.is_empty() || !around.skipped.is_empty() {
         return Ok(false);
     }
-    let Some(last) = around.attempts(&how.wish)?.newest().cloned() else { return Ok(false) };
+    let Some(last) = around.attempts(&options.wish)?.newest().cloned() else { return Ok(false) };
     seen.retain(|(attempt, _)| *attempt == last.attempt.dir());
     let seen: BTreeSet<String> = seen.into_iter().map(|(_, node)| node.into()).collect();
     if seen.is_empty() || around.bucket.map_or(Ok(false), has_records)? {
         return Ok(false);
     }
-    let [_, disks] = around.on_nodes(&how.wish)?;
+    let [_, disks] = around.on_nodes(&options.wish)?;
     let mut is_on_disk = survey(&disks)?.iter().any(|found| found.sealed() && !found.deleted());
     for disk in disks {
         is_on_disk |= has_records(disk)?;

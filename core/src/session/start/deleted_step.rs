@@ -7,7 +7,7 @@
 //!   older one. In any other case it resumes as usual, with a warning.
 //! - It goes back by a rollback, so that later starts and other nodes need no note.
 
-use super::{StartOptions, around::Around, rescue::decisions_of};
+use super::{StartOptions, around::LeaderView, rescue::decisions_of};
 use crate::{
     catalog::{
         attempt::Attempts,
@@ -38,12 +38,12 @@ impl DeletedStep {
     /// # Errors
     /// A tier did not answer.
     pub(super) fn find(
-        around: &Around<'_>,
-        how: &StartOptions,
+        around: &LeaderView<'_>,
+        options: &StartOptions,
         attempts: &Attempts,
     ) -> Result<Option<Self>> {
         let storage = around.storage;
-        let Some(last) = attempts.newest().filter(|_| !how.fresh && !how.rollback) else {
+        let Some(last) = attempts.newest().filter(|_| !options.fresh && !options.rollback) else {
             return Ok(None);
         };
         let notes = SealNotes::new(&storage.config, last.attempt);
@@ -54,7 +54,7 @@ impl DeletedStep {
             return Ok(None); // The whole run is gone from this disk: see `deleted`.
         }
         let mut silent = around.skipped.clone();
-        let tiers = answering(&around.nearest_first(), &how.wish, &mut silent)?;
+        let tiers = answering(&around.nearest_first(), &options.wish, &mut silent)?;
         let mut found = survey(&tiers)?;
         let lineage = lineage_of(&tiers, &found, attempts)?;
         found.retain(|found| lineage.contains(&found.key) && !found.deleted());
@@ -88,9 +88,9 @@ impl DeletedStep {
         let has_newer = newer.iter().find_map(restorable).transpose()?.is_some()
             || (!newer.is_empty() && decisions_of(storage, last).has_several_nodes()?);
         let is_requested = |older: &CheckpointKey| {
-            !how.only_new
-                && how.wish.step.is_none_or(|step| step == older.step)
-                && how.wish.attempt.is_none_or(|number| number == older.attempt.number)
+            !options.only_new
+                && options.wish.step.is_none_or(|step| step == older.step)
+                && options.wish.attempt.is_none_or(|number| number == older.attempt.number)
         };
         let doubts = [
             (absence == Absence::Unknown, "the folder may have been replaced by an older copy"),
@@ -110,10 +110,11 @@ impl DeletedStep {
     }
 
     /// The options of the start, if it goes back.
-    pub(super) fn rollback(&self, how: &StartOptions) -> Option<StartOptions> {
+    pub(super) fn rollback(&self, options: &StartOptions) -> Option<StartOptions> {
         let older = self.older.as_ref().filter(|_| self.doubt.is_none())?;
-        let wish = ResumeRequest { accept_older: how.wish.accept_older, ..request_for(older) };
-        Some(StartOptions { wish, rollback: true, ..StartOptions::default() })
+        let request =
+            ResumeRequest { accept_older: options.wish.accept_older, ..request_for(older) };
+        Some(StartOptions { wish: request, rollback: true, ..StartOptions::default() })
     }
 
     /// Logs what the start, which resumes from `parent`, has done about the step.
@@ -140,6 +141,6 @@ impl DeletedStep {
                 )
             }
         };
-        storage.observer.warn("deleted_step", Some(step.0), text);
+        storage.event_log.warn("deleted_step", Some(step.0), text);
     }
 }

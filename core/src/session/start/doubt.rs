@@ -16,7 +16,7 @@
 //!   power cut costs.
 
 use super::{
-    around::{Attendance, names},
+    around::{NodeLiveness, names},
     evidence::{Evidence, has_shards},
 };
 use crate::{
@@ -91,7 +91,7 @@ impl Risk {
 
 /// What a start is judged by.
 pub(super) struct Situation<'a> {
-    pub(super) nodes: &'a Attendance,
+    pub(super) nodes: &'a NodeLiveness,
     pub(super) evidence: &'a Evidence,
     pub(super) attempts: &'a Attempts,
     /// The checkpoint that the start would resume from.

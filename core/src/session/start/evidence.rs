@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::around::Sight;
+use super::around::ResumeTiers;
 use crate::{
     catalog::{
         attempt::Attempts,
@@ -16,7 +16,7 @@ use crate::{
         survey::{CheckpointListing, survey},
     },
     error::Result,
-    format::paths::{ATTEMPTS, CheckpointKey, WHOLE},
+    format::paths::{ATTEMPTS, COMPLETE_MARK, CheckpointKey},
     tier::find_record,
 };
 
@@ -44,8 +44,8 @@ pub(super) struct Evidence {
 impl Evidence {
     /// # Errors
     /// A tier did not answer.
-    pub(super) fn gather(around: &Sight<'_>, wish: &ResumeRequest) -> Result<Self> {
-        let ([rams, disks], nodes) = (around.on_nodes(wish)?, &around.nodes);
+    pub(super) fn gather(around: &ResumeTiers<'_>, request: &ResumeRequest) -> Result<Self> {
+        let ([rams, disks], nodes) = (around.on_nodes(request)?, &around.nodes);
         let mut all = Self::default();
         for found in survey(&[&disks[..], &rams[..]].concat())? {
             if found.deleted() {
@@ -56,8 +56,9 @@ impl Evidence {
                 all.begun_on_disks.insert(found.key.clone());
             }
             // Without agents, only the mark of a node-local disk shows that other nodes have shards.
-            let mark =
-                || disks.first().map_or(Ok(None), |d| find_record(*d, &found.key.file(WHOLE)));
+            let mark = || {
+                disks.first().map_or(Ok(None), |d| find_record(*d, &found.key.file(COMPLETE_MARK)))
+            };
             if found.sealed()
                 && has_shards(&found)
                 && (around.remotes.is_some() || mark()?.is_some())

@@ -54,7 +54,7 @@ use crate::{
 const AGAIN_MAX: Duration = Duration::from_secs(4);
 
 /// Tiers of other nodes, and the nodes that did not answer.
-type Listed = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
+type ListedTiers = (Vec<Arc<PeerTier>>, Vec<(String, Error)>);
 
 /// Who knows where the shards of the chosen step are.
 pub(super) enum KnownLocations<'a> {
@@ -71,7 +71,7 @@ impl KnownLocations<'_> {
     fn places(&self, peers: &Peers, record: &AttemptRecord, rank: Rank) -> Vec<(String, TierKind)> {
         let mut places = match self {
             Self::Here(elsewhere) => elsewhere.places.get(&rank.0).cloned().unwrap_or_default(),
-            Self::Asked(_, Some((told, places))) if *told == rank => places.clone(),
+            Self::Asked(_, Some((known_rank, places))) if *known_rank == rank => places.clone(),
             Self::Asked(node, _) => asked(peers, node, record, rank).unwrap_or_else(|e| {
                 tracing::debug!(
                     "could not ask {node} which nodes hold {rank}'s shard: {}",
@@ -127,15 +127,15 @@ fn asked(
     let holders = wire::Holders { attempt: record.attempt.dir(), rank: rank.0 };
     // Ask the leader's agent even if it is on this node, because only the leader's session knows the
     // answer.
-    let Answer::Places(said) = peers.ask_leader(node, Ask::Holders(holders))? else {
+    let Answer::Places(message) = peers.ask_leader(node, Ask::Holders(holders))? else {
         return Err(unexpected_answer(node));
     };
-    places_of(said.places)
+    places_of(message.places)
 }
 
-pub(super) fn places_of(said: Vec<wire::Place>) -> Result<Vec<(String, TierKind)>> {
+pub(super) fn places_of(message: Vec<wire::Place>) -> Result<Vec<(String, TierKind)>> {
     let place = |place: wire::Place| Ok((place.node, convert::tier_kind(place.tier)?));
-    said.into_iter().map(place).collect()
+    message.into_iter().map(place).collect()
 }
 
 /// Fetches the shard of `rank`. Returns false if no other node has it within `patience`. Asks the nodes
@@ -198,7 +198,7 @@ pub(super) fn fetch_shard(
 }
 
 /// Asks all nodes who has the shard of `rank`, and lists these tiers.
-fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> (Arc<Inventory>, Listed) {
+fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> (Arc<Inventory>, ListedTiers) {
     let (inventory, mut silent) = Inventory::of_others(peers);
     let places = inventory.places(key).remove(&rank.0).unwrap_or_default();
     let (found, gone) = list_places(peers, &places, Some(key));
@@ -217,14 +217,14 @@ pub(super) fn from_parity(
     let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
     let (good, bad) =
         copies(&[&*tier], &CheckpointListing { key: key.clone(), listings }, rank, Some(run_id))?;
-    let observer = storage.observer.clone();
+    let event_log = storage.event_log.clone();
     Ok((!good.is_empty())
-        .then(|| ShardReader::of(key.clone(), rank, vec![tier], (good, bad), observer)))
+        .then(|| ShardReader::of(key.clone(), rank, vec![tier], (good, bad), event_log)))
 }
 
 fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) -> Result<()> {
     let bytes = copy_from(storage, start, rebuilt, "the parity of its group")?;
-    add(&storage.observer.counters.peer_fetched_bytes, bytes);
+    add(&storage.event_log.counters.peer_fetched_bytes, bytes);
     Ok(())
 }
 
@@ -274,10 +274,10 @@ fn copy_here(
     holders.sort_unstable();
     holders.dedup();
     let copies = (copies, Vec::new());
-    let there = ShardReader::of(key.clone(), rank, tiers, copies, storage.observer.clone());
+    let there = ShardReader::of(key.clone(), rank, tiers, copies, storage.event_log.clone());
     let on_bytes = meter(storage, start, there.manifest().payload.length);
     let bytes = publish_copy(storage, start.0, &there, &holders, &on_bytes)?;
-    add(&storage.observer.counters.peer_fetched_bytes, bytes);
+    add(&storage.event_log.counters.peer_fetched_bytes, bytes);
     Ok(())
 }
 
@@ -292,7 +292,7 @@ pub(super) fn bring_here(
     there: &ShardReader,
 ) -> Result<()> {
     add(
-        &storage.observer.counters.object_fetched_bytes,
+        &storage.event_log.counters.object_fetched_bytes,
         copy_from(storage, start, there, "the bucket")?,
     );
     Ok(())
@@ -441,7 +441,7 @@ pub(super) fn report_fetched(
 ) {
     let bytes = crate::tier::memory::budget::human(bytes);
     let text = format!("{}: fetched {bytes} from {from} in {:.2} s", key.step, took.as_secs_f64());
-    storage.observer.info("fetched", Some(key.step.0), text);
+    storage.event_log.info("fetched", Some(key.step.0), text);
 }
 
 /// Fetches the shard once, from the given tiers. Fails if none of them has it but some nodes did not
@@ -451,7 +451,7 @@ fn fetch_now(
     peers: &Peers,
     start @ (record, _): Start<'_>,
     (key, rank): (&CheckpointKey, Rank),
-    (remotes, silent): Listed,
+    (remotes, silent): ListedTiers,
 ) -> Result<bool> {
     let tiers: Vec<&dyn Tier> = remotes.iter().map(|remote| &**remote as &dyn Tier).collect();
     let list = |tier: &&dyn Tier| {
@@ -464,7 +464,7 @@ fn fetch_now(
     let (good, bad) = copies(&tiers, &found, rank, Some(&record.run_id))?;
     for bad in &bad {
         let text = format!("{key}: {}", bad.why);
-        storage.observer.warn("damaged_copy", Some(key.step.0), text);
+        storage.event_log.warn("damaged_copy", Some(key.step.0), text);
     }
     let Some(first) = good.first() else {
         return match silent.into_iter().next() {
@@ -482,16 +482,16 @@ fn fetch_now(
     let filling = acquire(storage, start, key, length)?;
     let incoming = IncomingShard::new(filling, manifest.clone(), first.bytes.to_vec(), false);
     // A silent node may have a good copy.
-    let told = fetch(peers, key, &holders, &incoming, &meter(storage, start, length))
+    let fetched = fetch(peers, key, &holders, &incoming, &meter(storage, start, length))
         .map_err(|e| silent.into_iter().next().map_or(e, |(_, e)| e))?;
-    for why in &told.trouble {
-        storage.observer.warn("damaged_copy", Some(key.step.0), format!("{key}: {why}"));
+    for why in &fetched.trouble {
+        storage.event_log.warn("damaged_copy", Some(key.step.0), format!("{key}: {why}"));
     }
     let filling = incoming
         .take()
         .ok_or_else(|| Error::Bug("the fetch of a checkpoint was completed twice".into()))?;
     keep(storage, &manifest, &first.bytes, key, filling)?;
-    add(&storage.observer.counters.peer_fetched_bytes, length);
+    add(&storage.event_log.counters.peer_fetched_bytes, length);
     let took = storage.clock.monotonic().saturating_sub(begun);
     let from = Vec::from_iter(BTreeSet::from_iter(holders.iter().map(|holder| &*holder.node)));
     report_fetched(storage, key, length, &from.join(" and "), took);

@@ -67,7 +67,7 @@ pub(super) fn rank_meter(
     let lanes_wait = config.peer_wait.min(config.disk_wait);
     let (wait, first) =
         if config.leads() { (config.attempt_wait, LONG_AFTER) } else { (lanes_wait, lanes_wait) };
-    let meter = Meter::new((clock, &storage.observer), (step, "fetching"), total, wait)
+    let meter = Meter::new((clock, &storage.event_log), (step, "fetching"), total, wait)
         .first_beat_by(first);
     let begun = clock.monotonic();
     move |bytes| {

@@ -40,7 +40,7 @@ const ASK_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// When another agent is asked for the leader, and which one.
 #[derive(Debug, Default)]
-pub(super) struct Asking {
+pub(super) struct LeaderPoll {
     asked: usize,
     next: Duration,
     pause: Duration,
@@ -55,7 +55,7 @@ pub(super) struct Asking {
 const JOIN_PAUSE: Duration = Duration::from_millis(20);
 const JOIN_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-impl Asking {
+impl LeaderPoll {
     /// True if a leader had other settings than this rank.
     pub(super) fn has_differed(&self) -> bool {
         self.differs_since.is_some()
@@ -80,7 +80,7 @@ pub(super) fn join_elsewhere(
     storage: &RankStorage,
     peers: &Peers,
     decision: u32,
-    asking: &mut Asking,
+    asking: &mut LeaderPoll,
     early: &mut EarlyFetch<'_, '_>,
 ) -> Result<Option<Started>> {
     let Some(led) = leader(storage, peers, decision, asking) else { return Ok(None) };
@@ -148,7 +148,7 @@ fn join(
         let e = convert::error(failure);
         return if e.kind() == ErrorKind::Unavailable { Ok(None) } else { Err(e) };
     }
-    let told = Some((rank, places_of(admission.places)?)).filter(|_| knows_places);
+    let known_places = Some((rank, places_of(admission.places)?)).filter(|_| knows_places);
     let records = joined.records.unwrap_or_default();
     for bytes in &records.records {
         let record = convert::record_of(bytes)?;
@@ -166,7 +166,7 @@ fn join(
             storage,
             &led.record,
             &parent.key(),
-            &KnownLocations::Asked(&led.node, told),
+            &KnownLocations::Asked(&led.node, known_places),
         )?),
     };
     let fallback = joined.fallback.as_ref().map(|key| key_of(Some(key))).transpose()?;
@@ -228,7 +228,7 @@ fn with_news<T>(
     read: impl FnOnce(&mut StartNews) -> Option<T>,
 ) -> Option<T> {
     let peers = storage.peers.as_ref()?;
-    peers.cluster.with_start_news(&peers.site, |news| news.as_mut().and_then(read))
+    peers.cluster.with_start_news(&peers.location, |news| news.as_mut().and_then(read))
 }
 
 /// Claims the rank at the leader's agent. Returns also whether the answer says where the rank's shard is.
@@ -266,13 +266,13 @@ fn leader(
     storage: &RankStorage,
     peers: &Peers,
     decision: u32,
-    asking: &mut Asking,
+    asking: &mut LeaderPoll,
 ) -> Option<Arc<LeaderInfo>> {
     let ours = |led: &Arc<LeaderInfo>| {
         let start = storage.config.attempt_id.is_none_or(|start| led.record.attempt.id == start);
         start && led.record.decision >= decision
     };
-    if let Some(led) = peers.cluster.led(&peers.site).filter(ours) {
+    if let Some(led) = peers.cluster.led(&peers.location).filter(ours) {
         return Some(led);
     }
     let now = storage.clock.monotonic();
@@ -288,5 +288,5 @@ fn leader(
     asking.asked += 1;
     asking.pause = (2 * asking.pause).clamp(ASK_PAUSE, ASK_PAUSE_MAX);
     asking.next = now + asking.pause;
-    peers.cluster.led(&peers.site).filter(ours)
+    peers.cluster.led(&peers.location).filter(ours)
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     StartOptions,
-    around::{Around, Sight, names},
+    around::{LeaderView, ResumeTiers, names},
     evidence::{Evidence, has_shards},
 };
 use crate::{
@@ -125,12 +125,12 @@ impl Conflict {
     /// `attempts` has one record for each number, from whichever node had one first.
     ///
     /// # Errors
-    /// Several histories have checkpoints and `how` chooses none, or a node no longer answers.
+    /// Several histories have checkpoints and `options` chooses none, or a node no longer answers.
     pub(super) fn find(
-        around: &Sight<'_>,
+        around: &ResumeTiers<'_>,
         evidence: &Evidence,
         attempts: &Attempts,
-        how: &StartOptions,
+        options: &StartOptions,
     ) -> Result<Option<Self>> {
         let (Some(peers), Some(inventory), Some(newest)) =
             (around.peers, &around.inventory, attempts.newest())
@@ -168,7 +168,7 @@ impl Conflict {
             0 => History::of(newest, attempts),
             1 => branches.remove(0).history,
             _ => {
-                let at = choose(&branches, how, &peers.network.me());
+                let at = choose(&branches, options, &peers.network.me());
                 let mut chosen = branches.remove(at.ok_or_else(|| refusal(around, &branches))?);
                 for other in &branches {
                     let missed = [chosen.first_missed(other), other.first_missed(&chosen)];
@@ -201,17 +201,17 @@ impl Conflict {
     /// Sets the other histories aside after the attempt was recorded. Returns what the nodes have then.
     pub(super) fn enforce<'a>(
         &self,
-        mut around: Around<'a>,
-        wish: &ResumeRequest,
-    ) -> Result<Around<'a>> {
+        mut around: LeaderView<'a>,
+        request: &ResumeRequest,
+    ) -> Result<LeaderView<'a>> {
         for other in &self.given_up {
             let text = format!("this job abandons another history of this run: {other}");
-            around.storage.observer.warn("other_history", None, text);
+            around.storage.event_log.warn("other_history", None, text);
         }
         for _ in 0..SET_ASIDE_MAX {
             self.resolve(&around)?;
-            around = Around::find(around.storage, wish, ANSWER_WITHIN)?;
-            if self.chosen.foreign(around.attempts(wish)?.records()).is_empty() {
+            around = LeaderView::find(around.storage, request, ANSWER_WITHIN)?;
+            if self.chosen.foreign(around.attempts(request)?.records()).is_empty() {
                 return Ok(around);
             }
         }
@@ -219,7 +219,7 @@ impl Conflict {
     }
 
     /// Sets aside the records of the other histories, on all nodes that answer.
-    pub(super) fn resolve(&self, around: &Around<'_>) -> Result<()> {
+    pub(super) fn resolve(&self, around: &LeaderView<'_>) -> Result<()> {
         let storage = around.storage;
         around.own().into_iter().try_for_each(|tier| self.chosen.set_others_aside(tier))?;
         if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref()) {
@@ -229,7 +229,7 @@ impl Conflict {
     }
 
     /// The error if the conflict is still there after [`resolve`](Self::resolve).
-    pub(super) fn unresolved(&self, around: &Sight<'_>) -> Error {
+    pub(super) fn unresolved(&self, around: &ResumeTiers<'_>) -> Error {
         Error::invalid(format!(
             "{path} still has records of a job that diverged from run {}, in the bucket or on a \
              node whose agent is too old or cannot write: upgrade the agents, or move {path} \
@@ -270,7 +270,7 @@ fn records_on(peers: &Peers, node: &String) -> Result<Attempts> {
 /// The history of one attempt, by the records of a node that has its shards. `None`: the attempt has no
 /// complete checkpoint, or its record was set aside. `asked` has the records of the nodes asked so far.
 fn branch_of(
-    around: &Sight<'_>,
+    around: &ResumeTiers<'_>,
     (peers, inventory): (&Peers, &Inventory),
     evidence: &Evidence,
     dir: &AttemptDir,
@@ -319,13 +319,13 @@ fn branch_of(
 
 /// The branch that the caller has chosen. If several have the step of a rollback, that is the one whose
 /// newest step it is, and then the one of this node.
-fn choose(branches: &[Branch], how: &StartOptions, me: &str) -> Option<usize> {
-    if how.fresh {
+fn choose(branches: &[Branch], options: &StartOptions, me: &str) -> Option<usize> {
+    if options.fresh {
         return Some(0); // Its record then abandons the checkpoints of this one too.
     }
     let is_wanted = |(key, has_all): (&CheckpointKey, &bool)| {
-        let is_of_attempt = how.wish.attempt.is_none_or(|number| number == key.attempt.number);
-        how.rollback && *has_all && how.wish.step == Some(key.step) && is_of_attempt
+        let is_of_attempt = options.wish.attempt.is_none_or(|number| number == key.attempt.number);
+        options.rollback && *has_all && options.wish.step == Some(key.step) && is_of_attempt
     };
     let rank = |branch: &Branch| {
         let is_newest = branch.newest().is_some_and(is_wanted);
@@ -336,7 +336,7 @@ fn choose(branches: &[Branch], how: &StartOptions, me: &str) -> Option<usize> {
     fitting.next().filter(|_| fitting.next().is_none())
 }
 
-fn refusal(around: &Sight<'_>, branches: &[Branch]) -> Error {
+fn refusal(around: &ResumeTiers<'_>, branches: &[Branch]) -> Error {
     let all: Vec<String> = branches.iter().map(Branch::describe).collect();
     Error::invalid(format!(
         "{} has {} histories (diverged series of checkpoints), because a job started while the \

@@ -14,7 +14,7 @@
 //! - A resume from other nodes is logged with these nodes, unless the given names are equal.
 //! - A start without a name leaves the run its names.
 
-use super::{StartOptions, around::Around};
+use super::{StartOptions, around::LeaderView};
 use crate::{
     catalog::{
         attempt::{self, Attempts, Parent, StartInfo},
@@ -41,8 +41,8 @@ pub(super) struct Identity {
 /// # Errors
 /// The run belongs to another job, or a tier did not answer.
 pub(super) fn check(
-    around: &Around<'_>,
-    how: &StartOptions,
+    around: &LeaderView<'_>,
+    options: &StartOptions,
     attempts: &Attempts,
     parent: Option<Parent>,
 ) -> Result<Identity> {
@@ -59,7 +59,7 @@ pub(super) fn check(
     let job_of = |attempt: AttemptRef| Some(&attempts.start_info(&attempt)?.job);
     let jobs: Vec<&JobNames> = recent.iter().copied().chain(older).filter_map(job_of).collect();
     let theirs = jobs.iter().fold(JobNames::default(), |newer, job| newer.or(job));
-    if how.fresh {
+    if options.fresh {
         let is_restart = own.is_empty() && !theirs.is_empty() && is_here(around, &recent, parent)?;
         return if is_restart { Ok(Identity { job: theirs, warning: None }) } else { unchanged() };
     }
@@ -134,7 +134,7 @@ pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> 
 }
 
 /// Whether the path itself leads to the run, without other nodes. `recent` are its last attempts.
-fn is_here(around: &Around<'_>, recent: &[AttemptRef], parent: Option<Parent>) -> Result<bool> {
+fn is_here(around: &LeaderView<'_>, recent: &[AttemptRef], parent: Option<Parent>) -> Result<bool> {
     if around.inventory.is_none() {
         return Ok(true);
     }

@@ -15,7 +15,7 @@ use std::{
 
 use super::{
     KnownReplicas, StartOptions,
-    around::Around,
+    around::LeaderView,
     choice::{Choice, choose},
     without_peers::has_had_peers,
 };
@@ -24,7 +24,7 @@ use crate::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
         nodes::marked_on_peers,
-        resume_point::{ResumePoint, ResumeRequest, answering, lineage_of, whole_before},
+        resume_point::{ResumePoint, ResumeRequest, answering, complete_before, lineage_of},
         seal_notes::SealNotes,
         survey::{InBucket, in_bucket, survey},
     },
@@ -61,14 +61,14 @@ pub(super) fn own_record(storage: &RankStorage, decision: u32) -> Option<Attempt
 /// nodes.
 pub(super) fn record_decision(
     storage: &RankStorage,
-    how: &StartOptions,
+    options: &StartOptions,
     decision: u32,
 ) -> Result<(AttemptRecord, KnownReplicas)> {
-    let (around, choice) = choose(storage, how, decision)?;
+    let (around, choice) = choose(storage, options, decision)?;
     let Choice {
         attempts,
         decided,
-        mut wholes,
+        mut restorable,
         absent_run,
         numbers_used,
         is_deleted,
@@ -79,14 +79,14 @@ pub(super) fn record_decision(
         conflict,
         ..
     } = choice;
-    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(how));
-    let how = &rollback.unwrap_or_else(|| how.fresh_if(is_deleted));
-    let is_only_in_memory = is_only_in_memory(storage, how, &decided);
+    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(options));
+    let options = &rollback.unwrap_or_else(|| options.fresh_if(is_deleted));
+    let is_only_in_memory = is_only_in_memory(storage, options, &decided);
     attempts.keep_copied(&around.deciding())?;
     if conflict.is_none() {
         keep_records(&attempts, &around.durable_first(), &around.own())?;
     }
-    let (tiers, replaces) = (around.nearest_first(), how.replaces().is_some());
+    let (tiers, replaces) = (around.nearest_first(), options.replaces().is_some());
     let parent = decided.parent.map(|parent| parent.key());
     let mut seen = match around.inventory.as_ref().zip(around.remotes.as_ref()) {
         Some((inventory, [other_rams, _])) => {
@@ -96,10 +96,11 @@ pub(super) fn record_decision(
             let mut before = parent.clone().filter(|parent| !on_peers.contains(parent));
             while let Some(later) = before.take_if(|key| !on_peers.contains(key)) {
                 if on_peers.first().is_some_and(|oldest| *oldest < later) {
-                    before = whole_before(&tiers, &attempts, &later, &mut wholes)?;
+                    before = complete_before(&tiers, &attempts, &later, &mut restorable)?;
                 }
             }
-            let places = parent.filter(|_| !how.fresh).map(|key| places(storage, inventory, &key));
+            let places =
+                parent.filter(|_| !options.fresh).map(|key| places(storage, inventory, &key));
             KnownReplicas {
                 fallback: before,
                 holders: inventory.ram_holders(),
@@ -111,7 +112,7 @@ pub(super) fn record_decision(
         None => KnownReplicas::default(),
     };
     let found = decided.clone();
-    let decided = if how.fresh { ResumePoint { parent: None, ..decided } } else { decided };
+    let decided = if options.fresh { ResumePoint { parent: None, ..decided } } else { decided };
     let newest = attempts.newest();
     let mut draft = AttemptRecord {
         format: record::FORMAT,
@@ -124,7 +125,7 @@ pub(super) fn record_decision(
         decision,
         parent: decided.parent,
         parent_in_bucket: parent_in_bucket(&around, &decided),
-        rollback: how.rollback || (how.fresh && decided.has_history),
+        rollback: options.rollback || (options.fresh && decided.has_history),
         withdraws: None,
         replaces,
         savers: storage.config.savers.clone(),
@@ -143,7 +144,8 @@ pub(super) fn record_decision(
         && !may_have_older
         && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
-        attempts.summarize(&survey(&answering(&tiers, &how.wish, &mut Vec::new())?)?, &mut draft);
+        attempts
+            .summarize(&survey(&answering(&tiers, &options.wish, &mut Vec::new())?)?, &mut draft);
     }
     storage.check_closed()?;
     let may_stay_in_ram =
@@ -172,25 +174,25 @@ pub(super) fn record_decision(
     let path = storage.config.destination.display();
     if is_deleted && step.is_some() {
         let text = format!("{path} was deleted: this job does not resume from what is left in RAM");
-        storage.observer.warn("deleted", None, text);
+        storage.event_log.warn("deleted", None, text);
     }
     if let Some(step) = step.filter(|_| is_only_in_memory) {
         let text = format!(
             "{path} did not exist or was empty, but this machine's memory still has the run: it resumes \
              from step {step}. To start over at step 0, use Checkpointer(..., fresh=True)"
         );
-        storage.observer.warn("only_in_memory", Some(step), text);
+        storage.event_log.warn("only_in_memory", Some(step), text);
     }
-    identity.warning.into_iter().for_each(|text| storage.observer.warn("other_job", step, text));
-    report_choice(&around, how, &attempts, &found);
+    identity.warning.into_iter().for_each(|text| storage.event_log.warn("other_job", step, text));
+    report_choice(&around, options, &attempts, &found);
     if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref())
         && is_deleted
     {
         delete_pointers(peers, inventory, &*storage.disk);
     }
     if let Some(conflict) = conflict {
-        let around = conflict.enforce(around, &how.wish)?;
-        keep_records(&around.attempts(&how.wish)?, &around.durable_first(), &around.own())?;
+        let around = conflict.enforce(around, &options.wish)?;
+        keep_records(&around.attempts(&options.wish)?, &around.durable_first(), &around.own())?;
         seen.inventory = around.inventory.clone();
     }
     Ok((record, seen))
@@ -198,21 +200,21 @@ pub(super) fn record_decision(
 
 /// Reports what the user may not expect of a start that is recorded. `found` is what the run had.
 fn report_choice(
-    around: &Around<'_>,
-    how: &StartOptions,
+    around: &LeaderView<'_>,
+    options: &StartOptions,
     attempts: &Attempts,
     found: &ResumePoint,
 ) {
     let storage = around.storage;
-    if let Err(e) = report_parent(storage, how, &around.deciding(), attempts, found) {
+    if let Err(e) = report_parent(storage, options, &around.deciding(), attempts, found) {
         // The check only gives advice, so its failure must not stop the resume.
         tracing::warn!("could not check whether older steps have NaN or infinity: {}", e.chain());
     }
-    if !how.fresh {
+    if !options.fresh {
         report_savers(storage, found);
     }
     for why in &found.passed_over {
-        storage.observer.warn("passed_over", None, format!("the restore skipped {why}"));
+        storage.event_log.warn("passed_over", None, format!("the restore skipped {why}"));
     }
 }
 
@@ -246,11 +248,11 @@ fn create_on_disk(
 /// before the rollback, so that checkpoint stays pinned.
 pub(super) fn withdraw(
     storage: &RankStorage,
-    wish: &ResumeRequest,
+    request: &ResumeRequest,
     record: &AttemptRecord,
 ) -> Result<()> {
-    let around = Around::find(storage, wish, ANSWER_WITHIN)?;
-    let attempts = around.attempts(wish)?;
+    let around = LeaderView::find(storage, request, ANSWER_WITHIN)?;
+    let attempts = around.attempts(request)?;
     let before = attempts.records().iter().rev().find(|r| r.attempt.number < record.attempt.number);
     let number = record.attempt.number + 1;
     let draft = AttemptRecord {
@@ -275,7 +277,7 @@ pub(super) fn withdraw(
         false => "could not be withdrawn because another start came after it",
     };
     let parent = record.parent.map(|parent| parent.step);
-    storage.observer.warn(
+    storage.event_log.warn(
         "withdrawn",
         parent,
         format!("the rollback of {} {text}", record.attempt),
@@ -284,7 +286,7 @@ pub(super) fn withdraw(
 }
 
 /// Withdraws a rollback whose leader, on this host, died before it could withdraw it.
-pub(super) fn withdraw_dead(storage: &RankStorage, wish: &ResumeRequest) -> Result<()> {
+pub(super) fn withdraw_dead(storage: &RankStorage, request: &ResumeRequest) -> Result<()> {
     let Some(record) = Attempts::load(&[&*storage.disk])?.newest().cloned() else { return Ok(()) };
     let Some(parent) = record.parent.filter(|_| record.rollback && record.host == host()) else {
         return Ok(());
@@ -299,13 +301,13 @@ pub(super) fn withdraw_dead(storage: &RankStorage, wish: &ResumeRequest) -> Resu
         TierListing::of(&***tier, &parent.key()).is_ok_and(|listing| listing.deleted)
     };
     if tiers.into_iter().flatten().any(|tier| is_deleted(&tier)) {
-        withdraw(storage, wish, &record)?;
+        withdraw(storage, request, &record)?;
     }
     Ok(())
 }
 
 /// How much of the chosen checkpoint the bucket has, if there are both.
-fn parent_in_bucket(around: &Around<'_>, decided: &ResumePoint) -> Option<InBucket> {
+fn parent_in_bucket(around: &LeaderView<'_>, decided: &ResumePoint) -> Option<InBucket> {
     let key = around.storage.bucket.as_ref().and(decided.parent)?.key();
     let seen = around.bucket.and_then(|bucket| in_bucket(bucket, &key, &decided.savers).ok());
     Some(seen.unwrap_or(InBucket::Incomplete))
@@ -346,8 +348,8 @@ fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Re
 
 /// Whether only this machine's memory has the run, because a person has deleted its directory. With other
 /// nodes an empty directory is normal: every replacement node has one.
-fn is_only_in_memory(storage: &RankStorage, how: &StartOptions, decided: &ResumePoint) -> bool {
-    let Some(parent) = decided.parent.filter(|_| storage.peers.is_none() && !how.fresh) else {
+fn is_only_in_memory(storage: &RankStorage, options: &StartOptions, decided: &ResumePoint) -> bool {
+    let Some(parent) = decided.parent.filter(|_| storage.peers.is_none() && !options.fresh) else {
         return false;
     };
     let is_empty = |tier: &Arc<dyn Tier>| {
@@ -361,20 +363,20 @@ fn is_only_in_memory(storage: &RankStorage, how: &StartOptions, decided: &Resume
 /// resume from a checkpoint with NaN or infinity. The event says how to go back.
 fn report_parent(
     storage: &RankStorage,
-    how: &StartOptions,
+    options: &StartOptions,
     tiers: &[&dyn Tier],
     attempts: &Attempts,
     decided: &ResumePoint,
 ) -> Result<()> {
     let Some(parent) = decided.parent else { return Ok(()) };
     let (step, attempt, key) = (parent.step, parent.attempt.number, parent.key());
-    if how.fresh {
+    if options.fresh {
         let text = format!(
             "the run starts over: step {step} and all older steps stay until `tierkeep gc \
              --abandoned`; to go back, call restore(state, step={step}, attempt={attempt}, \
              rollback=True)"
         );
-        storage.observer.warn("fresh", Some(step), text);
+        storage.event_log.warn("fresh", Some(step), text);
         return Ok(());
     }
     let is_bad =
@@ -385,8 +387,8 @@ fn report_parent(
     let found = survey(tiers)?;
     let lineage = lineage_of(tiers, &found, attempts)?;
     let good = found.iter().rev().find(|found| {
-        let is_whole = found.sealed() && !found.deleted() && !found.non_finite();
-        found.key < key && is_whole && lineage.contains(&found.key)
+        let is_complete = found.sealed() && !found.deleted() && !found.non_finite();
+        found.key < key && is_complete && lineage.contains(&found.key)
     });
     let way_out = good.map_or("all older steps have them too".into(), |good| {
         let step = good.key.step.0;
@@ -396,7 +398,7 @@ fn report_parent(
         )
     });
     let text = format!("the run resumes from step {step}, which has NaN or infinity: {way_out}");
-    storage.observer.warn("non_finite", Some(step), text);
+    storage.event_log.warn("non_finite", Some(step), text);
     Ok(())
 }
 
@@ -417,5 +419,5 @@ fn report_savers(storage: &RankStorage, decided: &ResumePoint) {
         ours.len(),
         ranks(ours)
     );
-    storage.observer.warn("other_ranks", Some(parent.step), text);
+    storage.event_log.warn("other_ranks", Some(parent.step), text);
 }

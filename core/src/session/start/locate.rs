@@ -46,8 +46,8 @@ pub(super) fn locate_shard(
     seen: &KnownLocations<'_>,
 ) -> Result<ShardReader> {
     let rank = Rank(nearest_saver(&savers_of(storage, key)?, storage.config.rank));
-    let mends = storage.config.saves() && rank.0 == storage.config.rank;
-    let mut own = find_shard_of(storage, record, key, (rank, mends), seen)?;
+    let repairs = storage.config.saves() && rank.0 == storage.config.rank;
+    let mut own = find_shard_of(storage, record, key, (rank, repairs), seen)?;
     // A rank is in charge of its own shard only. But any rank marks a shard that it cannot restore, because
     // the shard's own rank may never read the lost part.
     let savers = own.savers_of_replicated().into_iter();
@@ -77,11 +77,12 @@ fn find_shard_of(
     storage: &RankStorage,
     record: &AttemptRecord,
     key: &CheckpointKey,
-    (rank, mends): (Rank, bool),
+    (rank, repairs): (Rank, bool),
     seen: &KnownLocations<'_>,
 ) -> Result<ShardReader> {
     let near = [&storage.ram, &storage.disk];
-    let find = |tiers: &[&Arc<dyn Tier>]| find_shard_in(storage, record, key, (rank, mends), tiers);
+    let find =
+        |tiers: &[&Arc<dyn Tier>]| find_shard_in(storage, record, key, (rank, repairs), tiers);
     let is_lost = |found: &Result<ShardReader>| {
         matches!(found, Err(Error::Lost { .. } | Error::NotFound { .. }))
     };
@@ -110,7 +111,7 @@ fn find_shard_of(
         }
     }
     if matches!(found, Err(Error::Lost { .. })) && storage.config.saves() {
-        mark_bad(&*storage.disk, &storage.observer, key, rank);
+        mark_bad(&*storage.disk, &storage.event_log, key, rank);
     }
     let further = storage.bucket.as_ref().filter(|_| !storage.is_hosted).map(|bucket| {
         let (bucket, key, run_id) = (bucket.clone(), key.clone(), record.run_id);
@@ -172,7 +173,7 @@ pub(super) fn find_shard_in(
     storage: &RankStorage,
     record: &AttemptRecord,
     key: &CheckpointKey,
-    (rank, mends): (Rank, bool),
+    (rank, repairs): (Rank, bool),
     among: &[&Arc<dyn Tier>],
 ) -> Result<ShardReader> {
     let marks = storage.config.saves();
@@ -202,7 +203,7 @@ pub(super) fn find_shard_in(
         (false, Some(e)) => {
             let text =
                 format!("a tier does not answer, so the restore reads another one: {}", e.chain());
-            storage.observer.warn("tier_silent", Some(key.step.0), text);
+            storage.event_log.warn("tier_silent", Some(key.step.0), text);
         }
         (_, None) => {}
     }
@@ -219,6 +220,6 @@ pub(super) fn find_shard_in(
         };
         return Err(Error::Lost { step: key.step, rank, why });
     }
-    let found = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.observer.clone());
-    Ok(ShardReader { repairs: mends, marks, ..found })
+    let found = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone());
+    Ok(ShardReader { repairs, marks, ..found })
 }

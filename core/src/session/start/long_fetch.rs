@@ -64,7 +64,7 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
         {
             return;
         }
-        let announced = peers.cluster.with_start_news(&peers.site, |news| match news {
+        let announced = peers.cluster.with_start_news(&peers.location, |news| match news {
             Some(StartNews::Fetching { until, fetch }) if storage.clock.monotonic() < *until => {
                 Some(fetch.clone())
             }
@@ -73,7 +73,7 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
         let is_ours = |it: &Arc<LeaderFetch>| {
             let is_past = peers
                 .cluster
-                .led(&peers.site)
+                .led(&peers.location)
                 .is_some_and(|led| led.record.attempt.number >= it.attempt.number);
             !is_past && storage.config.attempt_id.is_none_or(|id| id == it.attempt.id)
         };
@@ -99,9 +99,9 @@ impl<'scope, 'env> EarlyFetch<'scope, 'env> {
                 fetch::keep(storage, there.manifest(), there.manifest_bytes(), &there.key, slot)?;
                 let (counter, source) = match there.tiers[0].kind() {
                     TierKind::Object => {
-                        (&storage.observer.counters.object_fetched_bytes, "the bucket")
+                        (&storage.event_log.counters.object_fetched_bytes, "the bucket")
                     }
-                    _ => (&storage.observer.counters.peer_fetched_bytes, "other nodes"),
+                    _ => (&storage.event_log.counters.peer_fetched_bytes, "other nodes"),
                 };
                 add(counter, bytes);
                 fetch::report_fetched(storage, &there.key, bytes, source, took);
@@ -146,7 +146,7 @@ fn fetch_early(
     if good.is_empty() || found.deleted() {
         return Ok(None);
     }
-    let there = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.observer.clone());
+    let there = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone());
     let length = there.manifest().payload.length;
     let Some(slot) = fetch::try_acquire(storage, length, None)? else { return Ok(None) };
     let moved = rank_meter(storage, announced.attempt, key.step.0, length);

@@ -33,7 +33,7 @@ use crate::{
 const REASON_WITHIN: Duration = Duration::from_secs(2);
 
 /// The nodes that did not answer, each with the reason.
-type Silent = Vec<(String, Error)>;
+type UnreachableNodes = Vec<(String, Error)>;
 
 /// For the leader: [`Inventory::take_within`], at a moment when no other job is alive.
 ///
@@ -44,7 +44,7 @@ pub(super) fn take_inventory(
     peers: &Peers,
     nodes: &[String],
     within: Duration,
-) -> Result<(Arc<Inventory>, Silent)> {
+) -> Result<(Arc<Inventory>, UnreachableNodes)> {
     let (clock, config) = (&*storage.clock, &storage.config);
     // The last start of this job may still be exiting. The other ranks wait for all of `attempt_wait`.
     let longest = Deadline::after(clock, config.attempt_wait / 2);
@@ -99,7 +99,7 @@ fn other_leader(storage: &RankStorage, peers: &Peers, found: &Inventory) -> Opti
     let own = [&storage.ram, &storage.disk].map(|tier| attempt::stored_in(&[&**tier]));
     let newest = own.into_iter().flatten().flatten().chain(found.newest_attempt()).max();
     // A job that restores again, as for a rollback, has the run already.
-    let has_run = peers.cluster.led(&peers.site).is_some_and(|led| {
+    let has_run = peers.cluster.led(&peers.location).is_some_and(|led| {
         led.record.attempt.id == storage.start && Some(led.record.attempt.number) >= newest
     });
     let counts = |leader: &LiveLeader| match leader {
@@ -116,7 +116,7 @@ pub(super) fn explain(storage: &RankStorage, error: Error) -> Error {
     let Some(peers) = storage.peers.as_ref().filter(|_| !error.is_not_found()) else {
         return error;
     };
-    let led = peers.cluster.led(&peers.site);
+    let led = peers.cluster.led(&peers.location);
     let Some(led) = led.filter(|led| storage.config.attempt_id != Some(led.record.attempt.id))
     else {
         return error;

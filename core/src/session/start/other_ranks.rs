@@ -98,10 +98,10 @@ pub(crate) fn open(
     let there = OtherNodes::find(storage, key)?.shard(storage, record, key, rank)?;
     let name = format!("_brought/{}-{}", Id::random()?, there.manifest().payload.file);
     let meter = rank_meter(storage, record.attempt, key.step.0, there.manifest().payload.length);
-    let brought = put(storage, &fetch, &name, &there, &|bytes| _ = meter(bytes))
+    let fetched = put(storage, &fetch, &name, &there, &|bytes| _ = meter(bytes))
         .and_then(|_| storage.ram.open(&name));
     let gone = storage.ram.delete(&name);
-    let source = brought?;
+    let source = fetched?;
     gone.map(|()| copy.insert(source.into()).clone())
 }
 
@@ -171,6 +171,6 @@ impl OtherNodes {
             good.iter().take_while(|copy| self.remotes[copy.tier].kind == TierKind::Ram).count();
         good[..in_ram].rotate_left(usize::from(storage.nonce.0[0]) % in_ram.max(1));
         let tiers = self.remotes.iter().map(|tier| tier.clone() as Arc<dyn Tier>).collect();
-        Ok(ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.observer.clone()))
+        Ok(ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone()))
     }
 }

@@ -9,12 +9,12 @@
 //! - Steps that a later start has given up knowingly stop no start: by `fresh`, a rollback or `accept_older`,
 //!   or because they were damaged. The same is assumed of a start by an earlier release.
 
-use super::{around::Sight, evidence::Evidence};
+use super::{around::ResumeTiers, evidence::Evidence};
 use crate::{catalog::attempt::Attempts, error::Error, format::paths::CheckpointKey};
 
 /// The error of a start that would resume from `chosen`, if that leaves such a step behind.
 pub(super) fn refusal(
-    around: &Sight<'_>,
+    around: &ResumeTiers<'_>,
     evidence: &Evidence,
     attempts: &Attempts,
     chosen: Option<&CheckpointKey>,

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     StartOptions,
-    around::{Attendance, Sight},
+    around::{NodeLiveness, ResumeTiers},
     deleted::was_deleted,
     doubt::{Doubt, Situation},
     evidence::Evidence,
@@ -33,7 +33,7 @@ pub(crate) struct Preview {
     pub(crate) peers: Peers,
     pub(crate) inventory: Arc<Inventory>,
     bucket: Option<Arc<dyn Tier>>,
-    nodes: Attendance,
+    nodes: NodeLiveness,
 }
 
 impl Preview {
@@ -44,14 +44,14 @@ impl Preview {
     ) -> Result<Self> {
         let [rams, disks] = PeersTier::both(&inventory);
         let is_unsettled = !peers.network.is_settled();
-        let nodes = Attendance::of(&peers, &inventory, silent, &[&rams, &disks], is_unsettled)?;
+        let nodes = NodeLiveness::of(&peers, &inventory, silent, &[&rams, &disks], is_unsettled)?;
         Ok(Self { peers, inventory, bucket, nodes })
     }
 
     /// The nodes that may have shards and did not answer. Other nodes than those of the last start count
     /// only if all of these answer.
     pub(crate) fn absent(&self) -> Result<BTreeSet<String>> {
-        let Attendance { missing, silent, lost, answering, .. } = &self.nodes;
+        let NodeLiveness { missing, silent, lost, answering, .. } = &self.nodes;
         let pointers = Pointer::newest(&[&PeersTier::both(&self.inventory)[1]], |_| true)?;
         let named = pointers.into_iter().flat_map(|pointer| pointer.nodes).chain(missing.clone());
         let mut absent: BTreeSet<_> = named.filter(|node| !answering.contains(node)).collect();
@@ -67,8 +67,8 @@ impl Preview {
         chosen: Option<&CheckpointKey>,
     ) -> Result<Option<Objection>> {
         let [ram, disk] = PeersTier::both(&Inventory::take(&self.peers, &[]).0); // Both are empty.
-        let sight = Sight {
-            destination: &self.peers.site.destination,
+        let sight = ResumeTiers {
+            destination: &self.peers.location.destination,
             ram: &ram,
             disk: &disk,
             peers: Some(&self.peers),
@@ -78,14 +78,14 @@ impl Preview {
             skipped: Vec::new(),
             nodes: self.nodes.clone(),
         };
-        let (how, path) = (StartOptions::default(), sight.destination.display());
+        let (options, path) = (StartOptions::default(), sight.destination.display());
         // What is left of a run that was deleted only in part can still be read.
-        if matches!(was_deleted(&sight, None, &how), Ok(true)) {
+        if matches!(was_deleted(&sight, None, &options), Ok(true)) {
             let what = format!("run {path}, which was deleted,");
             return Ok(Some(Objection::Refused(Error::NotFound { what })));
         }
-        let evidence = Evidence::gather(&sight, &how.wish)?;
-        let refusal = match Conflict::find(&sight, &evidence, attempts, &how) {
+        let evidence = Evidence::gather(&sight, &options.wish)?;
+        let refusal = match Conflict::find(&sight, &evidence, attempts, &options) {
             Err(e) if e.kind() == ErrorKind::Invalid => Some(e),
             other => other.map(|_| overtaken::refusal(&sight, &evidence, attempts, chosen))?,
         };

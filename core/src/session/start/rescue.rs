@@ -74,7 +74,7 @@ pub(super) fn messages(storage: &RankStorage) -> LocalDecisions {
 /// ran on several nodes: then the leader must not choose a step that needs its own RAM.
 pub(super) fn lead(
     storage: &RankStorage,
-    how: &StartOptions,
+    options: &StartOptions,
     decision: u32,
     attempts: &Attempts,
     skipped: &mut Vec<String>,
@@ -83,23 +83,23 @@ pub(super) fn lead(
         return Ok(false);
     };
     let decisions = decisions_of(storage, last);
-    if how.fresh || (how.only_new && how.replaces().is_none()) {
+    if options.fresh || (options.only_new && options.replaces().is_none()) {
         return Ok(false); // Nothing is restored.
     }
     match decisions.has_several_nodes() {
         Ok(true) => {}
-        Err(e) if !how.wish.accept_older => return Err(e.with_hint(Hint::AcceptOlder)),
+        Err(e) if !options.wish.accept_older => return Err(e.with_hint(Hint::AcceptOlder)),
         _ => return Ok(false),
     }
-    for key in candidates(last, &decisions, how)? {
+    for key in candidates(last, &decisions, options)? {
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
         let round = Round { storage, messages: messages(storage), id: Id::random()?, key };
-        let lost = round.lead(decision, &saved.savers, how.wish.accept_older);
+        let lost = round.lead(decision, &saved.savers, options.wish.accept_older);
         round.clear();
         let why = match lost {
             Ok(None) => break,
             Ok(Some(why)) => why,
-            Err(e) if how.wish.accept_older => e.chain(),
+            Err(e) if options.wish.accept_older => e.chain(),
             Err(e) => return Err(e.with_hint(Hint::AcceptOlder)),
         };
         skipped.push(format!("{}: {why}", round.key));
@@ -112,17 +112,17 @@ pub(super) fn lead(
 fn candidates(
     last: &AttemptRecord,
     decisions: &Decisions,
-    how: &StartOptions,
+    options: &StartOptions,
 ) -> Result<Vec<CheckpointKey>> {
     let in_bucket = matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
     let parent = last.parent.filter(|_| !in_bucket).map(|parent| (parent.key(), true));
     let own = decisions.complete_in_ram(&last.savers)?.into_iter().rev();
     let own = own.map(|(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known));
-    let is_wanted = |key: &CheckpointKey| match how.replaces() {
+    let is_wanted = |key: &CheckpointKey| match options.replaces() {
         Some(step) => key.step < step,
-        None if how.rollback => {
-            how.wish.step.is_none_or(|step| step == key.step)
-                && how.wish.attempt.is_none_or(|number| number == key.attempt.number)
+        None if options.rollback => {
+            options.wish.step.is_none_or(|step| step == key.step)
+                && options.wish.attempt.is_none_or(|number| number == key.attempt.number)
         }
         None => true,
     };
@@ -241,7 +241,7 @@ impl Round<'_> {
                 return Err(deadline.passed(what, "start all ranks, and call restore on each"));
             }
             if quiet.take_if(|quiet| quiet.left(clock).is_none()).is_some() {
-                storage.observer.warn("waiting", None, format!("the restore waits for {what}"));
+                storage.event_log.warn("waiting", None, format!("the restore waits for {what}"));
             }
             clock.pause(POLL);
             storage.check_closed()?;
@@ -254,7 +254,7 @@ impl Round<'_> {
         let mut deadline = Deadline::after(clock, self.storage.config.disk_wait);
         let mut heartbeats = 0;
         let mut report =
-            wait_reporter(clock, &self.storage.observer, "other ranks' copies to disk");
+            wait_reporter(clock, &self.storage.event_log, "other ranks' copies to disk");
         let mut results = BTreeMap::new();
         loop {
             self.read("copied", &mut results)?;
@@ -293,7 +293,7 @@ impl Round<'_> {
         let shards = parse(&shards).unwrap_or_default();
         let (storage, what) = (self.storage, (self.key.step.0, "writing to disk"));
         let meter =
-            Meter::new((&*storage.clock, &storage.observer), what, 0, storage.config.disk_wait);
+            Meter::new((&*storage.clock, &storage.event_log), what, 0, storage.config.disk_wait);
         let result = match shards.into_iter().try_for_each(|shard| self.copy(Rank(shard), &meter)) {
             Ok(()) => COPIED.into(),
             Err(e @ (Error::Lost { .. } | Error::Damaged { .. })) => {

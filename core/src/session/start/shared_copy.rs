@@ -43,7 +43,7 @@ pub(super) fn take_turn<'a>(
     storage: &RankStorage,
     fetch: &'a SharedFetch,
 ) -> Result<MutexGuard<'a, Option<Arc<dyn Source>>>> {
-    let mut report = wait_reporter(&*storage.clock, &storage.observer, "another rank's fetch");
+    let mut report = wait_reporter(&*storage.clock, &storage.event_log, "another rank's fetch");
     let (mut seen, mut pause) = (0, POLL);
     loop {
         match fetch.copy.try_lock() {
@@ -102,7 +102,7 @@ pub(super) fn publish_copy(
         let mut good = copies_in(&tier, shard).ok()?;
         good.retain(|copy| copy.bytes.as_slice() == shard.manifest_bytes());
         good.first()?;
-        let (key, log) = (shard.key.clone(), storage.observer.clone());
+        let (key, log) = (shard.key.clone(), storage.event_log.clone());
         let passed_on =
             ShardReader::of(key, shard.rank, vec![Arc::new(tier)], (good, Vec::new()), log);
         put(storage, &fetch, &name, &passed_on, on_bytes)
@@ -134,7 +134,7 @@ fn wait_for_parent(
     on_bytes: OnBytes<'_>,
 ) {
     let (clock, wait) = (&*storage.clock, storage.config.attempt_wait);
-    let mut report = wait_reporter(clock, &storage.observer, "another node's fetch");
+    let mut report = wait_reporter(clock, &storage.event_log, "another node's fetch");
     let (mut deadline, mut pause) = (Deadline::after(clock, wait), Duration::from_millis(20));
     while let Some(progress) = parent_progress() {
         if fetch.progress.fetch_max(progress, Ordering::Relaxed) < progress {

@@ -23,7 +23,7 @@ pub(super) const LATE_PART: u32 = 12;
 const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// The wait of one resume decision.
-pub(super) struct Waiting<'a> {
+pub(super) struct ResumeWait<'a> {
     storage: &'a RankStorage,
     begun: Duration,
     deadline: Deadline,
@@ -35,7 +35,7 @@ pub(super) struct Waiting<'a> {
     is_reported: bool,
 }
 
-impl<'a> Waiting<'a> {
+impl<'a> ResumeWait<'a> {
     pub(super) fn new(storage: &'a RankStorage) -> Self {
         let (clock, wait) = (&*storage.clock, storage.config.attempt_wait);
         Self {
@@ -86,7 +86,7 @@ impl<'a> Waiting<'a> {
         if !self.is_reported && storage.clock.monotonic() >= self.begun + REPORT_AFTER {
             self.is_reported = true;
             let text = format!("the restore waits for an answer from {who}");
-            storage.observer.warn("waiting", None, text);
+            storage.event_log.warn("waiting", None, text);
         }
         self.pause()
     }

@@ -19,7 +19,7 @@ const SCRATCH_BYTES: usize = 64 << 10;
 
 /// One tensor that this rank holds and another rank stores.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct UnstoredTensor {
     /// The number that identifies its checksum.
     pub(crate) tag: usize,
     /// Length in bytes.
@@ -33,13 +33,13 @@ pub(crate) struct Seen {
 /// The tensors of one state that other ranks store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Witness {
-    seen: Vec<Seen>,
+    seen: Vec<UnstoredTensor>,
 }
 
 impl Witness {
     /// # Errors
     /// The length of a tensor does not match its strides, or its memory cannot be read.
-    pub(crate) fn new(mut seen: Vec<Seen>) -> Result<Self> {
+    pub(crate) fn new(mut seen: Vec<UnstoredTensor>) -> Result<Self> {
         for tensor in &mut seen {
             if let Memory::Strided(strided) = &tensor.memory {
                 if strided.len() != tensor.len {
@@ -71,7 +71,7 @@ impl Witness {
     /// The memory of these tensors is readable, and no thread writes to it until this returns.
     pub(crate) unsafe fn compute(&self, now: bool, threads: usize) -> Vec<Part> {
         let of_phase = self.seen.iter().filter(|s| s.now == now && s.len > 0);
-        let units: Vec<(&Seen, usize)> =
+        let units: Vec<(&UnstoredTensor, usize)> =
             of_phase.flat_map(|s| (0..s.len).step_by(UNIT_BYTES).map(move |at| (s, at))).collect();
         on_threads(units.len(), threads, |index| {
             let (seen, at) = units[index];
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
     use crate::{
         state::{
-            copy::whole,
+            copy::combine_parts,
             strided::{Address, Strided},
         },
         testing::contract::pattern,
@@ -131,14 +131,19 @@ mod tests {
         let strides = [4, columns as isize * 4];
         let strided = Strided::new(address, 4, &[columns, rows], &strides).unwrap();
         let seen = vec![
-            Seen {
+            UnstoredTensor {
                 tag: 0,
                 len: flat.len(),
                 memory: Memory::Bytes(Address::read_only(flat.as_ptr())),
                 now: true,
             },
-            Seen { tag: 1, len: transposed.len(), memory: Memory::Strided(strided), now: false },
-            Seen {
+            UnstoredTensor {
+                tag: 1,
+                len: transposed.len(),
+                memory: Memory::Strided(strided),
+                now: false,
+            },
+            UnstoredTensor {
                 tag: 2,
                 len: 0,
                 memory: Memory::Bytes(Address::read_only(flat.as_ptr())),
@@ -154,7 +159,7 @@ mod tests {
             assert!(parts.iter().all(|p| p.tag == 0) && late.iter().all(|p| p.tag == 1));
             parts.extend(late);
             let sums = [crc32fast::hash(&flat), crc32fast::hash(&transposed), 0];
-            assert_eq!(whole(parts, 3), sums);
+            assert_eq!(combine_parts(parts, 3), sums);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crc32fast::Hasher;
 
-use super::{Address, FUSED_BYTES_MIN, Memory, Moved, Plan, Work, fused, on_threads, pass};
+use super::{Address, CopySelection, FUSED_BYTES_MIN, Memory, Plan, Work, fused, on_threads, pass};
 use crate::util::sys::populate_if_new;
 
 /// For smaller parts of tensors, asking the kernel costs more than it saves.
@@ -40,7 +40,7 @@ pub unsafe fn restore(plan: &Plan, slot: *const u8, crcs: &[u32], threads: usize
     assert_eq!(crcs.len(), plan.chunks(), "one checksum for each chunk");
     assert!(!plan.overlaps, "a tensor whose elements share memory cannot be restored into");
     let slot = Address::read_only(slot);
-    let work = Work { to_slot: false, moved: Moved::All, checksum: true };
+    let work = Work { to_slot: false, moved: CopySelection::All, checksum: true };
     let mut bad = on_threads(plan.chunks(), threads, |chunk| {
         if !plan.wants(chunk) {
             return None;
@@ -100,7 +100,7 @@ pub(crate) unsafe fn restore_mapped<E>(
     mut read: impl FnMut(usize, &mut [u8]) -> Result<(), E>,
 ) -> Result<bool, E> {
     assert!(!plan.overlaps, "a tensor whose elements share memory cannot be restored into");
-    let work = Work { to_slot: false, moved: Moved::All, checksum: true };
+    let work = Work { to_slot: false, moved: CopySelection::All, checksum: true };
     let mut through_buffer = |from: usize, to: usize, sum: &mut Hasher| {
         for start in (from..to).step_by(buffer.len()) {
             let range = start..to.min(start + buffer.len());
@@ -149,7 +149,7 @@ pub unsafe fn restore_chunk(plan: &Plan, chunk: usize, bytes: &[u8], crc: u32) -
     if bytes.len() != plan.chunk(chunk).len() || crc32fast::hash(bytes) != crc {
         return false;
     }
-    let work = Work { to_slot: false, moved: Moved::All, checksum: false };
+    let work = Work { to_slot: false, moved: CopySelection::All, checksum: false };
     populate(plan, chunk);
     // SAFETY: `bytes` is as long as the chunk and is only read. The caller vouches for the memory of the
     // plan.

@@ -78,7 +78,7 @@ impl Float {
 
 /// The worst kind of number in a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Worst {
+pub(crate) enum FloatClass {
     Finite,
     Infinite,
     Nan,
@@ -103,7 +103,7 @@ impl Numbers {
         self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    pub(crate) fn worst(self, float: Float) -> Worst {
+    pub(crate) fn worst(self, float: Float) -> FloatClass {
         let infinity = match float {
             Float::F64 => 0x7ff0_0000,
             Float::F32 => 0x7f80_0000,
@@ -111,13 +111,13 @@ impl Numbers {
             Float::BF16 => 0x7f80,
             Float::E5M2 => 0x7c,
             // E4M3 has no infinity.
-            Float::E4M3 if self.greatest == 0x7f => return Worst::Nan,
-            Float::E4M3 => return Worst::Finite,
+            Float::E4M3 if self.greatest == 0x7f => return FloatClass::Nan,
+            Float::E4M3 => return FloatClass::Finite,
         };
         match self.greatest.cmp(&infinity) {
-            std::cmp::Ordering::Less => Worst::Finite,
-            std::cmp::Ordering::Equal => Worst::Infinite,
-            std::cmp::Ordering::Greater => Worst::Nan,
+            std::cmp::Ordering::Less => FloatClass::Finite,
+            std::cmp::Ordering::Equal => FloatClass::Infinite,
+            std::cmp::Ordering::Greater => FloatClass::Nan,
         }
     }
 }
@@ -170,8 +170,8 @@ fn sum(bytes: &[u8], at: usize) -> u64 {
     let head = (at.next_multiple_of(8) - at).min(bytes.len());
     let (first, rest) = bytes.split_at(head);
     let (words, last) = rest.as_chunks::<8>();
-    let whole = words.iter().fold(0_u64, |sum, word| sum.wrapping_add(u64::from_le_bytes(*word)));
-    whole.wrapping_add(part(first, at % 8)).wrapping_add(part(last, 0))
+    let total = words.iter().fold(0_u64, |sum, word| sum.wrapping_add(u64::from_le_bytes(*word)));
+    total.wrapping_add(part(first, at % 8)).wrapping_add(part(last, 0))
 }
 
 /// The findings that a capture would have about the floats of the plan, without copying them. `None` for
@@ -255,24 +255,24 @@ mod tests {
                     all[40] = odd | signs;
                     of(float, &all).worst(float)
                 };
-                assert_eq!(worst(0), Worst::Finite, "{float:?}");
-                assert_eq!(worst(infinity), Worst::Infinite, "{float:?}");
-                assert_eq!(worst(nan), Worst::Nan, "{float:?}");
+                assert_eq!(worst(0), FloatClass::Finite, "{float:?}");
+                assert_eq!(worst(infinity), FloatClass::Infinite, "{float:?}");
+                assert_eq!(worst(nan), FloatClass::Nan, "{float:?}");
             }
         }
-        assert_eq!(of(Float::E4M3, &[0x7e, 0xfe]).worst(Float::E4M3), Worst::Finite);
-        assert_eq!(of(Float::E4M3, &[0, 0xff]).worst(Float::E4M3), Worst::Nan);
+        assert_eq!(of(Float::E4M3, &[0x7e, 0xfe]).worst(Float::E4M3), FloatClass::Finite);
+        assert_eq!(of(Float::E4M3, &[0, 0xff]).worst(Float::E4M3), FloatClass::Nan);
     }
 
     #[test]
     fn float_statistics_do_not_depend_on_how_the_data_is_split() {
         let bytes = crate::testing::contract::pattern(4096, 7);
         for at in [0, 2, 6, 8, 14] {
-            let whole = numbers(Float::BF16, &bytes, at);
+            let total = numbers(Float::BF16, &bytes, at);
             for cut in [0, 2, 30, 1000, 4094] {
                 let mut parts = numbers(Float::BF16, &bytes[cut..], at + cut);
                 parts.add(numbers(Float::BF16, &bytes[..cut], at));
-                assert_eq!(parts, whole, "at {at}, cut at {cut}");
+                assert_eq!(parts, total, "at {at}, cut at {cut}");
             }
         }
         let mut changed = bytes.clone();

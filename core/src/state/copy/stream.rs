@@ -13,7 +13,7 @@ use super::floats::{Float, Numbers, numbers};
 pub(super) use kernel::{available, copy};
 
 /// If the copy checks floats: their type, and the piece's first byte in the payload.
-pub(super) type Looked = Option<(Float, usize)>;
+pub(super) type FloatCheck = Option<(Float, usize)>;
 
 #[cfg(target_arch = "x86_64")]
 mod kernel {
@@ -23,7 +23,7 @@ mod kernel {
         _mm256_set1_epi64x, _mm256_setzero_si256, _mm256_stream_si256,
     };
 
-    use super::{Looked, Numbers, numbers};
+    use super::{FloatCheck, Numbers, numbers};
     use crate::state::copy::BLOCK_BYTES;
 
     /// How far ahead the loop prefetches. Hardware prefetch stops at each 4 KiB page, and this reaches
@@ -37,7 +37,7 @@ mod kernel {
     }
 
     /// The findings about floats so far: for each lane the greatest number without its sign, and a sum.
-    struct Seen {
+    struct LaneStats {
         mask: __m256i,
         greatest: __m256i,
         sum: __m256i,
@@ -53,7 +53,7 @@ mod kernel {
         from: *const u8,
         to: *mut u8,
         n: usize,
-        looked: Looked,
+        looked: FloatCheck,
         look: impl FnMut(&[u8]),
     ) -> Numbers {
         // SAFETY: the caller promises it.
@@ -74,14 +74,14 @@ mod kernel {
         from: *const u8,
         to: *mut u8,
         n: usize,
-        looked: Looked,
+        looked: FloatCheck,
         mut look: impl FnMut(&[u8]),
     ) -> Numbers {
         let mask = looked.map_or(0, |(float, _)| float.mask());
         // SAFETY: the processor has AVX2.
         let mut seen = unsafe {
             let zero = _mm256_setzero_si256();
-            Seen { mask: _mm256_set1_epi64x(mask.cast_signed()), greatest: zero, sum: zero }
+            LaneStats { mask: _mm256_set1_epi64x(mask.cast_signed()), greatest: zero, sum: zero }
         };
         let mut ends = Numbers::default();
         for done in (0..n).step_by(BLOCK_BYTES) {
@@ -102,11 +102,11 @@ mod kernel {
         // such stores. The fence does.
         // SAFETY: every x86-64 processor has this instruction.
         unsafe { _mm_sfence() };
-        ends.add(whole::<LANE>(&seen));
+        ends.add(reduce_lanes::<LANE>(&seen));
         ends
     }
 
-    fn whole<const LANE: usize>(seen: &Seen) -> Numbers {
+    fn reduce_lanes<const LANE: usize>(seen: &LaneStats) -> Numbers {
         // SAFETY: all types have 32 bytes, and any bits are valid numbers.
         let (greatest, sums) = unsafe {
             (
@@ -129,16 +129,16 @@ mod kernel {
         from: *const u8,
         to: *mut u8,
         n: usize,
-        seen: &mut Seen,
+        seen: &mut LaneStats,
     ) -> std::ops::Range<usize> {
         let head = to.align_offset(size_of::<__m256i>()).min(n);
-        let whole = (n - head) / STEP_BYTES * STEP_BYTES;
-        let Seen { mask, mut greatest, mut sum } = *seen;
+        let aligned_len = (n - head) / STEP_BYTES * STEP_BYTES;
+        let LaneStats { mask, mut greatest, mut sum } = *seen;
         // SAFETY: head, steps and tail together are [0, n). The stores of the steps are aligned. A
         // prefetch is a hint and may point anywhere.
         unsafe {
             std::ptr::copy_nonoverlapping(from, to, head);
-            for at in (head..head + whole).step_by(STEP_BYTES) {
+            for at in (head..head + aligned_len).step_by(STEP_BYTES) {
                 let (from, to) = (from.add(at), to.add(at));
                 let ahead = from.wrapping_add(AHEAD_BYTES);
                 _mm_prefetch::<_MM_HINT_T0>(ahead.cast());
@@ -164,18 +164,18 @@ mod kernel {
                     }
                 }
             }
-            let tail = head + whole;
+            let tail = head + aligned_len;
             std::ptr::copy_nonoverlapping(from.add(tail), to.add(tail), n - tail);
         }
-        *seen = Seen { mask, greatest, sum };
-        head..head + whole
+        *seen = LaneStats { mask, greatest, sum };
+        head..head + aligned_len
     }
 }
 
 /// For other processors. `available` returns false, so nothing calls `copy`.
 #[cfg(not(target_arch = "x86_64"))]
 mod kernel {
-    use super::{Looked, Numbers, numbers};
+    use super::{FloatCheck, Numbers, numbers};
 
     pub(crate) fn available() -> bool {
         false
@@ -188,7 +188,7 @@ mod kernel {
         from: *const u8,
         to: *mut u8,
         n: usize,
-        looked: Looked,
+        looked: FloatCheck,
         mut look: impl FnMut(&[u8]),
     ) -> Numbers {
         // SAFETY: promised by the caller.

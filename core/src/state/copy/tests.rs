@@ -146,7 +146,7 @@ impl State {
             crc32fast::hash(&self.payload[at - tensor.places.len()..at])
         });
         let alone: Vec<u32> = each.step_by(2).collect();
-        assert_eq!(whole(sums.parts.clone(), alone.len()), alone, "{what}: tagged pieces");
+        assert_eq!(combine_parts(sums.parts.clone(), alone.len()), alone, "{what}: tagged pieces");
     }
 
     /// Overwrites all tensors, so that only a restore can bring their bytes back. Returns their memory.

@@ -25,7 +25,9 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _};
 use serde_json::Value as Json;
 
-use super::{Lib, TensorRef, VALUE_DEPTH_MAX, Value, Whole, is_hex_digit, reference::reference};
+use super::{
+    GlobalTensor, Lib, TensorRef, VALUE_DEPTH_MAX, Value, is_hex_digit, reference::reference,
+};
 use crate::state::dtype::Dtype;
 
 /// The JSON does not encode a value.
@@ -229,20 +231,20 @@ fn tensor(json: &Json) -> Result<TensorRef> {
         Some(Json::Bool(true)) => true,
         Some(_) => return Err(shape()),
     };
-    let whole = match (object.get("dtype"), object.get("shape")) {
+    let global = match (object.get("dtype"), object.get("shape")) {
         (None, None) => None,
-        (Some(dtype), Some(dims)) => Some(Arc::new(whole(dtype, dims)?)),
+        (Some(dtype), Some(dims)) => Some(Arc::new(global_tensor(dtype, dims)?)),
         _ => return Err(shape()),
     };
-    if object.len() != 2 + usize::from(param) + 2 * usize::from(whole.is_some()) {
+    if object.len() != 2 + usize::from(param) + 2 * usize::from(global.is_some()) {
         return Err(shape());
     }
     let lib = Lib::parse(text(lib)?).ok_or_else(|| not("torch, numpy or jax"));
     let lib = under(lib, || "[\"lib\"]".into())?;
-    Ok(TensorRef { name: text(name)?.into(), lib, param, whole })
+    Ok(TensorRef { name: text(name)?.into(), lib, param, whole: global })
 }
 
-fn whole(dtype: &Json, dims: &Json) -> Result<Whole> {
+fn global_tensor(dtype: &Json, dims: &Json) -> Result<GlobalTensor> {
     let known = text(dtype).and_then(|name| Dtype::parse(name).ok_or_else(|| not("a dtype")));
     let dtype = under(known, || "[\"dtype\"]".into())?;
     let dim = |dim: &Json| dim.as_u64().ok_or_else(|| not("a size"));
@@ -251,7 +253,7 @@ fn whole(dtype: &Json, dims: &Json) -> Result<Whole> {
     if dtype.bytes_of(&shape).is_none() {
         return Err(not("a shape below 2^64 bytes"));
     }
-    Ok(Whole { dtype, shape })
+    Ok(GlobalTensor { dtype, shape })
 }
 
 fn array(json: &Json) -> Result<&Vec<Json>> {

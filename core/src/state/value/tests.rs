@@ -43,9 +43,9 @@ fn leaf() -> impl Strategy<Value = Value> {
     let shapes = prop::option::of(prop::collection::vec(0_u64..1 << 20, 0..3));
     let tensors = (any::<String>(), 0_usize..3, any::<bool>(), shapes).prop_map(
         |(name, lib, param, shape)| {
-            let whole = shape.map(|shape| Arc::new(Whole { dtype: Dtype::BF16, shape }));
+            let global = shape.map(|shape| Arc::new(GlobalTensor { dtype: Dtype::BF16, shape }));
             let lib = [Lib::Torch, Lib::Numpy, Lib::Jax][lib];
-            Value::Tensor(TensorRef { name: name.into(), lib, param, whole })
+            Value::Tensor(TensorRef { name: name.into(), lib, param, whole: global })
         },
     );
     prop_oneof![
@@ -407,7 +407,7 @@ fn values_are_encoded_as_readable_json() {
                 name: "w#".into(),
                 lib: Lib::Torch,
                 param: false,
-                whole: Some(Arc::new(Whole { dtype: Dtype::BF16, shape: vec![8, 4] })),
+                whole: Some(Arc::new(GlobalTensor { dtype: Dtype::BF16, shape: vec![8, 4] })),
             }),
             r#"{"tensor":{"dtype":"BF16","lib":"torch","name":"w#","shape":[8,4]}}"#,
         ),

@@ -130,7 +130,9 @@ fn users_dir(disk: &Path) -> Result<PathBuf> {
     let dir = disk.join(format!("tierkeep-{uid}"));
     match fs::DirBuilder::new().mode(0o700).create(&dir) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-        made => made.doing(|| format!("create {} for TIERKEEP_EXTRA_DISKS", dir.display()))?,
+        made => {
+            made.with_context(|| format!("create {} for TIERKEEP_EXTRA_DISKS", dir.display()))?
+        }
     }
     if fs::symlink_metadata(&dir).at("stat", &dir)?.uid() != uid {
         return Err(Error::invalid(format!(

@@ -51,7 +51,7 @@ pub struct Budget {
     root: PathBuf,
     bytes_max: Option<u64>,
     /// Further directories that share the limit.
-    among: Option<Counted>,
+    among: Option<BudgetScope>,
     /// Further limits, for files of one run or one user.
     quotas: Arc<[Quota]>,
     /// Makes room for a request that does not fit.
@@ -104,7 +104,7 @@ impl Shortage {
 }
 
 /// The directories that share one limit.
-pub(crate) type Counted = Arc<Mutex<BTreeSet<PathBuf>>>;
+pub(crate) type BudgetScope = Arc<Mutex<BTreeSet<PathBuf>>>;
 
 impl Budget {
     /// Creates the budget for everything below `root`, and the directory if it is missing.
@@ -125,7 +125,7 @@ impl Budget {
     }
 
     /// Shares the limit with other roots, including those of other users.
-    pub(crate) fn among(self, others: Counted) -> Self {
+    pub(crate) fn among(self, others: BudgetScope) -> Self {
         Self { among: Some(others), ..self }
     }
 
@@ -291,12 +291,12 @@ impl Budget {
     ///
     /// # Errors
     /// The file system did not answer.
-    pub(crate) fn whole_share(root: &Path) -> Result<u64> {
+    pub(crate) fn share_of_total(root: &Path) -> Result<u64> {
         make_root(root)?;
         let stat = rustix::fs::statvfs(root).at("stat", root)?;
-        let whole = stat.f_blocks.saturating_mul(stat.f_frsize);
+        let total = stat.f_blocks.saturating_mul(stat.f_frsize);
         let allowed = cgroup_limit().map(|max| max.saturating_sub(SPARE_BYTES));
-        Ok(allowed.map_or(whole, |allowed| allowed.min(whole)) / 100 * SHARE_PERCENT)
+        Ok(allowed.map_or(total, |allowed| allowed.min(total)) / 100 * SHARE_PERCENT)
     }
 
     /// Checks that the file system and the memory control group are large enough for the whole budget. An
@@ -307,15 +307,15 @@ impl Budget {
     pub(crate) fn check_ground(&self) -> Result<()> {
         let Some(max) = self.bytes_max else { return Ok(()) };
         let stat = rustix::fs::statvfs(&self.root).at("stat", &self.root)?;
-        let whole = stat.f_blocks.saturating_mul(stat.f_frsize);
-        if whole < max {
+        let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+        if total < max {
             return Err(Error::Budget {
                 sum: format!(
                     "ram_bytes_max is {}, but the file system at {} has {} in all: enlarge the \
                      file system (mount -o remount,size=...), or lower ram_bytes_max",
                     human(max),
                     self.root.display(),
-                    human(whole)
+                    human(total)
                 ),
             });
         }

@@ -31,7 +31,7 @@ const SPARE_BYTES: usize = 4 << 20;
 
 /// Whether the slot is pinned for a device.
 #[derive(Debug, Default)]
-enum Known {
+enum PinState {
     #[default]
     Unasked,
     /// The device refused. Copies work without pinning, so it is not asked again.
@@ -48,14 +48,14 @@ pub struct SlotMap {
     len: AtomicUsize,
     /// The largest `len` so far.
     capacity: AtomicUsize,
-    known: Mutex<Known>,
+    known: Mutex<PinState>,
     /// Set if some pages of the map no longer belong to the file (`util::sigbus`).
     is_detached: AtomicBool,
 }
 
 impl Drop for SlotMap {
     fn drop(&mut self) {
-        if let Known::Pinned(pin) = std::mem::take(&mut *locked(&self.known))
+        if let PinState::Pinned(pin) = std::mem::take(&mut *locked(&self.known))
             && !pin.unpin(self.map.as_mut_ptr() as usize)
         {
             tracing::warn!(
@@ -77,11 +77,11 @@ impl SlotMap {
         let capacity = padded(usize::try_from(len.max(1)).unwrap_or(usize::MAX));
         let reserved = capacity.saturating_add(padded(capacity / 8) + SPARE_BYTES);
         let map = MmapOptions::new().len(reserved).map_raw(&*file);
-        let map = map.doing(|| "map a checkpoint's shared memory file".into())?;
+        let map = map.with_context(|| "map a checkpoint's shared memory file".into())?;
         // A forked child, such as a data loader, must not inherit the map, or it would
         // keep the slot's memory.
         map.advise(Advice::DontFork)
-            .doing(|| "call madvise on a checkpoint's shared memory".into())?;
+            .with_context(|| "call madvise on a checkpoint's shared memory".into())?;
         // Ask for huge pages. Most kernels do not grant them for tmpfs, which does no harm.
         let _ = map.advise(Advice::HugePage);
         let (len, capacity) = (capacity.into(), capacity.into());
@@ -103,7 +103,7 @@ impl SlotMap {
     /// Whether this map can follow if its file grows to `len` bytes.
     pub(super) fn can_grow_to(&self, len: u64) -> bool {
         let is_fixed =
-            || matches!(&*locked(&self.known), Known::Pinned(pin) if !pin.allows_growth());
+            || matches!(&*locked(&self.known), PinState::Pinned(pin) if !pin.allows_growth());
         len <= self.map.len() as u64 && !is_fixed()
     }
 
@@ -116,10 +116,10 @@ impl SlotMap {
                 return Ok(false);
             }
             sys::populate(&self.map, before, after - before)
-                .doing(|| "allocate the pages of a checkpoint's shared memory".into())?;
+                .with_context(|| "allocate the pages of a checkpoint's shared memory".into())?;
             self.capacity.fetch_max(after, Ordering::AcqRel);
         } else if after < before
-            && let Known::Pinned(pin) = &*locked(&self.known)
+            && let PinState::Pinned(pin) = &*locked(&self.known)
         {
             pin.truncate(self.map.as_mut_ptr() as usize, after);
         }
@@ -148,7 +148,7 @@ impl SlotMap {
                     // The file was shortened meanwhile, for the next payload.
                     Err(e) if e.raw_os_error() == Some(libc::EFAULT) && self.mapped()? < here => {}
                     other => {
-                        break other.doing(|| {
+                        break other.with_context(|| {
                             "allocate the pages of a checkpoint's shared memory".into()
                         })?;
                     }
@@ -163,7 +163,7 @@ impl SlotMap {
         let len = self
             .file
             .metadata()
-            .doing(|| "get the size of a checkpoint's shared memory file".into())?
+            .with_context(|| "get the size of a checkpoint's shared memory file".into())?
             .len();
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         Ok(padded(len.max(1)).min(self.capacity()))
@@ -172,11 +172,11 @@ impl SlotMap {
     /// Pins the map for a device, once. All its pages must be mapped.
     pub(crate) fn pin(&self, pin: &Arc<dyn Pin>) -> Result<()> {
         let mut known = locked(&self.known);
-        if matches!(*known, Known::Unasked) {
+        if matches!(*known, PinState::Unasked) {
             let len = self.mapped()?;
             *known = match pin.pin(self.map.as_mut_ptr() as usize, len) {
-                true => Known::Pinned(pin.clone()),
-                false => Known::Refused,
+                true => PinState::Pinned(pin.clone()),
+                false => PinState::Refused,
             };
         }
         Ok(())

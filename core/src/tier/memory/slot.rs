@@ -116,8 +116,8 @@ impl Slot {
     pub(crate) fn map_for_arrivals(&self) -> Option<Arc<SlotMap>> {
         let map = || {
             let mapped = self.file_len().and_then(|len| SlotMap::new(self.file.clone(), len));
-            let told = mapped.inspect_err(|e| tracing::debug!("{}", e.chain()));
-            told.ok().map(Arc::new)
+            let result = mapped.inspect_err(|e| tracing::debug!("{}", e.chain()));
+            result.ok().map(Arc::new)
         };
         self.arrivals.get_or_init(map).clone()
     }

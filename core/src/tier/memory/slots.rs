@@ -96,7 +96,7 @@ pub struct SlotPool {
     left: Mutex<Vec<Leftover>>,
     /// True after [`SlotPool::close`]: no more slots are created or populated.
     closed: AtomicBool,
-    signal: Arc<Notifier>,
+    notifier: Arc<Notifier>,
     /// False if another process fills the slots, so that this process does not map them.
     mapped: bool,
     /// Pins slots for the device that has the state's tensors. Set when such a tensor is first seen.
@@ -140,7 +140,7 @@ impl SlotPool {
         rank: Rank,
         slots_max: usize,
         budget: Budget,
-        signal: Arc<Notifier>,
+        notifier: Arc<Notifier>,
         mapped: bool,
     ) -> Arc<Self> {
         assert!(slots_max >= 1, "a pool needs a slot");
@@ -158,7 +158,7 @@ impl SlotPool {
             held,
             left,
             closed,
-            signal,
+            notifier,
             mapped,
             pin,
             allows_growth: false.into(),
@@ -202,7 +202,7 @@ impl SlotPool {
             held.push(SlotEntry { slot: None, used: SlotState::Free, populated: false });
         }
         drop(held);
-        self.signal.notify();
+        self.notifier.notify();
         Ok(())
     }
 
@@ -381,7 +381,7 @@ impl SlotPool {
 
     fn set(&self, index: usize, used: SlotState) {
         locked(&self.held)[index].used = used;
-        self.signal.notify();
+        self.notifier.notify();
     }
 
     /// Acquires a slot for `len` bytes: a free one, else a new one, else the one with the oldest checkpoint

@@ -17,7 +17,7 @@ use crate::util::notify::locked;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Checksums {
     /// CRC-32 of each part, and of the whole object.
-    Whole,
+    FullObject,
     /// CRC-32 of each part.
     Parts,
     /// MD5 of each request's body (`Content-MD5`), which the first S3 had already. It costs a second read of
@@ -26,11 +26,11 @@ pub(super) enum Checksums {
 }
 
 impl Checksums {
-    const ALL: [Self; 3] = [Self::Whole, Self::Parts, Self::Md5];
+    const ALL: [Self; 3] = [Self::FullObject, Self::Parts, Self::Md5];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Whole => "the CRC-32 of the whole object and of its parts",
+            Self::FullObject => "the CRC-32 of the whole object and of its parts",
             Self::Parts => "the CRC-32 of its parts",
             Self::Md5 => "the MD5 of each request",
         }
@@ -64,7 +64,7 @@ impl Accepted {
             return;
         }
         let before = known.replace(way);
-        if before != Some(way) && way != Checksums::Whole {
+        if before != Some(way) && way != Checksums::FullObject {
             tracing::info!("uploads to this store carry {}", way.name());
         }
     }

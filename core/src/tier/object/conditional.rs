@@ -66,7 +66,7 @@ const PROBES: &str = "_probe";
 
 /// How the first of several writers is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum CreateMethod {
     /// By the store's conditional writes.
     Conditional,
     /// By the writers, which check the name before and after each write.
@@ -75,28 +75,32 @@ pub(super) enum Way {
 
 /// Creates objects in one store.
 #[derive(Debug)]
-pub(super) struct Creates {
+pub(super) struct ObjectCreator {
     /// The same store without retries, because a store that does not support a condition
     /// answers with a server error.
     once: Arc<dyn ObjectStore>,
-    way: Mutex<Option<Way>>,
+    way: Mutex<Option<CreateMethod>>,
 }
 
-impl Creates {
+impl ObjectCreator {
     /// `way` is `None` if it must be found by a test.
-    pub(super) fn new(once: Arc<dyn ObjectStore>, way: Option<Way>) -> Self {
+    pub(super) fn new(once: Arc<dyn ObjectStore>, way: Option<CreateMethod>) -> Self {
         Self { once, way: Mutex::new(way) }
     }
 
     /// How the first writer is determined. Tests the store on the first call. `place` is the prefix for the
     /// test object, and the store's name for messages.
-    pub(super) fn way(&self, store: &Store, (at, name): (&Path, &str)) -> Result<Way, Error> {
+    pub(super) fn way(
+        &self,
+        store: &Store,
+        (at, name): (&Path, &str),
+    ) -> Result<CreateMethod, Error> {
         let mut known = locked(&self.way);
         if let Some(way) = *known {
             return Ok(way);
         }
         let way = self.probe(store, at)?;
-        if way == Way::Looks {
+        if way == CreateMethod::Looks {
             tracing::warn!(
                 "{name}: this store has no conditional writes (If-None-Match). Two jobs of one run \
                  that start within a second of each other may both begin, and one of them then \
@@ -106,7 +110,7 @@ impl Creates {
         Ok(*known.insert(way))
     }
 
-    fn probe(&self, store: &Store, at: &Path) -> Result<Way, Error> {
+    fn probe(&self, store: &Store, at: &Path) -> Result<CreateMethod, Error> {
         let id = Id::random().map_err(|e| generic(e.chain()))?;
         let path = at.clone().join(PROBES).join(id.to_string());
         let once = Store { inner: self.once.clone(), ..store.clone() };
@@ -119,9 +123,9 @@ impl Creates {
             other => other,
         };
         let way = match found {
-            Ok(Created::Exists) => Ok(Way::Conditional),
-            Ok(Created::New) => Ok(Way::Looks),
-            Err(e) if knows_no_condition(&e) => Ok(Way::Looks),
+            Ok(Created::Exists) => Ok(CreateMethod::Conditional),
+            Ok(Created::New) => Ok(CreateMethod::Looks),
+            Err(e) if knows_no_condition(&e) => Ok(CreateMethod::Looks),
             Err(e) => Err(e),
         };
         if let Err(e) = store.delete(std::slice::from_ref(&path)) {
@@ -139,8 +143,8 @@ impl Creates {
         bytes: &[u8],
     ) -> Result<Created, Error> {
         match self.way(store, place)? {
-            Way::Conditional => create_or_find(store, path, bytes),
-            Way::Looks => check_and_create(store, path, bytes),
+            CreateMethod::Conditional => create_or_find(store, path, bytes),
+            CreateMethod::Looks => check_and_create(store, path, bytes),
         }
     }
 }

@@ -13,18 +13,18 @@ use super::{
     address::{Address, Options, Scheme},
     checked::Checksum,
     checksums::{Accepted, Checksums},
-    conditional::{Creates, Way},
-    credentials::{Credentials, OfProfile},
+    conditional::{CreateMethod, ObjectCreator},
+    credentials::{Credentials, ProfileCredentials},
     delete::Deletes,
     errors::explain,
     federation::federated,
     generic::Library,
     http::{Connector, client},
     profile::{self, Keys, Lookup, Profile},
-    requests::Wire,
+    requests::StoreProtocol,
     retry::Store,
     runtime::hands,
-    s3::{Known, S3},
+    s3::{S3, StoreFeatures},
     s3_settings::{self, Encryption, is_true},
     settings,
     upload::STALLED,
@@ -45,7 +45,7 @@ fn retries() -> RetryConfig {
 }
 
 /// The clients for one store.
-pub(super) type Ways = (Store, Creates, Arc<dyn Wire>);
+pub(super) type StoreClients = (Store, ObjectCreator, Arc<dyn StoreProtocol>);
 
 /// Creates the HTTP clients of the library.
 fn connector(authorities: Option<Vec<u8>>, checksum: Option<Checksum>) -> Connector {
@@ -62,7 +62,7 @@ impl Address {
     ///
     /// # Errors
     /// An option is unknown, or options contradict each other.
-    pub(super) fn connect(&self, options: &Options) -> Result<Ways> {
+    pub(super) fn connect(&self, options: &Options) -> Result<StoreClients> {
         let failed = |e| explain(self, format!("use {self}"), e);
         let library = |inner| Store { inner, credentials: None, deletes: Arc::default() };
         match self.scheme() {
@@ -82,7 +82,7 @@ impl Address {
                     .with_retry(retries());
                 let once = builder.clone().with_retry(no_retries()).build().map_err(failed)?;
                 let store = Arc::new(builder.build().map_err(failed)?);
-                let creates = Creates::new(Arc::new(once), None);
+                let creates = ObjectCreator::new(Arc::new(once), None);
                 Ok((library(store.clone()), creates, Arc::new(Library::new(store))))
             }
             Scheme::Azure => {
@@ -100,13 +100,13 @@ impl Address {
                 let builder = builder.with_http_connector(connector(None, checksum));
                 let once = builder.clone().with_retry(no_retries()).build().map_err(failed)?;
                 let store = Arc::new(builder.build().map_err(failed)?);
-                let creates = Creates::new(Arc::new(once), None);
+                let creates = ObjectCreator::new(Arc::new(once), None);
                 Ok((library(store.clone()), creates, Arc::new(Library::new(store))))
             }
         }
     }
 
-    fn connect_s3(&self, options: &Options) -> Result<Ways> {
+    fn connect_s3(&self, options: &Options) -> Result<StoreClients> {
         let failed = |e| explain(self, format!("use {self}"), e);
         let lookup = Lookup::new(options, &settings::variable);
         let profile = lookup.load()?;
@@ -133,16 +133,17 @@ impl Address {
         let calculates = calculates
             .or_else(|| settings::variable("AWS_REQUEST_CHECKSUM_CALCULATION"))
             .or_else(|| profile.checksum_calculation().cloned());
-        let checksums = match calculates.map(|said| said.to_ascii_lowercase()).as_deref() {
-            None | Some("" | "when_supported") => Accepted::default(),
-            Some("when_required") => Accepted::only(Checksums::Md5),
-            Some(other) => {
-                return Err(Error::invalid(format!(
-                    "aws_request_checksum_calculation = {other:?}: must be when_supported or \
+        let checksums =
+            match calculates.map(|configured| configured.to_ascii_lowercase()).as_deref() {
+                None | Some("" | "when_supported") => Accepted::default(),
+                Some("when_required") => Accepted::only(Checksums::Md5),
+                Some(other) => {
+                    return Err(Error::invalid(format!(
+                        "aws_request_checksum_calculation = {other:?}: must be when_supported or \
                      when_required"
-                )));
-            }
-        };
+                    )));
+                }
+            };
         let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
         let endpoint = endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
         if endpoint.is_none() && self.bucket().ends_with("--x-s3") {
@@ -153,13 +154,14 @@ impl Address {
         }
         hands(); // Starting the runtime also installs the crypto provider that TLS needs.
         let builder = builder.with_bucket_name(self.bucket()).with_retry(retries());
-        let told = |key| builder.get_config_value(&AmazonS3ConfigKey::Client(key));
-        let http = client(&told, authorities.as_deref())?;
+        let client_setting = |key| builder.get_config_value(&AmazonS3ConfigKey::Client(key));
+        let http = client(&client_setting, authorities.as_deref())?;
         let encryption = Encryption::of(&builder)?;
-        let said = |key| builder.get_config_value(&key).is_some_and(|said| is_true(&said));
-        let is_unsigned = said(AmazonS3ConfigKey::SkipSignature);
-        let has_sessions = said(AmazonS3ConfigKey::S3Express);
-        let pays = said(AmazonS3ConfigKey::RequestPayer);
+        let configured =
+            |key| builder.get_config_value(&key).is_some_and(|configured| is_true(&configured));
+        let is_unsigned = configured(AmazonS3ConfigKey::SkipSignature);
+        let has_sessions = configured(AmazonS3ConfigKey::S3Express);
+        let pays = configured(AmazonS3ConfigKey::RequestPayer);
         // Buckets of S3 Express refuse an MD5.
         let checksum = (!has_sessions).then_some(Checksum::Md5);
         let builder = builder.with_http_connector(connector(authorities, checksum));
@@ -171,28 +173,28 @@ impl Address {
                 secret_key: String::new(),
                 token: None,
             }))),
-            Some(lookup) => Ok(Arc::new(OfProfile::new(lookup.clone()))),
+            Some(lookup) => Ok(Arc::new(ProfileCredentials::new(lookup.clone()))),
             // A new provider has an empty cache.
             None => library.clone().build().map(|store| store.credentials().clone()),
         });
         let credentials = Arc::new(credentials.map_err(failed)?);
         let way = match builder.get_config_value(&AmazonS3ConfigKey::ConditionalPut).as_deref() {
-            Some("disabled") => Some(Way::Looks),
+            Some("disabled") => Some(CreateMethod::Looks),
             _ => None,
         };
         let builder = builder.with_credentials(credentials.clone());
         let once = builder.clone().with_retry(no_retries()).build().map_err(failed)?;
-        let creates = Creates::new(Arc::new(once), way);
+        let creates = ObjectCreator::new(Arc::new(once), way);
         let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
         let region = region.unwrap_or_else(|| "us-east-1".into());
         let deletes = Arc::new(Deletes::of_s3(builder.clone()));
         let store = builder.build().map_err(failed)?;
         let inner = Arc::new(store.clone());
-        let wire: Arc<dyn Wire> = match has_sessions {
+        let wire: Arc<dyn StoreProtocol> = match has_sessions {
             // These buckets accept the keys of a session that the library opens for its own requests.
             true => Arc::new(Library::new(inner.clone())),
             false => {
-                let known = Known { checksums, encryption, region, pays, is_unsigned };
+                let known = StoreFeatures { checksums, encryption, region, pays, is_unsigned };
                 Arc::new(S3::new(store, credentials.clone(), http, known))
             }
         };
@@ -234,9 +236,10 @@ fn with_profile(
             "aws_profile and {key} both give keys: remove one of them"
         )));
     }
-    let said = |key: Key| builder.get_config_value(&key);
-    let has_keys = said(Key::AccessKeyId).is_some() || said(Key::SecretAccessKey).is_some();
-    let unsigned = said(Key::SkipSignature).is_some_and(|said| is_true(&said));
+    let configured = |key: Key| builder.get_config_value(&key);
+    let has_keys =
+        configured(Key::AccessKeyId).is_some() || configured(Key::SecretAccessKey).is_some();
+    let unsigned = configured(Key::SkipSignature).is_some_and(|configured| is_true(&configured));
     if unsigned || (has_keys && !lookup.is_option) {
         return Ok((builder, None));
     }
@@ -247,7 +250,7 @@ fn with_profile(
         Key::ContainerCredentialsRelativeUri,
         Key::ContainerCredentialsFullUri,
     ];
-    let has_identity = has_identity.into_iter().any(|key| said(key).is_some());
+    let has_identity = has_identity.into_iter().any(|key| configured(key).is_some());
     let keys = match profile.keys() {
         Err(_) if has_identity && !lookup.is_named => Keys::Elsewhere,
         other => other?,

@@ -44,10 +44,10 @@ type Source = dyn Fn() -> Answer<AwsCredentialProvider> + Send + Sync;
 /// Credentials whose source can be asked again.
 pub(super) struct Credentials {
     source: Box<Source>,
-    held: Mutex<Held>,
+    held: Mutex<CurrentProvider>,
 }
 
-struct Held {
+struct CurrentProvider {
     provider: AwsCredentialProvider,
     /// How often the source was asked again.
     count: u64,
@@ -64,7 +64,7 @@ impl Credentials {
     pub(super) fn new(
         source: impl Fn() -> Answer<AwsCredentialProvider> + Send + Sync + 'static,
     ) -> Answer<Self> {
-        let held = Mutex::new(Held { provider: source()?, count: 0 });
+        let held = Mutex::new(CurrentProvider { provider: source()?, count: 0 });
         Ok(Self { source: Box::new(source), held })
     }
 
@@ -85,7 +85,7 @@ impl Credentials {
                 tracing::info!(
                     "the store refused the credentials: asking their source for new ones"
                 );
-                *held = Held { provider, count: refused + 1 };
+                *held = CurrentProvider { provider, count: refused + 1 };
             }
             Err(e) => tracing::warn!("could not get new credentials: {e}"),
         }
@@ -104,29 +104,31 @@ impl CredentialProvider for Credentials {
 
 /// Credentials of a profile that has its keys in a file, or gets them from a command.
 #[derive(Debug)]
-pub(super) struct OfProfile {
+pub(super) struct ProfileCredentials {
     lookup: Lookup,
-    got: tokio::sync::Mutex<Option<Got>>,
+    got: tokio::sync::Mutex<Option<CachedCredential>>,
 }
 
-struct Got {
+struct CachedCredential {
     credential: Arc<AwsCredential>,
     /// When to renew the credentials, by the monotonic clock. `None` if they do not expire.
     good_until: Option<Duration>,
 }
 
-impl fmt::Debug for Got {
+impl fmt::Debug for CachedCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Got").field("good_until", &self.good_until).finish_non_exhaustive()
+        f.debug_struct("CachedCredential")
+            .field("good_until", &self.good_until)
+            .finish_non_exhaustive()
     }
 }
 
-impl OfProfile {
+impl ProfileCredentials {
     pub(super) fn new(lookup: Lookup) -> Self {
         Self { lookup, got: tokio::sync::Mutex::default() }
     }
 
-    async fn ask(&self) -> Result<Got, String> {
+    async fn ask(&self) -> Result<CachedCredential, String> {
         let profile = self.lookup.load().map_err(|e| e.chain())?;
         let source = format!("a key of the AWS profile {:?}", profile.name());
         let check =
@@ -140,17 +142,18 @@ impl OfProfile {
             }))
         };
         match profile.keys().map_err(|e| e.chain())? {
-            Keys::Static { id, secret, token } => {
-                Ok(Got { credential: credential(id, secret, token)?, good_until: None })
-            }
+            Keys::Static { id, secret, token } => Ok(CachedCredential {
+                credential: credential(id, secret, token)?,
+                good_until: None,
+            }),
             Keys::Process(command) => {
                 let failed =
                     |why| format!("credential_process of profile {:?} {why}", profile.name());
-                let said = run(&command).await.map_err(failed)?;
-                let good_until = said.good_until().map_err(failed)?;
-                let Said { access_key_id, secret_access_key, session_token, .. } = said;
+                let output = run(&command).await.map_err(failed)?;
+                let good_until = output.good_until().map_err(failed)?;
+                let ProcessOutput { access_key_id, secret_access_key, session_token, .. } = output;
                 let credential = credential(access_key_id, secret_access_key, session_token)?;
-                Ok(Got { credential, good_until })
+                Ok(CachedCredential { credential, good_until })
             }
             Keys::WebIdentity { .. } | Keys::Elsewhere => {
                 Err(format!("profile {:?} has no keys any more", profile.name()))
@@ -160,14 +163,14 @@ impl OfProfile {
 }
 
 #[async_trait]
-impl CredentialProvider for OfProfile {
+impl CredentialProvider for ProfileCredentials {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> Answer<Arc<AwsCredential>> {
         // Hold the lock, so that parallel requests wait for one run of the command and do not each start one.
         let mut got = self.got.lock().await;
         let now = SystemClock.monotonic();
-        if let Some(Got { credential, good_until }) = &*got
+        if let Some(CachedCredential { credential, good_until }) = &*got
             && good_until.is_none_or(|until| now < until)
         {
             return Ok(credential.clone());
@@ -181,7 +184,7 @@ impl CredentialProvider for OfProfile {
 /// The output of a `credential_process`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Said {
+struct ProcessOutput {
     version: u32,
     access_key_id: String,
     secret_access_key: String,
@@ -191,7 +194,7 @@ struct Said {
     expiration: Option<String>,
 }
 
-impl Said {
+impl ProcessOutput {
     /// Until when to use the credentials, by the monotonic clock.
     fn good_until(&self) -> Result<Option<Duration>, String> {
         let Some(text) = &self.expiration else { return Ok(None) };
@@ -207,7 +210,7 @@ impl Said {
 }
 
 /// Runs a `credential_process` and parses its output.
-async fn run(command: &str) -> Result<Said, String> {
+async fn run(command: &str) -> Result<ProcessOutput, String> {
     let words = shlex::split(command).unwrap_or_default();
     let (program, arguments) =
         words.split_first().ok_or("is not a command: a quote is left open")?;
@@ -238,16 +241,16 @@ async fn run(command: &str) -> Result<Said, String> {
         return Err(format!("failed ({status}): {words}"));
     }
     // Do not repeat the output in the error, because it may contain secrets.
-    let said: Said = serde_json::from_slice(&stdout).map_err(|e| {
+    let parsed: ProcessOutput = serde_json::from_slice(&stdout).map_err(|e| {
         format!("did not return credentials, at line {} column {}", e.line(), e.column())
     })?;
-    if said.version != 1 {
+    if parsed.version != 1 {
         return Err(format!(
             "returned version {}, but tierkeep supports only version 1",
-            said.version
+            parsed.version
         ));
     }
-    Ok(said)
+    Ok(parsed)
 }
 
 #[cfg(test)]
@@ -258,7 +261,7 @@ mod tests {
         let text = format!(
             r#"{{"Version":1,"AccessKeyId":"K","SecretAccessKey":"s","Expiration":"{expiration}"}}"#
         );
-        serde_json::from_str::<Said>(&text).expect("it is understood").good_until()
+        serde_json::from_str::<ProcessOutput>(&text).expect("it is understood").good_until()
     }
 
     #[test]

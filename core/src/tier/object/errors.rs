@@ -38,9 +38,9 @@ const RIGHTS: [(&str, [&str; 3]); 7] = [
     ("", ["s3:PutObject", "storage.objects.create", "Storage Blob Data Contributor"]),
 ];
 
-fn missing_right(address: &Address, doing: &str) -> String {
+fn missing_right(address: &Address, action: &str) -> String {
     let right =
-        RIGHTS.iter().find(|(verb, _)| doing.starts_with(verb)).map_or("", |(_, rights)| {
+        RIGHTS.iter().find(|(verb, _)| action.starts_with(verb)).map_or("", |(_, rights)| {
             match address.scheme() {
                 Scheme::S3 => rights[0],
                 Scheme::Gcs => rights[1],
@@ -113,62 +113,62 @@ const MISTAKES: [Mistake; 8] = [
 const NO_RIGHT: Mistake = Mistake(&[], DENIED, true);
 
 impl Mistake {
-    fn error(&self, address: &Address, doing: String) -> Error {
+    fn error(&self, address: &Address, action: String) -> Error {
         let why = match self.1 {
-            DENIED => missing_right(address, &doing),
+            DENIED => missing_right(address, &action),
             other => other.into(),
         };
         let why = format!("{why} ({})", address.hint());
         match self.2 {
             // Not an invalid setting, because the user can fix the problem while the job runs.
             true => Error::Io {
-                what: doing,
+                what: action,
                 source: io::Error::new(io::ErrorKind::PermissionDenied, Answer(why)),
             },
-            false => Error::invalid(format!("could not {doing}: {why}")),
+            false => Error::invalid(format!("could not {action}: {why}")),
         }
     }
 }
 
-/// Turns an error of the library into ours. `doing` is a verb and its object, as in `write b/run/x`.
-pub(super) fn explain(address: &Address, doing: String, e: object_store::Error) -> Error {
+/// Turns an error of the library into ours. `action` is a verb and its object, as in `write b/run/x`.
+pub(super) fn explain(address: &Address, action: String, e: object_store::Error) -> Error {
     use object_store::Error as Theirs;
     let text = chain(&e);
-    tracing::debug!("could not {doing}: {text}");
+    tracing::debug!("could not {action}: {text}");
     if let Some(mistake) = mistake(&text) {
-        return mistake.error(address, doing);
+        return mistake.error(address, action);
     }
     match e {
-        Theirs::NotFound { .. } => Error::NotFound { what: doing_object(&doing) },
+        Theirs::NotFound { .. } => Error::NotFound { what: action_object(&action) },
         Theirs::Unauthenticated { .. } | Theirs::PermissionDenied { .. } => {
-            NO_RIGHT.error(address, doing)
+            NO_RIGHT.error(address, action)
         }
         Theirs::UnknownConfigurationKey { key, .. } => {
             Error::invalid(format!("{key:?} is not a known option for {}", address.scheme()))
         }
-        other => no_answer(doing, plainly(chain(&other))),
+        other => no_answer(action, plainly(chain(&other))),
     }
 }
 
 /// Same as [`explain`], for an answer to one of our own requests.
-pub(super) fn refused(address: &Address, doing: String, status: u16, refusal: &Refusal) -> Error {
+pub(super) fn refused(address: &Address, action: String, status: u16, refusal: &Refusal) -> Error {
     let Refusal { code, message } = refusal;
     let known = mistake(code).or_else(|| mistake(message));
     // The answer to a HEAD request has no body, so only the status is known.
     let known = known.or(matches!(status, 401 | 403).then_some(&NO_RIGHT));
     match (known, status) {
-        (Some(mistake), _) => mistake.error(address, doing),
-        (None, 404) => Error::NotFound { what: doing_object(&doing) },
+        (Some(mistake), _) => mistake.error(address, action),
+        (None, 404) => Error::NotFound { what: action_object(&action) },
         (None, _) => {
             let text = format!("the store answered {status} {code} {message}");
-            Error::Io { what: doing, source: io::Error::other(Answer(text.trim_end().into())) }
+            Error::Io { what: action, source: io::Error::other(Answer(text.trim_end().into())) }
         }
     }
 }
 
 /// The object of an operation: for `read b/run/x`, returns `b/run/x`.
-fn doing_object(doing: &str) -> String {
-    doing.split_once(' ').map_or(doing, |(_, object)| object).into()
+fn action_object(action: &str) -> String {
+    action.split_once(' ').map_or(action, |(_, object)| object).into()
 }
 
 fn mistake(text: &str) -> Option<&'static Mistake> {
@@ -218,8 +218,8 @@ fn plainly(text: String) -> String {
 }
 
 /// The error for a request without an answer.
-pub(super) fn no_answer(doing: String, why: String) -> Error {
-    Error::Io { what: doing, source: io::Error::other(Answer(why)) }
+pub(super) fn no_answer(action: String, why: String) -> Error {
+    Error::Io { what: action, source: io::Error::other(Answer(why)) }
 }
 
 #[cfg(test)]
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn access_denied_error_names_the_missing_permission() {
         let refusal = Refusal { code: "AccessDenied".into(), message: String::new() };
-        for (url, doing, right) in [
+        for (url, action, right) in [
             ("s3://b/run", "write b/run/x", "allow s3:PutObject there"),
             ("s3://b/run", "list s3://b/run", "allow s3:ListBucket there"),
             ("s3://b/run", "verify b/run/x", "allow s3:GetObject there"),
@@ -237,7 +237,7 @@ mod tests {
             ("az://b/run", "create b/run/x", "allow Storage Blob Data Contributor there"),
         ] {
             let address = url.parse().expect("address");
-            let e = refused(&address, doing.into(), 403, &refusal);
+            let e = refused(&address, action.into(), 403, &refusal);
             assert!(e.chain().contains(right), "{}", e.chain());
         }
     }

@@ -79,7 +79,7 @@ struct Impersonated {
     access_token: String,
 }
 
-struct Got {
+struct CachedToken {
     credential: Arc<GcpCredential>,
     /// By the monotonic clock.
     good_until: Duration,
@@ -90,7 +90,7 @@ pub(super) struct Federated {
     file: PathBuf,
     account: Account,
     http: reqwest::Client,
-    got: tokio::sync::Mutex<Option<Got>>,
+    got: tokio::sync::Mutex<Option<CachedToken>>,
 }
 
 impl fmt::Debug for Federated {
@@ -105,13 +105,13 @@ impl fmt::Debug for Federated {
 /// The file asks for something that tierkeep cannot do.
 pub(super) fn federated(builder: &GoogleCloudStorageBuilder) -> Result<Option<Arc<Federated>>> {
     use GoogleConfigKey as Key;
-    let told = |key: Key| builder.get_config_value(&key);
+    let setting = |key: Key| builder.get_config_value(&key);
     let others = [Key::ServiceAccount, Key::ServiceAccountKey, Key::BearerToken];
-    if others.into_iter().any(|key| told(key).is_some()) {
+    if others.into_iter().any(|key| setting(key).is_some()) {
         return Ok(None);
     }
     let usual = || std::env::home_dir().map(|home| home.join(USUAL_FILE));
-    let Some(file) = told(Key::ApplicationCredentials).map(PathBuf::from).or_else(usual) else {
+    let Some(file) = setting(Key::ApplicationCredentials).map(PathBuf::from).or_else(usual) else {
         return Ok(None);
     };
     #[derive(Deserialize)]
@@ -127,7 +127,7 @@ pub(super) fn federated(builder: &GoogleCloudStorageBuilder) -> Result<Option<Ar
     let wrong = |why: String| Error::invalid(format!("{}: {why}", file.display()));
     let account: Account = serde_json::from_slice(&text).map_err(|e| wrong(e.to_string()))?;
     account.check().map_err(wrong)?;
-    let http = client(&|key| told(Key::Client(key)), None)?;
+    let http = client(&|key| setting(Key::Client(key)), None)?;
     Ok(Some(Arc::new(Federated { file, account, http, got: tokio::sync::Mutex::default() })))
 }
 
@@ -189,7 +189,7 @@ impl Federated {
         source.token_in(&text)
     }
 
-    async fn exchange(&self) -> std::result::Result<Got, String> {
+    async fn exchange(&self) -> std::result::Result<CachedToken, String> {
         let account = &self.account;
         let subject = self.subject_token().await?;
         let form = [
@@ -222,7 +222,7 @@ impl Federated {
             }
         };
         let good_until = now + lasts - BEFORE_THE_END.min(lasts / 2);
-        Ok(Got { credential: Arc::new(GcpCredential { bearer }), good_until })
+        Ok(CachedToken { credential: Arc::new(GcpCredential { bearer }), good_until })
     }
 }
 
@@ -254,7 +254,7 @@ impl CredentialProvider for Federated {
     async fn get_credential(&self) -> object_store::Result<Arc<GcpCredential>> {
         // Hold the lock, so that parallel requests wait for one exchange.
         let mut got = self.got.lock().await;
-        if let Some(Got { credential, good_until }) = &*got
+        if let Some(CachedToken { credential, good_until }) = &*got
             && SystemClock.monotonic() < *good_until
         {
             return Ok(credential.clone());

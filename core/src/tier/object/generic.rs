@@ -14,7 +14,7 @@ use object_store::{
 
 use super::{
     checksums::{Accepted, Checksums, Digest},
-    requests::{Body, Failure, Part, Stat, Stored, Tag, Unfinished, Wire},
+    requests::{Body, Failure, Part, Stat, StoreProtocol, Tag, Unfinished, UploadedPart},
 };
 
 /// A store that is used through the library.
@@ -49,7 +49,7 @@ async fn collected(mut body: Body) -> Result<PutPayload, Failure> {
 }
 
 #[async_trait]
-impl<S: ObjectStore + MultipartStore + fmt::Display> Wire for Library<S> {
+impl<S: ObjectStore + MultipartStore + fmt::Display> StoreProtocol for Library<S> {
     fn checksums(&self) -> &Accepted {
         &self.checksums
     }
@@ -108,7 +108,7 @@ impl<S: ObjectStore + MultipartStore + fmt::Display> Wire for Library<S> {
         Ok(None)
     }
 
-    async fn parts(&self, _to: &Path, _id: &str) -> Result<Vec<Stored>, Failure> {
+    async fn parts(&self, _to: &Path, _id: &str) -> Result<Vec<UploadedPart>, Failure> {
         Ok(Vec::new())
     }
 

@@ -34,7 +34,7 @@ use crate::error::{Error as Ours, Result as OurResult};
 const WATCHED_FROM: usize = 256 << 10;
 
 /// Looks up a network setting. Our own HTTP client and the library's get the same ones.
-pub(super) type Told<'a> = &'a dyn Fn(ClientConfigKey) -> Option<String>;
+pub(super) type SettingLookup<'a> = &'a dyn Fn(ClientConfigKey) -> Option<String>;
 
 /// Creates clients that end a request after `stalled` without progress.
 #[derive(Debug)]
@@ -48,9 +48,9 @@ pub(super) struct Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let told = |key| options.get_config_value(&key);
+        let setting = |key| options.get_config_value(&key);
         let usual = ClientOptions::default();
-        let is_usual = |key| told(key) == usual.get_config_value(&key);
+        let is_usual = |key| setting(key) == usual.get_config_value(&key);
         let mut limited = options.clone();
         if is_usual(ClientConfigKey::Timeout) {
             limited = limited.with_timeout_disabled();
@@ -59,9 +59,9 @@ impl HttpConnector for Connector {
             limited = limited.with_read_timeout(self.stalled);
         }
         let short = ReqwestConnector::default().connect(&limited)?;
-        let long = client(&told, self.authorities.as_deref())
+        let long = client(&setting, self.authorities.as_deref())
             .map_err(|e| Error::Generic { store: "HTTP", source: Box::new(e) })?;
-        let client = HttpClient::new(Watched { short, long, stalled: self.stalled });
+        let client = HttpClient::new(StallTimeoutClient { short, long, stalled: self.stalled });
         Ok(match self.checksum.clone() {
             Some(checksum) => HttpClient::new(Checked { client, checksum }),
             None => client,
@@ -70,7 +70,7 @@ impl HttpConnector for Connector {
 }
 
 #[derive(Debug)]
-struct Watched {
+struct StallTimeoutClient {
     /// The library's client, which limits the time between two reads. It counts the time that a body takes on
     /// its way to the store as such a pause.
     short: HttpClient,
@@ -80,7 +80,7 @@ struct Watched {
 }
 
 #[async_trait]
-impl HttpService for Watched {
+impl HttpService for StallTimeoutClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_completion = completes_upload(&request);
         let limit = if is_completion { COMPLETED_WITHIN } else { self.stalled };
@@ -144,7 +144,10 @@ fn failed(e: reqwest::Error) -> HttpError {
 }
 
 /// Creates the HTTP client for streamed bodies, which the library's interface cannot send.
-pub(super) fn client(told: Told<'_>, authorities: Option<&[u8]>) -> OurResult<reqwest::Client> {
+pub(super) fn client(
+    setting: SettingLookup<'_>,
+    authorities: Option<&[u8]>,
+) -> OurResult<reqwest::Client> {
     let wrong = |e: reqwest::Error| {
         Ours::invalid(format!("invalid options for the bucket's HTTP client: {e}"))
     };
@@ -152,18 +155,18 @@ pub(super) fn client(told: Told<'_>, authorities: Option<&[u8]>) -> OurResult<re
         .http1_only() // Streams that share one HTTP/2 connection also share its bandwidth.
         .connect_timeout(Duration::from_secs(5))
         .user_agent(concat!("tierkeep/", env!("CARGO_PKG_VERSION")));
-    if let Some(url) = told(ClientConfigKey::ProxyUrl) {
+    if let Some(url) = setting(ClientConfigKey::ProxyUrl) {
         let mut proxy = reqwest::Proxy::all(url).map_err(wrong)?;
-        if let Some(excludes) = told(ClientConfigKey::ProxyExcludes) {
+        if let Some(excludes) = setting(ClientConfigKey::ProxyExcludes) {
             proxy = proxy.no_proxy(reqwest::NoProxy::from_string(&excludes));
         }
         builder = builder.proxy(proxy);
     }
-    let is_set = |key| told(key).is_some_and(|said| is_true(&said));
+    let is_set = |key| setting(key).is_some_and(|value| is_true(&value));
     if is_set(ClientConfigKey::AllowInvalidCertificates) {
         builder = builder.tls_danger_accept_invalid_certs(true);
     }
-    let of_proxy = told(ClientConfigKey::ProxyCaCertificate).map(String::into_bytes);
+    let of_proxy = setting(ClientConfigKey::ProxyCaCertificate).map(String::into_bytes);
     let mut trusted = Vec::new();
     for pem in authorities.into_iter().chain(of_proxy.as_deref()) {
         trusted.extend(reqwest::Certificate::from_pem_bundle(pem).map_err(wrong)?);

@@ -52,13 +52,13 @@ use object_store::{
 use self::{
     address::{Address, Options, Scheme},
     checksums::Checksums,
-    conditional::{Creates, Way},
+    conditional::{CreateMethod, ObjectCreator},
     errors::explain,
     read::{Object, Record},
-    requests::{Failure, Unfinished, Wire},
+    requests::{Failure, StoreProtocol, Unfinished},
     retry::{Store, patience},
     runtime::wait,
-    upload::{Met, STALLED, Upload},
+    upload::{ExistingObject, STALLED, Upload},
 };
 use super::{
     Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory::same_bytes, disk::DiskTier,
@@ -69,7 +69,7 @@ use crate::{
         paths::{AttemptDir, parse_payload_name, parse_step_dir},
         record::RECORD_BYTES_MAX,
     },
-    util::{buffer::AlignedBuf, env::number, sys::AsItself},
+    util::{buffer::AlignedBuf, env::number, sys::ProcessUserGuard},
 };
 
 /// A tier in a bucket, below one prefix.
@@ -77,8 +77,8 @@ use crate::{
 pub struct ObjectTier {
     address: Address,
     store: Store,
-    creates: Creates,
-    wire: Arc<dyn Wire>,
+    creates: ObjectCreator,
+    wire: Arc<dyn StoreProtocol>,
     /// Parallel requests for one payload.
     requests: usize,
     /// How long a request of an upload may make no progress.
@@ -117,7 +117,7 @@ impl ObjectTier {
         if requests == 0 {
             return Err(Error::invalid("TIERKEEP_OBJECT_REQUESTS_MAX = 0: must be at least 1"));
         }
-        let credentials = AsItself::begin();
+        let credentials = ProcessUserGuard::begin();
         let (store, creates, wire) = address.connect(options)?;
         drop(credentials);
         let stalled = STALLED;
@@ -152,7 +152,7 @@ impl ObjectTier {
     pub fn decides_who_was_first(&self) -> Result<bool> {
         let address = self.address.to_string();
         let way = self.creates.way(&self.store, (self.address.prefix(), &address));
-        way.map(|way| way == Way::Conditional)
+        way.map(|way| way == CreateMethod::Conditional)
             .map_err(|e| explain(&self.address, format!("create a test object in {address}"), e))
     }
 
@@ -195,8 +195,8 @@ impl ObjectTier {
         let prefix = self.address.prefix();
         let list = || wait(self.wire.unfinished(prefix));
         let found = list.retry(patience()).when(Failure::passes()).call();
-        let deed = || format!("list the uploads in {}", self.address);
-        let mut found = found.map_err(|e| e.explained(&self.address, deed()))?;
+        let action = || format!("list the uploads in {}", self.address);
+        let mut found = found.map_err(|e| e.explained(&self.address, action()))?;
         // The store filters by text, so `run2` matches the prefix `run` too. Other programs, and other runs
         // below this one, have uploads of their own.
         let is_ours = |upload: &Unfinished| {
@@ -250,8 +250,8 @@ impl Tier for ObjectTier {
         let upload = self.upload(&path, payload);
         match upload.meets()? {
             None => upload.run()?,
-            Some(Met::Same) => {}
-            Some(Met::Unknown) if same_bytes(&*self.open(name)?, payload)? => {}
+            Some(ExistingObject::Same) => {}
+            Some(ExistingObject::Unknown) if same_bytes(&*self.open(name)?, payload)? => {}
             Some(_) => {
                 return Err(Error::invalid(format!("{} already exists", self.label(name))));
             }
@@ -287,8 +287,8 @@ impl Tier for ObjectTier {
         }
         let look = || wait(self.wire.stat(&path));
         let stat = look.retry(patience()).when(Failure::passes()).call();
-        let deed = || format!("read {}", self.label(name));
-        let stat = stat.map_err(|e| e.explained(&self.address, deed()))?;
+        let action = || format!("read {}", self.label(name));
+        let stat = stat.map_err(|e| e.explained(&self.address, action()))?;
         let stat = stat.ok_or_else(|| Error::NotFound { what: self.label(name) })?;
         let (store, address) = (self.store.clone(), self.address.clone());
         Ok(Box::new(Object::new(store, address, path, stat, self.requests)))
@@ -329,7 +329,7 @@ impl Tier for ObjectTier {
         let path = self.path(name)?;
         let source = self.open(name)?;
         // The store replaces the object as a whole, so readers get either the old or the new one.
-        self.upload(&path, &Mended { source: &*source, offset, bytes }).run()
+        self.upload(&path, &PatchedPayload { source: &*source, offset, bytes }).run()
     }
 
     fn retire(&self, name: &str) -> Result<()> {
@@ -344,8 +344,8 @@ impl Tier for ObjectTier {
             if !stays(name) {
                 let end = || wait(self.wire.abort(&to, &id));
                 let end = end.retry(patience()).when(Failure::passes()).call();
-                let deed = || format!("end the upload of {}", self.label(name));
-                end.map_err(|e| e.explained(&self.address, deed()))?;
+                let action = || format!("end the upload of {}", self.label(name));
+                end.map_err(|e| e.explained(&self.address, action()))?;
                 ended += 1;
             }
         }
@@ -362,13 +362,13 @@ fn is_payload(parts: &[PathPart<'_>]) -> bool {
 }
 
 /// A payload that is an object's content with some bytes replaced.
-struct Mended<'a> {
+struct PatchedPayload<'a> {
     source: &'a dyn Source,
     offset: u64,
     bytes: &'a [u8],
 }
 
-impl Payload for Mended<'_> {
+impl Payload for PatchedPayload<'_> {
     fn len(&self) -> u64 {
         self.source.len()
     }

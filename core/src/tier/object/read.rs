@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use super::{
     address::Address,
     errors::explain,
-    readahead::{Ahead, OnItsWay},
+    readahead::{PendingRange, ReadAhead},
     requests::Stat,
     retry::Store,
     runtime::{hands, wait},
@@ -38,7 +38,7 @@ pub(super) struct Object {
     store: Store,
     address: Address,
     path: Path,
-    ahead: Ahead,
+    ahead: ReadAhead,
     /// Limits the parallel requests for this object, including those of read-ahead.
     permits: Arc<Semaphore>,
     len: u64,
@@ -57,12 +57,12 @@ impl Object {
         requests: usize,
     ) -> Self {
         let Stat { len, crc32 } = stat;
-        let (ahead, permits) = (Ahead::new(len, requests), Arc::new(Semaphore::new(requests)));
+        let (ahead, permits) = (ReadAhead::new(len, requests), Arc::new(Semaphore::new(requests)));
         Self { store, address, path, ahead, permits, len, crc32 }
     }
 
     /// Starts to fetch a range.
-    fn ask(&self, range: Range<u64>) -> OnItsWay {
+    fn ask(&self, range: Range<u64>) -> PendingRange {
         let (store, path) = (self.store.inner.clone(), self.path.clone());
         let (len, permits) = (range.end - range.start, self.permits.clone());
         let fetch = async move {
@@ -70,7 +70,7 @@ impl Object {
             let options = GetOptions::new().with_range(Some(range));
             store.get_opts(&path, options).await?.into_stream().try_collect().await
         };
-        OnItsWay::new(hands().spawn(fetch), len)
+        PendingRange::new(hands().spawn(fetch), len)
     }
 
     async fn read(

@@ -41,12 +41,12 @@ static BYTES: AtomicU64 = AtomicU64::new(0);
 pub(super) type Fetched = Result<Vec<Bytes>, object_store::Error>;
 
 /// A range that is being fetched. Dropping it aborts the request.
-pub(super) struct OnItsWay {
+pub(super) struct PendingRange {
     task: JoinHandle<Fetched>,
     len: u64,
 }
 
-impl OnItsWay {
+impl PendingRange {
     pub(super) fn new(task: JoinHandle<Fetched>, len: u64) -> Self {
         BYTES.fetch_add(len, Ordering::Relaxed);
         Self { task, len }
@@ -55,19 +55,19 @@ impl OnItsWay {
     /// Waits for the bytes and copies them to `into`. Returns false if the request failed.
     pub(super) async fn copy_to(mut self, into: &mut [u8]) -> bool {
         let Ok(Ok(blocks)) = (&mut self.task).await else { return false };
-        let is_whole = blocks.iter().map(Bytes::len).sum::<usize>() == into.len();
-        if is_whole {
+        let is_complete = blocks.iter().map(Bytes::len).sum::<usize>() == into.len();
+        if is_complete {
             let mut at = 0;
             for block in blocks {
                 into[at..at + block.len()].copy_from_slice(&block);
                 at += block.len();
             }
         }
-        is_whole
+        is_complete
     }
 }
 
-impl Drop for OnItsWay {
+impl Drop for PendingRange {
     fn drop(&mut self) {
         self.task.abort();
         BYTES.fetch_sub(self.len, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl Drop for OnItsWay {
 }
 
 /// The read position in an object, and the ranges ahead of it.
-struct Reading<T> {
+struct ReadCursor<T> {
     /// Nearly everything before this offset has been read.
     frontier: u64,
     /// How many ranges to request ahead.
@@ -85,22 +85,22 @@ struct Reading<T> {
     kept: BTreeMap<u64, (u64, T)>,
 }
 
-impl<T> Reading<T> {
+impl<T> ReadCursor<T> {
     fn from(frontier: u64) -> Self {
         Self { frontier, window: 0, upto: frontier, kept: BTreeMap::new() }
     }
 }
 
 /// The read-ahead of one object.
-pub(super) struct Ahead<T = OnItsWay> {
+pub(super) struct ReadAhead<T = PendingRange> {
     len: u64,
     requests: usize,
-    reading: Mutex<Reading<T>>,
+    reading: Mutex<ReadCursor<T>>,
 }
 
-impl<T> Ahead<T> {
+impl<T> ReadAhead<T> {
     pub(super) fn new(len: u64, requests: usize) -> Self {
-        Self { len, requests, reading: Mutex::new(Reading::from(0)) }
+        Self { len, requests, reading: Mutex::new(ReadCursor::from(0)) }
     }
 
     /// Called for each read of `len` bytes at `offset`. Returns the range if it was requested ahead, and
@@ -113,7 +113,7 @@ impl<T> Ahead<T> {
         let kept = reading.kept.remove(&offset).filter(|(kept, _)| *kept == len);
         if kept.is_none() && offset > reading.frontier + NEAR * len {
             // A jump. Start again here, without read-ahead, because it may be the only read.
-            *reading = Reading::from(offset + len);
+            *reading = ReadCursor::from(offset + len);
             return None;
         }
         reading.frontier = reading.frontier.max(offset + len);
@@ -137,14 +137,14 @@ mod tests {
 
     const CHUNK: u64 = 4 << 20;
 
-    fn asked(ahead: &Ahead<()>, offset: u64, asked: &Mutex<Vec<u64>>) -> bool {
+    fn asked(ahead: &ReadAhead<()>, offset: u64, asked: &Mutex<Vec<u64>>) -> bool {
         let ask = |range: Range<u64>| locked(asked).push(range.start / CHUNK);
         ahead.reads(offset, CHUNK.min(ahead.len - offset), ask).is_some()
     }
 
     #[test]
     fn sequential_reads_are_prefetched_and_each_range_is_requested_once() {
-        let (ahead, list) = (Ahead::new(100 * CHUNK - 5, 16), Mutex::default());
+        let (ahead, list) = (ReadAhead::new(100 * CHUNK - 5, 16), Mutex::default());
         let was_ahead: Vec<bool> = (0..100).map(|i| asked(&ahead, i * CHUNK, &list)).collect();
         assert!(!was_ahead[0] && was_ahead[1..].iter().all(|ahead| *ahead), "{was_ahead:?}");
         assert_eq!(*locked(&list), (1..100).collect::<Vec<u64>>());
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn slightly_out_of_order_reads_still_count_as_sequential() {
-        let (ahead, list) = (Ahead::new(64 * CHUNK, 8), Mutex::default());
+        let (ahead, list) = (ReadAhead::new(64 * CHUNK, 8), Mutex::default());
         for i in 0..16_u64 {
             for j in [1, 0, 3, 2] {
                 asked(&ahead, (4 * i + j) * CHUNK, &list);
@@ -166,12 +166,12 @@ mod tests {
 
     #[test]
     fn random_access_triggers_no_readahead() {
-        let (ahead, list) = (Ahead::new(100 * CHUNK, 16), Mutex::default());
+        let (ahead, list) = (ReadAhead::new(100 * CHUNK, 16), Mutex::default());
         for chunk in [50, 10, 70, 30, 90] {
             assert!(!asked(&ahead, chunk * CHUNK, &list));
         }
         assert!(locked(&list).len() <= 2, "{:?}", locked(&list));
-        let small = Ahead::<()>::new(100 * CHUNK, 16);
+        let small = ReadAhead::<()>::new(100 * CHUNK, 16);
         assert!(small.reads(0, 100, |_| unreachable!("a header")).is_none());
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct Part {
 
 /// A part of an unfinished upload, as the store lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Stored {
+pub(super) struct UploadedPart {
     /// The part's index, from 0.
     pub(super) index: u32,
     pub(super) len: u64,
@@ -164,12 +164,12 @@ impl Failure {
         matches!(self, Self::Refused(404, refusal) if refusal.code == "NoSuchUpload")
     }
 
-    pub(super) fn explained(self, address: &Address, doing: String) -> Error {
+    pub(super) fn explained(self, address: &Address, action: String) -> Error {
         match self {
-            Self::Refused(status, refusal) => refused(address, doing, status, &refusal),
-            Self::NoAnswer(why) => no_answer(doing, why),
-            Self::Unchecked => no_answer(doing, self.to_string()),
-            Self::Library(e) => explain(address, doing, *e),
+            Self::Refused(status, refusal) => refused(address, action, status, &refusal),
+            Self::NoAnswer(why) => no_answer(action, why),
+            Self::Unchecked => no_answer(action, self.to_string()),
+            Self::Library(e) => explain(address, action, *e),
         }
     }
 }
@@ -202,7 +202,7 @@ pub(super) fn is_stale(code: &str) -> bool {
 
 /// Requests to a store. Each protocol has an implementation.
 #[async_trait]
-pub(super) trait Wire: Send + Sync + fmt::Debug {
+pub(super) trait StoreProtocol: Send + Sync + fmt::Debug {
     /// Which checksums the store accepts.
     fn checksums(&self) -> &Accepted;
     /// Whether a request collects its whole body before it sends the first byte. It then limits its own time.
@@ -236,7 +236,7 @@ pub(super) trait Wire: Send + Sync + fmt::Debug {
     /// Uploads below a prefix that were begun and not ended. `None` if the store does not list them.
     async fn unfinished(&self, below: &Path) -> Result<Option<Vec<Unfinished>>, Failure>;
     /// The parts of an unfinished upload that the store has.
-    async fn parts(&self, to: &Path, id: &str) -> Result<Vec<Stored>, Failure>;
+    async fn parts(&self, to: &Path, id: &str) -> Result<Vec<UploadedPart>, Failure>;
     /// Aborts an upload. Succeeds if the upload does not exist.
     async fn abort(&self, to: &Path, id: &str) -> Result<(), Failure>;
 }
@@ -247,10 +247,10 @@ mod tests {
 
     #[test]
     fn network_errors_are_transient_and_rejections_are_permanent() {
-        let said = "Error performing PUT http://x in 60.1s, after 2 retries, max_retries: 6, \
+        let message = "Error performing PUT http://x in 60.1s, after 2 retries, max_retries: 6, \
                     retry_timeout: 60s - ";
         let failure = |text: &str| {
-            let source = format!("{said}{text}").into();
+            let source = format!("{message}{text}").into();
             Failure::from(object_store::Error::Generic { store: "GCS", source })
         };
         assert!(

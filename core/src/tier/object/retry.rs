@@ -27,11 +27,11 @@ impl Store {
     /// store rejected the old ones.
     pub(super) fn ask<T>(
         &self,
-        mut deed: impl FnMut(&dyn ObjectStore) -> Result<T, Error>,
+        mut operation: impl FnMut(&dyn ObjectStore) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let once = || {
             let used = self.credentials.as_ref().map(|credentials| credentials.count());
-            let answer = deed(&*self.inner);
+            let answer = operation(&*self.inner);
             if let (Err(e), Some(used), Some(credentials)) = (&answer, used, &self.credentials)
                 && refuses_credentials(e)
             {
@@ -89,12 +89,15 @@ mod tests {
     #[test]
     fn expired_credentials_are_distinguished_from_missing_permissions() {
         let generic = |text: &str| Error::Generic { store: "S3", source: text.into() };
-        let said = |code: &str| {
+        let error_with = |code: &str| {
             generic(&format!("Error performing GET x: 400 Bad Request: <Error><Code>{code}</Code>"))
         };
-        assert!(refuses_credentials(&said("ExpiredToken")));
+        assert!(refuses_credentials(&error_with("ExpiredToken")));
         assert!(refuses_credentials(&generic("Error performing HEAD x: 403 Forbidden: ")));
-        assert!(!refuses_credentials(&said("AccessDenied")) && !broke_off(&said("SlowDown")));
+        assert!(
+            !refuses_credentials(&error_with("AccessDenied"))
+                && !broke_off(&error_with("SlowDown"))
+        );
         assert!(broke_off(&generic("error reading a body from connection")));
     }
 }

@@ -10,7 +10,7 @@ use std::{future::Future, sync::LazyLock, time::Duration};
 use tokio::runtime::{Builder, Runtime};
 
 use super::limits::Limits;
-use crate::util::sys::AsItself;
+use crate::util::sys::ProcessUserGuard;
 
 static HANDS: LazyLock<Runtime> = LazyLock::new(|| {
     // If two crypto providers are compiled in and none is installed, rustls panics at the first connection.
@@ -19,7 +19,7 @@ static HANDS: LazyLock<Runtime> = LazyLock::new(|| {
     let built = Builder::new_multi_thread()
         .worker_threads(Limits::get().threads)
         .thread_name("tierkeep-object")
-        .on_thread_start(|| std::mem::forget(AsItself::begin()))
+        .on_thread_start(|| std::mem::forget(ProcessUserGuard::begin()))
         .enable_all()
         .build();
     match built {
@@ -36,12 +36,12 @@ pub(super) fn hands() -> &'static Runtime {
 
 /// Runs `work` to its end, and blocks the calling thread meanwhile.
 pub(super) fn wait<T>(work: impl Future<Output = T>) -> T {
-    let _credentials = AsItself::begin();
+    let _credentials = ProcessUserGuard::begin();
     HANDS.block_on(work)
 }
 
 /// Same as [`wait`], but returns `None` if `work` takes longer than `limit`.
 pub(super) fn wait_within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-    let _credentials = AsItself::begin();
+    let _credentials = ProcessUserGuard::begin();
     HANDS.block_on(async { tokio::time::timeout(limit, work).await.ok() })
 }

@@ -39,7 +39,7 @@ use super::{
     checksums::{Accepted, Checksums, Digest},
     credentials::Credentials,
     errors::Refusal,
-    requests::{Body, Failure, Part, Stat, Stored, Tag, Unfinished, Wire},
+    requests::{Body, Failure, Part, Stat, StoreProtocol, Tag, Unfinished, UploadedPart},
     s3_settings::Encryption,
     upload::COMPLETED_WITHIN,
 };
@@ -58,7 +58,7 @@ const CHECKSUM_MODE: HeaderName = HeaderName::from_static("x-amz-checksum-mode")
 
 /// What is known about the store.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct StoreFeatures {
     pub(super) checksums: Accepted,
     pub(super) encryption: Encryption,
     /// The region that signatures name.
@@ -71,7 +71,7 @@ pub(super) struct Known {
 
 /// The protocol for one bucket.
 pub(super) struct S3 {
-    known: Known,
+    known: StoreFeatures,
     /// Reported that these credentials may not list unfinished uploads.
     cannot_list: Once,
     /// The store refuses to be asked for an object's checksum.
@@ -93,10 +93,10 @@ struct Request<'a> {
     path: &'a Path,
     query: Vec<(&'static str, String)>,
     headers: Vec<(HeaderName, HeaderValue)>,
-    body: Sent,
+    body: RequestBody,
 }
 
-enum Sent {
+enum RequestBody {
     Nothing,
     /// The list of parts that completes an upload.
     Completion(String),
@@ -105,7 +105,7 @@ enum Sent {
 
 impl<'a> Request<'a> {
     fn new(method: Method, path: &'a Path) -> Self {
-        Self { method, path, query: Vec::new(), headers: Vec::new(), body: Sent::Nothing }
+        Self { method, path, query: Vec::new(), headers: Vec::new(), body: RequestBody::Nothing }
     }
 
     fn query(mut self, name: &'static str, value: impl Into<String>) -> Self {
@@ -128,7 +128,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn body(mut self, body: Sent) -> Self {
+    fn body(mut self, body: RequestBody) -> Self {
         self.body = body;
         self
     }
@@ -139,7 +139,7 @@ impl S3 {
         signer: AmazonS3,
         credentials: Arc<Credentials>,
         http: reqwest::Client,
-        known: Known,
+        known: StoreFeatures,
     ) -> Self {
         Self {
             known,
@@ -156,7 +156,7 @@ impl S3 {
     async fn send(&self, request: Request<'_>) -> Result<Response, Failure> {
         let Request { method, path, query, mut headers, body } = request;
         let is_of_object = !path.as_ref().is_empty() && method != Method::DELETE;
-        let creates = matches!(body, Sent::Streamed(_))
+        let creates = matches!(body, RequestBody::Streamed(_))
             && !query.iter().any(|(name, _)| *name == "uploadId")
             || query.iter().any(|(name, _)| *name == "uploads") && is_of_object;
         let encryption = &self.known.encryption;
@@ -167,10 +167,10 @@ impl S3 {
         let headers = self.signed(&method, &url, headers).await?;
         let builder = self.http.request(method, url).headers(headers);
         let builder = match body {
-            Sent::Nothing => builder.header(CONTENT_LENGTH, 0).timeout(ANSWER_WITHIN),
-            Sent::Completion(text) => builder.body(text).timeout(COMPLETED_WITHIN),
+            RequestBody::Nothing => builder.header(CONTENT_LENGTH, 0).timeout(ANSWER_WITHIN),
+            RequestBody::Completion(text) => builder.body(text).timeout(COMPLETED_WITHIN),
             // No timeout here: whoever streams the body sees its progress and limits the time.
-            Sent::Streamed(Body { len, blocks }) => {
+            RequestBody::Streamed(Body { len, blocks }) => {
                 let blocks = stream::unfold(blocks, |mut blocks| async move {
                     blocks.recv().await.map(|block| (block, blocks))
                 });
@@ -199,7 +199,7 @@ impl S3 {
         body: Body,
         digest: Digest,
     ) -> Result<Response, Failure> {
-        let answer = self.send(request.digest(digest).body(Sent::Streamed(body))).await?;
+        let answer = self.send(request.digest(digest).body(RequestBody::Streamed(body))).await?;
         if matches!(digest, Digest::Crc32(_)) && header(&answer, &CRC32).is_none() {
             self.known.checksums.learn(Checksums::Md5);
             return Err(Failure::Unchecked);
@@ -330,7 +330,7 @@ fn completion(parts: &[Part], checksums: Checksums) -> String {
     let part = |(number, Part { tag: Tag(tag), crc32 }): (u32, &Part)| {
         let tag = quick_xml::escape::escape(tag);
         let crc = match checksums {
-            Checksums::Whole | Checksums::Parts => {
+            Checksums::FullObject | Checksums::Parts => {
                 format!("<ChecksumCRC32>{}</ChecksumCRC32>", crc_text(*crc32))
             }
             Checksums::Md5 => String::new(),
@@ -347,7 +347,7 @@ fn header(answer: &Response, name: &HeaderName) -> Option<String> {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Begun {
+struct CreatedUpload {
     upload_id: String,
 }
 
@@ -391,7 +391,7 @@ struct UploadLine {
 }
 
 #[async_trait]
-impl Wire for S3 {
+impl StoreProtocol for S3 {
     fn checksums(&self) -> &Accepted {
         &self.known.checksums
     }
@@ -405,10 +405,10 @@ impl Wire for S3 {
         if checksums != Checksums::Md5 {
             request = request.header(CHECKSUM_ALGORITHM, "CRC32");
         }
-        if checksums == Checksums::Whole {
+        if checksums == Checksums::FullObject {
             request = request.header(CHECKSUM_TYPE, "FULL_OBJECT");
         }
-        let begun: Begun = parsed(&text_of(self.send(request).await?).await?)?;
+        let begun: CreatedUpload = parsed(&text_of(self.send(request).await?).await?)?;
         Ok(begun.upload_id)
     }
 
@@ -438,10 +438,10 @@ impl Wire for S3 {
         checksums: Checksums,
     ) -> Result<(), Failure> {
         let mut request = Request::new(Method::POST, to).query("uploadId", id);
-        if checksums == Checksums::Whole {
+        if checksums == Checksums::FullObject {
             request = request.header(CRC32, &crc_text(crc)).header(CHECKSUM_TYPE, "FULL_OBJECT");
         }
-        let request = request.body(Sent::Completion(completion(&parts, checksums)));
+        let request = request.body(RequestBody::Completion(completion(&parts, checksums)));
         let answer = self.send(request).await?;
         let status = answer.status().as_u16();
         // The store may answer a long completion with status 200 at once, and report an
@@ -522,8 +522,8 @@ impl Wire for S3 {
         }
     }
 
-    async fn parts(&self, to: &Path, id: &str) -> Result<Vec<Stored>, Failure> {
-        let mut found: Vec<Stored> = Vec::new();
+    async fn parts(&self, to: &Path, id: &str) -> Result<Vec<UploadedPart>, Failure> {
+        let mut found: Vec<UploadedPart> = Vec::new();
         loop {
             let mut request = Request::new(Method::GET, to).query("uploadId", id);
             if let Some(last) = found.last() {
@@ -536,7 +536,7 @@ impl Wire for S3 {
                 let Some(index) = line.part_number.checked_sub(1) else { continue };
                 if before.is_none_or(|before| index > before) {
                     let crc32 = line.crc32.as_deref().and_then(crc_of);
-                    found.push(Stored { index, len: line.size, tag: Tag(line.tag), crc32 });
+                    found.push(UploadedPart { index, len: line.size, tag: Tag(line.tag), crc32 });
                 }
             }
             if !more || found.last().map(|last| last.index) == before {

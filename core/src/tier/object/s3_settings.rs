@@ -41,12 +41,12 @@ pub(super) fn with_container_token(builder: AmazonS3Builder, token: &str) -> Ama
 
 /// Names the hosts of AWS in China, which have a domain of their own.
 pub(super) fn with_domain(mut builder: AmazonS3Builder) -> AmazonS3Builder {
-    let said = |key: Key| builder.get_config_value(&key);
-    let Some(region) = said(Key::Region).filter(|region| region.starts_with("cn-")) else {
+    let setting = |key: Key| builder.get_config_value(&key);
+    let Some(region) = setting(Key::Region).filter(|region| region.starts_with("cn-")) else {
         return builder;
     };
-    let has_store = said(Key::S3Endpoint).or_else(|| said(Key::Endpoint)).is_some();
-    let has_tokens = said(Key::StsEndpoint).is_some();
+    let has_store = setting(Key::S3Endpoint).or_else(|| setting(Key::Endpoint)).is_some();
+    let has_tokens = setting(Key::StsEndpoint).is_some();
     if !has_store {
         builder = builder.with_endpoint(format!("https://s3.{region}.amazonaws.com.cn"));
     }
@@ -71,9 +71,9 @@ pub(super) fn with_virtual_host(
     bucket: &str,
     profile: &Profile,
 ) -> AmazonS3Builder {
-    let said = builder.get_config_value(&Key::VirtualHostedStyleRequest);
+    let setting = builder.get_config_value(&Key::VirtualHostedStyleRequest);
     // Without a setting the value is "false".
-    let is_set = said.as_deref().is_some_and(is_true);
+    let is_set = setting.as_deref().is_some_and(is_true);
     if !is_set && !profile.has_virtual_hosts() {
         return builder;
     }

@@ -32,7 +32,7 @@ use object_store::path::Path;
 use super::{
     address::Address,
     checksums::Checksums,
-    requests::{Failure, Part, Stat, Stored, Tag, Wire},
+    requests::{Failure, Part, Stat, StoreProtocol, Tag, UploadedPart},
     retry::patience,
     runtime::{wait, wait_within},
 };
@@ -71,19 +71,19 @@ fn part_bytes(len: u64, least: u64) -> u64 {
 
 /// Why a try failed.
 #[derive(Debug)]
-enum Trouble {
+enum UploadError {
     /// An error on our side: the payload could not be read, or is no longer wanted.
     Ours(Error),
     Theirs(Failure),
 }
 
-impl From<Failure> for Trouble {
+impl From<Failure> for UploadError {
     fn from(failure: Failure) -> Self {
         Self::Theirs(failure)
     }
 }
 
-impl Trouble {
+impl UploadError {
     /// Which errors to retry.
     fn passes() -> impl FnMut(&Self) -> bool {
         let mut passes = Failure::passes();
@@ -109,13 +109,13 @@ struct Leftovers {
     /// Whether the store lists unfinished uploads. If not, none is found.
     is_listed: bool,
     /// The id of the upload that has the most matching parts, and these parts.
-    best: Option<(String, Vec<Stored>)>,
+    best: Option<(String, Vec<UploadedPart>)>,
     /// The ids of all others.
     others: Vec<String>,
 }
 
 /// An object that has the name already.
-pub(super) enum Met {
+pub(super) enum ExistingObject {
     /// The same bytes, by the store's checksum.
     Same,
     /// The same length, but the store has no checksum.
@@ -126,7 +126,7 @@ pub(super) enum Met {
 
 /// The upload of one payload.
 pub(super) struct Upload<'a> {
-    pub(super) wire: Arc<dyn Wire>,
+    pub(super) wire: Arc<dyn StoreProtocol>,
     pub(super) address: &'a Address,
     pub(super) to: &'a Path,
     pub(super) payload: &'a dyn Payload,
@@ -138,15 +138,15 @@ pub(super) struct Upload<'a> {
 
 impl Upload<'_> {
     /// Compares the payload with an object that has the name already. Returns `None` if there is none.
-    pub(super) fn meets(&self) -> Result<Option<Met>> {
+    pub(super) fn meets(&self) -> Result<Option<ExistingObject>> {
         let stat = self.ask(|| self.wire.stat(self.to));
-        let stat = stat.map_err(|e| e.explained(self.address, self.deed("look for")))?;
+        let stat = stat.map_err(|e| e.explained(self.address, self.action("look for")))?;
         let Some(Stat { len, crc32 }) = stat else { return Ok(None) };
         Ok(Some(match crc32 {
-            _ if len != self.payload.len() => Met::Other,
-            None => Met::Unknown,
-            Some(there) if there == self.checksums(self.part_bytes())?.1 => Met::Same,
-            Some(_) => Met::Other,
+            _ if len != self.payload.len() => ExistingObject::Other,
+            None => ExistingObject::Unknown,
+            Some(there) if there == self.checksums(self.part_bytes())?.1 => ExistingObject::Same,
+            Some(_) => ExistingObject::Other,
         }))
     }
 
@@ -166,35 +166,35 @@ impl Upload<'_> {
     /// The checksums of all parts, and of the whole payload.
     fn checksums(&self, part: u64) -> Result<(Vec<u32>, u32)> {
         let len = self.payload.len();
-        let (mut parts, mut whole) = (Vec::new(), Hasher::new());
+        let (mut parts, mut total) = (Vec::new(), Hasher::new());
         for offset in (0..len).step_by(usize::try_from(part).unwrap_or(usize::MAX)) {
             let len = (len - offset).min(part);
             let crc = self.crc32(offset, len)?;
-            whole.combine(&Hasher::new_with_initial_len(crc, len));
+            total.combine(&Hasher::new_with_initial_len(crc, len));
             parts.push(crc);
         }
-        Ok((parts, whole.finalize()))
+        Ok((parts, total.finalize()))
     }
 
     /// Uploads the payload. Replaces an object that has the name already.
     pub(super) fn run(&self) -> Result<()> {
         let explained = |trouble| match trouble {
-            Trouble::Ours(e) => e,
-            Trouble::Theirs(e) => e.explained(self.address, self.deed("write")),
+            UploadError::Ours(e) => e,
+            UploadError::Theirs(e) => e.explained(self.address, self.action("write")),
         };
         let part = self.part_bytes();
         let (crcs, crc) = self.checksums(part)?;
         let send =
-            || if crcs.len() <= 1 { self.whole(crc) } else { self.in_parts(part, &crcs, crc) };
+            || if crcs.len() <= 1 { self.put_single(crc) } else { self.in_parts(part, &crcs, crc) };
         let sent = match send() {
-            Err(Trouble::Theirs(Failure::Unchecked)) => send(), // With an MD5 now.
+            Err(UploadError::Theirs(Failure::Unchecked)) => send(), // With an MD5 now.
             other => other,
         };
         sent.map_err(explained)?;
         self.verify(crc)
     }
 
-    fn deed(&self, verb: &str) -> String {
+    fn action(&self, verb: &str) -> String {
         format!("{verb} {}://{}/{}", self.address.scheme(), self.address.bucket(), self.to)
     }
 
@@ -206,7 +206,7 @@ impl Upload<'_> {
         (|| wait(request())).retry(patience()).when(Failure::passes()).call()
     }
 
-    fn whole(&self, crc: u32) -> Result<(), Trouble> {
+    fn put_single(&self, crc: u32) -> Result<(), UploadError> {
         let len = self.payload.len();
         let sent = self.accepted(|checksums| {
             let digest = self.digest(0, len, crc, checksums)?;
@@ -218,20 +218,20 @@ impl Upload<'_> {
         sent.map(drop)
     }
 
-    /// Does `deed` with the checksums that the store accepts. The first one finds out which.
+    /// Does `operation` with the checksums that the store accepts. The first one finds out which.
     fn accepted<T>(
         &self,
-        deed: impl Fn(Checksums) -> Result<T, Trouble>,
-    ) -> Result<(Checksums, T), Trouble> {
+        operation: impl Fn(Checksums) -> Result<T, UploadError>,
+    ) -> Result<(Checksums, T), UploadError> {
         let accepted = self.wire.checksums();
         let mut refused = None;
         for checksums in accepted.candidates() {
-            match deed(checksums) {
+            match operation(checksums) {
                 Ok(done) => {
                     accepted.learn(checksums);
                     return Ok((checksums, done));
                 }
-                Err(Trouble::Theirs(e)) if e.may_be_about_checksums() => {
+                Err(UploadError::Theirs(e)) if e.may_be_about_checksums() => {
                     refused.get_or_insert(e);
                 }
                 Err(e) => return Err(e),
@@ -239,24 +239,24 @@ impl Upload<'_> {
         }
         // It was not about checksums. The first answer is about the request as it should be.
         Err(refused.map_or_else(
-            || Trouble::Ours(Error::Bug("the data to upload has no checksums".into())),
-            Trouble::Theirs,
+            || UploadError::Ours(Error::Bug("the data to upload has no checksums".into())),
+            UploadError::Theirs,
         ))
     }
 
-    fn in_parts(&self, part: u64, crcs: &[u32], crc: u32) -> Result<(), Trouble> {
+    fn in_parts(&self, part: u64, crcs: &[u32], crc: u32) -> Result<(), UploadError> {
         let Leftovers { is_listed, best, others } = self.leftovers(part, crcs)?;
         let done = match best {
             Some((id, have)) => {
                 tracing::info!(
                     "{}: resuming the upload, {} of {} parts are there",
-                    self.deed("write"),
+                    self.action("write"),
                     have.len(),
                     crcs.len()
                 );
                 match self.finish(&id, have, part, crcs, crc) {
                     // The process that began it may have used other checksums than this one.
-                    Err(Trouble::Theirs(e)) if e.may_be_about_checksums() => {
+                    Err(UploadError::Theirs(e)) if e.may_be_about_checksums() => {
                         self.abort(&id)?;
                         Ok(Outcome::Refused(e.to_string()))
                     }
@@ -273,7 +273,7 @@ impl Upload<'_> {
             return Ok(());
         }
         for _ in 0..BEGUN_MAX {
-            match self.anew(part, crcs, crc, is_listed)? {
+            match self.start_upload(part, crcs, crc, is_listed)? {
                 Outcome::Complete => return Ok(()),
                 Outcome::Refused(why) => return Err(self.damaged(&why)),
                 Outcome::Ended => {} // By another program, or a lifecycle rule of the bucket.
@@ -282,13 +282,19 @@ impl Upload<'_> {
         Err(self.damaged("every upload was aborted by another program or a lifecycle rule"))
     }
 
-    fn damaged(&self, why: &str) -> Trouble {
+    fn damaged(&self, why: &str) -> UploadError {
         let why = format!("the store accepted the parts but refused the complete object: {why}");
-        Trouble::Ours(Error::damaged(self.deed("the upload of"), why))
+        UploadError::Ours(Error::damaged(self.action("the upload of"), why))
     }
 
     /// Begins an upload, sends all parts and completes it. `is_listed`: the store lists unfinished uploads.
-    fn anew(&self, part: u64, crcs: &[u32], crc: u32, is_listed: bool) -> Result<Outcome, Trouble> {
+    fn start_upload(
+        &self,
+        part: u64,
+        crcs: &[u32],
+        crc: u32,
+        is_listed: bool,
+    ) -> Result<Outcome, UploadError> {
         let tries = AtomicUsize::new(0);
         let (_, id) = self.accepted(|checksums| {
             tries.store(0, Ordering::Relaxed);
@@ -296,7 +302,7 @@ impl Upload<'_> {
                 tries.fetch_add(1, Ordering::Relaxed);
                 self.wire.begin(self.to, checksums)
             });
-            begun.map_err(Trouble::Theirs)
+            begun.map_err(UploadError::Theirs)
         })?;
         let done = self.finish(&id, Vec::new(), part, crcs, crc);
         if matches!(done, Ok(Outcome::Complete)) && tries.load(Ordering::Relaxed) > 1 {
@@ -306,21 +312,21 @@ impl Upload<'_> {
         // After an error the upload stays, so that the next try can resume it. If nobody can find it, it
         // would stay for ever, and the store charges for its parts.
         // Nor does an upload stay whose parts nobody has checked.
-        let is_unchecked = matches!(done, Err(Trouble::Theirs(Failure::Unchecked)));
+        let is_unchecked = matches!(done, Err(UploadError::Theirs(Failure::Unchecked)));
         if (done.is_err() && !is_listed) || is_unchecked {
             let aborted = wait_within(self.stalled, self.wire.abort(self.to, &id));
-            tracing::debug!("{}: aborted the upload {id}: {aborted:?}", self.deed("write"));
+            tracing::debug!("{}: aborted the upload {id}: {aborted:?}", self.action("write"));
         }
         done
     }
 
-    fn abort(&self, id: &str) -> Result<(), Trouble> {
+    fn abort(&self, id: &str) -> Result<(), UploadError> {
         match self.ask(|| self.wire.abort(self.to, id)) {
             Err(e) if e.is_denied() => {
                 tracing::warn!(
                     "{}: these credentials may not abort an unfinished upload \
                      (s3:AbortMultipartUpload), and the store charges for its parts",
-                    self.deed("write")
+                    self.action("write")
                 );
                 Ok(())
             }
@@ -329,7 +335,7 @@ impl Upload<'_> {
     }
 
     /// Aborts all unfinished uploads of this name.
-    fn end_others(&self) -> Result<(), Trouble> {
+    fn end_others(&self) -> Result<(), UploadError> {
         let unfinished = self.ask(|| self.wire.unfinished(self.to))?.unwrap_or_default();
         for upload in unfinished.into_iter().filter(|upload| upload.to == *self.to) {
             self.abort(&upload.id)?;
@@ -338,13 +344,14 @@ impl Upload<'_> {
     }
 
     /// Finds the unfinished uploads of this name.
-    fn leftovers(&self, part: u64, crcs: &[u32]) -> Result<Leftovers, Trouble> {
+    fn leftovers(&self, part: u64, crcs: &[u32]) -> Result<Leftovers, UploadError> {
         let Some(unfinished) = self.ask(|| self.wire.unfinished(self.to))? else {
             return Ok(Leftovers { is_listed: false, best: None, others: Vec::new() });
         };
         // Without a checksum of the whole object, nothing else notices a part of other bytes.
-        let has_whole = matches!(self.wire.checksums().known(), None | Some(Checksums::Whole));
-        let mut best: Option<(String, Vec<Stored>)> = None;
+        let has_full_checksum =
+            matches!(self.wire.checksums().known(), None | Some(Checksums::FullObject));
+        let mut best: Option<(String, Vec<UploadedPart>)> = None;
         let mut others = Vec::new();
         for upload in unfinished.into_iter().filter(|upload| upload.to == *self.to) {
             let mut have = match self.ask(|| self.wire.parts(self.to, &upload.id)) {
@@ -357,7 +364,7 @@ impl Upload<'_> {
                 let crc = crcs.get(stored.index as usize);
                 crc.is_some_and(|crc| {
                     stored.len == len(stored.index)
-                        && stored.crc32.map_or(has_whole, |there| there == *crc)
+                        && stored.crc32.map_or(has_full_checksum, |there| there == *crc)
                 })
             });
             match &best {
@@ -372,13 +379,13 @@ impl Upload<'_> {
     fn finish(
         &self,
         id: &str,
-        have: Vec<Stored>,
+        have: Vec<UploadedPart>,
         part: u64,
         crcs: &[u32],
         crc: u32,
-    ) -> Result<Outcome, Trouble> {
+    ) -> Result<Outcome, UploadError> {
         let is_fresh = have.is_empty();
-        let checksums = self.wire.checksums().known().unwrap_or(Checksums::Whole);
+        let checksums = self.wire.checksums().known().unwrap_or(Checksums::FullObject);
         let mut tags: Vec<Option<Tag>> = vec![None; crcs.len()];
         for stored in have {
             tags[stored.index as usize] = Some(stored.tag);
@@ -386,7 +393,7 @@ impl Upload<'_> {
         match self.send_missing(id, &mut tags, part, crcs, checksums) {
             // An earlier try completed the upload and its answer was lost, or another
             // process ended the upload.
-            Err(Trouble::Theirs(e)) if e.is_no_such_upload() => return self.is_there(crc),
+            Err(UploadError::Theirs(e)) if e.is_no_such_upload() => return self.is_there(crc),
             other => other?,
         }
         let part = |(tag, crc32): (Tag, &u32)| Part { tag, crc32: *crc32 };
@@ -400,7 +407,7 @@ impl Upload<'_> {
         // Some stores accept the whole object's checksum at the beginning, and compare it with another one at
         // the end. They have compared each part, and all parts are of this upload.
         if is_fresh
-            && checksums == Checksums::Whole
+            && checksums == Checksums::FullObject
             && completed.as_ref().is_err_and(Failure::is_bad_digest)
             && complete(Checksums::Parts).is_ok()
         {
@@ -413,7 +420,7 @@ impl Upload<'_> {
             Err(e) if e.is_bad_digest() => {
                 tracing::warn!(
                     "{}: the store refused the complete object: {e}",
-                    self.deed("write")
+                    self.action("write")
                 );
                 self.abort(id)?;
                 Ok(Outcome::Refused(e.to_string()))
@@ -429,7 +436,7 @@ impl Upload<'_> {
         part: u64,
         crcs: &[u32],
         checksums: Checksums,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), UploadError> {
         let missing: Vec<usize> = (0..tags.len()).filter(|index| tags[*index].is_none()).collect();
         let (next, failed) = (AtomicUsize::new(0), AtomicBool::new(false));
         let (sent, trouble) = (Mutex::new(Vec::new()), Mutex::new(None));
@@ -472,7 +479,7 @@ impl Upload<'_> {
 
     /// Called when the upload no longer exists. Checks whether the object has the
     /// payload's length and checksum.
-    fn is_there(&self, crc: u32) -> Result<Outcome, Trouble> {
+    fn is_there(&self, crc: u32) -> Result<Outcome, UploadError> {
         let stat = self.ask(|| self.wire.stat(self.to))?;
         let is_ours = |stat: Stat| {
             stat.len == self.payload.len() && stat.crc32.is_none_or(|there| there == crc)
@@ -485,18 +492,19 @@ impl Upload<'_> {
 
     /// Checks the length and, if the store has one, the checksum of the uploaded object.
     fn verify(&self, crc: u32) -> Result<()> {
-        let deed = || self.deed("verify");
-        let stat =
-            self.ask(|| self.wire.stat(self.to)).map_err(|e| e.explained(self.address, deed()))?;
+        let action = || self.action("verify");
+        let stat = self
+            .ask(|| self.wire.stat(self.to))
+            .map_err(|e| e.explained(self.address, action()))?;
         let (len, there) = (self.payload.len(), stat.map_or(0, |stat| stat.len));
         match stat {
             Some(Stat { crc32: Some(other), .. }) if other != crc => Err(Error::damaged(
-                self.deed("the upload of"),
+                self.action("the upload of"),
                 format!("its CRC-32 is {other:08x}, but {crc:08x} was sent"),
             )),
             Some(stat) if stat.len == len => Ok(()),
             _ => Err(Error::damaged(
-                self.deed("the upload of"),
+                self.action("the upload of"),
                 format!("the store has {there} bytes of {len}"),
             )),
         }

@@ -10,7 +10,7 @@ use crate::{
     format::{
         chunk::CHUNK_BYTES,
         compression::{Scratch, decompress},
-        manifest::{PayloadInfo, Stored},
+        manifest::{CompressionInfo, PayloadInfo},
         paths::CheckpointKey,
     },
     tier::{Source, Tier, label},
@@ -29,9 +29,9 @@ pub(crate) fn open(
     let name = key.file(payload.stored_file());
     let source = tier.open(&name)?;
     let Some(stored) = &payload.stored else { return Ok(source) };
-    let (there, said) = (source.len(), stored.length());
-    if there != said {
-        let why = format!("it has {there} bytes, but its manifest says {said}");
+    let (there, declared) = (source.len(), stored.length());
+    if there != declared {
+        let why = format!("it has {there} bytes, but its manifest says {declared}");
         return Err(Error::damaged(label(tier, &name), why));
     }
     Ok(Box::new(Unpacked::new(source, payload, stored)))
@@ -66,7 +66,7 @@ struct Work {
 }
 
 impl Unpacked {
-    fn new(source: Box<dyn Source>, payload: &PayloadInfo, stored: &Stored) -> Self {
+    fn new(source: Box<dyn Source>, payload: &PayloadInfo, stored: &CompressionInfo) -> Self {
         let mut starts = vec![0];
         starts.extend(stored.lengths.iter().scan(0_u64, |at, length| {
             *at += length;

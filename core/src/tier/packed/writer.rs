@@ -15,7 +15,7 @@ use crate::{
     format::{
         chunk::CHUNK_BYTES,
         compression::{Scratch, compress, decompress, parts_of},
-        manifest::{CODEC, ShardManifest, Stored, combine},
+        manifest::{CODEC, CompressionInfo, ShardManifest, combine},
         packed::wrap,
     },
     tier::Payload,
@@ -52,7 +52,7 @@ struct Spool {
 impl Spool {
     fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
         let write = self.file.write_all_at(bytes, self.len);
-        write.doing(|| "write a compressed chunk to a temporary file".into())?;
+        write.with_context(|| "write a compressed chunk to a temporary file".into())?;
         self.lengths.push(bytes.len() as u64);
         while !bytes.is_empty() {
             let room = usize::try_from(CHUNK_BYTES - self.len % CHUNK_BYTES).unwrap_or(0);
@@ -80,7 +80,8 @@ pub(crate) fn pack(
     dir: &Path,
 ) -> Result<Option<Packed>> {
     let info = &manifest.payload;
-    let file = tempfile::tempfile_in(dir).doing(|| format!("make a file in {}", dir.display()))?;
+    let file =
+        tempfile::tempfile_in(dir).with_context(|| format!("make a file in {}", dir.display()))?;
     let spool = Spool {
         file,
         len: 0,
@@ -143,7 +144,7 @@ pub(crate) fn pack(
     }
     let name = manifest.identity.packed_name();
     let crc = combine(&crcs, len, CHUNK_BYTES);
-    let stored = Stored { file: name.clone(), codec: CODEC.into(), crc, lengths };
+    let stored = CompressionInfo { file: name.clone(), codec: CODEC.into(), crc, lengths };
     Ok(Some(Packed { file, len, crcs, name, manifest: wrap(plain, &stored)? }))
 }
 
@@ -202,15 +203,15 @@ impl Payload for Packed {
         let left = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX);
         let there = len.min(left);
         let read = self.file.read_exact_at(&mut scratch[..there], offset);
-        read.doing(|| "read a compressed chunk".into())?;
+        read.with_context(|| "read a compressed chunk".into())?;
         scratch[there..len].fill(0);
         Ok(&scratch[..len])
     }
 
     fn crc32(&self, offset: u64, len: u64) -> Option<u32> {
         let end = offset.checked_add(len).filter(|end| *end <= self.len)?;
-        let whole = |at: u64| at.is_multiple_of(CHUNK_BYTES) || at == self.len;
-        if !whole(offset) || !whole(end) {
+        let is_aligned = |at: u64| at.is_multiple_of(CHUNK_BYTES) || at == self.len;
+        if !is_aligned(offset) || !is_aligned(end) {
             return None;
         }
         let index = |at: u64| usize::try_from(at.div_ceil(CHUNK_BYTES)).ok();

@@ -14,15 +14,15 @@ use super::draw::Model;
 use crate::{
     common::{
         Places,
-        invariants::{everything_is_whole, newest},
-        read_whole,
+        invariants::{assert_run_is_intact, newest},
+        read_all,
     },
     object::{open, servers::Place},
 };
 
 /// What the ranks said in one life.
 #[derive(Debug, Default)]
-pub(super) struct Said {
+pub(super) struct RankReports {
     /// Steps that a rank was told to be in the bucket, all ranks' shards of them.
     pub(super) object: BTreeSet<u64>,
     pub(super) resumed: Vec<u64>,
@@ -34,27 +34,27 @@ pub(super) struct Said {
 
 const SLOW: [&str; 3] = ["operation timed out", "no answer within", "accepted no bytes for"];
 
-impl Said {
+impl RankReports {
     pub(super) fn of(lines: Vec<(u32, String, String)>) -> Self {
-        let mut said = Self::default();
+        let mut reports = Self::default();
         for (rank, word, rest) in lines {
             let number = || rest.parse::<u64>().expect("a step");
             match word.as_str() {
-                "object" => drop(said.object.insert(number())),
-                "resumed" => said.resumed.push(number()),
+                "object" => drop(reports.object.insert(number())),
+                "resumed" => reports.resumed.push(number()),
                 "closed" => {}
                 // Slots were wanted faster than disk gave them back.
                 "event" if rest.contains(": skipped: ") => {}
-                "event" if rest.contains("object_away: ") && is_slow(&rest) => said.slow += 1,
-                _ => said.strange.push(format!("rank {rank}: {word} {rest}")),
+                "event" if rest.contains("object_away: ") && is_slow(&rest) => reports.slow += 1,
+                _ => reports.strange.push(format!("rank {rank}: {word} {rest}")),
             }
         }
-        said
+        reports
     }
 }
 
-fn is_slow(told: &str) -> bool {
-    SLOW.iter().any(|slow| told.contains(slow))
+fn is_slow(message: &str) -> bool {
+    SLOW.iter().any(|slow| message.contains(slow))
 }
 
 /// What was promised of the bucket.
@@ -80,13 +80,13 @@ pub(super) fn bucket_alone(
     place: &Place,
     model: &Model,
     promised: &mut Promised,
-    said: &Said,
+    reports: &RankReports,
 ) -> u64 {
     let Some(reader) = bucket(place) else {
-        assert!(promised.object == 0 && said.object.is_empty(), "nothing is left");
+        assert!(promised.object == 0 && reports.object.is_empty(), "nothing is left");
         return 0;
     };
-    everything_is_whole(&reader);
+    assert_run_is_intact(&reader);
     // A rollback gives up what is newer, as soon as it is recorded.
     for record in reader.attempts().expect("attempts").records() {
         if record.attempt.number > promised.attempt {
@@ -96,7 +96,7 @@ pub(super) fn bucket_alone(
             }
         }
     }
-    promised.object = promised.object.max(said.object.last().copied().unwrap_or(0));
+    promised.object = promised.object.max(reports.object.last().copied().unwrap_or(0));
     let Some(key) = newest(&reader, model.world()) else {
         assert_eq!(promised.object, 0, "there is no checkpoint");
         return 0;
@@ -104,7 +104,7 @@ pub(super) fn bucket_alone(
     assert!(key.step.0 >= promised.object, "{promised:?}, but {key} is the newest");
     for rank in 0..model.world() {
         let shard = reader.state(&key, Rank(rank)).expect("shard");
-        let report = read_whole(&shard, &model.sizes(rank)).expect("read");
+        let report = read_all(&shard, &model.sizes(rank)).expect("read");
         assert!(report.damaged.is_empty(), "{key}, rank {rank}: {:?}", report.damaged);
     }
     key.step.0

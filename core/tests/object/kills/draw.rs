@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::watch::{Aim, Deed, End};
+use super::watch::{Aim, End, Operation};
 use crate::common::trials::Random;
 
 const MIB: u64 = 1 << 20;
@@ -136,8 +136,9 @@ pub(super) struct Trial {
 
 impl Trial {
     pub(super) fn draw(random: &mut Random, world: u32) -> Self {
-        use Deed::{
-            Abort, Begin, Complete, Delete, Look, Manifest, Part, Record, Seal, Tombstone, Whole,
+        use Operation::{
+            Abort, Begin, Complete, Delete, Look, Manifest, Part, Record, Seal, SinglePut,
+            Tombstone,
         };
         let aims = [
             // Kind, and the highest number of one.
@@ -145,7 +146,7 @@ impl Trial {
             (Part, 6),
             (Part, 6),
             (Complete, 2),
-            (Whole, 4),
+            (SinglePut, 4),
             (Manifest, 6),
             (Manifest, 6),
             (Seal, 2),
@@ -158,13 +159,13 @@ impl Trial {
             (Record, 4),
             (Look, 100),
         ];
-        let (deed, most) = aims[random.below(aims.len() as u64) as usize];
+        let (operation, most) = aims[random.below(aims.len() as u64) as usize];
         let number = 1 + random.below(most);
         let end = [End::Passes, End::Passes, End::Late, End::Lost][random.below(4) as usize];
         let abandoned = random.one_in(3);
         let collector = Collector { keep_last: 1 + random.below(3), abandoned };
         let collector = random.one_in(4).then_some(collector);
-        let aim = (!random.one_in(4)).then_some(Aim { deed, number, end });
+        let aim = (!random.one_in(4)).then_some(Aim { operation, number, end });
         // One in four before most have begun to save.
         let most = if random.one_in(4) { 500_000 } else { 4_000_000 };
         let longest = if aim.is_some() { 10_000_000 } else { random.below(most) };

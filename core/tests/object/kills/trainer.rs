@@ -16,7 +16,7 @@ use tierkeep::{
 };
 
 use crate::{
-    common::{Model, config, events, read_whole, trials::say},
+    common::{Model, config, events, read_all, trials::log_line},
     object::servers::{Place, s3_place},
 };
 
@@ -49,19 +49,19 @@ pub(super) fn live(place: &Path) {
     let settings = Bucket::new(&there.url, config.disk_every).expect("bucket");
     config.bucket = Some(Bucket { options: there.options, grace: Duration::ZERO, ..settings });
     let ckpt = Checkpointer::open(config).expect("open");
-    let how = match back {
+    let options = match back {
         0 => StartOptions::default(),
         step => {
-            let wish = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
-            StartOptions { wish, rollback: true, ..StartOptions::default() }
+            let request = ResumeRequest { step: Some(Step(step)), ..ResumeRequest::default() };
+            StartOptions { wish: request, rollback: true, ..StartOptions::default() }
         }
     };
-    let found = ckpt.begin(&how).expect("begin");
+    let found = ckpt.begin(&options).expect("begin");
     let begun = found.map_or(0, |found| {
-        read_whole(&found, &sizes).expect("read");
+        read_all(&found, &sizes).expect("read");
         found.step().0
     });
-    say(place, rank, &format!("resumed {begun}"));
+    log_line(place, rank, &format!("resumed {begun}"));
     let mut open = Vec::new();
     for step in begun + 1..=begun.saturating_add(steps) {
         std::thread::sleep(pause);
@@ -71,19 +71,19 @@ pub(super) fn live(place: &Path) {
         }
         open.push(save);
         open.retain_mut(|save| is_open(save, place, rank));
-        events(&ckpt).iter().for_each(|event| say(place, rank, &format!("event {event}")));
+        events(&ckpt).iter().for_each(|event| log_line(place, rank, &format!("event {event}")));
     }
     assert!(ckpt.close(LONG, false).expect("close"), "it does not close");
     open.retain_mut(|save| is_open(save, place, rank));
     assert!(open.is_empty(), "closed, and undecided: {open:?}");
-    events(&ckpt).iter().for_each(|event| say(place, rank, &format!("event {event}")));
-    say(place, rank, "closed");
+    events(&ckpt).iter().for_each(|event| log_line(place, rank, &format!("event {event}")));
+    log_line(place, rank, "closed");
 }
 
 /// Says what became of a save; whether something still may.
 fn is_open(save: &mut Save, place: &Path, rank: u32) -> bool {
     match save.poll(Level::Object, false, Duration::ZERO) {
-        Ok(true) => say(place, rank, &format!("object {}", save.step())),
+        Ok(true) => log_line(place, rank, &format!("object {}", save.step())),
         Ok(false) => return true,
         // Not due there, or skipped for a newer one.
         Err(e) if e.chain().contains("skipped for disk because disk_every") => {}
@@ -91,7 +91,7 @@ fn is_open(save: &mut Save, place: &Path, rank: u32) -> bool {
         Err(e)
             if e.chain().contains("skipped for disk")
                 && !matches!(save.poll(Level::Disk, false, Duration::ZERO), Ok(true)) => {}
-        Err(e) => say(place, rank, &format!("failed {}: {}", save.step(), e.chain())),
+        Err(e) => log_line(place, rank, &format!("failed {}: {}", save.step(), e.chain())),
     }
     false
 }

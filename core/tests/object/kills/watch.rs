@@ -8,19 +8,19 @@ use std::{
 };
 
 use crate::object::{
-    proxy::{Fate, Proxy, Request},
+    proxy::{Behavior, Proxy, Request},
     servers,
 };
 
 /// What a request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Deed {
+pub(super) enum Operation {
     /// Parts of a large payload, and around them.
     Begin,
     Part,
     Complete,
     /// A small payload.
-    Whole,
+    SinglePut,
     Manifest,
     Seal,
     Tombstone,
@@ -33,7 +33,7 @@ pub(super) enum Deed {
     Look,
 }
 
-impl Deed {
+impl Operation {
     fn of(request: &Request) -> Self {
         let path = request.target.split('?').next().unwrap_or("");
         let name = path.rsplit('/').next().unwrap_or("");
@@ -44,7 +44,7 @@ impl Deed {
             "POST" if request.is_complete() => Self::Complete,
             "POST" => Self::Delete, // Of many.
             "PUT" if request.is_part() => Self::Part,
-            "PUT" if name.ends_with(".safetensors") => Self::Whole,
+            "PUT" if name.ends_with(".safetensors") => Self::SinglePut,
             "PUT" if name.starts_with("rank-") => Self::Manifest,
             "PUT" if name == "CHECKPOINT.json" => Self::Seal,
             "PUT" if name == "DELETED.json" => Self::Tombstone,
@@ -55,7 +55,7 @@ impl Deed {
 
     fn phase(self) -> Option<Phase> {
         match self {
-            Self::Begin | Self::Part | Self::Complete | Self::Whole => Some(Phase::Upload),
+            Self::Begin | Self::Part | Self::Complete | Self::SinglePut => Some(Phase::Upload),
             Self::Manifest | Self::Seal => Some(Phase::Seal),
             Self::Tombstone | Self::Delete | Self::Abort => Some(Phase::Collection),
             Self::Record | Self::Look => None,
@@ -90,7 +90,7 @@ pub(super) enum End {
 /// The request at which the job is killed: the so many-th of its kind.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Aim {
-    pub(super) deed: Deed,
+    pub(super) operation: Operation,
     pub(super) number: u64,
     pub(super) end: End,
 }
@@ -100,8 +100,8 @@ struct Life {
     aim: Option<Aim>,
     met: bool,
     released: bool,
-    counts: BTreeMap<Deed, u64>,
-    last: Option<Deed>,
+    counts: BTreeMap<Operation, u64>,
+    last: Option<Operation>,
 }
 
 /// The way to the bucket.
@@ -124,9 +124,9 @@ impl Watch {
 
     /// The request that is aimed at is there, or comes in a moment.
     pub(super) fn is_met(&self, within: Duration) -> bool {
-        let (life, told) = &*self.life;
+        let (life, changed) = &*self.life;
         let life = life.lock().expect("lock");
-        told.wait_timeout_while(life, within, |life| !life.met).expect("lock").0.met
+        changed.wait_timeout_while(life, within, |life| !life.met).expect("lock").0.met
     }
 
     /// It goes where it goes.
@@ -135,42 +135,42 @@ impl Watch {
         self.life.1.notify_all();
     }
 
-    pub(super) fn count(&self, deed: Deed) -> u64 {
-        self.life.0.lock().expect("lock").counts.get(&deed).copied().unwrap_or(0)
+    pub(super) fn count(&self, operation: Operation) -> u64 {
+        self.life.0.lock().expect("lock").counts.get(&operation).copied().unwrap_or(0)
     }
 
     /// Collection and upload may go on at once: then it is told by what is on its way.
     pub(super) fn phase(&self) -> Phase {
-        let going = self.proxy.going();
-        let now = going.iter().filter_map(|request| Deed::of(request).phase()).max();
+        let in_flight = self.proxy.in_flight();
+        let now = in_flight.iter().filter_map(|request| Operation::of(request).phase()).max();
         let last = self.life.0.lock().expect("lock").last;
         now.unwrap_or(match last {
             None => Phase::Start,
-            Some(Deed::Seal | Deed::Abort) => Phase::Rest,
-            Some(Deed::Complete | Deed::Whole) => Phase::Seal,
-            Some(deed) => deed.phase().unwrap_or(Phase::Start),
+            Some(Operation::Seal | Operation::Abort) => Phase::Rest,
+            Some(Operation::Complete | Operation::SinglePut) => Phase::Seal,
+            Some(operation) => operation.phase().unwrap_or(Phase::Start),
         })
     }
 }
 
-fn see((life, told): &(Mutex<Life>, Condvar), request: &Request) -> Fate {
-    let deed = Deed::of(request);
+fn see((life, changed): &(Mutex<Life>, Condvar), request: &Request) -> Behavior {
+    let operation = Operation::of(request);
     let mut life = life.lock().expect("lock");
-    let count = life.counts.entry(deed).or_default();
+    let count = life.counts.entry(operation).or_default();
     *count += 1;
     let count = *count;
-    if deed.phase().is_some() {
-        life.last = Some(deed);
+    if operation.phase().is_some() {
+        life.last = Some(operation);
     }
-    let Some(aim) = life.aim.filter(|aim| aim.deed == deed && aim.number == count) else {
-        return Fate::Passes;
+    let Some(aim) = life.aim.filter(|aim| aim.operation == operation && aim.number == count) else {
+        return Behavior::Passes;
     };
     life.met = true;
-    told.notify_all();
+    changed.notify_all();
     match aim.end {
-        End::Passes => return Fate::Passes,
+        End::Passes => return Behavior::Passes,
         End::Late | End::Lost => {}
     }
-    drop(told.wait_while(life, |life| !life.released).expect("lock"));
-    if aim.end == End::Lost { Fate::Reset } else { Fate::Passes }
+    drop(changed.wait_while(life, |life| !life.released).expect("lock"));
+    if aim.end == End::Lost { Behavior::Reset } else { Behavior::Passes }
 }

@@ -19,7 +19,7 @@ use std::{
     time::Instant,
 };
 
-use foca::{Header, Message as Says, State};
+use foca::{Header, Message as SwimMessage, State};
 use tempfile::TempDir;
 
 use super::{tests::knowing, *};
@@ -97,7 +97,7 @@ impl Drop for Process {
     }
 }
 
-struct Crowd {
+struct SimulatedAgents {
     socket: UdpSocket,
     unpacking: Unpacking<SocketAddr>,
     /// The list that all stand-ins share. It answers comparisons.
@@ -106,13 +106,13 @@ struct Crowd {
     dead: HashSet<u64>,
     real: Option<Start>,
     /// Each piece with the turn in which it reaches the agent.
-    news: Vec<(u32, Known)>,
+    news: Vec<(u32, SwimMember)>,
     turn: u32,
     /// In both directions.
     bytes: usize,
 }
 
-impl Crowd {
+impl SimulatedAgents {
     fn new(count: usize) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let swim = knowing(count, |_| socket.local_addr().unwrap());
@@ -132,7 +132,7 @@ impl Crowd {
     }
 
     /// Sends the agent a packet as foca makes it.
-    fn say(&mut self, src: Start, message: Says<Start>, news: &[Known]) {
+    fn send_message(&mut self, src: Start, message: SwimMessage<Start>, news: &[SwimMember]) {
         let Some(dst) = self.real.clone() else { return };
         let header = Header { src, src_incarnation: 0, dst, message };
         let mut packet = postcard::to_allocvec(&header).unwrap();
@@ -145,10 +145,10 @@ impl Crowd {
         match postcard::from_bytes(&message[size_of::<Mark>()..]).unwrap() {
             Message::Probe(packet) => {
                 let header: Header<Start> = postcard::from_bytes(&packet).unwrap();
-                if let Says::Ping(number) = header.message
+                if let SwimMessage::Ping(number) = header.message
                     && !self.dead.contains(&header.dst.id)
                 {
-                    self.say(header.dst, Says::Ack(number), &[]);
+                    self.send_message(header.dst, SwimMessage::Ack(number), &[]);
                 }
             }
             Message::Compare { sender, .. } => {
@@ -165,7 +165,7 @@ impl Crowd {
         self.turn += 1;
         let sender = self.living[self.swim.random.random_range(0..self.living.len())].clone();
         if self.turn.is_multiple_of(TURNS) {
-            self.say(sender.clone(), Says::Ping(0), &[]);
+            self.send_message(sender.clone(), SwimMessage::Ping(0), &[]);
         }
         if let Some(real) = &self.real
             && u64::from(self.turn).is_multiple_of(u64::from(TURNS) * COMPARE.as_secs())
@@ -173,8 +173,9 @@ impl Crowd {
             self.swim.compare_with(real.agent.address);
         }
         let due = self.news.extract_if(.., |(turn, _)| *turn <= self.turn);
-        let due: Vec<Known> = due.map(|(_, known)| known).collect();
-        due.chunks(50).for_each(|news| self.say(sender.clone(), Says::Gossip, news));
+        let due: Vec<SwimMember> = due.map(|(_, known)| known).collect();
+        due.chunks(50)
+            .for_each(|news| self.send_message(sender.clone(), SwimMessage::Gossip, news));
         self.swim.learn(due, false).unwrap();
         self.flush();
         let mut buffer = [0; 2048];
@@ -198,7 +199,8 @@ impl Crowd {
             let probed = self.turn + self.swim.random.random_range(TURNS..5 * TURNS);
             for (first, state) in [(probed, State::Suspect), (probed + wait, State::Down)] {
                 let turns = (first..).take(NEWS_SENT.get().into());
-                self.news.extend(turns.map(|turn| (turn, Known::new(start.clone(), 0, state))));
+                self.news
+                    .extend(turns.map(|turn| (turn, SwimMember::new(start.clone(), 0, state))));
             }
         }
     }
@@ -228,7 +230,7 @@ impl Crowd {
 fn real_agent_runs_among_thousands_of_simulated_agents() {
     let count = std::env::var("TIERKEEP_SWIM_AGENTS").map_or(10_000, |n| n.parse().unwrap());
     assert!(count - count / 100 > GOSSIP_MAX, "so few agents use gossip");
-    let mut crowd = Crowd::new(count - 1);
+    let mut crowd = SimulatedAgents::new(count - 1);
     let (begun, agent) = (Instant::now(), Process::start(crowd.socket.local_addr().unwrap()));
     while agent.alive() < count {
         assert!(begun.elapsed() < 120 * SECOND, "it does not join: {}", agent.log());

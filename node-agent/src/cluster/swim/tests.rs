@@ -73,7 +73,7 @@ pub(super) fn knowing(count: usize, address: impl Fn(usize) -> SocketAddr) -> Sw
     let agent = |at| Agent { address: address(at), ..agent(at) };
     let mut swim = Swim::new("test", agent(0), 0);
     let start = |at| Start { id: swim.random.random(), revision: 0, agent: Arc::new(agent(at)) };
-    let others = (1..count).map(start).map(Known::alive).collect();
+    let others = (1..count).map(start).map(SwimMember::alive).collect();
     swim.learn(others, false).unwrap();
     swim
 }
@@ -86,11 +86,11 @@ impl Net {
         at
     }
 
-    fn with(&mut self, at: usize, deed: impl FnOnce(&mut Swim, Duration)) {
+    fn with(&mut self, at: usize, operation: impl FnOnce(&mut Swim, Duration)) {
         let count = self.agents.len();
         let Some(swim) = &mut self.agents[at] else { return };
         swim.todo.now = self.now;
-        deed(swim, self.now);
+        operation(swim, self.now);
         let changes = swim.changes();
         if let Some(list) = self.lists.get_mut(at).filter(|_| !changes.is_empty()) {
             Difference::apply(list, changes);
@@ -182,8 +182,9 @@ fn settled(count: usize) -> Net {
     for _ in 0..count {
         net.start("test");
     }
-    let all = net.agents.iter().flatten().map(|swim| Known::alive(swim.foca.identity().clone()));
-    let all: Vec<Known> = all.collect();
+    let all =
+        net.agents.iter().flatten().map(|swim| SwimMember::alive(swim.foca.identity().clone()));
+    let all: Vec<SwimMember> = all.collect();
     (0..count).for_each(|at| net.with(at, |swim, _| swim.learn(all.clone(), false).unwrap()));
     net
 }
@@ -223,9 +224,9 @@ fn agents_of_a_large_cluster_discover_each_other() {
     };
     let apart = net.until(600, is_apart);
     net.cut = None;
-    let whole = net.until(600, |net| net.all_know(count - lost));
+    let converged = net.until(600, |net| net.all_know(count - lost));
     println!("  two halves without a connection miss each other after {apart:.1?}");
-    println!("  and know each other {whole:.1?} after it is back");
+    println!("  and know each other {converged:.1?} after it is back");
 }
 
 #[test]
@@ -240,10 +241,11 @@ fn agent_metadata_reaches_the_other_agents() {
     agent.keys.insert("leaving".into(), "it is cordoned".into());
     net.with(7, |swim, now| swim.change(agent, now));
     net.until(30, |net| {
-        let says = |agent: &Arc<Agent>| agent.keys.contains_key("leaving");
-        let hears =
-            |swim: &Swim| swim.count() == 20 && swim.members().filter(|a| says(a)).count() == 1;
-        net.agents.iter().flatten().all(hears)
+        let is_leaving = |agent: &Arc<Agent>| agent.keys.contains_key("leaving");
+        let has_update = |swim: &Swim| {
+            swim.count() == 20 && swim.members().filter(|a| is_leaving(a)).count() == 1
+        };
+        net.agents.iter().flatten().all(has_update)
     });
     net.with(3, |swim, _| swim.notice_older());
     net.run(Duration::from_secs(10));
@@ -302,7 +304,7 @@ fn joining(count: usize) -> (Swim, Swim) {
 
 fn declare_dead(swim: &mut Swim, count: usize) {
     let others = swim.foca.iter_members().filter(|known| known.id().agent.address != address(0));
-    let dead = others.take(count).map(|known| Known::down(known.id().clone())).collect();
+    let dead = others.take(count).map(|known| SwimMember::down(known.id().clone())).collect();
     swim.learn(dead, false).unwrap();
 }
 

@@ -149,8 +149,8 @@ impl Access {
 /// The run of this process's user or tenant.
 fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let site = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
-    Peers { network: tunnel.clone(), site, cluster: Arc::default() }
+    let location = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
+    Peers { network: tunnel.clone(), location, cluster: Arc::default() }
 }
 
 /// The run that trainers call `name`. An operator gets that of any user or tenant.
@@ -158,11 +158,11 @@ pub(super) fn locate(tunnel: &Arc<Tunnel>, name: &Path) -> Result<Peers> {
     use std::os::unix::fs::MetadataExt;
     let mut peers = own(tunnel, name);
     let records = std::fs::metadata(name.join(crate::format::paths::ATTEMPTS));
-    if !tunnel.members.is_operator || records.is_ok_and(|meta| meta.uid() == peers.site.uid) {
+    if !tunnel.members.is_operator || records.is_ok_and(|meta| meta.uid() == peers.location.uid) {
         return Ok(peers);
     }
     let (mut runs, _) = list(tunnel, Some(name))?;
-    if runs.iter().any(|run| run.destination == name && run.user.0 == peers.site.uid) {
+    if runs.iter().any(|run| run.destination == name && run.user.0 == peers.location.uid) {
         return Ok(peers);
     }
     if runs.len() > 1 {
@@ -181,7 +181,7 @@ pub(super) fn locate(tunnel: &Arc<Tunnel>, name: &Path) -> Result<Peers> {
         )));
     }
     if let Some(ClusterRun { destination, user: (uid, gid, groups), .. }) = runs.pop() {
-        peers.site = RunLocation { destination, uid, gid, groups };
+        peers.location = RunLocation { destination, uid, gid, groups };
     }
     Ok(peers)
 }

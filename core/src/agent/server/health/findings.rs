@@ -60,11 +60,11 @@ fn cost(left: Option<Survivor>) -> String {
     left.map_or("lose the entire run".into(), |it| format!("set the run back to step {}", it.step))
 }
 
-pub(super) fn unchecked(site: &RunLocation, why: &str) -> RunHealth {
+pub(super) fn unchecked(location: &RunLocation, why: &str) -> RunHealth {
     let text = format!("could not check the run: {why}");
     let findings = finding(Warning, "unchecked", text, "run `tierkeep verify RUN` for details");
     let findings = findings.into_iter().collect();
-    RunHealth { level: Warning, is_checked: false, findings, ..RunHealth::of(site) }
+    RunHealth { level: Warning, is_checked: false, findings, ..RunHealth::of(location) }
 }
 
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {

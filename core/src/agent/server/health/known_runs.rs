@@ -42,14 +42,14 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// A [`RunLocation`] that has not been validated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Site {
+pub(super) struct RawLocation {
     destination: String,
     uid: u32,
     gid: u32,
     groups: Vec<u32>,
 }
 
-impl Site {
+impl RawLocation {
     pub(super) fn of(RunLocation { destination, uid, gid, groups }: RunLocation) -> Self {
         Self { destination: destination.display().to_string(), uid, gid, groups }
     }
@@ -62,7 +62,8 @@ impl Site {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KnownRun {
-    site: Site,
+    #[serde(rename = "site")]
+    location: RawLocation,
     pub(super) started_unix_ms: u64,
     pub(super) bucket: Option<String>,
     /// The last checkpoint that was seen sealed in `bucket`, and when it was saved.
@@ -95,7 +96,7 @@ struct State {
 
 impl State {
     fn merge(&mut self, mut new: KnownRun) {
-        let id = (PathBuf::from(&new.site.destination), new.site.uid);
+        let id = (PathBuf::from(&new.location.destination), new.location.uid);
         if let Some(mut old) = self.runs.get(&id).cloned() {
             if old.started_unix_ms > new.started_unix_ms {
                 std::mem::swap(&mut old, &mut new);
@@ -129,7 +130,7 @@ impl KnownRuns {
     pub(in crate::agent::server) fn note(&self, hosted: &HostedRank) {
         let Some((record, persister)) = hosted.session.running() else { return };
         let run = KnownRun {
-            site: Site::of(hosted.site()),
+            location: RawLocation::of(hosted.location()),
             started_unix_ms: record.created_unix_ms,
             bucket: hosted.session.storage.config.bucket.as_ref().map(|it| it.url.clone()),
             upload: persister.key_in_bucket().map(|key| (key.clone(), hosted.saved_at(&key))),
@@ -138,22 +139,22 @@ impl KnownRuns {
         locked(&self.state).merge(run);
     }
 
-    pub(super) fn get(&self, site: &RunLocation) -> Option<KnownRun> {
-        locked(&self.state).runs.get(&run_id(site)).cloned()
+    pub(super) fn get(&self, location: &RunLocation) -> Option<KnownRun> {
+        locked(&self.state).runs.get(&run_id(location)).cloned()
     }
 
     /// The calling thread acts as the agent's own user.
-    pub(super) fn sites(&self) -> Vec<RunLocation> {
+    pub(super) fn locations(&self) -> Vec<RunLocation> {
         self.load();
-        locked(&self.state).runs.values().filter_map(|run| run.site.location()).collect()
+        locked(&self.state).runs.values().filter_map(|run| run.location.location()).collect()
     }
 
     /// No node has anything of the run.
-    pub(super) fn is_gone(&self, site: &RunLocation) {
+    pub(super) fn is_gone(&self, location: &RunLocation) {
         let (mut state, now) = (locked(&self.state), SystemClock.monotonic());
-        let Some(run) = state.runs.get_mut(&run_id(site)) else { return };
+        let Some(run) = state.runs.get_mut(&run_id(location)) else { return };
         if now > *run.gone_since.get_or_insert(now) + GONE_FOR {
-            state.runs.remove(&run_id(site));
+            state.runs.remove(&run_id(location));
             state.has_changed = true;
         }
     }

@@ -24,7 +24,7 @@ use crate::{
     },
     cluster::inventory::{Inventory, PeersTier},
     error::Result,
-    format::{manifest::replicated::say_the_same, paths::CheckpointKey, ranks},
+    format::{manifest::replicated::digests_match, paths::CheckpointKey, ranks},
     ids::Rank,
     tier::{Tier, TierKind},
 };
@@ -108,7 +108,7 @@ impl Located {
                     }
                 }
             }
-            let agree = say_the_same(facts.iter().map(|facts| &*facts.replicated))
+            let agree = digests_match(facts.iter().map(|facts| &*facts.replicated))
                 || matches!(reach(&tiers, &listing, run_id.as_ref())?, Availability::Whole(_));
             let savers = facts.first().and_then(|facts| ranks::parse(&facts.savers));
             match savers.or_else(|| savers_of(key)).filter(|savers| agree && !savers.is_empty()) {

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
-use super::{ANSWER_WITHIN, known_runs::Site, run_id};
+use super::{ANSWER_WITHIN, known_runs::RawLocation, run_id};
 use crate::{
     agent::server::{peers::PeerService, rank::HostedRank},
     cluster::{
@@ -32,7 +32,7 @@ const NODE: &str = "node";
 #[serde(default)]
 pub(super) struct NodeReport {
     pub(super) certificate_expiry: Option<u64>,
-    pub(super) runs: Vec<Site>,
+    pub(super) runs: Vec<RawLocation>,
 }
 
 /// What one node knows about a run, or all together.
@@ -103,21 +103,21 @@ impl PeerService {
     ) -> Vec<(String, Result<NodeReport>)> {
         // Every request names a run, although this one is about none.
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let site = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
-        let peers = Peers { network: network.clone(), site, cluster: self.cluster.clone() };
+        let location = RunLocation { destination: "/health".into(), uid, gid, groups: Vec::new() };
+        let peers = Peers { network: network.clone(), location, cluster: self.cluster.clone() };
         ask(&peers, nodes, Some(NODE.into())).collect()
     }
 
     pub(in crate::agent::server) fn answer_health(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         request: Option<&str>,
     ) -> Result<Answer> {
         let text = match request {
-            None => serde_json::to_string(&self.run_report(site)),
+            None => serde_json::to_string(&self.run_report(location)),
             Some(NODE) => serde_json::to_string(&NodeReport {
                 certificate_expiry: self.network.get().and_then(|it| it.certificate_expiry()),
-                runs: self.known_sites().into_iter().map(Site::of).collect(),
+                runs: self.known_locations().into_iter().map(RawLocation::of).collect(),
             }),
             Some(other) => {
                 return Err(Error::invalid(format!(
@@ -131,27 +131,32 @@ impl PeerService {
     }
 
     /// The runs that this node has or had a part of.
-    pub(in crate::agent::server) fn known_sites(&self) -> Vec<RunLocation> {
-        let mut sites = [
-            self.sites(),
-            self.health.known.sites(),
+    pub(in crate::agent::server) fn known_locations(&self) -> Vec<RunLocation> {
+        let mut locations = [
+            self.locations(),
+            self.health.known.locations(),
             self.disk_replicas.locations(),
             self.runs_of_tenants(),
         ]
         .concat();
-        sites.sort_by_key(run_id);
-        sites.dedup_by_key(|site| run_id(site));
-        sites
+        locations.sort_by_key(run_id);
+        locations.dedup_by_key(|location| run_id(location));
+        locations
     }
 
-    pub(super) fn hosted_of(&self, site: &RunLocation) -> impl Iterator<Item = Arc<HostedRank>> {
-        self.hosted_ranks().into_iter().filter(|hosted| run_id(&hosted.site()) == run_id(site))
+    pub(super) fn hosted_of(
+        &self,
+        location: &RunLocation,
+    ) -> impl Iterator<Item = Arc<HostedRank>> {
+        self.hosted_ranks()
+            .into_iter()
+            .filter(|hosted| run_id(&hosted.location()) == run_id(location))
     }
 
-    fn run_report(&self, site: &RunLocation) -> RunReport {
+    fn run_report(&self, location: &RunLocation) -> RunReport {
         let mut report = RunReport::default();
         let node = self.network.get().map_or_else(sys::host, |network| network.me());
-        for hosted in self.hosted_of(site) {
+        for hosted in self.hosted_of(location) {
             self.health.known.note(&hosted);
             report.is_running |= hosted.has_live_trainer();
             let Some((record, _)) = hosted.session.running() else { continue };
@@ -160,10 +165,10 @@ impl PeerService {
                 |(stage, saves)| Failure { node: node.clone(), rank, attempt, stage, saves };
             report.failures.extend(hosted.failed_saves().into_iter().map(failure));
         }
-        if let Some(known) = self.health.known.get(site) {
+        if let Some(known) = self.health.known.get(location) {
             (report.started_unix_ms, report.bucket) = (known.started_unix_ms, known.bucket);
             report.uploads.extend(known.upload);
-            report.is_on_file_server = mount::is_on_file_server(&self.home(site));
+            report.is_on_file_server = mount::is_on_file_server(&self.home(location));
         }
         report
     }
@@ -171,14 +176,14 @@ impl PeerService {
     /// When a checkpoint was saved: as a rank of this node remembers it, or from a manifest.
     pub(super) fn saved_at(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         inventory: &Arc<Inventory>,
         key: &CheckpointKey,
     ) -> Option<u64> {
-        self.hosted_of(site).find_map(|hosted| hosted.saved_at(key)).or_else(|| {
+        self.hosted_of(location).find_map(|hosted| hosted.saved_at(key)).or_else(|| {
             let name = key.manifest(Rank(*inventory.places(key).keys().next()?));
             let read = |tier: &dyn Tier| read_record(tier, &name).ok();
-            let local = |kind| read(&*self.tier_of(site, kind)?);
+            let local = |kind| read(&*self.tier_of(location, kind)?);
             let manifest = match self.network.get() {
                 Some(_) => PeersTier::both(inventory).iter().find_map(|tier| read(tier)),
                 None => [TierKind::Ram, TierKind::Disk].into_iter().find_map(local),
@@ -219,8 +224,8 @@ impl Network for Loopback {
 
     fn ask(&self, _: &str, request: wire::Request, _: Duration) -> Result<wire::Reply> {
         // The calling thread acts as the run's user already.
-        let site = RunLocation::of(request.site.unwrap_or_default())?;
-        Ok(wire::Reply { answer: Some(self.0.answer_one(&site, &request.from, request.ask)?) })
+        let location = RunLocation::of(request.site.unwrap_or_default())?;
+        Ok(wire::Reply { answer: Some(self.0.answer_one(&location, &request.from, request.ask)?) })
     }
 
     fn push(&self, _: &str, _: &Ticket, _: &dyn Source, _: &Chunks<'_>) -> Result<()> {

@@ -67,8 +67,12 @@ pub struct RunHealth {
 }
 
 impl RunHealth {
-    pub(super) fn of(site: &RunLocation) -> Self {
-        Self { run: site.destination.display().to_string(), is_checked: true, ..Self::default() }
+    pub(super) fn of(location: &RunLocation) -> Self {
+        Self {
+            run: location.destination.display().to_string(),
+            is_checked: true,
+            ..Self::default()
+        }
     }
 }
 

@@ -31,29 +31,33 @@ impl NodeState {
     /// `None` if this agent has no peers, or the run has no directory that the agent may use.
     pub(in crate::agent::server) fn disk_replicas_of(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
     ) -> Option<Arc<RunReplicas>> {
         let tenants_dir = self.settings.tenancy.as_ref().map(|tenancy| &tenancy.disk_dir);
-        let is_allowed = site.destination.is_absolute()
-            && tenants_dir.is_none_or(|dir| site.destination.starts_with(dir));
+        let is_allowed = location.destination.is_absolute()
+            && tenants_dir.is_none_or(|dir| location.destination.starts_with(dir));
         let network = self.network.get().filter(|_| is_allowed)?.clone();
-        let peers = Peers { network, site: site.clone(), cluster: self.cluster.clone() };
-        Some(self.disk_replicas.run(peers, &self.users.root_of(site.uid), self.disk_quotas(site)))
+        let peers = Peers { network, location: location.clone(), cluster: self.cluster.clone() };
+        Some(self.disk_replicas.run(
+            peers,
+            &self.users.root_of(location.uid),
+            self.disk_quotas(location),
+        ))
     }
 
     pub(super) fn answer_disk_replicas(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: &str,
         request: &str,
     ) -> Result<Answer> {
-        let run = self.disk_replicas_of(site).ok_or_else(|| {
+        let run = self.disk_replicas_of(location).ok_or_else(|| {
             Error::invalid(format!(
                 "this agent keeps no disk replicas in {}",
-                site.destination.display()
+                location.destination.display()
             ))
         })?;
-        let text = run.answer(from, request, |newest| self.check_attempt(site, newest))?;
+        let text = run.answer(from, request, |newest| self.check_attempt(location, newest))?;
         Ok(Answer::Decided(wire::Decided { text: Some(text) }))
     }
 

@@ -23,18 +23,22 @@ use crate::{
 };
 
 impl PeerService {
-    pub(super) fn take_inventory(&self, site: &RunLocation, is_for_reader: bool) -> Result<Answer> {
+    pub(super) fn take_inventory(
+        &self,
+        location: &RunLocation,
+        is_for_reader: bool,
+    ) -> Result<Answer> {
         // First, so that the answer has all that a leader has saved if it is not reported any more.
-        let mut signs: Vec<String> = self.live_leaders(site).map(LiveLeader::name).collect();
-        let deleted = deleted_after(&self.ram_dir(site), &self.home(site));
+        let mut signs: Vec<String> = self.live_leaders(location).map(LiveLeader::name).collect();
+        let deleted = deleted_after(&self.ram_dir(location), &self.home(location));
         signs.extend(deleted.as_deref().map(deleted_after_name));
-        signs.extend((!self.may_have_trainer(site)).then(|| NO_TRAINER.into()));
+        signs.extend((!self.may_have_trainer(location)).then(|| NO_TRAINER.into()));
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
-            let Some(tier) = self.tier_of(site, kind) else { continue };
+            let Some(tier) = self.tier_of(location, kind) else { continue };
             let mut tier =
                 wire::TierInventory { tier: convert::tier(kind).into(), ..tier_report(&*tier)? };
-            if kind == TierKind::Ram && Origin::was_deleted(&self.ram_dir(site)) {
+            if kind == TierKind::Ram && Origin::was_deleted(&self.ram_dir(location)) {
                 tier.files.push(DELETED.into());
             }
             if kind == TierKind::Ram {
@@ -43,18 +47,18 @@ impl PeerService {
             tiers.push(tier);
         }
         if is_for_reader {
-            self.add_details(site, &mut tiers)?;
+            self.add_details(location, &mut tiers)?;
         }
         Ok(Answer::Inventory(wire::Inventory { tiers }))
     }
 
     pub(super) fn check_shards(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         check: &wire::CheckShards,
     ) -> Result<Answer> {
         let (kind, key) = (convert::tier_kind(check.tier)?, key_of(check.key.as_ref())?);
-        let checked = match self.tier_of(site, kind) {
+        let checked = match self.tier_of(location, kind) {
             Some(tier) => check_in(&*tier, &key, &ranks_of(&check.ranks)?)?,
             None => Default::default(),
         };
@@ -64,7 +68,7 @@ impl PeerService {
     /// Sends a question to other nodes for the agent that asks, and returns their answers.
     pub(super) fn relay(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: &str,
         relay: wire::Relay,
     ) -> Result<Answer> {
@@ -80,7 +84,7 @@ impl PeerService {
                 relay.nodes.len()
             )));
         }
-        let peers = self.peers_of(site)?;
+        let peers = self.peers_of(location)?;
         if let Ask::Lead(lead) = &mut ask {
             lead.relay = Some(peers.network.me());
         }
@@ -93,18 +97,18 @@ impl PeerService {
     /// Sends a request to the leader's agent for the agent that asks, and returns the answer.
     pub(super) fn forward(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: &str,
         forward: wire::Forward,
     ) -> Result<Answer> {
-        let replies = vec![self.peers_of(site)?.forward(from, forward)?];
+        let replies = vec![self.peers_of(location)?.forward(from, forward)?];
         Ok(Answer::Relayed(wire::Replies { replies }))
     }
 
-    pub(in crate::agent::server) fn peers_of(&self, site: &RunLocation) -> Result<Peers> {
+    pub(in crate::agent::server) fn peers_of(&self, location: &RunLocation) -> Result<Peers> {
         let network = self.network.get().cloned();
         let network = network
             .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
-        Ok(Peers { network, site: site.clone(), cluster: self.cluster.clone() })
+        Ok(Peers { network, location: location.clone(), cluster: self.cluster.clone() })
     }
 }

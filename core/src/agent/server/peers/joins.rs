@@ -23,11 +23,11 @@ const CLAIM_FILES_MAX: u32 = 256;
 impl PeerService {
     pub(super) fn admit(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         joins: &wire::Joins,
         is_older: bool,
     ) -> Result<wire::Admitted> {
-        let (hosted, record) = self.leader(site, &joins.attempt)?;
+        let (hosted, record) = self.leader(location, &joins.attempt)?;
         if hosted.trainer().is_none() || hosted.has_lost_trainer(&self.clock) {
             return Err(Error::NotFound {
                 what: format!("a running lead rank (usually rank 0) of {}", joins.attempt),
@@ -35,7 +35,8 @@ impl PeerService {
         }
         let (storage, leading) = (&hosted.session.storage, hosted.session.leading());
         let (attempt, world) = (&record.attempt, storage.config.world);
-        let (known, decisions) = (numbers(&joins.known)?, self.board(site, &joins.attempt)?);
+        let (known, decisions) =
+            (numbers(&joins.known)?, self.local_decisions(location, &joins.attempt)?);
         let mut claims = Vec::new();
         for wire::Claim { rank, nonce, node } in &joins.claims {
             if *rank >= world {
@@ -82,19 +83,24 @@ impl PeerService {
     }
 
     /// The same for one rank, as agents of release 0.1 ask.
-    pub(super) fn join(&self, site: &RunLocation, from: &str, join: wire::Join) -> Result<Answer> {
+    pub(super) fn join(
+        &self,
+        location: &RunLocation,
+        from: &str,
+        join: wire::Join,
+    ) -> Result<Answer> {
         let wire::Join { attempt, rank, nonce, known } = join;
         let claims = vec![wire::Claim { rank, nonce, node: from.into() }];
         let wire::Admitted { records, fallback, mut ranks } =
-            self.admit(site, &wire::Joins { attempt, known, claims }, true)?;
+            self.admit(location, &wire::Joins { attempt, known, claims }, true)?;
         let wire::Admission { failure, holders, .. } = ranks.pop().unwrap_or_default();
         Ok(failure
             .map_or(Answer::Joined(wire::Joined { records, holders, fallback }), Answer::Failure))
     }
 
-    pub(super) fn roster(&self, site: &RunLocation, roster: &wire::Roster) -> Result<Answer> {
-        let (hosted, record) = self.leader(site, &roster.attempt)?;
-        let decisions = self.board(site, &roster.attempt)?;
+    pub(super) fn roster(&self, location: &RunLocation, roster: &wire::Roster) -> Result<Answer> {
+        let (hosted, record) = self.leader(location, &roster.attempt)?;
+        let decisions = self.local_decisions(location, &roster.attempt)?;
         if roster.by_node {
             return hosted.session.roster(record.attempt.number, &decisions).map(Answer::Ranks);
         }
@@ -105,8 +111,12 @@ impl PeerService {
         Ok(Answer::Ranks(wire::Ranks { ranks, ..Default::default() }))
     }
 
-    pub(super) fn holders(&self, site: &RunLocation, holders: &wire::Holders) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, &holders.attempt)?;
+    pub(super) fn holders(
+        &self,
+        location: &RunLocation,
+        holders: &wire::Holders,
+    ) -> Result<Answer> {
+        let (hosted, _) = self.leader(location, &holders.attempt)?;
         let places = places(&hosted.session.leading().elsewhere, holders.rank);
         Ok(Answer::Places(wire::Places { places }))
     }

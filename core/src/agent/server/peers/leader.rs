@@ -17,7 +17,7 @@ use crate::{
     catalog::attempt::{self, AttemptRecord, StartInfo},
     cluster::{
         RunLocation,
-        decisions::local::{Heard, LocalDecisions, as_report},
+        decisions::local::{DecisionUpdate, LocalDecisions, as_report},
         inventory::{LiveLeader, numbers},
         notice::Notice,
         shared::LeaderInfo,
@@ -40,14 +40,19 @@ impl PeerService {
     /// on this node.
     pub(in crate::agent::server) fn is_led(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: String,
         lead: wire::Lead,
     ) -> Result<Answer> {
         if let Some(notice) = Notice::of(&lead) {
-            notice.clone().receive(&self.cluster, site, (&self.ram_dir(site), &self.home(site)))?;
+            notice.clone().receive(
+                &self.cluster,
+                location,
+                (&self.ram_dir(location), &self.home(location)),
+            )?;
             if let Notice::Pin { key, is_pinned } = notice {
-                for hosted in self.ranks_of(site).iter().filter(|at| at.who.uid == site.uid) {
+                for hosted in self.ranks_of(location).iter().filter(|at| at.who.uid == location.uid)
+                {
                     hosted.session.share_pin(key.step, Some(key.clone()), is_pinned)?;
                 }
             }
@@ -55,7 +60,7 @@ impl PeerService {
         }
         let record = convert::record_of(&lead.record)?;
         record.check_itself()?;
-        self.check_same_run(site, &record, &lead.record)?;
+        self.check_same_run(location, &record, &lead.record)?;
         let bytes = lead.record;
         // Do this first, so that ranks that wait for the leader need not wait for a disk.
         let led = LeaderInfo {
@@ -64,20 +69,20 @@ impl PeerService {
             record: record.clone(),
             bytes: bytes.clone(),
         };
-        self.cluster.lead(site, led);
+        self.cluster.lead(location, led);
         // A rank that still writes here for an older attempt learns from these files that the attempt
         // is over.
-        for hosted in self.ranks_of(site) {
+        for hosted in self.ranks_of(location) {
             for tier in [&hosted.session.storage.ram, &hosted.session.storage.disk] {
                 attempt::keep(&**tier, &record, &bytes)?;
             }
-            hosted.session.storage.signal.notify();
+            hosted.session.storage.notifier.notify();
         }
         Ok(Answer::Done(wire::Done {}))
     }
 
-    pub(in crate::agent::server) fn who_leads(&self, site: &RunLocation) -> Result<Answer> {
-        let led = self.cluster.led(site);
+    pub(in crate::agent::server) fn who_leads(&self, location: &RunLocation) -> Result<Answer> {
+        let led = self.cluster.led(location);
         let led = led.ok_or_else(|| Error::NotFound {
             what: "the lead rank (usually rank 0) of this run".into(),
         })?;
@@ -89,8 +94,8 @@ impl PeerService {
     }
 
     /// The run's ranks on this node.
-    pub(super) fn ranks_of(&self, site: &RunLocation) -> Vec<Arc<HostedRank>> {
-        let real = crate::config::real(&site.destination);
+    pub(super) fn ranks_of(&self, location: &RunLocation) -> Vec<Arc<HostedRank>> {
+        let real = crate::config::real(&location.destination);
         let of_it =
             self.rank_entries().into_iter().filter(|((destination, _), _)| *destination == real);
         let rank_entries = of_it.map(|(_, rank_entry)| rank_entry);
@@ -98,15 +103,15 @@ impl PeerService {
     }
 
     /// Those of them whose trainers are alive.
-    fn live_ranks_of(&self, site: &RunLocation) -> Vec<Arc<HostedRank>> {
-        let mut ranks = self.ranks_of(site);
-        ranks.retain(|hosted| hosted.has_live_trainer() && hosted.who.uid == site.uid);
+    fn live_ranks_of(&self, location: &RunLocation) -> Vec<Arc<HostedRank>> {
+        let mut ranks = self.ranks_of(location);
+        ranks.retain(|hosted| hosted.has_live_trainer() && hosted.who.uid == location.uid);
         ranks
     }
 
     /// What an inventory reports about the run's leader, if that is on this node.
-    pub(super) fn live_leaders(&self, site: &RunLocation) -> impl Iterator<Item = LiveLeader> {
-        self.live_ranks_of(site).into_iter().flat_map(|hosted| hosted.session.as_live_leader())
+    pub(super) fn live_leaders(&self, location: &RunLocation) -> impl Iterator<Item = LiveLeader> {
+        self.live_ranks_of(location).into_iter().flat_map(|hosted| hosted.session.as_live_leader())
     }
 
     /// Refuses a record if a live job on this node has another history under the same path. The record's
@@ -114,7 +119,7 @@ impl PeerService {
     /// the record as it is stored.
     pub(super) fn check_same_run(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         record: &AttemptRecord,
         bytes: &[u8],
     ) -> Result<()> {
@@ -128,26 +133,26 @@ impl PeerService {
             };
             own.run_id != record.run_id || (info.has_missed(&own.attempt) && stands())
         };
-        if !self.live_ranks_of(site).iter().any(is_other) {
+        if !self.live_ranks_of(location).iter().any(is_other) {
             return Ok(());
         }
         Err(Error::Fenced {
-            why: format!("another job uses {} on that node", site.destination.display()),
+            why: format!("another job uses {} on that node", location.destination.display()),
         })
     }
 
     /// The leader, if it is on this node and has started this attempt.
     pub(super) fn leader(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         attempt: &str,
     ) -> Result<(Arc<HostedRank>, Arc<AttemptRecord>)> {
         let absent = || Error::NotFound { what: format!("the leader of {attempt}") };
         let dir = AttemptDir::parse(attempt).ok_or_else(absent)?;
         let leads = |hosted: &Arc<HostedRank>| {
-            hosted.session.storage.config.leads() && hosted.who.uid == site.uid
+            hosted.session.storage.config.leads() && hosted.who.uid == location.uid
         };
-        let hosted = self.ranks_of(site).into_iter().find(leads).ok_or_else(absent)?;
+        let hosted = self.ranks_of(location).into_iter().find(leads).ok_or_else(absent)?;
         let (record, _) = hosted.session.running().ok_or_else(absent)?;
         if !dir.is(&record.attempt) {
             if dir.number < record.attempt.number {
@@ -162,34 +167,38 @@ impl PeerService {
         Ok((hosted, record))
     }
 
-    pub(super) fn board(&self, site: &RunLocation, attempt: &str) -> Result<Arc<LocalDecisions>> {
-        let (hosted, record) = self.leader(site, attempt)?;
-        Ok(self.cluster.board(&hosted.session.storage.config, &record))
+    pub(super) fn local_decisions(
+        &self,
+        location: &RunLocation,
+        attempt: &str,
+    ) -> Result<Arc<LocalDecisions>> {
+        let (hosted, record) = self.leader(location, attempt)?;
+        Ok(self.cluster.local_decisions(&hosted.session.storage.config, &record))
     }
 
     pub(in crate::agent::server) fn decide(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         decide: wire::Decide,
     ) -> Result<Answer> {
         let name = &decide.name;
         check_decision(name, decide.text.as_deref())?;
         if name == FLUSH {
-            return self.flush(site, &decide.attempt);
+            return self.flush(location, &decide.attempt);
         }
         if name == DRAIN {
-            self.leader(site, &decide.attempt)?.0.flush_now();
+            self.leader(location, &decide.attempt)?.0.flush_now();
             return Ok(Answer::Decided(wire::Decided { text: None }));
         }
         if name == crate::cluster::relay::HEALTH {
-            return self.answer_health(site, decide.text.as_deref());
+            return self.answer_health(location, decide.text.as_deref());
         }
         if name == ROOM {
-            let text = Some(self.room_for(site)?.to_string());
+            let text = Some(self.room_for(location)?.to_string());
             return Ok(Answer::Decided(wire::Decided { text }));
         }
         if let Some(step) = name.strip_prefix(PROGRESS).and_then(|step| step.parse().ok()) {
-            let running = self.leader(site, &decide.attempt)?.0.session.running();
+            let running = self.leader(location, &decide.attempt)?.0.session.running();
             let (_, persister) = running.ok_or_else(|| Error::invalid("this job has ended"))?;
             let text = Some(persister.earlier_progress(step)?.text());
             return Ok(Answer::Decided(wire::Decided { text }));
@@ -198,26 +207,26 @@ impl PeerService {
         if let Some(((topic, rank), text)) = as_report(name).zip(decide.text.clone()) {
             let entries =
                 vec![wire::Reported { topic: topic.into(), text, ranks: rank.to_string() }];
-            self.report(site, &wire::Report { attempt: decide.attempt, entries })?;
+            self.report(location, &wire::Report { attempt: decide.attempt, entries })?;
             return Ok(Answer::Decided(wire::Decided { text: decide.text }));
         }
-        let board = self.board(site, &decide.attempt)?;
+        let decisions = self.local_decisions(location, &decide.attempt)?;
         let text = match (decide.text, decide.remove) {
             (_, true) => {
-                board.remove(name)?;
+                decisions.remove(name)?;
                 None
             }
-            (Some(text), false) => Some(board.record(name, &text)?),
-            (None, false) => board.get(name)?,
+            (Some(text), false) => Some(decisions.record(name, &text)?),
+            (None, false) => decisions.get(name)?,
         };
         Ok(Answer::Decided(wire::Decided { text }))
     }
 
     /// Another node needs the memory of a job that has ended, so its newest step goes to disk now.
-    fn flush(&self, site: &RunLocation, attempt: &str) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, attempt)?;
+    fn flush(&self, location: &RunLocation, attempt: &str) -> Result<Answer> {
+        let (hosted, _) = self.leader(location, attempt)?;
         // A flush would create the directory of a deleted run again.
-        let has_ended = hosted.trainer().is_none() && self.home(site).exists();
+        let has_ended = hosted.trainer().is_none() && self.home(location).exists();
         let running = hosted.session.running().filter(|_| has_ended);
         let (_, persister) = running.ok_or_else(|| {
             Error::invalid(
@@ -229,9 +238,9 @@ impl PeerService {
         Ok(Answer::Decided(wire::Decided { text: None }))
     }
 
-    pub(super) fn report(&self, site: &RunLocation, report: &wire::Report) -> Result<Answer> {
-        let world = self.leader(site, &report.attempt)?.0.session.storage.config.world;
-        let board = self.board(site, &report.attempt)?;
+    pub(super) fn report(&self, location: &RunLocation, report: &wire::Report) -> Result<Answer> {
+        let world = self.leader(location, &report.attempt)?.0.session.storage.config.world;
+        let decisions = self.local_decisions(location, &report.attempt)?;
         for wire::Reported { topic, text, ranks } in &report.entries {
             check_decision(topic, Some(text))?;
             let ranks = numbers(ranks)?;
@@ -242,36 +251,37 @@ impl PeerService {
                      of {world} ranks"
                 )));
             }
-            board.report(topic, &ranks, text)?;
+            decisions.report(topic, &ranks, text)?;
         }
         Ok(Answer::Done(wire::Done {}))
     }
 
     pub(in crate::agent::server) fn news(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         from: &str,
         news: &wire::News,
     ) -> Result<Answer> {
-        let (hosted, _) = self.leader(site, &news.attempt)?;
+        let (hosted, _) = self.leader(location, &news.attempt)?;
         hosted.session.leading().add_node(from);
-        let board = self.board(site, &news.attempt)?;
+        let decisions = self.local_decisions(location, &news.attempt)?;
         let life = convert::id(&news.life).ok();
         let wait = Duration::from_millis(news.wait_ms).min(NEWS_WAIT_MAX);
-        board.wait_for_changes(life, news.since, &self.clock, wait).map(heard)
+        decisions.wait_for_changes(life, news.since, &self.clock, wait).map(update_answer)
     }
 
     pub(super) fn answer_now(&self, mut request: wire::Request) -> (wire::Reply, Option<Listener>) {
         let Some(Ask::News(news)) = &mut request.ask else { return (self.answer(request), None) };
         let within = Duration::from_millis(std::mem::take(&mut news.wait_ms)).min(NEWS_WAIT_MAX);
-        let (site, news) = (request.site.clone(), news.clone());
+        let (location, news) = (request.site.clone(), news.clone());
         let reply = self.answer(request);
         let has_none = match &reply.answer {
-            Some(Answer::Heard(heard)) => !heard.whole && heard.words.is_empty(),
+            Some(Answer::Heard(update)) => !update.whole && update.words.is_empty(),
             _ => false,
         };
         let listener = || {
-            let decisions = self.board(&RunLocation::of(site?).ok()?, &news.attempt).ok()?;
+            let decisions =
+                self.local_decisions(&RunLocation::of(location?).ok()?, &news.attempt).ok()?;
             let life = convert::id(&news.life).ok();
             Some(Listener { decisions, life, since: news.since, within })
         };
@@ -294,17 +304,17 @@ impl Listener {
     /// Waits for new decisions. Returns `None` if the other agent has to ask again, because it needs all.
     pub async fn next(&self) -> Option<wire::Reply> {
         let changes = self.decisions.next_changes(self.life, self.since).await?;
-        Some(wire::Reply { answer: Some(heard(changes)) })
+        Some(wire::Reply { answer: Some(update_answer(changes)) })
     }
 }
 
-fn heard(heard: Heard) -> Answer {
+fn update_answer(update: DecisionUpdate) -> Answer {
     let word = |(name, text)| wire::Word { name, text };
     Answer::Heard(wire::Heard {
-        life: heard.life.0.to_vec(),
-        upto: heard.upto,
-        whole: heard.whole,
-        words: heard.words.into_iter().map(word).collect(),
+        life: update.life.0.to_vec(),
+        upto: update.upto,
+        whole: update.is_snapshot,
+        words: update.words.into_iter().map(word).collect(),
     })
 }
 

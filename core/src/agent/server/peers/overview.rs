@@ -44,40 +44,41 @@ pub struct Held {
 
 impl PeerService {
     pub(super) fn across(&self) -> Vec<RunAcross> {
-        let sites = self.sites();
+        let locations = self.locations();
         let all: Vec<_> = std::thread::scope(|scope| {
             // Each run needs a thread of its own, which acts as the run's user.
-            let look = |site| scope.spawn(move || self.run_across(site));
-            let looks: Vec<_> = sites.iter().map(look).collect();
+            let look = |location| scope.spawn(move || self.run_across(location));
+            let looks: Vec<_> = locations.iter().map(look).collect();
             looks.into_iter().filter_map(|look| look.join().ok()).collect()
         });
-        let told = |run: Result<_>| run.inspect_err(|e| tracing::warn!("{}", e.chain())).ok();
-        all.into_iter().filter_map(told).collect()
+        let warn_on_error =
+            |run: Result<_>| run.inspect_err(|e| tracing::warn!("{}", e.chain())).ok();
+        all.into_iter().filter_map(warn_on_error).collect()
     }
 
     /// The runs that have ranks or replicas on this node.
-    pub(in crate::agent::server) fn sites(&self) -> Vec<RunLocation> {
-        let mut sites: BTreeMap<(PathBuf, u32), RunLocation> = BTreeMap::new();
-        let mut add = |site: RunLocation| {
-            sites.entry((site.destination.clone(), site.uid)).or_insert(site);
+    pub(in crate::agent::server) fn locations(&self) -> Vec<RunLocation> {
+        let mut locations: BTreeMap<(PathBuf, u32), RunLocation> = BTreeMap::new();
+        let mut add = |location: RunLocation| {
+            locations.entry((location.destination.clone(), location.uid)).or_insert(location);
         };
-        self.hosted_ranks().iter().for_each(|hosted| add(hosted.site()));
-        locked(&self.replica_stores).values().for_each(|(site, _)| add(site.clone()));
-        sites.into_values().collect()
+        self.hosted_ranks().iter().for_each(|hosted| add(hosted.location()));
+        locked(&self.replica_stores).values().for_each(|(location, _)| add(location.clone()));
+        locations.into_values().collect()
     }
 
-    fn run_across(&self, site: &RunLocation) -> Result<RunAcross> {
+    fn run_across(&self, location: &RunLocation) -> Result<RunAcross> {
         let network = self.network.get();
         let network = network
             .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
-        self.act_as(site)?;
+        self.act_as(location)?;
         let cluster = self.cluster.clone();
-        let peers = Peers { network: network.clone(), site: site.clone(), cluster };
+        let peers = Peers { network: network.clone(), location: location.clone(), cluster };
         let (inventory, silent) = Inventory::take(&peers, &alive(&**network));
         let claims = survival(&Located::find(&inventory, false)?.checkpoints, None);
         let without = |node: &String| (node.clone(), claims.without(node).map(|key| key.step.0));
         Ok(RunAcross {
-            destination: site.destination.clone(),
+            destination: location.destination.clone(),
             newest: claims.process.as_ref().map(|key| key.step.0),
             held: held(&inventory),
             without: inventory.nodes().iter().map(without).collect(),

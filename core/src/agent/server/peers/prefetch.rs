@@ -68,7 +68,7 @@ pub struct RankPrefetched {
 const LOOK: Duration = Duration::from_millis(250);
 
 /// The checkpoint that a run would resume from, and where it is.
-struct Chosen {
+struct PrefetchTarget {
     key: CheckpointKey,
     run_id: Id,
     remotes: Vec<Arc<PeerTier>>,
@@ -89,8 +89,8 @@ impl PeerService {
             .ok_or_else(|| Error::invalid("this agent has no peers: start it with --gossip"))?;
         let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let (uid, gid) = user.unwrap_or(own);
-        let site = RunLocation::new(destination.to_path_buf(), uid, gid, Vec::new())?;
-        let peers = Peers { network, site, cluster: self.cluster.clone() };
+        let location = RunLocation::new(destination.to_path_buf(), uid, gid, Vec::new())?;
+        let peers = Peers { network, location, cluster: self.cluster.clone() };
         // `prefetch_as` makes its thread act as the run's user, so that thread must serve nobody else
         // later.
         let deadline = Deadline::after(&self.clock, within);
@@ -101,7 +101,7 @@ impl PeerService {
     }
 
     fn prefetch_as(&self, peers: &Peers, ranks: &[u32], deadline: &Deadline) -> Result<Prefetched> {
-        self.act_as(&peers.site)?;
+        self.act_as(&peers.location)?;
         while !peers.network.is_settled() {
             if deadline.left(&self.clock).is_none() {
                 let who = "this agent has not discovered all of them yet";
@@ -114,7 +114,7 @@ impl PeerService {
             return Ok(Prefetched { step: None, ranks: Vec::new(), silent });
         };
         let one = |rank: &u32| {
-            let place = (crate::config::real(&peers.site.destination), *rank);
+            let place = (crate::config::real(&peers.location.destination), *rank);
             locked(&self.prefetching).insert(place.clone());
             let came = self.prefetch_one(peers, &chosen, Rank(*rank));
             locked(&self.prefetching).remove(&place);
@@ -130,14 +130,14 @@ impl PeerService {
 
     /// The checkpoint that the run would resume from, as far as nodes answer. Also stores the run's
     /// attempt records on this node.
-    fn choose(&self, peers: &Peers) -> Result<(Option<Chosen>, Vec<String>)> {
+    fn choose(&self, peers: &Peers) -> Result<(Option<PrefetchTarget>, Vec<String>)> {
         let (remotes, silent) = list_all(peers);
         let silent = silent.into_iter().map(|(node, e)| format!("{node}: {}", e.chain())).collect();
-        let dir = self.ram_dir(&peers.site);
-        self.ram.touch(self, &peers.site);
-        let budget = self.budget(&peers.site, false)?;
+        let dir = self.ram_dir(&peers.location);
+        self.ram.touch(self, &peers.location);
+        let budget = self.budget(&peers.location, false)?;
         let ram = MemoryTier::open(&dir, budget)?;
-        let disk = DiskTier::reader(&self.home(&peers.site));
+        let disk = DiskTier::reader(&self.home(&peers.location));
         let own: [&dyn Tier; 2] = [&ram, &disk];
         let (inventory, _) = Inventory::of_others(peers);
         let others = PeersTier::both(&inventory);
@@ -149,20 +149,20 @@ impl PeerService {
             return Ok((None, silent));
         };
         let run_id = newest.run_id;
-        Origin::name(&dir, &peers.site.destination)?;
+        Origin::name(&dir, &peers.location.destination)?;
         for record in attempts.records() {
             let (_, bytes) = attempt::read(&tiers, record.attempt.number)?;
             attempt::keep(&ram, record, &bytes)?;
         }
         let joined = attempts.joined().iter();
         joined.copied().try_for_each(|number| attempt::join_number(&ram, number))?;
-        Ok((Some(Chosen { key: parent.key(), run_id, remotes, inventory, ram }), silent))
+        Ok((Some(PrefetchTarget { key: parent.key(), run_id, remotes, inventory, ram }), silent))
     }
 
     /// Fetches the shard of one rank. Returns the bytes that were fetched.
-    fn prefetch_one(&self, peers: &Peers, chosen: &Chosen, rank: Rank) -> Result<u64> {
-        let Chosen { key, run_id, remotes, inventory, ram } = chosen;
-        let disk = DiskTier::reader(&self.home(&peers.site));
+    fn prefetch_one(&self, peers: &Peers, chosen: &PrefetchTarget, rank: Rank) -> Result<u64> {
+        let PrefetchTarget { key, run_id, remotes, inventory, ram } = chosen;
+        let disk = DiskTier::reader(&self.home(&peers.location));
         for tier in [ram as &dyn Tier, &disk] {
             if TierListing::of(tier, key)?.manifests.contains(&rank) {
                 return Ok(0);
@@ -182,13 +182,13 @@ impl PeerService {
             return Err(Error::NotFound { what: format!("{rank}'s shard of {key}") });
         };
         let holders: Vec<_> = good.iter().map(|copy| remotes[copy.tier].clone()).collect();
-        let (_, replica_store) = self.replica_store(&peers.site, rank)?;
+        let (_, replica_store) = self.replica_store(&peers.location, rank)?;
         // This replica has no owner yet. If the rank does not come to this node, its owner releases the
         // replica later.
         let offered = replica_store.offer(key, first.bytes.to_vec(), None, None)?;
         let OfferResult::Wanted(incoming) = offered else { return Ok(0) };
-        let told = fetch(peers, key, &holders, &incoming, &|_| {})?;
-        for why in &told.trouble {
+        let fetched = fetch(peers, key, &holders, &incoming, &|_| {})?;
+        for why in &fetched.trouble {
             tracing::warn!("{key}, {rank}: {why}; used another copy");
         }
         replica_store.publish(&incoming)?;

@@ -19,7 +19,7 @@ use super::PeerService;
 use crate::{
     agent::{
         protocol::query::{DETAILS, Details, Query, RunOnNode, Scope, encode, folder_id},
-        server::{process::Who, users::on_own_thread},
+        server::{process::UserIds, users::on_own_thread},
     },
     catalog::{
         attempt::Attempts,
@@ -44,28 +44,32 @@ const DEPTH_MAX: usize = 10;
 
 impl PeerService {
     /// The calling thread acts as the agent.
-    pub(super) fn answer_query(&self, site: &RunLocation, query: Query) -> Result<Answer> {
+    pub(super) fn answer_query(&self, location: &RunLocation, query: Query) -> Result<Answer> {
         let text = match query {
             Query::Runs { scope, named } => encode(&self.runs_in(&scope, named.as_deref()))?,
-            Query::Change(change) => encode(&self.as_owner(site, || self.change(site, change))?)?,
-            Query::Remove { removal, is_late } => encode(&self.remove(site, &removal, is_late)?)?,
+            Query::Change(change) => {
+                encode(&self.as_owner(location, || self.change(location, change))?)?
+            }
+            Query::Remove { removal, is_late } => {
+                encode(&self.remove(location, &removal, is_late)?)?
+            }
         };
         Ok(Answer::Decided(wire::Decided { text: Some(text) }))
     }
 
     pub(super) fn as_owner<T: Send>(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         work: impl FnOnce() -> Result<T> + Send,
     ) -> Result<T> {
         on_own_thread(|| {
-            self.act_as(site).and_then(|()| self.check_owner(site)).and_then(|()| work())
+            self.act_as(location).and_then(|()| self.check_owner(location)).and_then(|()| work())
         })
     }
 
-    pub(super) fn check_owner(&self, site: &RunLocation) -> Result<()> {
-        let home = self.home(site);
-        Origin::check(&self.ram_dir(site), &site.destination)?;
+    pub(super) fn check_owner(&self, location: &RunLocation) -> Result<()> {
+        let home = self.home(location);
+        Origin::check(&self.ram_dir(location), &location.destination)?;
         // Under this name, nobody would notice that a job uses the run.
         if Origin::read(&home).is_some() || home.join(SLOTS).exists() {
             let message = format!(
@@ -76,10 +80,10 @@ impl PeerService {
         }
         let meta =
             [ATTEMPTS, ROSTER, "."].iter().find_map(|name| fs::metadata(home.join(name)).ok());
-        let Some(meta) = meta.filter(|meta| ![0, meta.uid()].contains(&site.uid)) else {
+        let Some(meta) = meta.filter(|meta| ![0, meta.uid()].contains(&location.uid)) else {
             return Ok(());
         };
-        let is_member = site.gid == meta.gid() || site.groups.contains(&meta.gid());
+        let is_member = location.gid == meta.gid() || location.groups.contains(&meta.gid());
         if meta.mode() & if is_member { 0o020 } else { 0o002 } != 0 {
             return Ok(());
         }
@@ -92,35 +96,36 @@ impl PeerService {
     }
 
     /// Whether a process on this node has a rank of the run, with or without this agent.
-    pub(super) fn is_in_use(&self, site: &RunLocation) -> bool {
-        let ranks = self.ranks_of(site);
+    pub(super) fn is_in_use(&self, location: &RunLocation) -> bool {
+        let ranks = self.ranks_of(location);
         ranks.iter().for_each(|hosted| hosted.check_trainer(&self.clock));
         let is_locked = || {
-            let live = crate::util::lock::live_lock(&self.ram_dir(site), crate::ids::Rank(0));
+            let live = crate::util::lock::live_lock(&self.ram_dir(location), crate::ids::Rank(0));
             let mut locks = live.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
             locks.any(|lock| is_held(&lock.path()).unwrap_or(false))
         };
-        self.may_have_trainer(site) || (ranks.is_empty() && is_locked())
+        self.may_have_trainer(location) || (ranks.is_empty() && is_locked())
     }
 
     /// Adds to an inventory what only a reader needs.
     pub(super) fn add_details(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         tiers: &mut [wire::TierInventory],
     ) -> Result<()> {
-        let records = Attempts::load(&[&DiskTier::reader(&self.home(site))]).unwrap_or_default();
+        let records =
+            Attempts::load(&[&DiskTier::reader(&self.home(location))]).unwrap_or_default();
         let mut details = Details {
             run_id: records.newest().map(|record| record.run_id),
-            folder: folder_id(&self.home(site)),
-            is_in_use: self.is_in_use(site),
-            start_locks: start_locks(&self.home(site)),
-            is_copying: self.ranks_of(site).iter().any(|hosted| hosted.is_busy()),
+            folder: folder_id(&self.home(location)),
+            is_in_use: self.is_in_use(location),
+            start_locks: start_locks(&self.home(location)),
+            is_copying: self.ranks_of(location).iter().any(|hosted| hosted.is_busy()),
             sizes: BTreeMap::new(),
         };
         for report in &mut *tiers {
             let kind = crate::cluster::convert::tier_kind(report.tier)?;
-            let Some(tier) = self.tier_of(site, kind) else { continue };
+            let Some(tier) = self.tier_of(location, kind) else { continue };
             for dir in [PINS, NOTES].into_iter().filter(|_| kind == TierKind::Disk) {
                 report
                     .files
@@ -147,21 +152,21 @@ impl PeerService {
         Ok(())
     }
 
-    fn change(&self, site: &RunLocation, change: Change) -> Result<()> {
-        let reader = Reader::of(vec![Arc::new(DiskTier::reader(&self.home(site)))]);
+    fn change(&self, location: &RunLocation, change: Change) -> Result<()> {
+        let reader = Reader::of(vec![Arc::new(DiskTier::reader(&self.home(location)))]);
         match change {
-            _ if folder_id(&self.home(site)).is_none() => Ok(()),
+            _ if folder_id(&self.home(location)).is_none() => Ok(()),
             Change::Pin { key, is_pinned } => {
                 reader.set_pin(&key, is_pinned)?;
                 for (_, persister) in
-                    self.ranks_of(site).iter().filter_map(|at| at.session.running())
+                    self.ranks_of(location).iter().filter_map(|at| at.session.running())
                 {
                     persister.was_pinned(key.step.0, is_pinned);
                 }
                 Ok(())
             }
             Change::ClearMarks(key) => reader.clear_marks(&key).map(drop),
-            Change::Collect(deletions) => match deletions.apply(&self.home(site))? {
+            Change::Collect(deletions) => match deletions.apply(&self.home(location))? {
                 Collected::All => Ok(()),
                 Collected::Superseded => {
                     Err(Error::Fenced { why: "a newer start of the run began".into() })
@@ -184,7 +189,7 @@ impl PeerService {
 
     fn run_in(&self, folder: &Path) -> Option<RunLocation> {
         let meta = fs::symlink_metadata(folder.join(ATTEMPTS)).ok()?;
-        let uid = if self.users.are_many() { meta.uid() } else { Who::own().uid };
+        let uid = if self.users.are_many() { meta.uid() } else { UserIds::own().uid };
         RunLocation::new(folder.into(), uid, meta.gid(), Vec::new()).ok()
     }
 
@@ -192,20 +197,22 @@ impl PeerService {
         let on_disk =
             named.filter(|_| self.settings.tenancy.is_none()).and_then(|it| self.run_in(it));
         // The later ones know the user's groups, and replace the earlier ones.
-        let all = on_disk.into_iter().chain(self.ram.locations()).chain(self.known_sites());
+        let all = on_disk.into_iter().chain(self.ram.locations()).chain(self.known_locations());
         let all: BTreeMap<_, _> =
-            all.map(|site| ((site.destination.clone(), site.uid), site)).collect();
-        let describe = |site: RunLocation| {
-            let tenant = self.tenant_of(&site.destination);
-            let is_named =
-                |name| site.destination == name || tenant.as_ref().is_some_and(|it| it.1 == name);
+            all.map(|location| ((location.destination.clone(), location.uid), location)).collect();
+        let describe = |location: RunLocation| {
+            let tenant = self.tenant_of(&location.destination);
+            let is_named = |name| {
+                location.destination == name || tenant.as_ref().is_some_and(|it| it.1 == name)
+            };
             let is_visible = match scope {
                 Scope::All => true,
-                Scope::User(uid) => site.uid == *uid,
-                Scope::Below(dir) => site.destination.starts_with(dir),
+                Scope::User(uid) => location.uid == *uid,
+                Scope::Below(dir) => location.destination.starts_with(dir),
             };
             let is_wanted = is_visible && named.is_none_or(is_named);
-            is_wanted.then(|| self.as_owner(&site, || Ok(self.describe(&site, tenant))).ok())?
+            is_wanted
+                .then(|| self.as_owner(&location, || Ok(self.describe(&location, tenant))).ok())?
         };
         all.into_values()
             .filter_map(describe)
@@ -213,16 +220,16 @@ impl PeerService {
             .collect()
     }
 
-    fn describe(&self, site: &RunLocation, tenant: Option<(String, PathBuf)>) -> RunOnNode {
-        let folder = folder_id(&site.destination);
+    fn describe(&self, location: &RunLocation, tenant: Option<(String, PathBuf)>) -> RunOnNode {
+        let folder = folder_id(&location.destination);
         RunOnNode {
-            destination: site.destination.clone(),
-            user: (site.uid, site.gid, site.groups.clone()),
+            destination: location.destination.clone(),
+            user: (location.uid, location.gid, location.groups.clone()),
             tenant,
             folder,
-            ram_bytes: bytes_below(&self.ram_dir(site)).unwrap_or(0),
-            disk_bytes: folder.and_then(|_| bytes_below(&site.destination).ok()).unwrap_or(0),
-            is_in_use: self.is_in_use(site),
+            ram_bytes: bytes_below(&self.ram_dir(location)).unwrap_or(0),
+            disk_bytes: folder.and_then(|_| bytes_below(&location.destination).ok()).unwrap_or(0),
+            is_in_use: self.is_in_use(location),
         }
     }
 

@@ -80,7 +80,7 @@ const OURS: [&str; 17] = [
 /// The removals that this agent knows.
 #[derive(Debug, Default)]
 pub(in crate::agent::server) struct Removals {
-    known: Mutex<Vec<Known>>,
+    known: Mutex<Vec<RemovalRecord>>,
     file: OnceLock<PathBuf>,
     /// Locked while a run is removed.
     removing: Mutex<()>,
@@ -89,7 +89,7 @@ pub(in crate::agent::server) struct Removals {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Known {
+struct RemovalRecord {
     destination: PathBuf,
     user: (u32, u32, Vec<u32>),
     removal: Removal,
@@ -98,10 +98,10 @@ struct Known {
     informed: BTreeSet<String>,
 }
 
-impl Known {
-    fn is_of(&self, site: &RunLocation) -> bool {
-        let (own, other) = (&self.destination, &site.destination);
-        self.user.0 == site.uid
+impl RemovalRecord {
+    fn is_of(&self, location: &RunLocation) -> bool {
+        let (own, other) = (&self.destination, &location.destination);
+        self.user.0 == location.uid
             && (own == other || own.file_name() == other.file_name() && real(own) == real(other))
     }
 }
@@ -110,16 +110,17 @@ impl Removals {
     /// Reads the removals of earlier agents from `dir`, and stores later ones there.
     pub(super) fn keep_in(&self, dir: &Path) {
         let stored = fs::read(self.file.get_or_init(|| dir.join("removed"))).ok();
-        locked(&self.known)
-            .extend(stored.and_then(|bytes| decode::<Vec<Known>>(&bytes).ok()).unwrap_or_default());
+        locked(&self.known).extend(
+            stored.and_then(|bytes| decode::<Vec<RemovalRecord>>(&bytes).ok()).unwrap_or_default(),
+        );
     }
 
-    fn add(&self, site: &RunLocation, removal: &Removal) {
+    fn add(&self, location: &RunLocation, removal: &Removal) {
         let mut known = locked(&self.known);
-        if !known.iter().any(|it| it.is_of(site) && it.removal == *removal) {
-            let RunLocation { destination, uid, gid, groups } = site.clone();
+        if !known.iter().any(|it| it.is_of(location) && it.removal == *removal) {
+            let RunLocation { destination, uid, gid, groups } = location.clone();
             let (removal, informed) = (removal.clone(), BTreeSet::new());
-            known.push(Known { destination, user: (uid, gid, groups), removal, informed });
+            known.push(RemovalRecord { destination, user: (uid, gid, groups), removal, informed });
             known.sort_by_key(|it| std::cmp::Reverse(it.removal.unix_ms));
             known.truncate(REMEMBERED_MAX);
         }
@@ -136,11 +137,11 @@ impl Removals {
     }
 
     /// The removed attempts of a run.
-    fn of(&self, site: &RunLocation) -> BTreeSet<AttemptRef> {
+    fn of(&self, location: &RunLocation) -> BTreeSet<AttemptRef> {
         let known = locked(&self.known);
         known
             .iter()
-            .filter(|it| it.is_of(site))
+            .filter(|it| it.is_of(location))
             .flat_map(|it| it.removal.attempts.clone())
             .collect()
     }
@@ -148,11 +149,11 @@ impl Removals {
 
 impl NodeState {
     /// Refuses a request that would store a part of a removed run.
-    pub(super) fn check_not_removed(&self, site: &RunLocation, ask: &Ask) -> Result<()> {
-        let removed = self.removals.of(site);
+    pub(super) fn check_not_removed(&self, location: &RunLocation, ask: &Ask) -> Result<()> {
+        let removed = self.removals.of(location);
         // A job may have resumed one of these attempts from the bucket or a backup.
         let is_over =
-            || self.cluster.led(site).is_none_or(|led| removed.contains(&led.record.attempt));
+            || self.cluster.led(location).is_none_or(|led| removed.contains(&led.record.attempt));
         let is_removed = match ask {
             _ if removed.is_empty() => false,
             Ask::Offer(offer) => {
@@ -166,34 +167,40 @@ impl NodeState {
             }
             _ => false,
         };
-        if is_removed { Err(was_removed(site)) } else { Ok(()) }
+        if is_removed { Err(was_removed(location)) } else { Ok(()) }
     }
 
     /// The same for a node whose disk has no newer attempt than `newest`.
-    pub(super) fn check_attempt(&self, site: &RunLocation, newest: AttemptRef) -> Result<()> {
-        if self.removals.of(site).contains(&newest) { Err(was_removed(site)) } else { Ok(()) }
+    pub(super) fn check_attempt(&self, location: &RunLocation, newest: AttemptRef) -> Result<()> {
+        if self.removals.of(location).contains(&newest) {
+            Err(was_removed(location))
+        } else {
+            Ok(())
+        }
     }
 }
 
-fn was_removed(site: &RunLocation) -> Error {
-    Error::Fenced { why: format!("{} was removed with `tierkeep rm`", site.destination.display()) }
+fn was_removed(location: &RunLocation) -> Error {
+    Error::Fenced {
+        why: format!("{} was removed with `tierkeep rm`", location.destination.display()),
+    }
 }
 
 impl PeerService {
     /// The calling thread acts as the agent.
     pub(super) fn remove(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         removal: &Removal,
         is_late: bool,
     ) -> Result<()> {
         let _removing = locked(&self.removals.removing);
-        let removed = self.as_owner(site, || {
-            if is_late && !self.has_missed(site, removal)? {
-                self.removals.add(site, removal);
+        let removed = self.as_owner(location, || {
+            if is_late && !self.has_missed(location, removal)? {
+                self.removals.add(location, removal);
                 return Ok(());
             }
-            self.delete_run(site, removal)
+            self.delete_run(location, removal)
         });
         if let Err(e) = self.removals.store() {
             tracing::warn!(
@@ -206,8 +213,8 @@ impl PeerService {
     }
 
     /// Whether this node still has the run as it was before `removal`.
-    fn has_missed(&self, site: &RunLocation, removal: &Removal) -> Result<bool> {
-        let (home, ram_dir) = (self.home(site), self.ram_dir(site));
+    fn has_missed(&self, location: &RunLocation, removal: &Removal) -> Result<bool> {
+        let (home, ram_dir) = (self.home(location), self.ram_dir(location));
         let disk = DiskTier::reader(&home);
         let newest = match Attempts::load(&[&disk, &MemoryTier::reader(&ram_dir)])?.newest() {
             Some(record) => Some(record.attempt),
@@ -235,36 +242,38 @@ impl PeerService {
         Ok(is_unchanged)
     }
 
-    fn delete_run(&self, site: &RunLocation, removal: &Removal) -> Result<()> {
-        let (dir, home, ram_dir) = (real(&site.destination), self.home(site), self.ram_dir(site));
+    fn delete_run(&self, location: &RunLocation, removal: &Removal) -> Result<()> {
+        let (dir, home, ram_dir) =
+            (real(&location.destination), self.home(location), self.ram_dir(location));
         let in_use = || Error::Shared {
             kind: ErrorKind::Fenced,
-            message: format!("a job uses {}: stop it first", site.destination.display()),
+            message: format!("a job uses {}: stop it first", location.destination.display()),
         };
         let mut ranks = self.rank_entries();
         ranks.retain(|(place, _)| place.0 == dir);
         let mut taken: Vec<_> = ranks.iter().map(|(_, entry)| entry.lock_for_trainer()).collect();
-        if self.is_in_use(site) {
+        if self.is_in_use(location) {
             return Err(in_use());
         }
-        self.removals.add(site, removal);
+        self.removals.add(location, removal);
         for slot in &mut taken {
-            slot.take_if(|hosted| hosted.who.uid == site.uid)
+            slot.take_if(|hosted| hosted.who.uid == location.uid)
                 .inspect(|hosted| hosted.end(CloseMode::Now));
         }
         drop(taken);
         ranks.iter().for_each(|(place, entry)| self.forget(place, entry));
         let stores = locked(&self.replica_stores).clone().into_iter();
-        for (place, _) in stores.filter(|(place, (of, _))| place.0 == dir && of.uid == site.uid) {
+        for (place, _) in stores.filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid)
+        {
             self.release_replicas(&place, &ram_dir);
         }
-        self.disk_replicas.remove(site)?;
+        self.disk_replicas.remove(location)?;
         // A job may have started meanwhile, or may run without this agent.
         if entries(&home.join("_locks")).any(|(_, lock)| is_held(&lock).unwrap_or(false)) {
             return Err(in_use());
         }
-        self.cluster.forget(site);
-        self.ram.forget(site);
+        self.cluster.forget(location);
+        self.ram.forget(location);
         let mut ours: Vec<_> = entries(&home).filter(|(name, _)| is_ours(name)).collect();
         // Users have folders with these two names too. The records go last, so that an interrupted removal
         // still finds the run.
@@ -275,7 +284,7 @@ impl PeerService {
             !name.starts_with('_') || ["_beacons", "_replicas", "_roster"].contains(&name)
         };
         if ours.iter().any(|(name, _)| is_proof(name)) {
-            tracing::info!("removing {}", site.destination.display());
+            tracing::info!("removing {}", location.destination.display());
             crate::tier::disk::DiskTier::reader(&home).delete_all_extra()?;
             ours.iter().try_for_each(|(_, path)| delete(path))?;
             shared.iter().for_each(|dir| _ = fs::remove_dir(dir));
@@ -313,8 +322,9 @@ impl PeerService {
         }
         let service = self.clone();
         let pass_on = move || {
-            let failed =
-                work.iter().filter(|(site, removal, nodes)| !service.inform(site, removal, nodes));
+            let failed = work
+                .iter()
+                .filter(|(location, removal, nodes)| !service.inform(location, removal, nodes));
             let pause = if failed.count() > 0 { RETRY_AFTER } else { Duration::ZERO };
             *locked(&service.removals.due) = service.clock.monotonic() + pause;
         };
@@ -324,10 +334,10 @@ impl PeerService {
     }
 
     /// True if all `nodes` have taken the removal.
-    fn inform(&self, site: &RunLocation, removal: &Removal, nodes: &[String]) -> bool {
+    fn inform(&self, location: &RunLocation, removal: &Removal, nodes: &[String]) -> bool {
         let query = Query::Remove { removal: removal.clone(), is_late: true };
         let answers = self
-            .peers_of(site)
+            .peers_of(location)
             .and_then(|peers| query.ask::<()>(&peers, nodes))
             .unwrap_or_default();
         let informed = Vec::from_iter(
@@ -335,7 +345,7 @@ impl PeerService {
         );
         for it in locked(&self.removals.known)
             .iter_mut()
-            .filter(|it| it.is_of(site) && it.removal == *removal)
+            .filter(|it| it.is_of(location) && it.removal == *removal)
         {
             it.informed.extend(informed.iter().copied().cloned());
         }

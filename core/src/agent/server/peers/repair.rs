@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// A node that is away for less than this may be restarting.
-const HEAL_AFTER: Duration = Duration::from_secs(10);
+const REPAIR_AFTER: Duration = Duration::from_secs(10);
 
 /// Pause between two tries for the same rank.
 const AGAIN: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ pub(in crate::agent::server) struct Repair {
 struct LostRank {
     /// The run's real directory, and the rank.
     place: (PathBuf, u32),
-    site: RunLocation,
+    location: RunLocation,
     replica_store: Arc<ReplicaStore>,
     owner: ReplicaOwner,
 }
@@ -66,20 +66,21 @@ impl PeerService {
         let Some(network) = self.network.get().filter(|network| network.is_settled()) else {
             return;
         };
-        if Arc::strong_count(&self.healer) > 1 {
+        if Arc::strong_count(&self.repair_token) > 1 {
             return; // A repair is running.
         }
         let members = self.cluster.members(&**network);
-        let patients = self.patients(&members.alive, &members.staying);
-        if patients.is_empty() {
+        let lost_ranks = self.lost_ranks(&members.alive, &members.staying);
+        if lost_ranks.is_empty() {
             return;
         }
-        let (host, turn) = (self.clone(), self.healer.clone());
+        let (host, turn) = (self.clone(), self.repair_token.clone());
         let work = move || {
             let _turn = turn;
-            for patient in &patients {
-                if !host.is_led_elsewhere(patient, &members.alive) || host.lacks_ranks(patient) {
-                    host.repair_rank(patient);
+            for lost_rank in &lost_ranks {
+                if !host.is_led_elsewhere(lost_rank, &members.alive) || host.lacks_ranks(lost_rank)
+                {
+                    host.repair_rank(lost_rank);
                 }
             }
         };
@@ -89,22 +90,22 @@ impl PeerService {
     }
 
     /// The ranks whose next try is due, newest step first.
-    fn patients(&self, alive: &BTreeSet<String>, staying: &BTreeSet<String>) -> Vec<LostRank> {
+    fn lost_ranks(&self, alive: &BTreeSet<String>, staying: &BTreeSet<String>) -> Vec<LostRank> {
         let now = self.clock.monotonic();
-        let mut healing = locked(&self.healing);
+        let mut repairs = locked(&self.repairs);
         let mut due = Vec::new();
         let mut known = BTreeSet::new();
-        for (place, (site, replica_store)) in locked(&self.replica_stores).iter() {
+        for (place, (location, replica_store)) in locked(&self.replica_stores).iter() {
             let lost = |owner: &ReplicaOwner| owner.replicas > 0 && !alive.contains(&owner.node);
             let Some(owner) = replica_store.owner().filter(lost) else { continue };
-            let is_replaced = self.is_led_anew(place, site, &owner, alive) == Some(true)
-                && !self.holds_resumed(place, site, replica_store);
+            let is_replaced = self.has_new_leader(place, location, &owner, alive) == Some(true)
+                && !self.holds_resumed(place, location, replica_store);
             if replica_store.held().is_empty() || is_replaced {
                 continue;
             }
             known.insert(place.clone());
-            let new = || Repair { next: now.saturating_add(HEAL_AFTER), copies: None };
-            let one = healing.entry(place.clone()).or_insert_with(new);
+            let new = || Repair { next: now.saturating_add(REPAIR_AFTER), copies: None };
+            let one = repairs.entry(place.clone()).or_insert_with(new);
             // A node with a replica may be lost by now. Or it may be about to go away, while another
             // node could have the replica.
             let good = |all: &BTreeSet<String>| {
@@ -117,40 +118,40 @@ impl PeerService {
             one.next = now.saturating_add(AGAIN);
             due.push(LostRank {
                 place: place.clone(),
-                site: site.clone(),
+                location: location.clone(),
                 replica_store: replica_store.clone(),
                 owner,
             });
         }
-        healing.retain(|place, _| known.contains(place));
-        due.sort_by_cached_key(|patient| {
-            std::cmp::Reverse(patient.replica_store.held().into_iter().next())
+        repairs.retain(|place, _| known.contains(place));
+        due.sort_by_cached_key(|lost_rank| {
+            std::cmp::Reverse(lost_rank.replica_store.held().into_iter().next())
         });
         due
     }
 
     /// Whether the leader of a newer attempt is alive. `None`: this agent knows no leader.
-    fn is_led_anew(
+    fn has_new_leader(
         &self,
         place: &(PathBuf, u32),
-        site: &RunLocation,
+        location: &RunLocation,
         owner: &ReplicaOwner,
         alive: &BTreeSet<String>,
     ) -> Option<bool> {
-        let led = self.cluster.led_at(&place.0, site.uid)?;
+        let led = self.cluster.led_at(&place.0, location.uid)?;
         Some(led.record.attempt.number > owner.attempt && alive.contains(&led.node))
     }
 
     /// The same. If this agent knows no leader, because it was away when the record was sent, it asks
     /// others.
-    fn is_led_elsewhere(&self, patient: &LostRank, alive: &BTreeSet<String>) -> bool {
-        let LostRank { place, site, owner, .. } = patient;
-        let led = || self.is_led_anew(place, site, owner, alive);
+    fn is_led_elsewhere(&self, lost_rank: &LostRank, alive: &BTreeSet<String>) -> bool {
+        let LostRank { place, location, owner, .. } = lost_rank;
+        let led = || self.has_new_leader(place, location, owner, alive);
         let Some(network) = self.network.get().filter(|_| led().is_none()) else {
             return led() == Some(true);
         };
         let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, site: site.clone(), cluster };
+        let peers = Peers { network, location: location.clone(), cluster };
         for node in peers.others().iter().take(ASKED_MAX) {
             if let Err(e) = ask_who_leads(&peers, &node.name) {
                 tracing::debug!(
@@ -167,26 +168,27 @@ impl PeerService {
     fn holds_resumed(
         &self,
         place: &(PathBuf, u32),
-        site: &RunLocation,
+        location: &RunLocation,
         store: &ReplicaStore,
     ) -> bool {
-        let parent = self.cluster.led_at(&place.0, site.uid).and_then(|led| led.record.parent);
+        let parent = self.cluster.led_at(&place.0, location.uid).and_then(|led| led.record.parent);
         parent.is_some_and(|parent| store.held().contains(&parent.key()))
     }
 
     /// Whether the newest attempt resumes from a step that is held for `lost`, and still waits for ranks.
     fn lacks_ranks(&self, lost: &LostRank) -> bool {
-        let LostRank { place, site, replica_store, .. } = lost;
-        let Some((network, led)) = self.network.get().zip(self.cluster.led_at(&place.0, site.uid))
+        let LostRank { place, location, replica_store, .. } = lost;
+        let Some((network, led)) =
+            self.network.get().zip(self.cluster.led_at(&place.0, location.uid))
         else {
             return false;
         };
         let savers = led.record.savers.len();
-        if savers == 1 || !self.holds_resumed(place, site, replica_store) {
+        if savers == 1 || !self.holds_resumed(place, location, replica_store) {
             return false;
         }
         let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, site: site.clone(), cluster };
+        let peers = Peers { network, location: location.clone(), cluster };
         let ask = Ask::Roster(wire::Roster { attempt: led.record.attempt.dir(), by_node: true });
         match peers.ask_leader(&led.node, ask) {
             // An older agent names the node of each rank.
@@ -195,11 +197,11 @@ impl PeerService {
         }
     }
 
-    fn repair_rank(&self, patient: &LostRank) {
-        let LostRank { place, site, replica_store, owner } = patient;
-        let (run, rank) = (site.destination.display(), Rank(place.1));
-        let healed = self.act_as(site).and_then(|()| self.send_replicas(patient));
-        match healed {
+    fn repair_rank(&self, lost_rank: &LostRank) {
+        let LostRank { place, location, replica_store, owner } = lost_rank;
+        let (run, rank) = (location.destination.display(), Rank(place.1));
+        let repaired = self.act_as(location).and_then(|()| self.send_replicas(lost_rank));
+        match repaired {
             Ok(copies) if copies.len() >= owner.replicas => {
                 let all: Vec<&str> = copies.iter().map(String::as_str).collect();
                 let step = replica_store.held().into_iter().next();
@@ -209,8 +211,8 @@ impl PeerService {
                     owner.node,
                     all.join(" and ")
                 );
-                let mut healing = locked(&self.healing);
-                if let Some(one) = healing.get_mut(place) {
+                let mut repairs = locked(&self.repairs);
+                if let Some(one) = repairs.get_mut(place) {
                     one.copies = Some(copies);
                 }
             }
@@ -226,12 +228,12 @@ impl PeerService {
 
     /// Sends everything that this node holds for the rank to other nodes, newest step first. Returns
     /// the nodes that now have the newest one.
-    fn send_replicas(&self, patient: &LostRank) -> Result<BTreeSet<String>> {
-        let LostRank { place, site, replica_store, owner } = patient;
+    fn send_replicas(&self, lost_rank: &LostRank) -> Result<BTreeSet<String>> {
+        let LostRank { place, location, replica_store, owner } = lost_rank;
         let rank = Rank(place.1);
         let Some(network) = self.network.get() else { return Ok(BTreeSet::new()) };
         let (network, cluster) = (network.clone(), self.cluster.clone());
-        let peers = Peers { network, site: site.clone(), cluster };
+        let peers = Peers { network, location: location.clone(), cluster };
         let held = replica_store.held();
         let mut first = None;
         for key in &held {
@@ -277,7 +279,7 @@ impl PeerService {
             manifest: &bytes,
             payload: &manifest.payload,
             source: &*source,
-            arrived: &|bytes| add(&self.tally.healed_bytes, bytes),
+            arrived: &|bytes| add(&self.transfer_counters.repaired_bytes, bytes),
             attempt: owner.attempt,
             replicas: owner.replicas,
             owner: Some(&owner.node),

@@ -50,23 +50,23 @@ impl PeerService {
     /// The store for replicas of a rank of another node. Creates it if there is none.
     pub(in crate::agent::server) fn replica_store(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         rank: Rank,
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
-        let place = (crate::config::real(&site.destination), rank.0);
-        self.ram.touch(self, site);
-        let newest = self.cluster.led(site).map(|led| led.record.attempt.number);
-        self.leave_to_replicas(site, &place, &|attempt| Some(attempt) < newest);
-        self.open_store(site, place)
+        let place = (crate::config::real(&location.destination), rank.0);
+        self.ram.touch(self, location);
+        let newest = self.cluster.led(location).map(|led| led.record.attempt.number);
+        self.leave_to_replicas(location, &place, &|attempt| Some(attempt) < newest);
+        self.open_store(location, place)
     }
 
     fn open_store(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         place: (PathBuf, u32),
     ) -> Result<((PathBuf, u32), Arc<ReplicaStore>)> {
         let (rank, ram_dir, budget) =
-            (Rank(place.1), self.ram_dir(site), self.budget(site, false)?);
+            (Rank(place.1), self.ram_dir(location), self.budget(location, false)?);
         let mut replica_stores = locked(&self.replica_stores);
         if self.owns(&place) {
             return Err(Error::Fenced {
@@ -76,11 +76,15 @@ impl PeerService {
         if let Some((_, replica_store)) = replica_stores.get(&place) {
             return Ok((place, replica_store.clone()));
         }
-        Origin::check(&ram_dir, &site.destination)?;
-        let replica_store =
-            Arc::new(ReplicaStore::open(site.destination.clone(), ram_dir.clone(), rank, budget)?);
-        Origin::name(&ram_dir, &site.destination)?;
-        replica_stores.insert(place.clone(), (site.clone(), replica_store.clone()));
+        Origin::check(&ram_dir, &location.destination)?;
+        let replica_store = Arc::new(ReplicaStore::open(
+            location.destination.clone(),
+            ram_dir.clone(),
+            rank,
+            budget,
+        )?);
+        Origin::name(&ram_dir, &location.destination)?;
+        replica_stores.insert(place.clone(), (location.clone(), replica_store.clone()));
         Ok((place, replica_store))
     }
 
@@ -88,10 +92,10 @@ impl PeerService {
     /// `has_trainer`, a payload without a manifest may be one that a restore is writing.
     pub(in crate::agent::server) fn adopt_stores(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         has_trainer: bool,
     ) -> Result<Vec<(u32, Arc<ReplicaStore>)>> {
-        let (dir, ram_dir) = (crate::config::real(&site.destination), self.ram_dir(site));
+        let (dir, ram_dir) = (crate::config::real(&location.destination), self.ram_dir(location));
         let ram = MemoryTier::reader(&ram_dir);
         let found = survey(&[&ram])?;
         self.drop_empty_stores();
@@ -102,7 +106,7 @@ impl PeerService {
                 && listings
                     .any(|at| at.payloads.contains_key(&rank) && !at.manifests.contains(&rank));
             let is_hosted = self.entry_at(&place).is_some_and(|entry| entry.seen().is_some());
-            if is_hosted || is_written || self.may_reconnect(site, rank) {
+            if is_hosted || is_written || self.may_reconnect(location, rank) {
                 continue;
             }
             let known = locked(&self.replica_stores).get(&place).map(|(_, store)| store.clone());
@@ -113,22 +117,23 @@ impl PeerService {
                     store.adopt_again()?;
                 }
             } else if !lock::live_lock(&ram_dir, rank).exists()
-                && !lock::is_held(&lock::rank_lock(&self.home(site), rank))?
+                && !lock::is_held(&lock::rank_lock(&self.home(location), rank))?
             {
-                match self.open_store(site, place) {
+                match self.open_store(location, place) {
                     Ok(_) | Err(Error::Fenced { .. }) => {} // The rank may have come meanwhile.
                     Err(e) => return Err(e),
                 }
             }
         }
         let stores = locked(&self.replica_stores);
-        let of_run = stores.iter().filter(|(place, (of, _))| place.0 == dir && of.uid == site.uid);
+        let of_run =
+            stores.iter().filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid);
         Ok(of_run.map(|(place, (_, store))| (place.1, store.clone())).collect())
     }
 
     /// Checks that the slots which live ranks of this node have yet to create still fit. A replica can go to
     /// another node, and a slot cannot.
-    pub(super) fn check_room_for_own_slots(&self, site: &RunLocation) -> Result<()> {
+    pub(super) fn check_room_for_own_slots(&self, location: &RunLocation) -> Result<()> {
         let missing = |hosted: &Arc<HostedRank>| {
             let storage = &hosted.session.storage;
             let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);
@@ -139,15 +144,15 @@ impl PeerService {
         match self.hosted_ranks().iter().map(missing).sum() {
             0 => Ok(()),
             bytes => {
-                let budget = self.budget(site, false)?.with_quotas(Arc::default());
+                let budget = self.budget(location, false)?.with_quotas(Arc::default());
                 budget.check(bytes, "the remaining slots of this node's own ranks")
             }
         }
     }
 
     /// The bytes of the budget that a run can have: what other live jobs on this node need is left out.
-    pub(super) fn room_for(&self, site: &RunLocation) -> Result<u64> {
-        let ram_dir = self.ram_dir(site);
+    pub(super) fn room_for(&self, location: &RunLocation) -> Result<u64> {
+        let ram_dir = self.ram_dir(location);
         let needs = |hosted: &Arc<HostedRank>| {
             let storage = &hosted.session.storage;
             let size = storage.pool.bytes().checked_div(storage.pool.inodes().len() as u64)?;
@@ -158,7 +163,7 @@ impl PeerService {
             })
         };
         let others = self.hosted_ranks().iter().filter_map(needs).sum();
-        let budget = self.budget(site, false)?;
+        let budget = self.budget(location, false)?;
         Ok(budget.within_quotas(budget.limit(budget.used()?)?.0.saturating_sub(others)))
     }
 
@@ -169,26 +174,26 @@ impl PeerService {
     }
 
     /// Whether the run has a session, a store or a shard on this node.
-    pub(in crate::agent::server) fn has_ranks_of(&self, site: &RunLocation) -> Result<bool> {
-        let dir = crate::config::real(&site.destination);
+    pub(in crate::agent::server) fn has_ranks_of(&self, location: &RunLocation) -> Result<bool> {
+        let dir = crate::config::real(&location.destination);
         let has_store = locked(&self.replica_stores).keys().any(|place| place.0 == dir);
         Ok(has_store
             || self.rank_entries().iter().any(|(place, _)| place.0 == dir && self.owns(place))
-            || !ranks_in(&MemoryTier::reader(&self.ram_dir(site)))?.is_empty())
+            || !ranks_in(&MemoryTier::reader(&self.ram_dir(location)))?.is_empty())
     }
 
     /// Ends the session of a rank whose trainer is dead, if its attempt `is_over`. Its shards stay, and
     /// become replicas.
     pub(in crate::agent::server) fn leave_to_replicas(
         &self,
-        site: &RunLocation,
+        location: &RunLocation,
         place: &(PathBuf, u32),
         is_over: &dyn Fn(u32) -> bool,
     ) {
         let Some(rank_entry) = self.entry_at(place) else { return };
         let has_ended = |hosted: &HostedRank| {
             let running = hosted.session.running();
-            hosted.who.uid == site.uid
+            hosted.who.uid == location.uid
                 && running.is_some_and(|(own, _)| is_over(own.attempt.number))
         };
         if !rank_entry.seen().is_some_and(|hosted| has_ended(&hosted)) {
@@ -254,21 +259,21 @@ impl PeerService {
         let name = file.display().to_string();
         let note = Note::open(&bytes, &name)?;
         let rank = Rank(note.rank);
-        let site = RunLocation::of(wire::Site {
+        let location = RunLocation::of(wire::Site {
             destination: note.destination.as_os_str().as_bytes().to_vec(),
             uid: who.uid,
             gid: who.gid,
             groups: who.groups,
         })?;
-        let ram_dir = self.ram_dir(&site);
+        let ram_dir = self.ram_dir(&location);
         if file != ram_dir.join(replica_owner::name(rank)) {
             return Err(Error::damaged(name, "it is stored in the wrong directory"));
         }
-        let lock = lock::rank_lock(&self.home(&site), rank);
+        let lock = lock::rank_lock(&self.home(&location), rank);
         if ram_dir.join(recover::name(rank.0)).exists() || lock::is_held(&lock)? {
             return Ok(()); // The rank is on this node now, and owns the slots.
         }
-        let (_, replica_store) = self.replica_store(&site, rank)?;
+        let (_, replica_store) = self.replica_store(&location, rank)?;
         if !replica_store.held().is_empty() {
             replica_store.recall(note.owner);
         }

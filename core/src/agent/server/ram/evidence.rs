@@ -110,8 +110,8 @@ impl Evidence {
             runs_on: BTreeMap::new(),
             is_on_two_disks: false,
             earlier,
-            disk: DiskTier::reader(&run.service.home(&run.site)),
-            is_bucket_only: run.site.destination.to_str().is_some_and(is_url),
+            disk: DiskTier::reader(&run.service.home(&run.location)),
+            is_bucket_only: run.location.destination.to_str().is_some_and(is_url),
             others: None,
         };
         let Some(peers) = run.peers() else {
@@ -133,7 +133,7 @@ impl Evidence {
         }
         nodes.extend(all.runs_on.values().cloned().chain([peers.network.me()]));
         nodes.extend(members.partners(1, &BTreeSet::new()));
-        nodes.extend(peers.cluster.led(&peers.site).map(|led| led.node.clone()));
+        nodes.extend(peers.cluster.led(&peers.location).map(|led| led.node.clone()));
         let is_asked = |node: &&String| scope == Scope::All || nodes.contains(*node);
         let nodes: Vec<String> = members.alive.iter().filter(is_asked).cloned().collect();
         let within = if is_awaited { REQUEST_WITHIN } else { ANSWER_WITHIN };
@@ -184,7 +184,8 @@ impl Evidence {
     /// Asks the leader of the newest attempt where these ranks run, if that attempt has resumed.
     fn nodes_of(&self, peers: &Peers, ranks: &[u32]) -> Option<BTreeMap<u32, String>> {
         let newest = self.history.newest.as_ref().filter(|newest| newest.parent.is_some())?;
-        let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == newest.attempt);
+        let led =
+            peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         let leader = led.filter(|_| !ranks.is_empty())?.node.clone();
         let mut nodes = BTreeMap::from([(*newest.savers.first()?, leader.clone())]);
         let ask = Ask::Roster(wire::Roster { attempt: newest.attempt.dir(), by_node: true });
@@ -202,7 +203,8 @@ impl Evidence {
     /// Asks the leader of the newest attempt about `key`. `None`: it cannot tell now.
     fn progress(&self, run: &RunMemory, key: &CheckpointKey) -> Option<EarlierProgress> {
         let ((peers, _), newest) = (self.others.as_ref()?, self.history.newest.as_ref()?);
-        let led = peers.cluster.led(&peers.site).filter(|led| led.record.attempt == newest.attempt);
+        let led =
+            peers.cluster.led(&peers.location).filter(|led| led.record.attempt == newest.attempt);
         if let Some(led) = led {
             return match ask_leader(peers, format!("{PROGRESS}{}", key.step.0))? {
                 Ok(decided) => Some(EarlierProgress::parse(&decided.text.unwrap_or_default())),
@@ -215,7 +217,7 @@ impl Evidence {
         // A leader on this node restores its shard before it announces the attempt.
         let here = LocalDecisions::sole([self.disk.root(), &run.ram_dir], &newest.attempt, 0);
         let here = Decisions::spread_from(Arc::new(here));
-        here.has_whole_backlog().ok()?.then(|| recorded_in(&here, key))?
+        here.has_complete_backlog().ok()?.then(|| recorded_in(&here, key))?
     }
 
     /// The same for an agent that knows no other ones.
@@ -278,7 +280,7 @@ impl Evidence {
     /// Whether the leader of the newest attempt may have a live trainer.
     pub(super) fn may_be_led(&self) -> bool {
         let Some((peers, inventory)) = &self.others else { return false };
-        peers.cluster.led(&peers.site).is_some_and(|led| {
+        peers.cluster.led(&peers.location).is_some_and(|led| {
             inventory.nodes().contains(&led.node) && !inventory.has_file(&led.node, NO_TRAINER)
         })
     }
@@ -309,7 +311,7 @@ impl Evidence {
             }
         }
         if self.is_bucket_only && reason > Reason::Durable && !self.reported(key).is_kept {
-            let leader = peers.cluster.led(&peers.site);
+            let leader = peers.cluster.led(&peers.location);
             let leader =
                 leader.as_ref().and_then(|led| Some((&*led.node, *led.record.savers.first()?)));
             for (node, rank) in source.map(|node| (node, rank)).into_iter().chain(leader) {
@@ -388,8 +390,10 @@ fn has_all_of_job(peers: &Peers, inventory: &Arc<Inventory>) -> Result<bool> {
 
 /// Asks the leader for the decision `name`. `None`: no live node is known to lead.
 fn ask_leader(peers: &Peers, name: String) -> Option<Result<wire::Decided>> {
-    let led =
-        peers.cluster.led(&peers.site).filter(|led| peers.members().alive.contains(&led.node))?;
+    let led = peers
+        .cluster
+        .led(&peers.location)
+        .filter(|led| peers.members().alive.contains(&led.node))?;
     let ask = wire::Decide { attempt: led.record.attempt.dir(), name, text: None, remove: false };
     match peers.ask_within(&led.node, Ask::Decide(ask), REQUEST_WITHIN) {
         Ok(Answer::Decided(decided)) => Some(Ok(decided)),

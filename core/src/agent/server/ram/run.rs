@@ -29,7 +29,7 @@ use crate::{
 
 /// Something that takes memory.
 #[derive(Clone, Debug)]
-pub(super) struct Holding {
+pub(super) struct Allocation {
     pub(super) reason: Reason,
     /// `None` for empty slots and for records.
     key: Option<CheckpointKey>,
@@ -46,7 +46,7 @@ enum Holder {
     Records,
 }
 
-impl Holding {
+impl Allocation {
     pub(super) const RECORDS: Self =
         Self { reason: Reason::Records, key: None, holder: Holder::Records };
 
@@ -57,7 +57,7 @@ impl Holding {
     }
 }
 
-impl fmt::Display for Holding {
+impl fmt::Display for Allocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.holder, &self.key) {
             (Holder::Session(rank) | Holder::Store(rank, ..), Some(key)) => {
@@ -85,7 +85,7 @@ pub(super) enum Eviction {
 /// What a run holds and no live job needs.
 #[derive(Debug, Default)]
 pub(super) struct Assessment {
-    pub(super) holdings: Vec<Holding>,
+    pub(super) holdings: Vec<Allocation>,
     /// A last copy is being written to this node's disk.
     pub(super) is_writing: bool,
     /// The attempt with this number is expected to make another copy of a last one.
@@ -142,7 +142,7 @@ impl RunMemory {
         self.hand_over(|attempt| attempt < number);
         let (live, gone): (Vec<_>, Vec<_>) =
             self.sessions().into_iter().partition(|hosted| hosted.trainer().is_some());
-        let mut stores = service.adopt_stores(&self.site, !live.is_empty())?;
+        let mut stores = service.adopt_stores(&self.location, !live.is_empty())?;
         let is_own = requester.is_some_and(|requester| requester.run == self.key);
         // A live job's replicas need no question to other nodes, unless some may give way to the job itself.
         let is_current = |owner: &ReplicaOwner| owner.attempt >= number;
@@ -163,7 +163,7 @@ impl RunMemory {
             Evidence::gather(self, history, (scope, requester.is_some()), &stores, &parity)?;
         if evidence.is_deleted && !gone.is_empty() {
             self.hand_over(|_| true); // A flush would create the directory again.
-            stores = service.adopt_stores(&self.site, !live.is_empty())?;
+            stores = service.adopt_stores(&self.location, !live.is_empty())?;
         }
 
         let is_copying = is_own && evidence.is_copy_pending();
@@ -195,7 +195,7 @@ impl RunMemory {
             if !is_live {
                 service.end_stalled_arrivals(&(self.key.0.clone(), rank));
                 let holder = holder.clone();
-                found.holdings.push(Holding { reason: Reason::Empty, key: None, holder });
+                found.holdings.push(Allocation { reason: Reason::Empty, key: None, holder });
             }
             for key in
                 store.held().into_iter().filter(|key| !is_live || key.attempt.number < number)
@@ -221,7 +221,7 @@ impl RunMemory {
                     }
                     _ => reason,
                 };
-                found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
+                found.holdings.push(Allocation { reason, key: Some(key), holder: holder.clone() });
             }
         }
         let has_slots = !live.is_empty() || found.holdings.iter().any(|held| held.key.is_some());
@@ -241,7 +241,7 @@ impl RunMemory {
                 found.needs_all |= reason == Reason::Resumed && is_on_disk && scope != Scope::All;
             }
             let holder = Holder::Parity(stem.clone());
-            found.holdings.push(Holding { reason, key: Some(key.clone()), holder });
+            found.holdings.push(Allocation { reason, key: Some(key.clone()), holder });
         }
         // Only the job itself may give up what protects it.
         let fallbacks = found.holdings.iter_mut().filter(|held| held.reason == Reason::Fallback);
@@ -251,7 +251,7 @@ impl RunMemory {
         let has = |reason: Reason| found.holdings.iter().any(|held| held.reason == reason);
         let (has_last, has_duplicate) = (has(Reason::LastCopy), has(Reason::Duplicate));
         let is_flushed = live.is_empty() && (has_last || has_duplicate) && evidence.ask_to_flush();
-        let is_fetched = |held: &Holding| held.reason == Reason::LastCopy && held.key == parent;
+        let is_fetched = |held: &Allocation| held.reason == Reason::LastCopy && held.key == parent;
         let is_starting = evidence.may_be_led() && found.holdings.iter().any(is_fetched);
         if (has_last && is_flushed) || is_starting {
             found.awaits = Some(number);
@@ -272,12 +272,16 @@ impl RunMemory {
         persister.flush_now();
         let is_durable = hosted.may_free_slots();
         let holder = Holder::Session(rank);
-        found.holdings.push(Holding { reason: Reason::Empty, key: None, holder: holder.clone() });
+        found.holdings.push(Allocation {
+            reason: Reason::Empty,
+            key: None,
+            holder: holder.clone(),
+        });
         for key in pool.holds() {
             let shard = Shard { key: &key, rank, source: None };
             let reason =
                 if is_durable { Reason::Durable } else { evidence.place_of_shard(&shard)? };
-            found.holdings.push(Holding { reason, key: Some(key), holder: holder.clone() });
+            found.holdings.push(Allocation { reason, key: Some(key), holder: holder.clone() });
         }
         if !is_durable && persister.trouble().is_none() {
             found.is_writing |= persister.carrying().is_some();
@@ -289,7 +293,7 @@ impl RunMemory {
     /// The newest attempt, from the records in RAM and from the leader's announcement.
     fn history(&self) -> History {
         let stored = Attempts::load(&[&self.ram()]).ok().and_then(|all| all.newest().cloned());
-        let led = self.service.cluster.led(&self.site).map(|led| led.record.clone());
+        let led = self.service.cluster.led(&self.location).map(|led| led.record.clone());
         let newest = match (stored, led) {
             (Some(stored), Some(led))
                 if led.run_id == stored.run_id && led.attempt.number > stored.attempt.number =>
@@ -305,7 +309,7 @@ impl RunMemory {
     fn hand_over(&self, is_over: impl Fn(u32) -> bool) {
         for hosted in self.sessions() {
             let place = (self.key.0.clone(), hosted.session.storage.config.rank);
-            self.service.leave_to_replicas(&self.site, &place, &is_over);
+            self.service.leave_to_replicas(&self.location, &place, &is_over);
         }
     }
 
@@ -332,7 +336,7 @@ impl RunMemory {
 
     /// Notes if only records are left, so that the run is not checked any more.
     fn note_if_empty(&self) -> Result<()> {
-        if self.service.has_ranks_of(&self.site)? || !parity::held(&self.ram())?.is_empty() {
+        if self.service.has_ranks_of(&self.location)? || !parity::held(&self.ram())?.is_empty() {
             return Ok(());
         }
         let bytes = bytes_below(&self.ram_dir).at("count the files below", &self.ram_dir)?;
@@ -347,7 +351,7 @@ impl RunMemory {
 
     /// Frees `holding`, unless it has come into use since it was assessed. If it has to go to disk first and
     /// cannot, returns why it stays.
-    pub(super) fn evict(&self, holding: &Holding) -> Result<Eviction> {
+    pub(super) fn evict(&self, holding: &Allocation) -> Result<Eviction> {
         let (service, key, mut reason) = (&self.service, holding.key.as_ref(), holding.reason);
         // The session itself decides about its slots.
         if reason.needs_disk() && !matches!(holding.holder, Holder::Session(_)) {
@@ -390,18 +394,18 @@ impl RunMemory {
     }
 
     /// Copies a shard to this node's disk, where the rank in charge and the next start find it.
-    fn write_to_disk(&self, holding: &Holding) -> Result<()> {
+    fn write_to_disk(&self, holding: &Allocation) -> Result<()> {
         let (Holder::Store(rank, ..), Some(key)) = (&holding.holder, &holding.key) else {
             return Err(Error::invalid(
                 "parity data is stored in RAM only, and cannot be written to disk",
             ));
         };
-        let (home, rank) = (self.service.home(&self.site), Rank(*rank));
+        let (home, rank) = (self.service.home(&self.location), Rank(*rank));
         // A write would create the directory of a deleted run again.
-        if self.site.destination.to_str().is_some_and(is_url) || !home.exists() {
+        if self.location.destination.to_str().is_some_and(is_url) || !home.exists() {
             return Err(Error::invalid("the run has no directory on this node's disk"));
         }
-        let quotas = self.service.disk_quotas(&self.site);
+        let quotas = self.service.disk_quotas(&self.location);
         let disk = node_disk::writer(&home)?.within(quotas);
         spill_shard(Arc::new(self.ram()), &disk, key, rank)
     }

@@ -12,7 +12,7 @@ use crc32fast::Hasher;
 use md5::{Digest as _, Md5};
 use tokio::sync::mpsc;
 
-use super::{Trouble, Upload};
+use super::{Upload, UploadError};
 use crate::{
     error::{Error, Result},
     format::chunk::CHUNK_BYTES,
@@ -77,7 +77,7 @@ impl Upload<'_> {
         offset: u64,
         len: u64,
         request: impl Fn(Body) -> F,
-    ) -> Result<T, Trouble>
+    ) -> Result<T, UploadError>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
@@ -123,15 +123,15 @@ impl Upload<'_> {
                         self.stalled,
                         feed.send(Err(io::Error::other("the upload was cancelled"))),
                     );
-                    Err(Trouble::Ours(e))
+                    Err(UploadError::Ours(e))
                 }
             }
         };
         once.retry(patience())
-            .when(Trouble::passes())
+            .when(UploadError::passes())
             .notify(|trouble, pause| {
-                if let Trouble::Theirs(failure) = trouble {
-                    tracing::debug!("{}: {failure}: retrying in {pause:?}", self.deed("write"));
+                if let UploadError::Theirs(failure) = trouble {
+                    tracing::debug!("{}: {failure}: retrying in {pause:?}", self.action("write"));
                 }
             })
             .call()
@@ -144,7 +144,7 @@ impl Upload<'_> {
         len: u64,
         crc: u32,
         checksums: Checksums,
-    ) -> Result<Digest, Trouble> {
+    ) -> Result<Digest, UploadError> {
         if checksums != Checksums::Md5 {
             return Ok(Digest::Crc32(crc));
         }
@@ -154,7 +154,7 @@ impl Upload<'_> {
             md5.update(bytes);
             Ok(ControlFlow::Continue(()))
         });
-        hashed.map_err(Trouble::Ours)?;
+        hashed.map_err(UploadError::Ours)?;
         Ok(Digest::Md5(md5.finalize().into()))
     }
 }
@@ -164,16 +164,16 @@ struct Abort<T>(tokio::task::JoinHandle<T>);
 
 impl<T> Abort<Result<T, Failure>> {
     /// Waits for the answer, at most `within` if the request does not limit its own time.
-    fn answer(mut self, within: Option<Duration>) -> Result<T, Trouble> {
+    fn answer(mut self, within: Option<Duration>) -> Result<T, UploadError> {
         let answer = match within {
             None => Some(wait(&mut self.0)),
             Some(within) => wait_within(within, &mut self.0),
         };
         match answer {
-            Some(Ok(answer)) => answer.map_err(Trouble::Theirs),
-            Some(Err(e)) => {
-                Err(Trouble::Ours(Error::Bug(format!("the task of an upload request failed: {e}"))))
-            }
+            Some(Ok(answer)) => answer.map_err(UploadError::Theirs),
+            Some(Err(e)) => Err(UploadError::Ours(Error::Bug(format!(
+                "the task of an upload request failed: {e}"
+            )))),
             None => {
                 let seconds = within.unwrap_or_default().as_secs();
                 let why = format!("no answer within {seconds} s after all bytes were sent");
