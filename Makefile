@@ -271,8 +271,9 @@ develop: $(TOOLS)
 	@$(BIN)/uv pip install --quiet --no-cache --python $(BIN)/python --reinstall --no-deps build/test-wheel/*.whl
 
 # Two wheels: one for the stable ABI, and one for free-threaded Python, which need not be installed.
+# The files of a source package have a fixed date, so cargo would reuse the build of an older source.
 dist: $(DIST)
-	@rm -rf build/dist
+	@rm -rf build/dist $(TARGET)/release/.fingerprint/tierkeep-* $(TARGET)/*/release/.fingerprint/tierkeep-*
 	@echo "building tierkeep from its source package: some minutes" >&2
 	PATH="$(abspath $(BIN)):$$PATH" CARGO_TARGET_DIR=$(abspath $(TARGET)) maturin build --release --locked $(QUIET) \
 		--manifest-path python/Cargo.toml --interpreter python python3.14t \
@@ -493,12 +494,11 @@ arm-tools: | $(TOOLS)
 	@[ -x $(ARM_RUST)/bin/cargo ] || { $(call conda-create,$(notdir $(ARM_RUST)),rust=$(RUST_VERSION) rust-src); }
 
 test-arm: arm-tools
-	PATH="$(abspath $(ARM_RUST))/bin:$$PATH" RUSTC_BOOTSTRAP=1 CARGO_INCREMENTAL=0 \
-		CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+	PATH="$(abspath $(ARM_RUST))/bin:$$PATH" RUSTC_BOOTSTRAP=1 CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
 		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
 		CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu" \
 		cargo test -Zbuild-std --target aarch64-unknown-linux-gnu --target-dir $(TARGET)/arm \
-		$(ARM_TESTS) $(CARGO_TEST_ARGS)
+		--config profile.dev.package.tierkeep.opt-level=1 $(ARM_TESTS) $(CARGO_TEST_ARGS)
 endif
 
 sim:
