@@ -261,7 +261,7 @@ def test_pickle_is_used_only_for_explicitly_allowed_types() -> None:
     assert decode(text, (name,))["c"].x == 5
     with pytest.raises(tierkeep.InvalidError, match="allow_pickle") as caught:
         decode(text)
-    assert "(at c)" in str(caught.value.__notes__)
+    caught.match(r"\(at c\)")
     with pytest.raises(tierkeep.InvalidError, match="test_tree:Custom"):
         decode(text, ("other:Name",))
 

@@ -57,6 +57,7 @@ impl Float {
 impl Float {
     /// Removes the signs from a word of eight bytes. For a double this keeps the upper half only, which
     /// is enough to recognise infinity and NaN.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
     pub(super) fn mask(self) -> u64 {
         match self {
             Self::F64 => 0x7fff_ffff_0000_0000,
@@ -67,6 +68,7 @@ impl Float {
     }
 
     /// The width of the lanes that the greatest number is taken over, in bytes.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
     pub(super) fn lane_bytes(self) -> usize {
         match self {
             Self::F64 | Self::F32 => 4,
@@ -94,6 +96,7 @@ pub(crate) struct Numbers {
 }
 
 impl Numbers {
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
     pub(super) fn of(greatest: u64, sum: u64) -> Self {
         Self { greatest, sum }
     }
