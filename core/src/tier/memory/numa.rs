@@ -102,6 +102,7 @@ fn numbers(list: &str) -> Vec<usize> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods)] // The tests write stand-ins for files in sysfs.
 mod tests {
     use super::*;
 
