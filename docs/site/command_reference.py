@@ -40,9 +40,18 @@ def commands() -> list[Command]:
     items = dict(
         re.findall(r"^pub\(crate\) (?:struct|enum) (\w+) \{\n(.*?)^\}", source, re.M | re.S)
     )
+    items["AgentArgs"] = agent_fields(source)
     about = search(rf"{DOC}#\[derive\(Debug, Parser\)\]", source)
     exit_codes = search(r'(?s)const EXIT_CODES: &str = "(.*?)";', source)
     return list(walk(items, "Cli", Command("tierkeep", paragraphs(about), [], exit_codes)))
+
+
+def agent_fields(source: str) -> str:
+    """The fields that the macro `settings!` generates."""
+    fixed = search(r"(?s)struct AgentArgs \{\n(.*?) +\$\(\n", source)
+    rows = search(r"(?ms)^settings! \{\n(.*?)^\}", source)
+    field = r"    #[arg(long, value_name = \2)]\n    \1: Option<OsString>,"
+    return re.sub(r"(?m)^ {8}", "", fixed) + re.sub(r'(?m)^    (\w+): "\w+", (".*");', field, rows)
 
 
 def walk(items: dict[str, str], struct: str, command: Command) -> Iterator[Command]:
