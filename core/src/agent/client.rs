@@ -448,7 +448,9 @@ impl Session for AgentSession {
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {
-        let meta = serde_json::to_vec(meta).map_err(|e| Error::Bug(format!("a note: {e}")))?;
+        let meta = serde_json::to_vec(meta).map_err(|e| {
+            Error::Bug(format!("could not encode the metrics and tags of a checkpoint: {e}"))
+        })?;
         let (answer, _) =
             self.connection.ask(Call::Note(wire::Note { step: key.step.0, meta }), SHORT)?;
         self.shared.learn_from(answer);

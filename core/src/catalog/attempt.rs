@@ -399,7 +399,7 @@ pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<
 fn store_once(tiers: &[&dyn Tier], draft: &AttemptRecord, bytes: &[u8]) -> Result<bool> {
     let Some((first, copies)) = tiers.split_first() else {
         return Err(Error::Bug(
-            "there is no storage in which to record this launch of the job".into(),
+            "the job has neither a folder nor a bucket for its metadata".into(),
         ));
     };
     let name = attempt_file(draft.attempt.number);

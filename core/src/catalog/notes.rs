@@ -175,7 +175,9 @@ fn has_gone(tiers: &[Arc<dyn Tier>], home: &dyn Tier, key: &CheckpointKey) -> Re
 /// The tier did not answer.
 pub fn write(tier: &dyn Tier, key: &CheckpointKey, rank: Rank, meta: &Meta) -> Result<()> {
     let note = Note { format: record::FORMAT, meta: meta.clone() };
-    let body = serde_json::to_vec(&note).map_err(|e| Error::Bug(format!("a note: {e}")))?;
+    let body = serde_json::to_vec(&note).map_err(|e| {
+        Error::Bug(format!("could not encode the metrics and tags of a checkpoint: {e}"))
+    })?;
     let bytes = record::seal(&body);
     let mut number = Notes::of(&[tier])?.next(key, rank);
     loop {

@@ -272,7 +272,10 @@ fn lineage_once(
 
 fn parent_of(attempts: &Attempts, key: &CheckpointKey) -> Result<Parent> {
     let record = attempts.find_or_rebuild(&key.attempt).ok_or_else(|| Error::NotFound {
-        what: format!("the record of attempt {}, which saved {},", key.attempt.number, key.step),
+        what: format!(
+            "the metadata file of job launch (attempt) {}, which saved {},",
+            key.attempt.number, key.step
+        ),
     })?;
     Ok(Parent { attempt: record.attempt, step: key.step.0 })
 }

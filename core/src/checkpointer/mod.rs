@@ -385,7 +385,7 @@ impl Checkpointer {
         // The first save came without `restore`. That is right for a new run, and an error for any other.
         self.begin(&StartOptions { only_new: true, ..StartOptions::default() })?;
         self.inner.owner.running_attempt().ok_or_else(|| {
-            Error::Bug("the run is not open although it has just been started".into())
+            Error::Bug("the Checkpointer has no open run right after it opened one".into())
         })
     }
 

@@ -112,7 +112,10 @@ pub(crate) fn nodes_of(bytes: &[u8]) -> Result<Vec<NodeRanks>> {
         .and_then(|plain| NodeList::decode(&*plain).ok());
     Ok(list
         .ok_or_else(|| {
-            Error::invalid("could not decode the list of the job's nodes that another agent sent")
+            Error::invalid(
+                "could not decode the list of the job's nodes that another agent sent: run \
+                 the same version of tierkeep on all nodes",
+            )
         })?
         .nodes)
 }

@@ -267,7 +267,10 @@ pub(crate) fn key_of(message: Option<&wire::Key>) -> Result<CheckpointKey> {
         Some(CheckpointKey { step: Step(message.step), attempt })
     });
     key.ok_or_else(|| {
-        Error::invalid("another agent sent a step, but not the launch of the job that saved it")
+        Error::invalid(
+            "a request from another agent names a checkpoint incompletely: run the same \
+             version of tierkeep on all nodes",
+        )
     })
 }
 

@@ -110,7 +110,8 @@ impl ReplicaStore {
         if *over {
             return Err(Error::Fenced {
                 why: format!(
-                    "this node refuses the replica, because {} runs on this node now",
+                    "this node refuses the replica, because {} runs on this node now, and \
+                     a replica must be on another node",
                     self.rank
                 ),
             });
@@ -208,7 +209,11 @@ impl ReplicaStore {
                 return Ok(OfferResult::Held);
             }
             return Err(Error::Fenced {
-                why: format!("this node holds a different replica of {key} of {}", self.rank),
+                why: format!(
+                    "this node already has a replica of {key} of {} with other content than \
+                     the one that was sent: check that only one job uses this run",
+                    self.rank
+                ),
             });
         }
         let keep = keep.filter(|_| !self.has_ended(attempt));

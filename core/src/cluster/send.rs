@@ -154,5 +154,7 @@ fn check_own(shard: &Outbound<'_>, chunk: usize) -> Result<()> {
 
 /// The error for a request about a transfer that has ended.
 pub(crate) fn late(key: &CheckpointKey) -> Error {
-    Error::Fenced { why: format!("the transfer of {key} has ended") }
+    Error::Fenced {
+        why: format!("data for a replica of {key} arrived after its transfer had ended"),
+    }
 }

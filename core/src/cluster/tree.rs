@@ -191,7 +191,8 @@ fn company(ask: &Ask, reporters: usize, joins_wait: Duration) -> BatchWait {
 
 fn not_for_a_leader() -> Error {
     Error::invalid(
-        "another agent sent a type of request that cannot be forwarded to the job's lead rank",
+        "another agent sent a request that this agent cannot pass on to rank 0's node: \
+         run the same version of tierkeep on all nodes",
     )
 }
 

@@ -82,7 +82,8 @@ impl Origin {
         if Self::read(dir).zip(dir.parent()).is_some_and(collides) {
             let path = destination.display();
             return Err(Error::invalid(format!(
-                "{path} has the same name in RAM as another run: choose another path"
+                "{path} would get the same name in RAM as another run, because the hashes \
+                 of their paths collide: choose another path"
             )));
         }
         Ok(())

@@ -317,7 +317,9 @@ impl LocalSession {
             Some(led) => led.node.clone(),
             None if storage.config.leads() => peers.network.me(),
             None => {
-                return Err(Error::NotFound { what: format!("the leader of {}", record.attempt) });
+                return Err(Error::NotFound {
+                    what: format!("the agent of rank 0 of {}", record.attempt),
+                });
             }
         };
         if node == peers.network.me() {
@@ -352,7 +354,10 @@ impl LocalSession {
         let waiting = self.prepares.clone();
         if waiting.fetch_add(1, Ordering::AcqRel) >= PREPARES_MAX {
             waiting.fetch_sub(1, Ordering::AcqRel);
-            return Err(Error::invalid("too many requests to reserve shared memory at once"));
+            return Err(Error::invalid(
+                "too many requests to reserve shared memory at once: wait for earlier calls \
+                 of `prepare` to finish",
+            ));
         }
         let before = preparing.take();
         let work = move || {

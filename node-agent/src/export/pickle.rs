@@ -143,7 +143,11 @@ impl<'a> Pickle<'a> {
             }
             _ => {
                 let why = format!("torch.load cannot read the value {:.80}", format!("{value:?}"));
-                return Err(Failure::own(FAILED, why, "select other values with --include"));
+                return Err(Failure::own(
+                    FAILED,
+                    why,
+                    "use --include to export only the parts of the checkpoint that you need",
+                ));
             }
         }
         Ok(())

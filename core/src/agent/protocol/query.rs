@@ -124,7 +124,9 @@ impl Query {
             Err(e)
                 if e.kind() == ErrorKind::Corrupt && e.chain().contains("from the other side") =>
             {
-                Err(Error::invalid("its agent is too old for this: upgrade it"))
+                Err(Error::invalid(
+                    "its agent is too old for this request: upgrade the agent on that node",
+                ))
             }
             Err(e) => Err(e),
         };

@@ -68,7 +68,8 @@ pub(super) fn read(
 fn parent(record: &AttemptRecord) -> Result<CheckpointKey> {
     let parent = record.parent.ok_or_else(|| {
         Error::invalid(
-            "the client asked for another rank's checkpoint data before it began a restore",
+            "the client asked for another rank's checkpoint data before it began a \
+             restore: use the same version of tierkeep in the job and in the agent",
         )
     })?;
     Ok(parent.key())

@@ -194,9 +194,12 @@ impl PeerService {
     }
 
     fn answer_peer(&self, request: wire::Request) -> Result<Answer> {
-        let location = request
-            .site
-            .ok_or_else(|| Error::invalid("the request from another agent does not name a run"))?;
+        let location = request.site.ok_or_else(|| {
+            Error::invalid(
+                "the request from another agent does not name a run: run the same version of \
+                 tierkeep on all nodes",
+            )
+        })?;
         let location = RunLocation::of(location)?;
         if let Some(query) = request.ask.as_ref().and_then(Query::of) {
             return self.answer_query(&location, query?);
@@ -217,7 +220,8 @@ impl PeerService {
                 }
                 // One long answer would hold up the others, and many would take too much memory.
                 _ => Err(Error::invalid(
-                    "another agent sent a batch with a type of request that cannot be batched",
+                    "another agent sent a batch with a type of request that cannot be \
+                     batched: run the same version of tierkeep on all nodes",
                 )),
             })
         };
@@ -275,7 +279,8 @@ impl PeerService {
         match self.transfer(ticket)? {
             Transfer::In { incoming, .. } => Ok(incoming),
             Transfer::Out(_) => Err(Error::invalid(
-                "another agent tried to upload data in a transfer that was opened for download",
+                "another agent tried to upload data in a transfer that was opened for \
+                 download: run the same version of tierkeep on all nodes",
             )),
         }
     }
@@ -284,7 +289,8 @@ impl PeerService {
         match self.transfer(ticket)? {
             Transfer::Out(outgoing) => Ok(outgoing),
             Transfer::In { .. } => Err(Error::invalid(
-                "another agent tried to download data in a transfer that was opened for upload",
+                "another agent tried to download data in a transfer that was opened for \
+                 upload: run the same version of tierkeep on all nodes",
             )),
         }
     }
@@ -422,14 +428,17 @@ impl PeerService {
         })?;
         let Transfer::In { place, incoming } = self.transfer(&ticket)? else {
             return Err(Error::invalid(
-                "another agent tried to upload data in a transfer that was opened for download",
+                "another agent tried to upload data in a transfer that was opened for \
+                 download: run the same version of tierkeep on all nodes",
             ));
         };
         let replica_store = locked(&self.replica_stores)
             .get(&place)
             .map(|(_, replica_store)| replica_store.clone());
         let replica_store = replica_store.ok_or_else(|| Error::Fenced {
-            why: "this node refuses the replica, because the rank runs on this node now".into(),
+            why: "this node refuses the replica, because the rank runs on this node now, and a \
+                 replica must be on another node"
+                .into(),
         })?;
         let store = replica_store.store().0.to_vec();
         let missing: Vec<u64> = incoming.missing().iter().map(|chunk| *chunk as u64).collect();

@@ -181,7 +181,11 @@ impl HostedRank {
         let mut state = locked(&self.state);
         if matches!(&state.trainer, Trainer::Alive { connection: newer, .. } if *newer > connection)
         {
-            return Err(Error::Fenced { why: "the client process has already reconnected".into() });
+            return Err(Error::Fenced {
+                why: "this connection is outdated, because the client process has already \
+                 reconnected to the agent"
+                    .into(),
+            });
         }
         state.trainer = Trainer::Alive { connection, peer, hung_up: None };
         state.mapped = back.mapped.iter().copied().collect();

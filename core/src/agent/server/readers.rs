@@ -187,7 +187,12 @@ impl Connection {
 
     fn pass_on(&self, nodes: &[String], request: wire::Request) -> Result<Vec<wire::Reply>> {
         let (location, scope) = self.authorize(request.site.unwrap_or_default())?;
-        let refused = || Error::invalid("a reader may ask only for the files of a run");
+        let refused = || {
+            Error::invalid(
+                "this connection to the agent is read-only: it may ask only for the files of a \
+             run",
+            )
+        };
         let ask = request.ask.ok_or_else(refused)?;
         let ask = match (Query::of(&ask).transpose()?, &ask) {
             (Some(Query::Runs { named, .. }), _) => Query::Runs { scope, named }.as_request()?,

@@ -32,7 +32,8 @@ pub(crate) fn numbers(text: &str) -> Result<Vec<u32>> {
         "" => Ok(Vec::new()),
         text => ranks::parse(text).ok_or_else(|| {
             Error::invalid(format!(
-                "another agent sent {text:.60?}, which is not a valid set of numbers"
+                "another agent sent {text:.60?}, which is not a valid set of numbers: run \
+                 the same version of tierkeep on all nodes"
             ))
         }),
     }

@@ -67,7 +67,10 @@ pub(super) fn savers_of(storage: &RankStorage, key: &CheckpointKey) -> Result<Ve
         None => savers(&[&*storage.ram])?,
     };
     found.ok_or_else(|| Error::NotFound {
-        what: format!("the record of attempt {}, which saved {},", key.attempt.number, key.step),
+        what: format!(
+            "the metadata file of job launch (attempt) {}, which saved {},",
+            key.attempt.number, key.step
+        ),
     })
 }
 

@@ -104,8 +104,12 @@ impl Encryption {
     pub(super) fn of(builder: &AmazonS3Builder) -> Result<Self> {
         let get = |name: &str| builder.get_config_value(&name.parse().ok()?);
         let header = |name: &'static str, value: &str| {
-            let mut value = HeaderValue::from_str(value)
-                .map_err(|_| Error::invalid(format!("the option for {name} is not a header")))?;
+            let mut value = HeaderValue::from_str(value).map_err(|_| {
+                Error::invalid(format!(
+                    "the storage option for {name} has characters that an HTTP header cannot \
+                     contain"
+                ))
+            })?;
             value.set_sensitive(true);
             Ok((HeaderName::from_static(name), value))
         };

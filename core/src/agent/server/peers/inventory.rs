@@ -75,7 +75,8 @@ impl PeerService {
         let ask = relay.request.and_then(|request| request.ask).filter(may_relay);
         let mut ask = ask.ok_or_else(|| {
             Error::invalid(
-                "another agent asked to forward a type of request that cannot be forwarded",
+                "another agent sent a request that this agent cannot pass on to other \
+                 nodes: run the same version of tierkeep on all nodes",
             )
         })?;
         if relay.nodes.len() > RELAYED_MAX {

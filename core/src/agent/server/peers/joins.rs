@@ -40,7 +40,10 @@ impl PeerService {
         let mut claims = Vec::new();
         for wire::Claim { rank, nonce, node } in &joins.claims {
             if *rank >= world {
-                return Err(Error::invalid(format!("{} of {world}", Rank(*rank))));
+                return Err(Error::invalid(format!(
+                    "{} does not exist in a job of {world} ranks",
+                    Rank(*rank)
+                )));
             }
             claims.push(Claim { rank: *rank, writer: convert::id(nonce)?, node, is_older });
         }

@@ -147,7 +147,8 @@ impl PeerService {
         location: &RunLocation,
         attempt: &str,
     ) -> Result<(Arc<HostedRank>, Arc<AttemptRecord>)> {
-        let absent = || Error::NotFound { what: format!("the leader of {attempt}") };
+        let absent =
+            || Error::NotFound { what: format!("the agent of rank 0 of the job ({attempt})") };
         let dir = AttemptDir::parse(attempt).ok_or_else(absent)?;
         let leads = |hosted: &Arc<HostedRank>| {
             hosted.session.storage.config.leads() && hosted.who.uid == location.uid
@@ -199,7 +200,9 @@ impl PeerService {
         }
         if let Some(step) = name.strip_prefix(PROGRESS).and_then(|step| step.parse().ok()) {
             let running = self.leader(location, &decide.attempt)?.0.session.running();
-            let (_, persister) = running.ok_or_else(|| Error::invalid("this job has ended"))?;
+            let (_, persister) = running.ok_or_else(|| {
+                Error::invalid("this job has ended, so its agent accepts no more requests for it")
+            })?;
             let text = Some(persister.earlier_progress(step)?.text());
             return Ok(Answer::Decided(wire::Decided { text }));
         }

@@ -168,9 +168,9 @@ impl PeerService {
             Change::ClearMarks(key) => reader.clear_marks(&key).map(drop),
             Change::Collect(deletions) => match deletions.apply(&self.home(location))? {
                 Collected::All => Ok(()),
-                Collected::Superseded => {
-                    Err(Error::Fenced { why: "a newer start of the run began".into() })
-                }
+                Collected::Superseded => Err(Error::Fenced {
+                    why: "the job was restarted meanwhile: run the command again".into(),
+                }),
             },
         }
     }

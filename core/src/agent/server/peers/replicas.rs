@@ -70,7 +70,10 @@ impl PeerService {
         let mut replica_stores = locked(&self.replica_stores);
         if self.owns(&place) {
             return Err(Error::Fenced {
-                why: format!("this node refuses the replica, because {rank} runs on this node now"),
+                why: format!(
+                    "this node refuses the replica, because {rank} runs on this node now, and \
+                     a replica must be on another node"
+                ),
             });
         }
         if let Some((_, replica_store)) = replica_stores.get(&place) {
