@@ -109,9 +109,7 @@ mod tests {
     #[test]
     fn pages_prefer_the_given_node_and_avoid_nodes_without_cpus() {
         let dir = tempfile::tempdir().unwrap();
-        let write = |name, text: &str| {
-            crate::util::files::write_note(&dir.path().join(name), text.as_bytes()).unwrap()
-        };
+        let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
         let read = |node| Placement::read(dir.path(), node);
         assert_eq!(read(Some(1)), Placement { policy: None, cpus: vec![] });
         std::fs::create_dir(dir.path().join("node1")).unwrap();
