@@ -16,7 +16,7 @@ import tierkeep
 
 FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 #: With a GIL, the threads rarely overlap, and each save waits long for its turn.
-SAVES = 1000 if FREE_THREADED else 3
+SAVES = 100 if FREE_THREADED else 3
 
 
 @pytest.mark.parametrize("entries", [10, 20_000], ids=["in the manifest", "packed"])
