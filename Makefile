@@ -504,7 +504,7 @@ endif
 sim:
 	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) $(if $(NODES),TIERKEEP_SIM_NODES=$(NODES)) \
 		TIERKEEP_SIM_SEEDS=$(or $(SEEDS),$(if $(NODES),20,500)) $(CARGO) test --quiet $(CARGO_FLAGS) \
-		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,whatever_happens)
+		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,under_random_faults)
 
 test-upgrade: $(SYSTEM) wheel lab-tools
 	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \

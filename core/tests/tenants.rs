@@ -230,7 +230,7 @@ fn namespace_memory_quota_is_enforced_without_affecting_others() {
     assert_eq!(resume(&second), 0);
     let refused = Model::at(0, &SMALL, 1).save(&second, 1).unwrap();
     let why = refused.poll(Level::Ram, false, Duration::from_secs(30)).unwrap_err().chain();
-    assert!(why.contains("namespace team-a would have"), "{why}");
+    assert!(why.contains("namespace team-a would use"), "{why}");
     assert!(why.contains("user_bytes_max of its agent"), "{why}");
     let other = agent.open("team-b/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&other), 0);

@@ -79,7 +79,10 @@ fn inspect_shows_tensors_values_and_tiers() {
 fn wrong_paths_give_readable_errors() {
     let place = two_ranks();
     let missing = place.root().join("nothing");
-    place.tierkeep(&["ls", missing.to_str().unwrap()]).fails(3, "nothing").hints("<root>/<run>");
+    place
+        .tierkeep(&["ls", missing.to_str().unwrap()])
+        .fails(3, "nothing")
+        .hints("passes to Checkpointer");
     let file = place.root().join("file");
     std::fs::File::create(&file).unwrap();
     place.tierkeep(&["ls", file.to_str().unwrap()]).fails(1, "is a file");

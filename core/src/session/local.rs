@@ -317,9 +317,7 @@ impl LocalSession {
             Some(led) => led.node.clone(),
             None if storage.config.leads() => peers.network.me(),
             None => {
-                return Err(Error::NotFound {
-                    what: format!("the agent of rank 0 of {}", record.attempt),
-                });
+                return Err(Error::NotFound { what: format!("the leader of {}", record.attempt) });
             }
         };
         if node == peers.network.me() {

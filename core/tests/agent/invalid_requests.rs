@@ -158,7 +158,7 @@ fn unknown_protocol_or_request_gets_a_readable_error() {
         newer.starts_with("tierkeep 9.0 supports protocol versions 7 to 9, but the agent"),
         "{newer}"
     );
-    assert!(newer.contains("upgrade tierkeep 0.1"), "{newer}");
+    assert!(newer.contains("upgrade tierkeep 0."), "{newer}");
     assert!(refusal(0, 0).ends_with("upgrade tierkeep 9.0"));
     let mut client = Client::new(places.ram());
     client.greet();

@@ -292,7 +292,7 @@ fn invalid_replica_offer_is_rejected() {
     refused(
         location(),
         offer(1, "../../etc", 0, manifest.clone()),
-        "but not the launch of the job",
+        "names a checkpoint incompletely",
     );
     assert_eq!(b.host.peers().unwrap().offers_refused, 5);
     for path in ["/tmp/../etc/run", "relative/run", "/tmp/x/..", "/tmp/_run"] {

@@ -104,7 +104,7 @@ fn missing_or_foreign_certificate_is_rejected() {
     let disk = tempfile::tempdir().unwrap();
     let ckpt = other.open(&run_in(&disk));
     let error = ckpt.begin(&StartOptions::default()).unwrap_err().chain();
-    assert!(error.contains("of every node") && error.contains(": could not ask "), "{error}");
+    assert!(error.contains("from every node") && error.contains(": could not ask "), "{error}");
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn ram_file_truncated_between_chunks_is_discarded_and_the_shard_is_resent() {
     }
     cut(&offering, 5000);
     let why = offering.finish(&again).unwrap_err();
-    assert!(why.contains("has not"), "{why}");
+    assert!(why.contains("does not have the expected size"), "{why}");
     assert_eq!(offering.held(), None);
     arrives(&offering);
 }

@@ -98,18 +98,12 @@ impl Connection {
 
     pub(super) fn call(self: &Arc<Self>, id: u64, call: Call) -> AnswerResult {
         match call {
-            Call::Hello(_) => Err(Error::invalid(
-                "the client repeated the handshake: use the same version of tierkeep in the \
-                 job and in the agent",
-            )),
+            Call::Hello(_) => Err(Error::invalid("the client repeated the handshake")),
             Call::Interrupt(_) => done(), // `Connection::listen` has handled it.
             Call::Open(open) => self.open(&open),
             other => {
                 let hosted = self.hosted().ok_or_else(|| {
-                    Error::invalid(
-                        "the client sent a request before it opened a run: use the same \
-                         version of tierkeep in the job and in the agent",
-                    )
+                    Error::invalid("the client sent a request before it opened a run")
                 })?;
                 self.call_on(&hosted, id, other)
             }
@@ -213,10 +207,7 @@ impl Connection {
 
     fn open(self: &Arc<Self>, open: &wire::Open) -> AnswerResult {
         if self.hosted().is_some() {
-            return Err(Error::invalid(
-                "the client has already opened a run on this connection: use the same version \
-                 of tierkeep in the job and in the agent",
-            ));
+            return Err(Error::invalid("the client has already opened a run on this connection"));
         }
         let host = &self.host;
         let open = &self.own(open)?;
@@ -291,9 +282,8 @@ impl Connection {
     fn own(&self, open: &wire::Open) -> Result<wire::Open> {
         let settings = self.host.settings();
         let Some(tenancy) = &settings.tenancy else { return Ok(open.clone()) };
-        let tenant = self.tenant.get().ok_or_else(|| {
-            Error::Bug("the agent handled a request before it knew which user had sent it".into())
-        })?;
+        let tenant =
+            self.tenant.get().ok_or_else(|| Error::Bug("the client was not identified".into()))?;
         tenancy.own(tenant, &settings.buckets, open)
     }
 
@@ -551,10 +541,7 @@ fn reconnect(
 /// come from copies that the agent reads.
 fn repair_shard(hosted: &HostedRank, repair: &wire::Mend) -> AnswerResult {
     let shard = hosted.shard().ok_or_else(|| {
-        Error::invalid(
-            "the client reported damaged checkpoint data before it began a restore: use the \
-             same version of tierkeep in the job and in the agent",
-        )
+        Error::invalid("the client reported damaged checkpoint data before it began a restore")
     })?;
     let rank = Rank(repair.rank);
     let all = std::iter::once(&shard).chain(&shard.others);

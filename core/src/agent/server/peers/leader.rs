@@ -147,8 +147,7 @@ impl PeerService {
         location: &RunLocation,
         attempt: &str,
     ) -> Result<(Arc<HostedRank>, Arc<AttemptRecord>)> {
-        let absent =
-            || Error::NotFound { what: format!("the agent of rank 0 of the job ({attempt})") };
+        let absent = || Error::NotFound { what: format!("the leader of {attempt}") };
         let dir = AttemptDir::parse(attempt).ok_or_else(absent)?;
         let leads = |hosted: &Arc<HostedRank>| {
             hosted.session.storage.config.leads() && hosted.who.uid == location.uid
