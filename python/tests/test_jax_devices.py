@@ -167,3 +167,28 @@ def test_a_restore_frees_old_arrays_only_if_the_devices_are_full(run, monkeypatc
         ckpt.save(2, found.state)
     assert _jax.are_equal(found.state, saved)
     assert max(alive) == (24 if has_room else 12)
+
+
+@pytest.mark.parametrize("kind", ["same", "alias", "object", "init_from"])
+def test_full_devices_keep_an_array_that_is_also_at_an_excluded_path(run, monkeypatch, kind):
+    class Holder:
+        def state_dict(self):
+            return {"w": kept}
+
+        def load_state_dict(self, _):
+            raise AssertionError
+
+    new, old = arrays(1), arrays(50)
+    saved = {"params": new["w0"], "a": new["w1"], "b": new["w2"]}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {**saved, "ref": new["w3"]})
+    kept = jax.device_put(old["w0"], old["w0"].sharding) if kind == "alias" else old["w0"]
+    state = {"params": old["w0"], "a": old["w1"], "b": old["w1"]}
+    state["ref"] = Holder() if kind == "object" else kept
+    monkeypatch.setattr(_jax, "_free_bytes", lambda _: 0)
+    source = {"init_from": run} if kind == "init_from" else {}
+    with tierkeep.Checkpointer(run.with_name("other") if source else run, **source) as ckpt:
+        ckpt.restore(state, exclude=["ref"])
+    assert _jax.are_equal({name: state[name] for name in saved}, saved)
+    assert _jax.are_equal(kept, arrays(50)["w0"])
+    assert old["w1"].is_deleted()

@@ -255,6 +255,16 @@ def is_worth_freeing(array: Any) -> bool:
     )
 
 
+def buffers(value: Any) -> set[Any]:
+    """Identifies the memory of an array. Two arrays may share it, as after `jax.device_put`."""
+    if not _is_in_device_memory(value) or is_deleted(value):
+        return set()
+    try:
+        return {(it.device, it.data.unsafe_buffer_pointer()) for it in value.addressable_shards}
+    except RuntimeError:  # Not every backend has addresses.
+        return {id(value)}
+
+
 def is_deleted(value: Any) -> bool:
     """Whether `value` is an array of JAX whose memory was freed."""
     return is_array(value) and isinstance(value, if_imported().Array) and bool(value.is_deleted())

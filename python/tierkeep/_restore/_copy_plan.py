@@ -91,6 +91,8 @@ class CopyPlan:
         self._is_mostly_direct = False
         #: The JAX arrays on accelerators.
         self.arrays: list[_upload.Array] = []
+        #: The live state, with the parts that are not restored. Without it, no array is deleted.
+        self.state: Any = None
         #: Maps a `Key` to (address range, whether contiguous) of the live tensor that its bytes
         #: are read straight into.
         self._spans: dict[Key, tuple[tuple[int, int], bool]] = {}
@@ -439,7 +441,7 @@ class CopyPlan:
             # Other sources may compute the complete tensor for each part of it.
             yield from _upload.to_torch(left, may_split=isinstance(self._builder.found, Found))
         if not first:
-            yield from _upload.to_jax(self.arrays)
+            yield from _upload.to_jax(self.arrays, self.state)
             yield from self._cast_turns()
 
     def _cast_turns(self) -> Iterator[Sequence[tuple[Key, Any]]]:

@@ -6,6 +6,7 @@ next one is requested, and is sent to the device while that one is read.
 
 from __future__ import annotations
 
+import collections
 import logging
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 from tierkeep import _jax
 from tierkeep._device import _pinning
 from tierkeep._restore._builder import Key, Make, Part
+from tierkeep._state import _tree
 
 logger = logging.getLogger("tierkeep")
 
@@ -84,11 +86,12 @@ class Array(NamedTuple):
     may_free: bool
 
 
-def to_jax(arrays: list[Array]) -> Turns:
+def to_jax(arrays: list[Array], state: Any) -> Turns:
     """Makes arrays of JAX, each from the host memory of its shards. Empties `arrays`."""
     # The script may have other references to the old arrays, so they stay if there is room.
-    frees = not _jax.has_room_for([array.old for array in arrays])
-    if frees and any(array.may_free and _jax.is_worth_freeing(array.old) for array in arrays):
+    has_room = _jax.has_room_for([array.old for array in arrays])
+    unused = set() if has_room else _unused(arrays, state)
+    if unused:
         logger.warning(
             "the devices have no room for a second copy of the state, so restore deletes the "
             "arrays that it replaces: use only those in its result"
@@ -105,9 +108,22 @@ def to_jax(arrays: list[Array]) -> Turns:
         yield list(turn.items())
         _jax.if_imported().block_until_ready(sent)
         for array in group:
-            if frees and array.may_free and _jax.is_worth_freeing(array.old):
+            if id(array.old) in unused and not _jax.is_deleted(array.old):
                 array.old.delete()
         sent = [array.make() for array in group]
+
+
+def _unused(arrays: list[Array], state: Any) -> set[int]:
+    """The ids of the old arrays to delete: those that are replaced at all their paths."""
+    old = [it.old for it in arrays if it.may_free and _jax.is_worth_freeing(it.old)]
+    uses = collections.Counter(_buffers(state))
+    uses.subtract(buffer for array in old for buffer in _jax.buffers(array))
+    return {id(array) for array in old if not any(uses[it] for it in _jax.buffers(array))}
+
+
+def _buffers(state: Any) -> Iterator[Any]:
+    for _, leaf in _tree.leaves(state, tensors=False):
+        yield from _buffers(leaf.state_dict()) if _tree.is_object(leaf) else _jax.buffers(leaf)
 
 
 def _wait(events: list[Any]) -> None:

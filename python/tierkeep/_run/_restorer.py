@@ -65,6 +65,7 @@ def fill(
     plans = [planned(part.found, part.state, part.restore_options) for part in parts]
     record = plans[-1][0].record
     for part, (plan, _) in zip(parts, plans, strict=True):
+        plan.context.copies.state = [other.state for other in parts]
         plan.context.copies.send_directly = part.send_directly
         plan.name = f"step {found.step} of {run}"
         plan.loads.group = [other.loads for other, _ in plans]

@@ -118,6 +118,7 @@ class _Filling:
         self._view = View(source)
         self._plan = Plan(self._view, options, Job())
         self._context, self.copies = self._plan.context, self._plan.context.copies
+        self.copies.state = state
         self.copies.has_shortcut, self.copies.keeps_misfits = False, request.strict is False
         self.copies.may_cast = request.cast or request.partial_init or request.strict is False
         self._is_strict = bool(request.strict) and not request.partial_init

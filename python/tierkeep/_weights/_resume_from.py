@@ -80,6 +80,7 @@ def resume(
     _check_not_flattened(weights.tree, state, options, path)
     plan = Plan(view, options, Job(params=arranged.params))
     plan.name, plan.loads.numbers, plan.is_new = path, numbers, lambda keys: True
+    plan.context.copies.state = state
     plan.context.exclude.add(glob.escape(join_path(keys)) for keys in arranged.kept)
     make = plan.context.match(tree, state, (), False)
     try:
