@@ -14,7 +14,7 @@ use crate::{
     catalog::{
         commit::TierListing,
         copies::{BadCopy, CopyFinder},
-        survey::{CheckpointListing, recheck_by_name, unless_a_file},
+        survey::{CheckpointListing, list_lost_payloads, recheck_by_name, unless_a_file},
     },
     error::Result,
     format::{
@@ -148,6 +148,7 @@ fn inspect_settled<T>(
         let mut rechecked = found.clone();
         for (tier, listing) in tiers.iter().zip(&mut rechecked.listings) {
             recheck_by_name(*tier, &found.key, listing)?;
+            list_lost_payloads(*tier, &found.key, listing);
         }
         let (reach, details) = inspect(&rechecked)?;
         let before = found.listings.clone();

@@ -24,7 +24,7 @@ use crate::{
     catalog::{
         attempt::{Attempts, Lineage, number_of},
         commit::TierListing,
-        survey::CheckpointListing,
+        survey::{CheckpointListing, lost_payloads},
     },
     error::{ErrorKind, Result},
     format::{
@@ -353,7 +353,7 @@ fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<()> {
 /// The tier did not answer.
 pub fn drop_shard(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<()> {
     let listing = TierListing::of(tier, key)?;
-    if listing.sealed || listing.manifests.contains(&rank) {
+    if listing.sealed || listing.has(rank) || lost_payloads(tier, key, &listing).contains(&rank) {
         return Ok(());
     }
     for file in listing.payloads.get(&rank).into_iter().flatten() {

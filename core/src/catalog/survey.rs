@@ -156,6 +156,36 @@ pub(crate) fn recheck_by_name(
     Ok(())
 }
 
+/// The ranks whose manifests `listing` omits, because their payloads were on a drive that is lost or not
+/// mounted (`tier::disk::extra`).
+pub(crate) fn lost_payloads(
+    tier: &dyn Tier,
+    key: &CheckpointKey,
+    listing: &TierListing,
+) -> Vec<Rank> {
+    let is_lost = |(rank, files): &(&Rank, &Vec<String>)| {
+        !listing.has(**rank)
+            && tier.kind() == TierKind::Disk
+            && !tier.is_shared()
+            && has_manifest(tier, key, **rank).unwrap_or(true)
+            && files.iter().all(|file| tier.open(&key.file(file)).is_err_and(|e| e.is_not_found()))
+    };
+    listing.payloads.iter().filter(is_lost).map(|(rank, _)| *rank).collect()
+}
+
+/// Whether `key` has [`lost_payloads`].
+pub(crate) fn has_lost_payload(disk: &dyn Tier, key: &CheckpointKey) -> bool {
+    !disk.is_shared()
+        && TierListing::of(disk, key).is_ok_and(|it| !lost_payloads(disk, key, &it).is_empty())
+}
+
+/// Adds the manifests of [`lost_payloads`] to `listing`, for callers that open each payload and report it.
+pub(crate) fn list_lost_payloads(tier: &dyn Tier, key: &CheckpointKey, listing: &mut TierListing) {
+    let lost = lost_payloads(tier, key, listing);
+    listing.manifests.extend(lost);
+    listing.manifests.sort_unstable();
+}
+
 /// As much of a checkpoint's listing as the reader of one shard needs. Asks a bucket for the manifest and the
 /// tombstone by name, because the listing and the seal grow with the number of ranks.
 ///

@@ -528,7 +528,7 @@ impl DiskLane {
         {
             return Ok(true);
         }
-        if !TierListing::of(disk, key)?.sealed {
+        if !self.has_seal(key)? {
             return Ok(decisions.is_spread()
                 && self.context.key_of(key.step.0) == *key
                 && decisions.was_sealed(key.step.0)?);

@@ -35,7 +35,7 @@ mod drain;
 pub(crate) mod earlier;
 mod follower;
 pub(crate) mod kept;
-mod only_slot;
+pub(crate) mod only_slot;
 pub(crate) mod peers;
 mod resume;
 pub mod save;

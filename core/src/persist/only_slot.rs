@@ -8,12 +8,14 @@
 //! - The slot also stays until the step is sealed or has failed on disk, and has its replicas or has failed
 //!   to get them. So no lane reads a slot that is being filled, and none skips a step.
 //! - If the disk refuses the shard, the save fails. Each save tries the disk once.
+//! - A step that this start saves again counts until the new one is complete, so it goes to disk first too.
+//!   Steps that a rollback or a fresh start has abandoned do not.
 //! - Nothing here has to outlive an agent: the next one reads the seal, or looks at the disk again.
 //! - Holders follow the same rule for their replicas (`persist::peers::older_replica`).
 
-use super::Persister;
+use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::survey::listing_for,
+    catalog::survey::{has_lost_payload, listing_for},
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -30,7 +32,21 @@ pub(super) enum OwnWrite {
     Failed(String),
 }
 
+impl PersistContext {
+    /// Whether this start has one slot, and replaces `key` with its first checkpoint.
+    pub(super) fn replaces_in_only_slot(&self, key: &CheckpointKey) -> bool {
+        let is_later = self.record.parent.is_none_or(|parent| parent.step < key.step.0);
+        self.config.slots == 1 && self.record.replaces && is_later && !self.is_own(key)
+    }
+}
+
 impl Persister {
+    /// Whether a restart would still resume from `key`, which this start replaces in its only slot.
+    pub(crate) fn is_being_replaced(&self, key: &CheckpointKey) -> bool {
+        self.context.replaces_in_only_slot(key)
+            && !self.newest().is_some_and(|newest| self.context.is_own(&newest))
+    }
+
     /// [`release`](Self::release) for the newest complete step.
     pub(super) fn release_newest(&self, key: &CheckpointKey) -> bool {
         let (step, is_own) = (key.step.0, self.context.is_own(key));
@@ -54,9 +70,10 @@ impl Persister {
     }
 
     /// Whether the disk or the bucket has this rank's shard. If not, has it written in the background.
-    fn ensure_stored(&self, key: &CheckpointKey) -> bool {
+    pub(super) fn ensure_stored(&self, key: &CheckpointKey) -> bool {
         let (step, rank) = (Some(key.step.0), Rank(self.context.config.rank));
-        if (self.context.is_own(key) && self.sealed() == step) || self.in_bucket() == step {
+        let is_sealed = self.context.is_own(key) && self.sealed() == step;
+        if (is_sealed && !has_lost_payload(&*self.context.disk, key)) || self.in_bucket() == step {
             return true;
         }
         match &*locked(&self.own_write) {
@@ -68,6 +85,7 @@ impl Persister {
         if listing.is_ok_and(|listing| listing.has(rank) && !listing.deleted) {
             return true;
         }
+        self.was_read();
         *locked(&self.own_write) = OwnWrite::Wanted(key.clone());
         self.context.notifier.notify();
         false
@@ -105,7 +123,7 @@ impl Persister {
     }
 }
 
-fn refusal(key: &CheckpointKey, why: &str) -> String {
+pub(crate) fn refusal(key: &CheckpointKey, why: &str) -> String {
     format!(
         "the only slot holds {}, which could not be written to disk ({why}): repair the disk, or use 2 slots",
         key.step

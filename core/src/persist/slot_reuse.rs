@@ -26,6 +26,9 @@ impl Persister {
         if self.context.config.slots == 1 && self.newest().as_ref() == Some(key) {
             return self.release_newest(key);
         }
+        if self.is_being_replaced(key) && !self.ensure_stored(key) {
+            return false;
+        }
         let step = key.step.0;
         let (shard, newest) = {
             let shards = self.shards.lock();

@@ -11,7 +11,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::{commit::TierListing, survey::survey},
+    catalog::{
+        commit::TierListing,
+        survey::{has_lost_payload, survey},
+    },
     config::Config,
     error::{Error, Result},
     format::paths::{CheckpointKey, parse_payload_name},
@@ -54,7 +57,10 @@ fn try_to_clear_moved(context: &PersistContext) -> Result<bool> {
     // A rank that has ended may have left the only copy of a step of this start, or of a newer one.
     let is_needed = |rank: Rank| -> Result<bool> {
         let mut found = survey(&[ram])?;
-        found.retain(|found| found.key.attempt.number >= context.record.attempt.number);
+        found.retain(|found| {
+            found.key.attempt.number >= context.record.attempt.number
+                || has_lost_payload(&*context.disk, &found.key)
+        });
         Ok(found.iter().flat_map(|found| &found.listings).any(|listing| listing.has(rank)))
     };
     for rank in ranks_in(ram)?.into_iter().filter(|rank| rank.0 != config.rank) {

@@ -21,7 +21,7 @@ use crate::{
     catalog::{
         attempt::{self, AttemptRecord},
         commit::{TierListing, read_seal},
-        survey::{CheckpointListing, survey},
+        survey::{CheckpointListing, list_lost_payloads, survey},
     },
     error::{Error, Result},
     format::{
@@ -234,6 +234,8 @@ impl Work<'_> {
     }
 
     fn tier(&mut self, tier: &dyn Tier, listing: &TierListing) {
+        let listing = &mut listing.clone();
+        list_lost_payloads(tier, self.key, listing);
         let seal = if listing.sealed { self.seal(tier, listing) } else { None };
         let mut named = BTreeSet::new();
         for rank in &listing.manifests {

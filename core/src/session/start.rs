@@ -55,7 +55,7 @@ use crate::{
         attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
         resume_point::ResumeRequest,
-        survey::{InBucket, in_bucket},
+        survey::{InBucket, in_bucket, lost_payloads},
     },
     cluster::{inventory::Inventory, notice::Notice},
     error::{Error, ErrorKind, Result},
@@ -482,7 +482,8 @@ impl ParentDurability {
         });
         let in_bucket = bucket == Some(InBucket::Sealed);
         let disk = TierListing::of(&*storage.disk, &key)?;
-        let on_disk = disk.sealed && !disk.deleted;
+        let on_disk =
+            disk.sealed && !disk.deleted && lost_payloads(&*storage.disk, &key, &disk).is_empty();
         let complete_in_bucket = in_bucket || bucket == Some(InBucket::Complete);
         let is_others = savers != record.savers;
         let stays = is_others && storage.peers.is_none();

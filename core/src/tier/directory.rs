@@ -13,7 +13,7 @@ use std::{
 
 use rustix::io::Errno;
 
-use super::{Created, Entry, Payload, Source};
+use super::{Created, Entry, Payload, Source, disk::extra};
 use crate::{
     error::{Context, Error, Result},
     format::chunk::CHUNK_BYTES,
@@ -81,6 +81,11 @@ impl PosixDir {
             Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
                 return Err(Error::NotFound { what: path.display().to_string() });
             }
+            Err(e) if e.kind() != io::ErrorKind::NotFound && extra::is_lost_payload(&path) => {
+                return Err(Error::NotFound {
+                    what: format!("the target of {} ({e})", path.display()),
+                });
+            }
             other => other.at("open", &path)?,
         };
         source(file, path, self.durable)
@@ -88,15 +93,21 @@ impl PosixDir {
 
     pub(crate) fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let path = if dir.is_empty() { self.root.clone() } else { self.path(dir)? };
-        let mut entries = Vec::new();
+        let (mut entries, mut has_links) = (Vec::new(), false);
         for entry in mount::entries(&path, self.durable).at("list", &path)? {
             // Names that are not UTF-8 are not ours.
             let Ok(name) = entry.file_name().into_string() else { continue };
             match entry.file_type() {
-                Ok(kind) => entries.push(Entry { name, is_dir: kind.is_dir() }),
+                Ok(kind) => {
+                    has_links |= kind.is_symlink();
+                    entries.push(Entry { name, is_dir: kind.is_dir() });
+                }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e).at("list", &path),
             }
+        }
+        if has_links {
+            extra::hide_lost_shards(&path, &mut entries);
         }
         entries.sort();
         Ok(entries)

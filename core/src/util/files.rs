@@ -206,6 +206,13 @@ pub fn write_note(dest: &Path, bytes: &[u8]) -> Result<()> {
     })
 }
 
+/// Moves a synced file over `to`, atomically and durably.
+#[allow(clippy::disallowed_methods, reason = "the directory is synced")]
+pub(crate) fn replace_file(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).at("replace", to)?;
+    sync_dir(to.parent().unwrap_or(to))
+}
+
 /// Moves a file to a name that is free, and syncs both directories if `durable`.
 pub(crate) fn move_file(from: &Path, to: &Path, durable: bool) -> Result<()> {
     let rename = || rename_to_free_name(from, to);

@@ -14,13 +14,13 @@ use super::{DiskLane, elsewhere::RemoteSteps};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
-        commit::{mark_complete, mark_non_finite},
+        commit::{TierListing, mark_complete, mark_non_finite},
         disk_replicas::Best,
         notes,
         resume_point::lineage_of,
         retention::{self, merit},
         seal_notes::SealNotes,
-        survey::CheckpointListing,
+        survey::{CheckpointListing, lost_payloads},
     },
     error::{Error, Result},
     format::{manifest::head::Head, paths::CheckpointKey},
@@ -30,6 +30,15 @@ use crate::{
 };
 
 impl DiskLane {
+    /// Whether this disk has the seal of `key`. That of an earlier start counts only after the payloads of a
+    /// lost drive were written again.
+    pub(super) fn has_seal(&self, key: &CheckpointKey) -> Result<bool> {
+        let disk = &*self.context.disk;
+        let listing = TierListing::of(disk, key)?;
+        Ok(listing.sealed
+            && (self.context.is_own(key) || lost_payloads(disk, key, &listing).is_empty()))
+    }
+
     fn seal_notes(&self) -> SealNotes {
         let context = &self.context;
         SealNotes::at(context.ram_dir.clone(), context.config.home(), context.record.attempt)

@@ -11,11 +11,13 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{OwnShard, PeerLane};
 use crate::{
-    cluster::{convert, replica::one_slot_mark, unexpected_answer},
+    catalog::{commit::TierListing, survey::survey},
+    cluster::{convert, remote_tier::PeerTier, replica::one_slot_mark, unexpected_answer},
     error::Result,
     format::paths::{CheckpointKey, TOMBSTONE},
     ids::Rank,
     tier::{Source, TierKind},
+    util::notify::locked,
 };
 
 impl PeerLane {
@@ -46,7 +48,22 @@ impl PeerLane {
                 has(TierKind::Disk).unwrap_or(false) || (has(TierKind::Ram)? && store(&key));
             keep.extend((!is_on_disk).then_some(key));
         }
+        // The holder has two slots at most, and needs one of them for `shard`.
+        let replaced = self.replaced_in_ram_of(node, shard.rank)?;
+        keep.extend(replaced.filter(|key| !store(key) && keep.len() == 1));
         Ok(keep)
+    }
+
+    /// The replica on `node` of a step that this start saves again, until a new step has its replicas.
+    fn replaced_in_ram_of(&self, node: &str, rank: Rank) -> Result<Option<CheckpointKey>> {
+        let has_own =
+            locked(&self.state).complete.as_ref().is_some_and(|key| self.context.is_own(key));
+        if has_own || !self.context.record.replaces {
+            return Ok(None);
+        }
+        let held = survey(&[&PeerTier::list_files(&self.peers, node, TierKind::Ram, None)?])?;
+        let mut keys = held.into_iter().filter(|it| it.listings[0].has(rank)).map(|it| it.key);
+        Ok(keys.rfind(|key| self.context.replaces_in_only_slot(key)))
     }
 
     fn has_shard(
@@ -55,6 +72,12 @@ impl PeerLane {
         tier: TierKind,
         (key, rank): (&CheckpointKey, Rank),
     ) -> Result<bool> {
+        // Only a listing shows that a payload on another drive is lost. A shared folder has no such payloads.
+        if tier == TierKind::Disk && !self.context.disk.is_shared() {
+            let listing =
+                TierListing::of(&PeerTier::list_files(&self.peers, node, tier, Some(key))?, key)?;
+            return Ok(listing.has(rank) && !listing.deleted);
+        }
         let (tier, files) =
             (convert::tier(tier).into(), vec![key.manifest(rank), key.file(TOMBSTONE)]);
         let look = wire::Look { tier, files, names_only: true, ..wire::Look::default() };

@@ -16,6 +16,7 @@ use super::{
     run::{Running, Worker},
 };
 use crate::{
+    catalog::survey::has_lost_payload,
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -140,13 +141,16 @@ impl LocalSession {
                 self.storage.event_log.error("stop_failed", None, e.chain());
                 is_over = false;
             }
-            let durable = persister.newest().is_some() && persister.is_durable();
+            let mut replaced = self.storage.pool.holds();
+            replaced.retain(|key| persister.is_being_replaced(key));
+            let durable = persister.newest().filter(|_| persister.is_durable());
             // Its older shards are those of kept steps.
             let is_only_copy = |key: &CheckpointKey| {
                 let is_kept =
                     |it: &CheckpointKey| !self.storage.config.saves() && key.step < it.step;
                 (parent.as_ref() == Some(key) && persister.newest() == parent)
                     || parent.as_ref().is_some_and(is_kept)
+                    || replaced.contains(key)
             };
             let is_finished =
                 matches!(ending, CloseMode::Done | CloseMode::Failed) && current && stopped.is_ok();
@@ -154,7 +158,7 @@ impl LocalSession {
                 self.drop_retired();
             }
             if is_finished
-                && durable
+                && durable.is_some_and(|key| !has_lost_payload(&*self.storage.disk, &key))
                 && let Err(e) =
                     self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {

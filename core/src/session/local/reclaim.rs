@@ -20,7 +20,7 @@ use std::{
 };
 
 use crate::{
-    catalog::survey::survey,
+    catalog::survey::{has_lost_payload, survey},
     config::Config,
     error::{Context, Error, Result},
     format::paths::{CheckpointKey, parse_manifest_name, parse_step_dir},
@@ -118,7 +118,7 @@ fn is_on_disk(ram: &dyn Tier, origin: &Origin) -> Result<bool> {
     let disk = DiskTier::reader(&origin.destination);
     let sealed: Vec<_> = survey(&[&disk])?
         .into_iter()
-        .filter(|f| f.sealed() && !f.deleted())
+        .filter(|f| f.sealed() && !f.deleted() && !has_lost_payload(&disk, &f.key))
         .map(|f| f.key)
         .collect();
     let has = |key: &CheckpointKey| {

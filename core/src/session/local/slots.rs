@@ -45,6 +45,7 @@ impl LocalSession {
         }
         let mut needed = persister.backlog()?;
         needed.extend(resumed.cloned().into_iter().chain(persister.protected_in_surplus()));
+        needed.extend(pool.holds().into_iter().filter(|key| persister.is_being_replaced(key)));
         match saves {
             true => pool.trim_if(|key| !needed.contains(key)),
             false => {

@@ -221,6 +221,11 @@ impl Situation<'_> {
         let lacking = evidence.lacking(attempts, key).filter(|lacking| !lacking.is_empty())?;
         let savers = format!("the nodes that saved {} (needed for {key})", ranks(&lacking));
         let risk = |who, may_appear| Some(self.risk(key, who, may_appear));
+        if nodes.answering.is_empty() && evidence.on_lost_drive.contains(key) {
+            let ranks = ranks(&lacking);
+            let why = format!("{key} lacks {ranks}: mount all drives of TIERKEEP_EXTRA_DISKS");
+            return risk(why, false);
+        }
         if nodes.answering.is_empty() {
             return risk(not_asked(&savers), false);
         }

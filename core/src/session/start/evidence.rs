@@ -13,7 +13,7 @@ use crate::{
         nodes::{marked_on_disks, marked_on_peers},
         pointer::Pointer,
         resume_point::ResumeRequest,
-        survey::{CheckpointListing, survey},
+        survey::{CheckpointListing, lost_payloads, survey},
     },
     error::Result,
     format::paths::{ATTEMPTS, COMPLETE_MARK, CheckpointKey},
@@ -37,6 +37,8 @@ pub(super) struct Evidence {
     /// A node has the newest roster in RAM. RAM loses its roster, its marks and its shards together, so that
     /// node knows of every step that was complete since.
     pub(super) has_roster_in_ram: bool,
+    /// Sealed checkpoints with payloads on a drive of this node that is lost or not mounted.
+    pub(super) on_lost_drive: Vec<CheckpointKey>,
     /// Some disk has attempt records, so the run was not deleted.
     pub(super) has_records_on_disk: bool,
 }
@@ -64,6 +66,14 @@ impl Evidence {
                 && (around.remotes.is_some() || mark()?.is_some())
             {
                 all.sealed.insert(found.key.clone());
+            }
+            // A drive that is not mounted may return, as a node may.
+            let mut on_disks = disks.iter().zip(&found.listings);
+            if on_disks
+                .any(|(disk, it)| it.sealed && !lost_payloads(*disk, &found.key, it).is_empty())
+            {
+                all.sealed.insert(found.key.clone());
+                all.on_lost_drive.push(found.key.clone());
             }
             all.found.push(found);
         }

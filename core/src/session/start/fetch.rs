@@ -31,7 +31,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
     ids::{Id, Rank},
-    persist::earlier::progress::{EarlierProgress, PROGRESS},
+    persist::{
+        earlier::progress::{EarlierProgress, PROGRESS},
+        only_slot::refusal,
+    },
     restore::{
         copy::spill_shard,
         shard::{READERS, ShardReader},
@@ -367,15 +370,19 @@ fn acquire(
         true => Err(Error::invalid("the run has no directory on this node's disk")),
         false => spill_shard(storage.ram.clone(), &*storage.disk, old, rank),
     };
-    // The resume decision is recorded, so all other checkpoints are older or outside of the lineage.
+    // The resume decision is recorded, so all other checkpoints are older, abandoned or being replaced.
     let held = BTreeSet::from_iter(storage.pool.holds());
     let mut error = Error::Bug("no RAM buffer is free before a restore".into());
     for old in held.iter().filter(|old| *old != key) {
         // It may be the last step with replicas, for which a second slot would have had room.
+        // A newer step counts until it is replaced, and counts again if a rollback is withdrawn.
         if storage.config.slots == 1
-            && old.step < key.step
+            && (old.step < key.step || record.replaces || record.rollback)
             && let Err(e) = spill(old)
         {
+            if record.replaces && old.step > key.step && e.kind() != ErrorKind::Corrupt {
+                return Err(Error::unavailable(refusal(old, &e.chain())));
+            }
             tracing::debug!("could not move {old} to disk: {}", e.chain());
         }
         if old.step < key.step

@@ -9,9 +9,12 @@
 //!   retention cannot find. The manifest comes after both, as always.
 //! - A link's target is deleted only if its path has the hash of this run's path. So deleting from a copy of
 //!   the folder does not damage the original.
+//! - A shard whose link is broken is listed without its manifest, so it does not count as a copy. Nothing
+//!   is deleted for that: the drive may only be unmounted. The link stays until a new payload is complete.
 //! - A folder that other nodes share gets no links.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     os::unix::fs::{DirBuilderExt, MetadataExt, symlink},
     path::{Path, PathBuf},
@@ -23,12 +26,15 @@ use crate::{
     error::{Context, Error, Result},
     format::{
         manifest::sha256,
-        paths::{parse_payload_name, parse_step_dir},
+        paths::{TOMBSTONE, parse_manifest_name, parse_payload_name, parse_step_dir},
     },
     ids::Rank,
-    tier::{Payload, Receipt, Tier},
+    tier::{Entry, Payload, Receipt, Tier},
     util::{
-        files::{STAGING, in_its_directory, make_dirs, remove, sweep_dead, sync_dir},
+        files::{
+            STAGING, in_its_directory, make_dirs, remove, replace_file, staging_path, sweep_dead,
+            sync_dir,
+        },
         sys,
     },
 };
@@ -38,6 +44,27 @@ pub(crate) type ExtraDisk = (PathBuf, u64);
 
 fn rank_of(name: &str) -> Option<Rank> {
     parse_payload_name(name.rsplit('/').next()?)
+}
+
+/// Whether `path` is a link to a payload that is missing, or whose drive has failed.
+pub(crate) fn is_lost_payload(path: &Path) -> bool {
+    rank_of(&path.to_string_lossy()).is_some()
+        && fs::metadata(path).is_err_and(|e| e.kind() != io::ErrorKind::PermissionDenied)
+        && path.is_symlink()
+}
+
+/// Removes the manifests of lost payloads from the `entries` of `dir`, unless the step is being deleted.
+pub(crate) fn hide_lost_shards(dir: &Path, entries: &mut Vec<Entry>) {
+    if entries.iter().any(|entry| entry.name == TOMBSTONE) {
+        return;
+    }
+    let mut is_lost = BTreeMap::new();
+    for (rank, entry) in entries.iter().filter_map(|it| Some((rank_of(&it.name)?, it))) {
+        *is_lost.entry(rank).or_insert(true) &= is_lost_payload(&dir.join(&entry.name));
+    }
+    entries.retain(|it| {
+        parse_manifest_name(&it.name).and_then(|rank| is_lost.get(&rank)) != Some(&true)
+    });
 }
 
 impl DiskTier {
@@ -58,7 +85,7 @@ impl DiskTier {
     fn extra_name(&self) -> Result<PathBuf> {
         let real = self.root().canonicalize().at("resolve", self.root())?;
         let hash = sha256(real.as_os_str().as_encoded_bytes());
-        Ok(format!("{}-{}", real.file_name().unwrap_or_default().display(), &hash[..8]).into())
+        Ok(format!("{}-{}", real.file_name().unwrap_or_default().display(), &hash[..32]).into())
     }
 
     /// Writes a payload to its other disk. `None`: it belongs in the run's own folder, or exists already.
@@ -66,17 +93,19 @@ impl DiskTier {
         let index = rank_of(name)
             .and_then(|rank| (rank.0 as usize % (self.extra.len() + 1)).checked_sub(1));
         let link = self.dir.path(name)?;
+        let is_lost = !self.is_shared() && is_lost_payload(&link);
         let Some(index) = index.filter(|_| !self.is_shared() && !link.exists()) else {
-            return Ok(None);
+            return is_lost.then(|| self.replace_link(name, payload)).transpose();
         };
         let (disk, leaves) = &self.extra[index];
         make_dirs(self.root(), true)?;
-        let root = users_dir(disk)?.join(self.extra_name()?);
+        let root = users_dir(disk).and_then(|dir| Ok(dir.join(self.extra_name()?)));
+        if is_lost && fs::read_link(&link).ok() != root.as_ref().ok().map(|root| root.join(name)) {
+            return self.replace_link(name, payload).map(Some);
+        }
+        let root = root?;
         let target = root.join(name);
         sweep_dead(&root, Duration::from_secs(600))?;
-        if fs::read_link(&link).is_ok_and(|old| old != target) {
-            remove(&link)?; // It leads nowhere.
-        }
         match in_its_directory(&link, true, || true, || symlink(&target, &link))? {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             linked => linked.at("create the link", &link)?,
@@ -91,19 +120,33 @@ impl DiskTier {
         Ok(Some(receipt))
     }
 
+    /// Writes a payload to the run's own folder, in place of a link to a drive that is not in use any more.
+    fn replace_link(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
+        let staged = staging_path(Path::new(""), "payload");
+        let receipt = self.put(&staged.to_string_lossy(), payload)?;
+        let staged = self.root().join(staged);
+        replace_file(&staged, &self.dir.path(name)?).inspect_err(|_| drop(remove(&staged)))?;
+        Ok(Receipt { name: name.into(), ..receipt })
+    }
+
     /// If `name` is a link to a payload, deletes that payload and returns true. The caller deletes the link.
     pub(super) fn delete_extra(&self, name: &str) -> Result<bool> {
         if rank_of(name).is_none() || self.is_shared() {
             return Ok(false);
         }
         let Ok(target) = fs::read_link(self.dir.path(name)?) else { return Ok(false) };
-        if target.ends_with(self.extra_name()?.join(name)) {
+        let delete = || {
             remove(&target)?;
             sync_dir(target.parent().unwrap_or(&target))?;
             // The directories of the attempt, the step and the run, if they are empty now.
-            for dir in target.ancestors().skip(1).take(name.split('/').count()) {
-                remove(&dir.join(STAGING)).and_then(|()| remove(dir))?;
-            }
+            let mut dirs = target.ancestors().skip(1).take(name.split('/').count());
+            dirs.try_for_each(|dir| remove(&dir.join(STAGING)).and_then(|()| remove(dir)))
+        };
+        // One failed drive must not fill up the others.
+        if target.ends_with(self.extra_name()?.join(name))
+            && let Err(e) = delete()
+        {
+            tracing::warn!("{}: check that drive, and delete the file by hand", e.chain());
         }
         Ok(true)
     }
@@ -130,6 +173,13 @@ fn users_dir(disk: &Path) -> Result<PathBuf> {
     let dir = disk.join(format!("tierkeep-{uid}"));
     match fs::DirBuilder::new().mode(0o700).create(&dir) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
+        // As "not found", the holder of a replica would take it for a fault of the sender.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            return Err(Error::invalid(format!(
+                "{} does not exist: mount that drive, or remove it from TIERKEEP_EXTRA_DISKS",
+                disk.display()
+            )));
+        }
         made => {
             made.with_context(|| format!("create {} for TIERKEEP_EXTRA_DISKS", dir.display()))?
         }
