@@ -134,7 +134,7 @@ fn rechunk(places: &Places, chunk_bytes: usize) {
 }
 
 #[test]
-fn chunks_of_another_size_are_read_verified_copied_and_resumed() {
+fn checkpoint_written_with_a_different_chunk_size_is_still_usable() {
     for chunk_bytes in [4096, 3 * 4096, 1 << 20, 4 << 20, 5 << 20, 64 << 20] {
         let places = Places::new();
         let ckpt = places.open();
@@ -217,7 +217,7 @@ fn newer_format_is_an_error_instead_of_being_skipped() {
 }
 
 #[test]
-fn shard_from_another_run_or_job_start_is_reported_as_corrupt() {
+fn manifest_copied_from_another_run_makes_resume_fall_back_to_an_older_step() {
     let (places, other) = (two_steps(), two_steps());
     let theirs = file_of(&other, 2, "rank-000000.json");
     let ours = file_of(&places, 2, "rank-000000.json");
@@ -409,7 +409,7 @@ fn corrupt_requested_step_error_names_checkpoint_and_rank() {
 }
 
 #[test]
-fn rolled_back_step_can_be_restored_by_its_attempt_number() {
+fn rolled_back_step_is_readable_only_by_naming_the_job_launch_that_saved_it() {
     let places = two_steps();
     let ckpt = places.open();
     let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };

@@ -54,7 +54,7 @@ fn deleted_steps_stay_deleted_through_restarts() {
 }
 
 #[test]
-fn deleted_kept_step_is_not_written_again() {
+fn manually_deleted_long_term_checkpoint_is_not_recreated_after_a_restart() {
     let places = Places::new();
     let config = || Config { keep_every: Some(2), ..config(&places) };
     killed(config());
@@ -64,7 +64,7 @@ fn deleted_kept_step_is_not_written_again() {
 }
 
 #[test]
-fn emptied_folder_does_not_roll_the_run_back() {
+fn job_resumes_from_ram_if_all_checkpoints_on_disk_were_deleted() {
     let places = Places::new();
     killed(config(&places));
     delete(&places, &[1, 2, 3]);
@@ -73,7 +73,7 @@ fn emptied_folder_does_not_roll_the_run_back() {
 }
 
 #[test]
-fn older_copy_of_the_folder_does_not_roll_the_run_back() {
+fn job_resumes_from_the_newest_step_if_its_folder_was_replaced_by_an_older_backup() {
     for is_snapshot in [false, true] {
         let places = Places::new();
         killed(config(&places));
@@ -93,7 +93,7 @@ fn older_copy_of_the_folder_does_not_roll_the_run_back() {
 }
 
 #[test]
-fn step_that_never_reached_the_disk_is_resumed() {
+fn job_resumes_from_a_step_in_ram_that_never_reached_the_disk() {
     for (deleted, words) in [(&[][..], ""), (&[4], "step=2, rollback=True")] {
         let places = Places::new();
         let config = || Config { disk_every: 2, ..config(&places) };
@@ -107,7 +107,7 @@ fn step_that_never_reached_the_disk_is_resumed() {
 }
 
 #[test]
-fn step_that_retention_deleted_is_resumed_from_ram() {
+fn job_can_resume_from_ram_after_retention_deleted_the_disk_copy_of_the_step() {
     let places = Places::new();
     let config = || Config { keep_last: 1, keep_every: Some(10), ..places.alone() };
     let ckpt = restart(config(), 0, "");
@@ -120,7 +120,7 @@ fn step_that_retention_deleted_is_resumed_from_ram() {
 }
 
 #[test]
-fn step_that_the_bucket_still_has_is_resumed_with_a_warning() {
+fn step_deleted_from_disk_but_still_in_the_bucket_is_resumed_with_a_warning() {
     let places = Places::new();
     let url = format!("file://{}", places.destination().with_file_name("bucket").display());
     let config = || Config { bucket: Some(Bucket::new(&url, 1).unwrap()), ..config(&places) };

@@ -28,7 +28,7 @@ use tierkeep::{
 };
 
 #[test]
-fn nonzero_ranks_report_committed_steps() {
+fn wait_for_disk_succeeds_on_every_rank_for_each_committed_step() {
     let p = Places::new();
     let mk = |r| {
         let mut c = p.config_of(r, 2);
@@ -203,11 +203,11 @@ fn run7(ms0: u64, ms1: u64, pub1: u64) {
     assert!(wrong.is_empty() && g.is_empty());
 }
 #[test]
-fn nonzero_ranks_report_committed_steps_even_if_rank_0_is_slower() {
+fn wait_for_disk_succeeds_on_every_rank_even_if_rank_0_is_slower() {
     run7(30, 0, 0);
 }
 #[test]
-fn rank_writes_a_step_that_is_selected_for_disk_immediately_after_the_save() {
+fn rank_does_not_miss_a_disk_write_that_is_requested_right_after_its_save() {
     run7(0, 0, 40);
 }
 
@@ -301,7 +301,7 @@ fn files_of_an_abandoned_save_are_removed_from_disk() {
 }
 
 #[test]
-fn step_saved_by_only_some_ranks_is_reported() {
+fn step_saved_by_only_some_ranks_fails_and_the_missing_rank_is_logged() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let two: Vec<Checkpointer> = (0..2)
@@ -508,7 +508,7 @@ fn rolls_back_beside_a_collector(dies: bool) {
 }
 
 #[test]
-fn step_missing_on_one_rank_is_abandoned_even_with_a_short_buffer_timeout() {
+fn step_that_one_rank_never_saved_does_not_block_later_saves_with_a_short_timeout() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let ranks = [0, 1].map(|rank| {

@@ -222,7 +222,7 @@ fn memory_stays_inside_the_budget() {
 }
 
 #[test]
-fn late_write_from_an_earlier_job_start_changes_nothing() {
+fn late_write_by_a_process_from_before_a_restart_changes_nothing() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let old = Checkpointer::open(places.config_of(1, 2)).unwrap();
@@ -358,7 +358,7 @@ fn two_live_processes_of_one_rank_are_refused_with_the_pid() {
 }
 
 #[test]
-fn a_second_checkpointer_in_one_process_takes_over() {
+fn second_checkpointer_for_a_run_in_one_process_disables_the_first() {
     let places = Places::new();
     let first = places.open();
     resume(&first, &SMALL).unwrap();
@@ -391,7 +391,7 @@ fn sixteen_jobs_share_one_ram_directory() {
 }
 
 #[test]
-fn writers_to_disk_and_bucket_wait_for_a_restore_in_their_process() {
+fn background_writes_pause_while_their_process_is_restoring() {
     let restored = Places::new();
     let ckpt = Checkpointer::open(restored.alone()).unwrap();
     resume(&ckpt, &SIZES).unwrap();

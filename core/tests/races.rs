@@ -31,7 +31,7 @@ use tierkeep::{
 };
 
 #[test]
-fn ram_buffer_is_not_reused_while_its_save_is_being_published() {
+fn ram_buffer_is_not_reused_while_its_save_is_still_finishing() {
     let mut bad_total = vec![];
     for _trial in 0..20 {
         let p = Places::new();
@@ -54,7 +54,7 @@ fn ram_buffer_is_not_reused_while_its_save_is_being_published() {
 }
 
 #[test]
-fn a_clean_close_keeps_a_save_that_is_still_being_published() {
+fn close_does_not_lose_a_save_that_is_still_finishing() {
     let mut bad = 0;
     let mut errs = vec![];
     for _ in 0..20 {
@@ -272,7 +272,7 @@ fn preallocating_before_the_first_save_is_allowed() {
 }
 
 #[test]
-fn other_ranks_can_free_a_resumed_step_that_rank_0_does_not_have_in_ram() {
+fn saves_continue_after_rank_0_resumed_from_disk_and_other_ranks_from_ram() {
     let Some(_time) = simulated_time() else { return };
     let p = Places::new();
     let mk = |r| {
@@ -428,7 +428,7 @@ fn step_resumed_from_ram_is_written_to_disk_after_the_restore() {
 }
 
 #[test]
-fn ranks_join_a_job_start_only_after_rank_0_has_confirmed_it() {
+fn ranks_wait_at_startup_until_rank_0_has_finished_registering_the_job() {
     let p = Places::new();
     let gate = Gate::default();
     gate.no_claims.store(true, Ordering::SeqCst);
@@ -450,7 +450,7 @@ fn ranks_join_a_job_start_only_after_rank_0_has_confirmed_it() {
 }
 
 #[test]
-fn abandoned_call_ends_when_its_checkpointer_closes() {
+fn call_blocked_in_another_thread_fails_when_the_checkpointer_closes() {
     let p = Places::new();
     // A leader that never begins; the follower would wait for a minute.
     let _leader = Checkpointer::open(p.config_of(0, 2)).unwrap();
@@ -527,7 +527,7 @@ fn rank_joins_a_rollback_that_rank_0_started_first() {
 }
 
 #[test]
-fn resume_skips_unreachable_storage_only_with_accept_older() {
+fn resume_skips_unreachable_storage_only_if_the_user_allows_an_older_step() {
     let p = Places::new();
     let c = Checkpointer::open(p.alone()).unwrap();
     resume(&c, &SMALL).unwrap();

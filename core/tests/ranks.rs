@@ -123,7 +123,7 @@ fn drifting_ranks_agree_on_complete_steps_and_disk_writes() {
 }
 
 #[test]
-fn all_ranks_restore_the_step_that_was_decided_though_more_shards_appear_meanwhile() {
+fn all_ranks_restore_the_step_rank_0_chose_even_if_a_newer_one_completes_meanwhile() {
     let places = Places::new();
     let open = |rank| Checkpointer::open(places.config_of(rank, 2)).unwrap();
     let old = [open(0), open(1)];
@@ -150,7 +150,7 @@ fn all_ranks_restore_the_step_that_was_decided_though_more_shards_appear_meanwhi
 }
 
 #[test]
-fn rank_with_an_explicit_start_id_joins_without_a_lock() {
+fn ranks_given_the_same_launch_id_join_the_same_job() {
     let places = Places::new();
     let id = tierkeep::ids::Id::random().unwrap();
     let open = |rank| {
@@ -373,7 +373,7 @@ fn a_hard_linked_backup_is_never_overwritten() {
 }
 
 #[test]
-fn deferred_tensors_are_copied_in_the_background_and_others_before_save_returns() {
+fn tensors_are_copied_before_save_returns_unless_flagged_for_background_copy() {
     let places = Places::new();
     let ckpt = places.open();
     resume(&ckpt, &[1]).unwrap();

@@ -368,7 +368,7 @@ fn damaged_manifest_in_ram_loses_only_its_step() {
 }
 
 #[test]
-fn corrupt_replicated_tensor_is_marked_by_the_rank_that_fails_to_read_it() {
+fn corrupt_replicated_tensor_fails_one_restore_and_the_next_uses_an_older_step() {
     let places = Places::new();
     let rules = [rule("*", &[0, 1])];
     let ranks = open(&places, 2, &rules);
@@ -419,7 +419,7 @@ fn a_tensor_on_a_device_cannot_be_declared_replicated() {
 }
 
 #[test]
-fn rank_that_cannot_record_its_tensor_digest_publishes_no_shard() {
+fn save_fails_cleanly_if_the_checksum_of_replicated_tensors_cannot_be_written() {
     let places = Places::new();
     let ranks = open(&places, 2, &[rule("*", &[0, 1])]);
     begin(&ranks);

@@ -188,7 +188,7 @@ fn skipped_or_failed_save_gives_the_same_error_on_non_saving_ranks() {
 }
 
 #[test]
-fn a_rank_that_does_not_save_neither_repairs_nor_marks_another_ranks_shard() {
+fn non_saving_rank_does_not_repair_or_invalidate_a_corrupt_shard_of_another_rank() {
     let places = Places::new();
     let ranks = open_all(&places, 2, &[0]);
     for ckpt in &ranks {

@@ -229,7 +229,7 @@ fn interrupted_disk_write_is_finished_after_the_ranks_swap_nodes() {
 }
 
 #[test]
-fn retained_step_with_a_lost_shard_is_not_reported_as_a_disk_failure() {
+fn long_term_checkpoint_with_a_shard_lost_from_ram_gives_a_warning_not_a_disk_error() {
     let cluster = Cluster::new();
     cluster.kill_after(&[0, 1], 2);
     let shard = cluster.in_ram(1, &["00000000000000000001/", "rank-000001"]);
@@ -245,7 +245,7 @@ fn retained_step_with_a_lost_shard_is_not_reported_as_a_disk_failure() {
 }
 
 #[test]
-fn restart_with_fewer_ram_buffers_first_writes_retained_steps_to_disk() {
+fn restart_with_fewer_ram_buffers_first_writes_long_term_checkpoints_to_disk() {
     let cluster = Cluster::new();
     let ranks = cluster.open_with(&[0, 1], |config| (config.slots, config.disk_every) = (4, 100));
     assert_eq!(resume_all(&ranks), 0);
@@ -342,7 +342,7 @@ fn final_step_of_a_stopped_job_reaches_the_shared_folder() {
 }
 
 #[test]
-fn agents_that_do_not_know_each_other_resume_from_ram_and_drain_to_the_shared_folder() {
+fn job_on_unconnected_agents_resumes_from_ram_and_is_flushed_to_the_shared_folder() {
     let cluster = Cluster::new();
     let agents = cluster.rams.each_ref().map(|ram| {
         let (agent, listener) = AgentServer::open(common::settings(ram.path())).unwrap();
@@ -364,7 +364,7 @@ fn agents_that_do_not_know_each_other_resume_from_ram_and_drain_to_the_shared_fo
 }
 
 #[test]
-fn single_node_job_stops_writing_shard_reports_to_the_shared_folder() {
+fn single_node_job_skips_the_files_that_coordinate_nodes_in_a_shared_folder() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 0]);
     assert_eq!(resume_all(&ranks), 0);
@@ -389,7 +389,7 @@ fn all_ranks_raise_the_startup_error_of_rank_0_once() {
 }
 
 #[test]
-fn ranks_of_a_node_share_one_progress_report_and_a_late_rank_is_named() {
+fn ranks_of_a_node_write_one_shared_progress_file_without_waiting_for_a_late_rank() {
     let cluster = Cluster::new();
     let ranks = cluster.open(&[0, 0, 1, 1, 1]);
     assert_eq!(resume_all(&ranks), 0);

@@ -196,7 +196,7 @@ fn tenant_checkpoints_in_ram_survive_an_upgrade_and_stay_private() {
 
 /// What a rank records is a link whose text is its own: nobody is led by it to what is another's.
 #[test]
-fn path_recorded_by_a_tenant_gives_no_access_to_other_files() {
+fn tenant_cannot_reach_foreign_files_by_putting_their_path_in_run_metadata() {
     let agent = Agent::new();
     let secret = agent.disk.path().join("secret");
     std::fs::write(&secret, "another's").unwrap();

@@ -159,7 +159,7 @@ fn truncated_garbage_or_newer_manifest_breaks_only_its_step() {
 }
 
 #[test]
-fn damaged_restart_record_is_reported_and_hides_no_checkpoint() {
+fn ls_reports_a_damaged_restart_history_and_still_lists_the_checkpoints() {
     let place = two_ranks();
     place.wipe_ram();
     flip(&place.file(&["attempts", "00000001.json"]), 200);

@@ -22,7 +22,7 @@ fn rollback_to(step: u64) -> StartOptions {
 }
 
 #[test]
-fn verify_reads_every_copy_and_finds_nothing_wrong() {
+fn verify_reads_every_copy_and_succeeds_on_an_intact_run() {
     let place = two_ranks();
     let ran = place.on("verify", &[]).ok();
     // Step 30 lies in RAM and on disk.
@@ -168,7 +168,7 @@ fn stray_file_named_like_a_step_hides_no_checkpoint() {
 }
 
 #[test]
-fn verify_clears_the_corruption_marks_of_a_good_step() {
+fn verify_makes_a_step_flagged_as_corrupt_resumable_again_once_it_is_intact() {
     let place = two_ranks();
     std::fs::create_dir(place.run().join("bad")).unwrap();
     let mark = place.run().join("bad/30-1-1.json");
@@ -270,7 +270,7 @@ fn restore_into_the_same_run_writes_the_ram_checkpoint_to_disk() {
 }
 
 #[test]
-fn pin_keeps_a_step_from_gc() {
+fn gc_does_not_delete_a_pinned_step() {
     let place = two_ranks();
     place.wipe_ram();
     place.on("pin", &["10"]).ok().prints("step 10 of attempt 1 is pinned");
@@ -317,7 +317,7 @@ fn gc_deletes_rolled_back_checkpoints_only_on_request() {
 }
 
 #[test]
-fn gc_does_not_touch_ram_and_a_live_job_keeps_what_it_writes() {
+fn gc_refuses_a_ram_directory_and_keeps_the_step_a_running_job_resumed_from() {
     let place = two_ranks();
     let ram = std::fs::read_dir(place.ram()).unwrap().flatten();
     let ram = ram.map(|e| e.path()).find(|p| p.is_dir()).unwrap();

@@ -226,7 +226,7 @@ fn control_socket_serves_only_the_agent_user_and_cannot_be_taken_over() {
 }
 
 #[test]
-fn socket_is_removed_when_the_agent_exits_and_the_error_has_a_hint() {
+fn exiting_agent_removes_its_socket_and_commands_then_suggest_starting_it() {
     let mut serving = Serving::new();
     // Somebody who looks on does not keep it.
     let mut client = serving.runtime.block_on(control::connect(&serving.socket)).unwrap();

@@ -168,7 +168,7 @@ def test_checkpoint_without_hook_files_is_restored(
     assert "no files of register_save_state_pre_hook" in caplog.text
 
 
-def test_step_past_a_save_interval_and_the_last_step_are_saved_completely(run: Path) -> None:
+def test_accelerate_saves_after_jumping_past_the_save_interval_and_on_sigterm(run: Path) -> None:
     prepared = accelerator()
     net = prepared.prepare(nn.Linear(6, 2))
     with Keeper(prepared, run, every=10) as keeper:
@@ -398,7 +398,7 @@ def test_two_ranks_resume_and_replicated_state_is_saved_once(run: Path, kind: st
 
 
 @pytest.mark.parametrize(("options", "kept"), [({}, [3, 4, 5, 6]), ({"keep_last": 3}, [4, 5, 6])])
-def test_total_limit_sets_the_number_of_kept_steps(
+def test_accelerate_total_limit_sets_how_many_checkpoints_are_kept(
     run: Path, options: dict[str, Any], kept: list[int]
 ) -> None:
     limited = Accelerator(cpu=True, project_config=ProjectConfiguration(total_limit=4))

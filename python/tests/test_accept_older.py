@@ -24,7 +24,7 @@ def outage(bucket: Path) -> Iterator[None]:
         aside.rename(bucket)
 
 
-def test_accept_older_variable_skips_missing_storage_but_never_starts_over(
+def test_allowing_older_steps_skips_missing_storage_but_never_restarts_at_step_0(
     tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     bucket, state = tmp_path / "bucket", {"a": np.ones(4)}
@@ -48,7 +48,7 @@ def test_accept_older_variable_skips_missing_storage_but_never_starts_over(
     assert "the restore skipped the object tier" in caplog.text
 
 
-def test_misspelled_accept_older_value_is_rejected(
+def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", "ture")

@@ -35,7 +35,7 @@ def test_new_rank_gets_its_own_random_numbers(run):
     assert first == saved != second
 
 
-def test_setting_overwritten_by_a_restore_is_reported_and_can_be_excluded(run, caplog):
+def test_restore_warns_if_it_overwrites_a_changed_learning_rate_unless_excluded(run, caplog):
     job(run, 2)
     job(run, 2)
     assert "put back saved settings" not in caplog.text

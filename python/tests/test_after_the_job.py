@@ -79,12 +79,14 @@ def test_deleted_step_stays_deleted(
 
 
 @pytest.mark.parametrize("world", [1, 2])
-def test_finished_run_leaves_no_hidden_copy(run: Path, world: int) -> None:
+def test_finished_run_leaves_only_the_tensor_files_of_its_two_newest_checkpoints(
+    run: Path, world: int
+) -> None:
     train(run, world, "close")
     assert len(list(run.rglob("*.safetensors"))) == 2 * world
 
 
-def test_gc_shows_and_deletes_the_copy_that_a_crash_left(run: Path) -> None:
+def test_gc_lists_and_deletes_a_temporary_file_left_by_a_crash(run: Path) -> None:
     train(run, 1, "crash")
     (left,) = run.glob("_staging/free-*")
     size = left.stat().st_size
@@ -96,7 +98,7 @@ def test_gc_shows_and_deletes_the_copy_that_a_crash_left(run: Path) -> None:
     assert not left.exists()
 
 
-def test_error_names_the_tier_that_the_step_did_not_reach(
+def test_failed_wait_names_the_storage_that_the_step_did_not_reach(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = {"w": numpy.zeros(4)}

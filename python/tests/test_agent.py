@@ -137,9 +137,7 @@ def test_agent_upgrade_loses_no_checkpoint(agent: Agent, run: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["with", "at exit"])
-def test_a_rank_that_ends_by_an_exception_finds_its_state_in_ram(
-    agent: Agent, run: Path, way: str
-) -> None:
+def test_rank_that_died_of_an_exception_resumes_from_ram(agent: Agent, run: Path, way: str) -> None:
     """As the others do when one of them dies, and its end is told by a collective that fails."""
     script = """
         import sys, tierkeep, torch

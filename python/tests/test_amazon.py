@@ -86,7 +86,7 @@ def complaint(url, options):
     return done.stdout + done.stderr
 
 
-def test_a_missing_bucket_is_named(options, ram):
+def test_missing_bucket_is_named_in_the_error(options, ram):
     assert "there is no such bucket" in complaint("s3://missing/gpt", options)
 
 
@@ -101,7 +101,7 @@ def test_missing_permission_is_named_in_the_error(amazon, bucket, options, ram):
     assert "s3:GetObject" in complaint(url, options)
 
 
-def test_a_shard_that_a_lifecycle_rule_has_archived_is_named(amazon, bucket, options, ram):
+def test_shard_archived_by_an_s3_lifecycle_rule_is_named_in_the_error(amazon, bucket, options, ram):
     url = f"s3://{bucket}/gpt"
     with tierkeep.Checkpointer(url, storage_options=options) as ckpt:
         ckpt.save(1, {"w": np.ones(3)})

@@ -22,7 +22,7 @@ def ls(run: Path, *words: str) -> str:
     return done.stdout
 
 
-def test_steps_show_metrics_and_tags(run: Path) -> None:
+def test_checkpoint_listing_includes_metrics_and_tags(run: Path) -> None:
     with tierkeep.Checkpointer(run, keep_last=3) as ckpt:
         ckpt.save(1, {"n": 1}, metrics={"loss": 0.5, "acc": float("nan")}, tags=["best"]).wait(
             "disk", 30
@@ -113,7 +113,9 @@ def test_nan_weights_do_not_evict_a_good_checkpoint(run: Path, dtype: torch.dtyp
 
 
 @pytest.mark.parametrize("owner", ["ram", "agent"], ids=["embedded", "agent"])
-def test_saves_that_outrun_the_disk_lose_no_step_that_should_stay(run, owner, request):
+def test_saving_faster_than_the_disk_loses_no_best_pinned_or_long_term_checkpoint(
+    run, owner, request
+):
     request.getfixturevalue(owner)
     best = {"keep_best": 1, "metric": "loss", "mode": "min"}
     with tierkeep.Checkpointer(run, slots=3, keep_last=1, keep_every=50, **best) as ckpt:

@@ -94,7 +94,9 @@ def test_quotes_and_white_space_around_values_are_removed(store, monkeypatch, sc
         ("az", "AZURE_STORAGE_ENDPOINT", "{host}"),
     ],
 )
-def test_an_invalid_setting_is_named_without_its_value(store, monkeypatch, scheme, name, value):
+def test_error_names_an_invalid_bucket_setting_without_leaking_its_value(
+    store, monkeypatch, scheme, name, value
+):
     value = value.format(host=store.url.removeprefix("http://"))
     for pair in {**variables(store.url), name: value}.items():
         monkeypatch.setenv(*pair)

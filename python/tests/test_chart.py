@@ -143,7 +143,7 @@ def test_one_value_sets_memory_budget_request_and_limit(given: str, budget: int)
     assert int(number) * (1 << 20 if unit else 1) == budget + (640 + budget // 209715200 << 20)
 
 
-def test_changed_settings_restart_pods_but_a_new_key_does_not() -> None:
+def test_changed_settings_restart_agent_pods_but_a_new_cluster_key_does_not() -> None:
     def checksum(values: Values) -> str:
         found = the(render(values), "DaemonSet")["spec"]["template"]["metadata"]
         return str(found["annotations"]["checksum/config"])

@@ -57,7 +57,7 @@ def test_agent_pod_meets_the_restricted_policy_except_for_host_paths(name: str) 
     assert pod["securityContext"]["runAsUser"] > 0
 
 
-def test_the_hooks_are_restricted_and_the_plugin_is_root_without_capabilities() -> None:
+def test_helm_hook_pods_are_unprivileged_and_the_device_plugin_has_no_capabilities() -> None:
     found = rendered_with_hooks("device-plugin")
     for hook in ("test", "uninstall"):
         assert pod_security.broken(pod_of(found, hook)) == {}
@@ -86,7 +86,7 @@ def test_the_service_has_the_addresses_of_agents_that_are_not_ready() -> None:
     assert spec["selector"].items() <= labels.items()
 
 
-def test_only_agents_reach_the_port_between_agents() -> None:
+def test_network_policy_opens_the_peer_port_only_to_other_agents() -> None:
     spec = the(rendered("everything"), "NetworkPolicy")["spec"]
     both = [{"protocol": "TCP", "port": 9178}, {"protocol": "UDP", "port": 9178}]
     [inward] = [rule for rule in spec["ingress"] if rule["ports"] == both]
@@ -115,7 +115,7 @@ def test_host_paths_do_not_depend_on_the_helm_release_name() -> None:
     assert marks == [f"{NAMESPACE}/tierkeep", "other/tierkeep"]
 
 
-def test_more_tolerations_and_selectors_keep_the_defaults() -> None:
+def test_custom_tolerations_and_selectors_are_added_to_the_chart_defaults() -> None:
     mine = {"key": "example.com/team", "operator": "Exists", "effect": "NoSchedule"}
     pod = pod_of(render({"extraTolerations": [mine], "nodeSelector": {"pool": "a"}}))
     assert pod["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "a"}

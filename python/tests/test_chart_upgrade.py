@@ -148,7 +148,9 @@ def test_an_upgrade_keeps_the_key_and_the_certificates_that_the_install_made(
     assert not [o for o in other if o["kind"] == "Secret" and o in secrets]
 
 
-def test_the_policy_of_a_priority_class_that_exists_is_not_changed(tmp_path: Path) -> None:
+def test_helm_upgrade_keeps_the_preemption_policy_of_an_existing_priority_class(
+    tmp_path: Path,
+) -> None:
     """Kubernetes refuses that, and with it the whole upgrade."""
     values: Values = {"priorityClass": {"create": True, "name": "agents"}}
     mark = {"meta.helm.sh/release-name": RELEASE, "meta.helm.sh/release-namespace": NAMESPACE}

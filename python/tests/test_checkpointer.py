@@ -182,7 +182,7 @@ def test_wait_rejects_an_unknown_level_or_scope(run: Path) -> None:
         assert ckpt.save(2, STATE).wait("disk", 30).is_due_for_disk
 
 
-def test_a_second_save_of_a_step_returns_the_first(run: Path) -> None:
+def test_saving_the_same_step_twice_keeps_the_first_checkpoint(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(3, STATE)
@@ -194,7 +194,7 @@ def test_a_second_save_of_a_step_returns_the_first(run: Path) -> None:
     assert tierkeep.load(run)["x"].shape == (1000,)
 
 
-def test_the_first_save_without_restore_needs_a_new_run(run: Path) -> None:
+def test_saving_without_a_restore_is_refused_if_the_run_already_has_checkpoints(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, STATE)
     with (
@@ -231,7 +231,7 @@ def test_rollback_persists_across_restarts(run: Path) -> None:
         assert ckpt.restore(live, step=3, attempt=1, read_only=True).step == 3  # type: ignore[union-attr]
 
 
-def test_read_only_restore_records_no_job_start(run: Path) -> None:
+def test_read_only_restore_does_not_count_as_a_job_restart(run: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.restore(state(), read_only=True) is None
         ckpt.save(1, STATE)
@@ -404,14 +404,16 @@ def test_a_thread_that_replaces_tensors_during_a_save_does_no_harm(run: Path) ->
 # -- overlap ---------------------------------------------------------------------------------
 
 
-def test_guard_method_accepts_only_optimizers(run: Path) -> None:
+def test_only_optimizers_can_be_registered_to_wait_for_the_background_copy(run: Path) -> None:
     with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="register_step_pre_hook"):
             ckpt.guard(object())
         ckpt.fence()
 
 
-def test_a_guard_does_not_keep_optimizer_or_checkpointer_alive(run: Path) -> None:
+def test_optimizer_is_hooked_once_and_still_steps_after_the_checkpointer_is_deleted(
+    run: Path,
+) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     ckpt = tierkeep.Checkpointer(run, capture="overlap")
@@ -423,7 +425,7 @@ def test_a_guard_does_not_keep_optimizer_or_checkpointer_alive(run: Path) -> Non
     optimizer.step()
 
 
-def test_a_write_during_an_overlapping_copy_fails_the_save(run: Path) -> None:
+def test_modifying_a_tensor_during_its_background_copy_fails_the_save(run: Path) -> None:
     model = torch.nn.Linear(1024, 16 * 1024)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with tierkeep.Checkpointer(run, capture="overlap") as ckpt:
@@ -444,7 +446,9 @@ def test_a_write_during_an_overlapping_copy_fails_the_save(run: Path) -> None:
     assert tierkeep.load(run)["model"]["weight"][-1, 0] == step
 
 
-def test_pin_keeps_only_steps_that_reach_disk(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_pinning_keeps_a_step_on_disk_and_warns_for_one_that_is_only_in_ram(
+    run: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with tierkeep.Checkpointer(run, every=10, disk_every=30) as ckpt:
         ckpt.restore({"step": 0})
         for step in range(1, 41):
@@ -543,12 +547,12 @@ def test_missing_metric_is_omitted_and_an_invalid_one_is_named(run: Path) -> Non
     assert info.metrics == {"loss": 0.5}
 
 
-def test_negative_number_is_still_an_overflow_error(run: Path) -> None:
+def test_negative_checkpoint_count_raises_an_overflow_error(run: Path) -> None:
     with pytest.raises(OverflowError, match="keep_last = -1"):
         tierkeep.Checkpointer(run, keep_last=-1)
 
 
-def test_two_paths_with_one_hash_do_not_share_their_memory(run: Path) -> None:
+def test_two_runs_whose_path_hashes_collide_do_not_share_memory(run: Path) -> None:
     seen, path = {}, ""
     while (key := hashlib.sha256(path.encode()).digest()[:4]) not in seen:
         seen[key], path = path, f"{run}/{len(seen)}/gpt"

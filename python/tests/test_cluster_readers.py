@@ -73,7 +73,7 @@ def received(node: Node) -> int:
     return int(Path(f"/proc/{node.pid}/net/dev").read_text().partition("eth0:")[2].split()[0])
 
 
-def test_owner_reads_on_a_node_without_a_shard_and_other_users_do_not(lab: Lab) -> None:
+def test_only_the_owner_of_a_run_can_read_it_from_a_node_that_stores_none_of_it(lab: Lab) -> None:
     run, owner, spare = f"{lab.here}/disk/read", User(lab, OWNER), lab.nodes[3]
     ranks = owner.train(lab.nodes[:3], run, [1], numbers=3 << 20, replicas=0)
     assert "3/3  3/3" in owner.tierkeep(spare, "ls", run)
@@ -112,7 +112,7 @@ print(tierkeep.latest_step({run!r}), state["small0"][0], small[0])
     check_copy(lab.root / "joined", 1, 3)
 
 
-def test_pin_and_gc_reach_former_nodes_and_disk_replicas(lab: Lab) -> None:
+def test_pin_and_gc_commands_also_apply_to_replicas_and_nodes_the_job_has_left(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/moved", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1, 2], keep_last=9))
     stop(owner.train(lab.nodes[2:], run, [3], resumes=2, keep_last=9))
@@ -149,7 +149,7 @@ def test_gc_needs_force_if_half_of_the_nodes_are_down() -> None:
         assert not first.exists()
 
 
-def test_gc_does_not_leave_only_a_damaged_step(lab: Lab) -> None:
+def test_gc_keeps_an_older_good_checkpoint_if_the_newest_is_damaged(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/last", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1, 2], keep_last=9))
     for copy in files(lab, "last*/0*2/*/rank-000000*.safetensors"):
@@ -160,7 +160,7 @@ def test_gc_does_not_leave_only_a_damaged_step(lab: Lab) -> None:
     assert owner.python(node, f"print(tierkeep.load({run!r}, step=1)['small0'][0])") == "10"
 
 
-def test_any_good_copy_serves_a_reader_and_verify_names_the_others(lab: Lab) -> None:
+def test_one_intact_copy_is_enough_to_restore_and_verify_lists_the_damaged_ones(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/rot", User(lab, OWNER), lab.nodes[3]
     stop(owner.train(lab.nodes[:2], run, [1]))
     copies = files(lab, "rot*/0*/*/rank-000000*.safetensors")

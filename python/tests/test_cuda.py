@@ -70,7 +70,7 @@ def train(state: dict[str, Any]) -> None:
 
 
 @captures
-def test_cuda_tensors_are_saved_as_they_were(run: Path, capture: Capture) -> None:
+def test_cuda_tensors_are_saved_bit_for_bit(run: Path, capture: Capture) -> None:
     state = make()
     expected = None
     with tierkeep.Checkpointer(run, capture=capture) as ckpt:
@@ -156,7 +156,7 @@ def test_copy_is_ordered_after_the_current_cuda_stream(run: Path) -> None:
 
 
 @pytest.mark.parametrize("through_data", [False, True])
-def test_an_unguarded_write_never_reaches_a_checkpoint(
+def test_tensor_modified_during_its_background_copy_never_corrupts_the_checkpoint(
     run: Path, busy: Any, through_data: bool
 ) -> None:
     big = torch.nn.Parameter(torch.ones(64 * MEGA, device="cuda"))
@@ -173,7 +173,7 @@ def test_an_unguarded_write_never_reaches_a_checkpoint(
 
 
 @captures
-def test_every_form_of_tensor_comes_back(run: Path, capture: Capture) -> None:
+def test_every_kind_of_cuda_tensor_round_trips(run: Path, capture: Capture) -> None:
     base = torch.randn(640, 48, device="cuda")
     owner = torch.nn.Parameter(torch.randn(1000, device="cuda").half())
     state: dict[str, Any] = {

@@ -102,7 +102,7 @@ def test_cuda_simulation_detects_missing_synchronization(
 
 @pytest.mark.parametrize("then_steps", [False, True])
 @pytest.mark.parametrize("how", ["one element", "data", "strided data"])
-def test_a_write_during_an_overlapped_save_fails_it(
+def test_modifying_a_gpu_tensor_during_its_background_copy_fails_the_save(
     run: Path, cuda: FakeCuda, how: str, then_steps: bool
 ) -> None:
     weight = ramp(200, 300).t().detach() if how == "strided data" else ramp(200, 300).detach()
@@ -154,7 +154,7 @@ def test_a_restore_needs_no_more_device_memory_than_load_state_dict(
     assert fingerprint(restored) == fingerprint(saved)
 
 
-def test_an_undone_restore_returns_tensors_to_their_device(run: Path) -> None:
+def test_failed_restore_leaves_gpu_tensors_unchanged_and_on_the_gpu(run: Path) -> None:
     class Picky:
         tensor = ramp(8)
 
@@ -203,7 +203,7 @@ def test_ram_buffers_are_pinned_in_pieces(
     assert cuda.register_calls >= 8
 
 
-def test_no_memory_is_pinned_between_a_fence_call_and_the_next_save(
+def test_memory_pinning_pauses_from_an_explicit_wait_for_copies_until_the_next_save(
     run: Path, cuda: FakeCuda
 ) -> None:
     state, fenced, tried = {"x": ramp(KIB)}, threading.Event(), threading.Semaphore(0)
@@ -404,7 +404,7 @@ def test_the_local_part_of_a_sharded_tensor_is_read_by_dma(run: Path, cuda: Fake
     assert cuda.peak["pinned"] == 0
 
 
-def test_a_wrapper_subclass_on_the_device_comes_back(run: Path) -> None:
+def test_tensor_wrapper_subclass_on_the_gpu_round_trips(run: Path) -> None:
     from torch.testing._internal.two_tensor import TwoTensor
 
     def wrapped(factor: int) -> Any:
@@ -423,7 +423,7 @@ def test_a_wrapper_subclass_on_the_device_comes_back(run: Path) -> None:
 
 
 @pytest.mark.parametrize("then", ["nothing", "step", "new data"])
-def test_an_overlapped_save_queues_few_copies_at_a_time(
+def test_background_save_queues_only_a_few_gpu_copies_at_a_time(
     run: Path, cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     monkeypatch.setattr(_cuda, "_STAGE_BYTES", 8 * KIB)

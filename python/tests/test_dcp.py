@@ -246,7 +246,9 @@ def test_corrupt_byte_fails_the_load(run: Path) -> None:
         dcp.load(found, storage_reader=StorageReader(run))
 
 
-def test_run_continues_from_the_loaded_step(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_saving_after_loading_an_older_step_abandons_the_newer_steps(
+    run: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     for step in (1, 2, 3):
         dcp.save({"w": torch.full((2,), step)}, storage_writer=StorageWriter(run / f"step-{step}"))
     _runs.close_all()

@@ -117,7 +117,9 @@ def test_async_save_process_continues_from_the_step_the_trainer_loaded(
     assert lineage(run) == [1, 2, 4, 5]
 
 
-def test_saving_below_all_existing_steps_abandons_them_only_on_request(run: Path) -> None:
+def test_saving_a_step_older_than_all_checkpoints_is_refused_unless_starting_over(
+    run: Path,
+) -> None:
     for step in (5, 6):
         save(run, step)
     reopen()
@@ -130,7 +132,7 @@ def test_saving_below_all_existing_steps_abandons_them_only_on_request(run: Path
     assert lineage(run) == [4]
 
 
-def test_save_between_existing_steps_continues_from_the_earlier_one(run: Path) -> None:
+def test_saving_a_step_between_two_existing_ones_abandons_the_later_one(run: Path) -> None:
     for step in (5, 6, 8):
         save(run, step)
     reopen()
@@ -205,7 +207,7 @@ def test_a_second_save_of_a_step_replaces_the_first(
     assert keep_last == 1 or lineage(run) == [*steps, 4]
 
 
-def test_an_async_save_replaces_a_step_too(run: Path) -> None:
+def test_async_save_of_an_existing_step_replaces_it(run: Path) -> None:
     for value in (1.0, 2.0):
         state = {"w": torch.full((3,), value)}
         dcp.async_save(state, storage_writer=StorageWriter(run / "step-1"), no_dist=True).result()
@@ -214,7 +216,7 @@ def test_an_async_save_replaces_a_step_too(run: Path) -> None:
 
 @pytest.mark.parametrize("keep_last", [1, 9])
 @pytest.mark.parametrize("steps", [[0], [2, 3]])
-def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
+def test_failed_overwrite_of_a_step_keeps_the_original(run, steps, keep_last):
     class Failing(DefaultSavePlanner):
         def resolve_data(self, write_item):
             raise OSError("the device is gone")
@@ -229,7 +231,9 @@ def test_a_second_save_that_fails_leaves_the_first(run, steps, keep_last):
     assert tierkeep.load(run)["w"].tolist() == [step] * 3
 
 
-def test_overwrite_falls_back_to_a_rollback_if_the_agent_lacks_support(run, monkeypatch, caplog):
+def test_step_is_overwritten_non_atomically_with_a_warning_if_the_agent_is_too_old(
+    run, monkeypatch, caplog
+):
     def refuse(ckpt, step):
         raise tierkeep.InvalidError("the run already has checkpoints or attempts")
 

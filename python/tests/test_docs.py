@@ -136,7 +136,7 @@ def test_documented_make_targets_and_files_exist() -> None:
 
 
 @pytest.mark.system
-def test_the_certificates_and_settings_of_the_install_page_are_good(
+def test_agents_set_up_as_in_the_install_guide_can_replicate_to_each_other(
     tmp_path: Path, ram: Path
 ) -> None:
     if shutil.which("openssl") is None:

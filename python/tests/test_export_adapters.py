@@ -168,7 +168,7 @@ def test_a_model_whose_own_names_resemble_those_of_peft_is_exported(run):
     assert_exported(run, model)
 
 
-def test_trainable_only_is_exported_after_everything_was_unfrozen(run):
+def test_model_saved_without_frozen_weights_is_exportable_once_all_are_unfrozen(run):
     model = frozen_embedding()
     state = training_state(model, trainable_only=True)
     with tierkeep.Checkpointer(run) as ckpt:

@@ -84,10 +84,10 @@ def run_script(folder, text, launcher=(), paths=()):
     subprocess.run([sys.executable, *launcher, "job.py"], cwd=folder, env=env, check=True)
 
 
-def test_exports_of_fsdp2_and_of_a_trainer_on_two_ranks(ram, tmp_path):
+def test_two_rank_fsdp2_and_trainer_checkpoints_can_be_exported(ram, tmp_path):
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     run_script(tmp_path, RANKS, [*torchrun, "--nproc-per-node=2"])
 
 
-def test_exports_of_diffusers_and_qlora(ram, tmp_path):
+def test_diffusers_and_qlora_checkpoints_can_be_exported(ram, tmp_path):
     run_script(tmp_path, DIFFUSERS + QLORA, paths=[f"{sys.prefix}/zoo"])

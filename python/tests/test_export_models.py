@@ -96,7 +96,7 @@ def test_export_is_refused_if_the_library_computes_values_when_saving(run, tmp_p
     assert (done.returncode, "aten.neg" in done.stderr) == (2, True)
 
 
-def test_saves_track_config_changes_and_retrace_only_a_changed_model(run, monkeypatch):
+def test_export_reflects_changes_to_the_model_and_its_config_between_saves(run, monkeypatch):
     state = {"model": (model := llama())}
     with tierkeep.Checkpointer(run, keep_last=3) as ckpt:
         numbers = torch.get_rng_state()
@@ -132,7 +132,7 @@ def test_export_reads_a_large_config_from_the_tensor_file(run):
         ("value_head", nn.Linear(16, 1), "value_head.bias would not be loaded"),
     ],
 )
-def test_a_model_that_its_config_does_not_describe_is_refused(run, capfd, name, layer, reason):
+def test_export_refuses_a_model_that_does_not_match_its_config(run, capfd, name, layer, reason):
     setattr(model := llama(), name, layer)
     save(run, {"model": model})
     assert export_here(run, f"{run.parent}/out/") == 2
@@ -141,7 +141,7 @@ def test_a_model_that_its_config_does_not_describe_is_refused(run, capfd, name, 
     assert_equal(weights(exported(run, "--raw")), dict(model.state_dict()))
 
 
-def test_a_model_is_found_inside_other_modules(run, tmp_path, capfd):
+def test_export_finds_a_model_nested_inside_other_modules(run, tmp_path, capfd):
     model = mixtral()
     both = nn.ModuleDict({"student": model, "teacher": llama()})
     save(run, {"model": nn.DataParallel(nn.ModuleDict({"net": model})), "both": both})
@@ -197,7 +197,9 @@ def test_saved_config_takes_precedence_and_a_stale_config_file_is_refused(run, t
     assert "differs from the trained model in id2label" in capfd.readouterr().err
 
 
-def test_recorded_file_name_cannot_escape_the_export_folder(run, tmp_path, monkeypatch):
+def test_file_name_stored_in_a_checkpoint_cannot_escape_the_export_folder(
+    run, tmp_path, monkeypatch
+):
     monkeypatch.setattr(_libraries, "model_files", lambda _: {"../outside.json": "{}"})
     save(run, {"model": llama()})
     assert export_here(run, f"{tmp_path}/out/") == 1

@@ -51,7 +51,9 @@ def lora(base):
 
 @pytest.mark.parametrize("trainable_only", [False, True])
 @pytest.mark.parametrize("kind", CONFIGS)
-def test_the_adapter_and_the_merged_model_open_as_trained(run, base, kind, trainable_only):
+def test_exported_peft_adapter_and_merged_model_give_the_trained_logits(
+    run, base, kind, trainable_only
+):
     auto = AutoModelForCausalLM
     if kind == "classifier":
         auto = transformers.AutoModelForSequenceClassification
@@ -105,7 +107,7 @@ def test_export_needs_merge_if_weights_outside_the_adapter_were_trained(
     assert_same_logits(AutoModelForCausalLM.from_pretrained(exported(run, "--merge")), model)
 
 
-def test_a_resized_vocabulary_is_in_the_adapter(run, base):
+def test_exported_peft_adapter_includes_resized_embeddings(run, base):
     def resized():
         model = AutoModelForCausalLM.from_pretrained(base)
         model.resize_token_embeddings(40, mean_resizing=False)
@@ -119,7 +121,7 @@ def test_a_resized_vocabulary_is_in_the_adapter(run, base):
         assert export_here(run.with_name("partial"), f"{run.parent}/out/", *options) == 2
 
 
-def test_merge_adds_frozen_weights_only_from_the_right_base(run, base, capfd):
+def test_merged_export_refuses_a_base_model_with_different_frozen_weights(run, base, capfd):
     model = AutoModelForCausalLM.from_pretrained(base)
     model.model.layers.requires_grad_(False)
     save(run, training_state(train(model), trainable_only=True))
@@ -134,7 +136,7 @@ def test_merge_adds_frozen_weights_only_from_the_right_base(run, base, capfd):
 
 
 @pytest.mark.system
-def test_the_hub_has_either_the_adapter_or_the_merged_model(run, base, hub):
+def test_adapter_export_is_refused_if_the_hub_repository_has_a_merged_model(run, base, hub):
     state = training_state(lora(base), trainable_only=True)
     with tierkeep.Checkpointer(run, publish="hf://org/model") as ckpt:
         ckpt.restore(state)

@@ -49,7 +49,7 @@ def python(text: str, place: Path, **variables: str) -> subprocess.CompletedProc
     return processes.completed(processes.python(script, cwd=place, **variables))
 
 
-def test_the_first_example_is_killed_and_ends_with_the_same_loss(ram: Path, tmp_path: Path) -> None:
+def test_readme_example_ends_with_the_same_loss_after_a_kill(ram: Path, tmp_path: Path) -> None:
     page = re.search(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
     assert page and "5_001" in page[1]
     script = page[1].replace("5_001", "2_001")  # The last steps are like the first.

@@ -94,7 +94,7 @@ def test_keys_with_any_characters_round_trip(keys: set[Any]) -> None:
         }
 
 
-def test_load_gives_everything_back(saved: dict[str, Any], run: Path) -> None:
+def test_load_returns_the_entire_saved_state(saved: dict[str, Any], run: Path) -> None:
     loaded = tierkeep.load(run)
     made = saved["state"]
     made["model"] = made["model"].state_dict()

@@ -62,7 +62,7 @@ def test_tierkeep_url_works_without_importing_tierkeep(run: Path) -> None:
     assert tierkeep.load(run)["w"].sum() == 3
 
 
-def test_a_script_may_look_for_steps_before_it_imports_torch(run: Path) -> None:
+def test_tierkeep_urls_work_if_fsspec_is_used_before_torch_is_imported(run: Path) -> None:
     script = (
         "import fsspec, sys\n"
         "fs = fsspec.filesystem('tierkeep')\n"
@@ -169,7 +169,7 @@ def test_unreachable_bucket_is_not_mistaken_for_a_new_run(
         getattr(fs, question)("s3://bucket/gpt")
 
 
-def test_torch_converts_a_step_to_its_own_file(run: Path, tmp_path: Path) -> None:
+def test_dcp_to_torch_save_converts_a_tierkeep_checkpoint(run: Path, tmp_path: Path) -> None:
     dcp.save(state(1), checkpoint_id=f"tierkeep://{run}/step-5")
     dcp_to_torch_save(f"tierkeep://{run}/step-5", tmp_path / "state.pt")
     converted = torch.load(tmp_path / "state.pt")

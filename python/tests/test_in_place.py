@@ -160,7 +160,7 @@ def test_containers_that_are_started_again_find_their_state_in_ram(
     train(containers, range(5, 6))
 
 
-def test_rank_that_missed_a_failed_job_start_waits_for_the_next_one(
+def test_ranks_that_start_after_rank_0_died_wait_for_it_to_restart(
     containers: list[Container],
 ) -> None:
     lead, *others = containers

@@ -61,7 +61,9 @@ def source(run: Path) -> Path:
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_init_from_loads_only_the_weights(run: Path, ram: Path, source: Path, tier: str) -> None:
+def test_initializing_from_another_run_loads_only_the_weights(
+    run: Path, ram: Path, source: Path, tier: str
+) -> None:
     base, state = trained(1), trained(2)
     fresh = fingerprint([state["optim"], state["epoch"]])
     places = [p.data_ptr() for p in state["model"].parameters()]
@@ -79,7 +81,7 @@ def test_init_from_loads_only_the_weights(run: Path, ram: Path, source: Path, ti
     assert record["parent"] is None
 
 
-def test_init_from_is_ignored_once_the_run_has_a_checkpoint(run: Path, source: Path) -> None:
+def test_initial_weights_are_ignored_once_the_run_has_a_checkpoint(run: Path, source: Path) -> None:
     state = trained(2)
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:
         assert ckpt.restore(state) is None
@@ -101,7 +103,9 @@ def test_init_from_is_ignored_once_the_run_has_a_checkpoint(run: Path, source: P
     assert caught.value.__notes__ == [f"(init_from={str(source)!r})"]
 
 
-def test_init_from_keeps_values_that_the_source_lacks(run: Path, source: Path) -> None:
+def test_loading_initial_weights_keeps_values_that_the_source_lacks(
+    run: Path, source: Path
+) -> None:
     state = trained(2)
     state["head"] = nn.Linear(2, 9)
     state["ema"].append(torch.ones(2))
@@ -115,14 +119,16 @@ def test_init_from_keeps_values_that_the_source_lacks(run: Path, source: Path) -
     assert fingerprint(state["model"]) == fingerprint(trained(1)["model"])
 
 
-def test_init_from_loads_a_subset_into_a_smaller_state(run: Path, source: Path) -> None:
+def test_smaller_state_loads_only_its_subset_of_the_initial_weights(
+    run: Path, source: Path
+) -> None:
     state = {"ema": [torch.zeros(4)], "model": nn.Sequential(nn.Linear(5, 7))}
     assert begin(run, state, source).startswith("3 of the state's 3 tensors")
     assert len(state["ema"]) == 1
     assert fingerprint(state["ema"]) == fingerprint(trained(1)["ema"][:1])
 
 
-def test_init_from_mismatch_raises_and_changes_nothing(run: Path, source: Path) -> None:
+def test_mismatched_initial_weights_raise_and_change_nothing(run: Path, source: Path) -> None:
     state = trained(2, width=6)
     state["ema"][0] = torch.zeros(4, dtype=torch.float64)
     before = fingerprint(state)
@@ -162,7 +168,7 @@ def test_new_model_head_keeps_its_initial_values_and_resumes_as_trained(
             ckpt.save(found.step + 1 if found else 1, state)
 
 
-def test_include_left_in_the_script_is_reported_on_resume(
+def test_include_filter_meant_for_initial_weights_warns_when_the_job_resumes(
     run: Path, source: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
@@ -173,7 +179,9 @@ def test_include_left_in_the_script_is_reported_on_resume(
             ckpt.save(1 if found is None else found.step + 1, state)
 
 
-def test_include_filters_weights_and_can_select_other_state(run: Path, source: Path) -> None:
+def test_include_filter_selects_which_state_is_initialized_from_another_run(
+    run: Path, source: Path
+) -> None:
     base, state = trained(1), trained(2)
     old = fingerprint(state)
     begin(run, state, source, {"include": ["model/0.*", "ema/1"]})
@@ -191,7 +199,9 @@ def test_include_filters_weights_and_can_select_other_state(run: Path, source: P
 
 
 @pytest.mark.parametrize("mapped", [True, False])
-def test_rename_maps_names_of_the_source(run: Path, source: Path, mapped: bool) -> None:
+def test_initial_weights_can_be_renamed_while_loading(
+    run: Path, source: Path, mapped: bool
+) -> None:
     state = {"net": trained(2)["model"]}
     how: Any = {"model": "net"} if mapped else lambda path: path.replace("model", "net")
     assert begin(run, state, source, {"rename": how}).startswith("9 of the state's 9")
@@ -215,7 +225,9 @@ class Hooked(nn.Module):
         return super().load_state_dict(tree, *arguments, **options)
 
 
-def test_init_from_uses_the_custom_loader_of_a_module(run: Path, source: Path) -> None:
+def test_initial_weights_are_loaded_through_the_custom_loader_of_a_module(
+    run: Path, source: Path
+) -> None:
     module = Hooked()
     rename = {"model/0.weight": "model/inner.weight", "model/1.bias": "model/odd"}
     begin(run, {"model": module}, source, {"rename": rename, "strict": False})
@@ -223,7 +235,7 @@ def test_init_from_uses_the_custom_loader_of_a_module(run: Path, source: Path) -
     assert raw(module.inner.weight) == raw(trained(1)["model"][0].weight)
 
 
-def test_tied_and_strided_tensors_are_filled(run: Path) -> None:
+def test_initial_weights_load_into_tied_and_strided_tensors(run: Path) -> None:
     source = run.with_name("base")
     tensor = torch.arange(12.0).view(3, 4)
     save(source, {"a": tensor, "b": tensor, "c": torch.ones(2)})
@@ -366,13 +378,15 @@ def test_a_file_that_is_damaged_is_refused_and_changes_nothing(
     assert not state["b"].any()
 
 
-def test_missing_init_source_is_named_in_the_error(run: Path, tmp_path: Path) -> None:
+def test_missing_source_of_initial_weights_is_named_in_the_error(run: Path, tmp_path: Path) -> None:
     for name in ("nothing", "nothing.safetensors"):
         with pytest.raises(tierkeep.CheckpointNotFoundError, match="nothing"):
             begin(run, trained(1), tmp_path / name)
 
 
-def test_a_save_before_the_restore_is_refused(run: Path, source: Path) -> None:
+def test_save_is_refused_until_the_initial_weights_have_been_loaded(
+    run: Path, source: Path
+) -> None:
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:
         with pytest.raises(tierkeep.InvalidError, match="before the first save"):
             ckpt.save(1, trained(2))

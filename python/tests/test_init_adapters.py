@@ -29,7 +29,7 @@ def started(run, trainable_only=False, **options):
     return base, model
 
 
-def test_adapter_copy_of_a_tied_head_gets_the_base_weights(run):
+def test_peft_copy_of_a_tied_output_layer_is_initialized_from_the_base_model(run):
     base, model = started(run, modules_to_save=["lm_head"])
     tokens = torch.arange(8)[None]
     assert torch.equal(model(tokens).logits, base(tokens).logits)
@@ -44,7 +44,7 @@ def test_adapter_copy_of_a_tied_head_gets_the_base_weights(run):
         ("trainable_only", True),
     ],
 )
-def test_weights_that_would_stay_random_are_refused_without_strict(run, option, value):
+def test_peft_options_that_would_leave_weights_uninitialized_are_refused(run, option, value):
     with pytest.raises(tierkeep.MismatchError, match=option):
         started(run, **{option: value})
 

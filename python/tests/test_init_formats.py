@@ -67,7 +67,7 @@ def test_only_harmless_or_allowed_types_are_unpickled(run, tmp_path):
 
 
 @pytest.mark.parametrize("prefix", ["", "module.", "net."])
-def test_file_with_two_models_needs_a_choice(run, tmp_path, prefix):
+def test_weights_file_with_two_models_is_refused_unless_one_is_selected(run, tmp_path, prefix):
     trained = {prefix + name: tensor for name, tensor in OTHERS.items()}
     torch.save({"state_dict": trained, "ema": WEIGHTS}, file := tmp_path / "a.pt")
     with pytest.raises(tierkeep.MismatchError, match="candidates fit: state_dict, ema"):
@@ -81,7 +81,7 @@ def test_model_nested_in_a_checkpoint_file_is_found(run, tmp_path):
         loaded(run, tmp_path / "a.pt")
 
 
-def test_state_key_selects_the_source_model_unless_renamed(run, tmp_path):
+def test_model_is_picked_from_a_multi_model_file_by_its_key_or_by_a_rename(run, tmp_path):
     torch.save({"model": WEIGHTS, "ema": OTHERS}, file := tmp_path / "a.pt")
     assert loaded(run, file) == fingerprint(net(1))
     assert loaded(run, file, rename={"ema": "model"}) == fingerprint(net(3))
@@ -107,7 +107,7 @@ def test_sparse_tensors_are_read_and_meta_tensors_refused(run, tmp_path):
         loaded(run, tmp_path / "b.pt")
 
 
-def test_key_with_a_slash_matches(run, tmp_path):
+def test_initial_weights_with_a_slash_in_their_name_are_loaded(run, tmp_path):
     save_file({"a/b": torch.ones(2)}, tmp_path / "file")
     begin(run, state := {"a/b": torch.zeros(2)}, tmp_path / "file")
     assert state["a/b"].all()
@@ -120,7 +120,7 @@ def test_init_from_reads_the_newest_dcp_step(run, tmp_path):
     assert loaded(run, tmp_path / "old") == fingerprint(net(1))
 
 
-def test_excluded_tensor_is_unchanged_and_an_unused_one_is_reported(run, tmp_path, caplog):
+def test_loading_initial_weights_skips_excluded_tensors_and_logs_unused_ones(run, tmp_path, caplog):
     save_file(net(1, 2).state_dict(), tmp_path / "file")
     begin(run, {"model": (model := net(2))}, tmp_path / "file", {"exclude": ["*/body.bias"]})
     assert model["body"].bias.equal(net(2)["body"].bias)
@@ -154,7 +154,7 @@ def test_module_loader_receives_legacy_names_and_the_saved_version(run, tmp_path
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_hook_of_weight_norm_reads_the_old_names(run, tmp_path):
+def test_legacy_weight_norm_checkpoint_loads_into_the_new_parametrization(run, tmp_path):
     old = nn.utils.weight_norm(nn.Linear(2, 3, bias=False))
     new = nn.utils.parametrizations.weight_norm(nn.Linear(2, 3, bias=False))
     torch.save({"state_dict": old.state_dict()}, tmp_path / "a.pt")
@@ -172,7 +172,7 @@ class Scaled(nn.Linear):
         self.scale = state["scale"]
 
 
-def test_extra_state_is_loaded(run, tmp_path):
+def test_extra_module_state_is_loaded_with_the_initial_weights(run, tmp_path):
     (old := Scaled(2, 2)).scale = 7
     torch.save(old.state_dict(), tmp_path / "a.pt")
     save(tmp_path / "base", {"model": old})

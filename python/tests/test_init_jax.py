@@ -36,7 +36,9 @@ def orbax_save(folder, step, args):
 
 
 @pytest.mark.parametrize("kind", ["run", "safetensors", "msgpack", "a.npz", "orbax"])
-def test_train_state_gets_the_weights_and_keeps_its_new_optimizer(run, tmp_path, kind):
+def test_initial_weights_load_into_a_flax_train_state_without_changing_its_optimizer(
+    run, tmp_path, kind
+):
     old, source = trained(created(5)), tmp_path / "old" / kind
     kernel = np.asarray(old.params["dense"]["kernel"])
     source.parent.mkdir()
@@ -54,7 +56,7 @@ def test_train_state_gets_the_weights_and_keeps_its_new_optimizer(run, tmp_path,
     assert are_equal(found.state, new.replace(params=old.params))
 
 
-def test_jax_arrays_in_a_dict_are_replaced_cast_or_reported(run, tmp_path):
+def test_initial_jax_weights_that_lack_an_array_load_only_in_non_strict_mode(run, tmp_path):
     save(tmp_path / "base", {"train": created(5, jnp.bfloat16)})
     state = {"train": created(0), "head": jnp.zeros(2), "key": jax.random.key(0)}
     with pytest.raises(tierkeep.MismatchError) as caught:
@@ -65,7 +67,7 @@ def test_jax_arrays_in_a_dict_are_replaced_cast_or_reported(run, tmp_path):
     assert (kernel.tolist(), kernel.dtype) == ([5, 6], jnp.float32)
 
 
-def test_dict_shared_by_two_paths_gets_separate_values_for_each(run, tmp_path):
+def test_dict_used_under_two_keys_gets_separate_initial_weights_for_each(run, tmp_path):
     save(
         tmp_path / "base", {"params": {"a": {"w": jnp.ones(1)}}, "ema": {"a": {"w": jnp.zeros(1)}}}
     )
@@ -74,7 +76,7 @@ def test_dict_shared_by_two_paths_gets_separate_values_for_each(run, tmp_path):
     assert [tree["a"]["w"].item() for tree in state.values()] == [1, 0]
 
 
-def test_optimizer_holding_a_copy_of_the_weights_is_reported(run, tmp_path):
+def test_initial_weights_are_refused_if_the_optimizer_would_keep_a_stale_copy(run, tmp_path):
     save(tmp_path / "base", {"train": created(5)})
     state = {"train": created(0, tx=optax.contrib.schedule_free_sgd(0.1))}
     with pytest.raises(tierkeep.MismatchError, match="opt_state would keep the initial weights"):
@@ -91,7 +93,7 @@ def nnx_state(seed, steps=0):
 
 
 @pytest.mark.parametrize("form", [lambda one: one, nnx.state])
-def test_nnx_model_is_filled_and_its_optimizer_is_not(run, tmp_path, form):
+def test_initial_weights_load_into_an_nnx_model_without_changing_its_optimizer(run, tmp_path, form):
     old, new = ({k: form(v) for k, v in nnx_state(n, n).items()} for n in (1, 0))
     save(tmp_path / "base", old)
     model = new["model"]
@@ -101,7 +103,7 @@ def test_nnx_model_is_filled_and_its_optimizer_is_not(run, tmp_path, form):
 
 
 @pytest.mark.parametrize("in_dict", [False, True])
-def test_orbax_run_continues_as_with_orbax(run, in_dict):
+def test_training_resumed_from_an_orbax_checkpoint_matches_uninterrupted_training(run, in_dict):
     old = trained(trained(created(5)))
     orbax_save(run, 1, ocp.args.StandardSave(trained(created(5))))
     orbax_save(run, 2, ocp.args.StandardSave(old))
@@ -114,7 +116,7 @@ def test_orbax_run_continues_as_with_orbax(run, in_dict):
             ckpt.save(step + 1, {"train": new} if in_dict else new)
 
 
-def test_items_of_orbax_fill_nnx_objects(run, tmp_path):
+def test_composite_orbax_checkpoint_restores_into_nnx_objects(run, tmp_path):
     old, new = nnx_state(1, 1), nnx_state(0)
     items = {key: ocp.args.StandardSave(nnx.state(value)) for key, value in old.items()}
     orbax_save(tmp_path / "old", 1, ocp.args.Composite(**items, data=ocp.args.JsonSave({"row": 8})))

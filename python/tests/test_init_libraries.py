@@ -45,7 +45,9 @@ def lora(model, **options):
 
 @pytest.mark.parametrize("new", [mixtral, vit, bert])
 @pytest.mark.parametrize("inside", [False, True])
-def test_init_from_matches_from_pretrained(run, tmp_path, new, inside):
+def test_initial_weights_match_those_that_transformers_from_pretrained_loads(
+    run, tmp_path, new, inside
+):
     new().bfloat16().save_pretrained(tmp_path / "base", max_shard_size="4KB")
     model = new()
     places = [param.data_ptr() for param in model.parameters()]
@@ -56,7 +58,7 @@ def test_init_from_matches_from_pretrained(run, tmp_path, new, inside):
 
 
 @pytest.mark.parametrize("kind", ["folder", "checkpoint"])
-def test_prefix_of_the_base_model_is_removed(run, tmp_path, kind):
+def test_weights_of_a_model_with_a_head_load_into_its_headless_base_model(run, tmp_path, kind):
     old, model = mixtral(), mixtral().model
     old.save_pretrained(tmp_path / kind) if kind == "folder" else save(tmp_path / kind, {"m": old})
     begin(run, {"m": model}, tmp_path / kind)
@@ -70,7 +72,7 @@ def test_mixture_of_experts_weights_are_loaded_in_place(run, tmp_path, monkeypat
     assert fingerprint(model) == fingerprint(old)
 
 
-def test_new_model_head_is_reported(run, tmp_path):
+def test_model_head_missing_from_the_pretrained_weights_is_named_in_the_error(run, tmp_path):
     mixtral().model.save_pretrained(tmp_path / "base")
     with pytest.raises(tierkeep.MismatchError) as caught:
         begin(run, {"model": mixtral()}, tmp_path / "base")
@@ -106,7 +108,7 @@ def test_frozen_base_weights_are_compared_after_format_conversion(run, tmp_path,
     assert "experts.down_proj: frozen" in caplog.text
 
 
-def test_frozen_base_that_equals_the_source_is_accepted(run, tmp_path, caplog):
+def test_frozen_base_model_that_matches_the_pretrained_weights_is_accepted(run, tmp_path, caplog):
     (old := mixtral()).save_pretrained(tmp_path / "base")
     begin(run, training_state(lora(old), trainable_only=True), tmp_path / "base", {"strict": False})
     assert "lacks 2 tensors" in caplog.text

@@ -53,7 +53,7 @@ def test_missing_tensors_are_an_error_and_nothing_changes(
 
 
 @pytest.mark.parametrize(("saved_classes", "hooked"), [(0, False), (0, True), (2, True)])
-def test_new_head_is_named_in_a_warning_and_resumes_as_trained(
+def test_head_missing_from_the_initial_weights_warns_and_is_later_restored_normally(
     run: Path, saved_classes: int, hooked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     source = written(run, net(1, saved_classes).bfloat16().state_dict())
@@ -70,7 +70,9 @@ def test_new_head_is_named_in_a_warning_and_resumes_as_trained(
     assert fingerprint(resumed) == fingerprint(model)
 
 
-def test_error_shows_unused_names_and_rename_fixes_it(run: Path) -> None:
+def test_misnamed_initial_weights_are_listed_in_the_error_and_load_after_a_rename(
+    run: Path,
+) -> None:
     base, model = net(1), net(2)
     source = written(run, {k.replace("bias", "beta"): v for k, v in base.state_dict().items()})
     with pytest.raises(tierkeep.MismatchError, match=r"Unused tensors of the source: body\.beta\."):
@@ -80,7 +82,9 @@ def test_error_shows_unused_names_and_rename_fixes_it(run: Path) -> None:
 
 
 @pytest.mark.parametrize("detached", [False, True])
-def test_tied_weight_needs_one_name_in_the_source(run: Path, detached: bool) -> None:
+def test_tied_weights_load_if_the_file_has_only_one_of_their_names(
+    run: Path, detached: bool
+) -> None:
     tensors = net(1, 3).state_dict()
     del tensors["head.weight"]
     source, model = written(run, tensors), net(2, 3)
@@ -92,13 +96,15 @@ def test_tied_weight_needs_one_name_in_the_source(run: Path, detached: bool) -> 
     assert torch.equal(model["head"].weight, tensors["body.weight"])
 
 
-def test_lazy_tensors_that_the_source_has_are_not_missing(run: Path) -> None:
+def test_initial_weights_load_into_a_lazy_module(run: Path) -> None:
     model = nn.ModuleDict({"body": nn.LazyLinear(3)})
     begin(run, {"model": model}, written(run, net(1).state_dict()))
     assert fingerprint(model) == fingerprint(net(1))
 
 
-def test_trainable_only_model_is_not_skipped(run: Path) -> None:
+def test_missing_initial_weights_are_an_error_even_if_only_trainable_ones_are_saved(
+    run: Path,
+) -> None:
     save(source := run.with_name("base"), {"model": net(1), "scale": torch.ones(1)})
     state = training_state(net(2, 4), trainable_only=True, scale=torch.zeros(1))
     with pytest.raises(tierkeep.MismatchError) as caught:
@@ -107,7 +113,7 @@ def test_trainable_only_model_is_not_skipped(run: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["file", "run", "run without its base"])
-def test_frozen_base_that_the_script_has_not_loaded_is_an_error(run, kind):
+def test_frozen_weights_that_differ_from_the_pretrained_ones_are_an_error(run, kind):
     source = written(run, net(1, 4).state_dict())
     if kind == "run":
         save(source := run.with_name("base"), {"model": net(1, 4)})
@@ -135,7 +141,9 @@ class Average:
 
 
 @pytest.mark.parametrize("saved_as", ["ema", "average"])
-def test_init_from_reports_a_custom_object_that_holds_weights(run, caplog, saved_as):
+def test_loading_initial_weights_detects_an_ema_object_that_would_keep_stale_ones(
+    run, caplog, saved_as
+):
     save(source := run.with_name("base"), {"model": net(1), saved_as: Average(1)})
     state = {"model": net(2), "ema": Average(2)}
     with tierkeep.Checkpointer(run, init_from=source) as ckpt:

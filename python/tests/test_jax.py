@@ -54,7 +54,7 @@ SHARDINGS: list[tuple[tuple[int, ...], tuple[Any, ...]]] = [
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.int8, jnp.bool_, jnp.float8_e5m2])
-def test_an_array_comes_back_on_every_mesh(run: Path, dtype: Any) -> None:
+def test_jax_array_restores_on_any_device_mesh(run: Path, dtype: Any) -> None:
     full = (jnp.arange(8 * 12) % 7).reshape(8, 12).astype(dtype)
     for step, (shape, spec) in enumerate(SHARDINGS, 1):
         saved = put(full, mesh(*shape), *spec)
@@ -103,7 +103,7 @@ def test_full_jax_training_state_is_restored(run: Path) -> None:
     assert equal(loaded["train"]["params"], state.params)
 
 
-def test_modules_of_nnx_come_back(run: Path) -> None:
+def test_flax_nnx_modules_round_trip(run: Path) -> None:
     model = nnx.Linear(2, 3, rngs=nnx.Rngs(0))
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"model": nnx.state(model)})

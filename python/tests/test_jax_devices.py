@@ -83,7 +83,7 @@ def test_device_transfers_overlap_up_to_a_limit(run: Path, monkeypatch: pytest.M
         assert all(alias() is None for alias in started)
 
 
-def test_a_transfer_leaves_no_host_copy_with_the_array() -> None:
+def test_copying_a_jax_array_from_the_device_leaves_no_cached_host_copy() -> None:
     # The CPU backend has to unpack 4-bit integers, so it makes a copy, as accelerators always do.
     data = jax.device_put(numpy.ones(64, jax.numpy.int4))
     copy = weakref.ref(_jax._host(_jax._start_transfer(data)))
@@ -124,7 +124,9 @@ def test_multi_process_array_is_copied_to_the_host_for_comparison(monkeypatch):
 
 
 @pytest.mark.parametrize("second", ["same", "equal", "changed"])
-def test_a_second_save_keeps_its_metrics_unless_the_values_differ(run, monkeypatch, second):
+def test_saving_a_step_again_adds_its_metrics_only_if_the_arrays_are_unchanged(
+    run, monkeypatch, second
+):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state := arrays(1)).wait("disk")
         if second == "same":
@@ -135,7 +137,7 @@ def test_a_second_save_keeps_its_metrics_unless_the_values_differ(run, monkeypat
     assert ckpt.steps()[0].metrics == ({} if second == "changed" else {"loss": 0.5})
 
 
-def test_a_new_array_is_not_mistaken_for_a_dead_one():
+def test_new_jax_array_never_reuses_the_identity_of_a_freed_one():
     values = numpy.ones(3, "f4")
     assert len({_jax.Shard(jax.device_put(values), "jax").data_ptr() for _ in range(20)}) == 20
 

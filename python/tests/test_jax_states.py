@@ -33,7 +33,7 @@ def by_rows(**options):
 
 @pytest.mark.parametrize("impl", ["threefry2x32", "rbg"])
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_typed_keys_keep_their_generator_and_sharding(run, impl, is_abstract):
+def test_jax_random_keys_keep_their_algorithm_and_sharding_on_restore(run, impl, is_abstract):
     old, new = (
         jax.device_put(jax.random.split(jax.random.key(seed, impl=impl), 4), by_rows())
         for seed in (1, 2)
@@ -46,12 +46,12 @@ def test_typed_keys_keep_their_generator_and_sharding(run, impl, is_abstract):
     assert (tierkeep.load(run)["keys"] == old).all()
 
 
-def test_key_data_restores_into_a_typed_key(run):
+def test_raw_random_key_data_restores_into_a_typed_jax_key(run):
     key = jax.random.key(1)
     assert resumed(run, [jax.random.key_data(key)], [jax.random.key(2)])[0] == key
 
 
-def test_uncommitted_counter_of_optax_works_with_weights_on_a_mesh(run):
+def test_restored_optax_step_counter_works_with_sharded_weights(run):
     adam, weights = optax.adam(0.1), jax.device_put(jnp.ones((4, 4)), by_rows())
     _, trained = jax.jit(adam.update)(weights, adam.init(weights))
     _, state = jax.jit(adam.update)(weights, resumed(run, trained, adam.init(weights)))
@@ -64,7 +64,7 @@ def test_offloaded_arrays_stay_in_pinned_host_memory(run):
     assert (new.sharding, new.tolist()) == (sharding, [7] * 4)
 
 
-def test_weak_types_survive(run):
+def test_weakly_typed_jax_arrays_stay_weakly_typed_after_a_restore(run):
     saved = {"weak": jnp.asarray(0.5), "number": jnp.asarray(0.5), "strong": jnp.float32(0.5)}
     state = resumed(run, saved, {"weak": jnp.float32(0), "number": 0.0, "strong": jnp.asarray(0.0)})
     products = [(value * jnp.ones(1, jnp.bfloat16)).dtype for value in state.values()]
@@ -79,11 +79,11 @@ class Net(eqx.Module):
         self.layers = [eqx.nn.MLP(2, 2, 4, 1, key=jax.random.key(seed)), jax.nn.gelu, jnp.tanh]
 
 
-def test_equinox_module_keeps_the_functions_of_the_script(run):
+def test_equinox_module_with_function_fields_round_trips(run):
     assert eqx.tree_equal(resumed(run, {"model": Net(1)}, {"model": Net(2)})["model"], Net(1))
 
 
-def test_grain_iterator_continues_in_place(run):
+def test_restored_grain_data_iterator_continues_at_the_saved_position(run):
     old, new = (iter(grain.MapDataset.range(50).shuffle(seed=1)) for _ in range(2))
     next(old)
     resumed(run, {"data": old}, {"data": new})
@@ -102,7 +102,7 @@ class Trainer:
         vars(self).update(state)
 
 
-def test_object_gets_its_modules_and_sharded_arrays_back(run):
+def test_modules_and_sharded_arrays_inside_a_custom_object_are_restored(run):
     old, new = Trainer(1), Trainer(2)
     resumed(run, {"trainer": old}, {"trainer": new})
     assert (new.model(jnp.ones(2)) == old.model(jnp.ones(2))).all()
@@ -133,7 +133,7 @@ def test_64_bit_values_are_not_truncated(run):
     assert int(count) == 3 << 30
 
 
-def test_abstract_state_gets_the_current_mesh(run):
+def test_restore_into_shape_only_jax_arrays_shards_them_on_the_current_mesh(run):
     def create():
         return {"w": jnp.ones(4, out_sharding=jax.P("x")), "step": 7}
 
@@ -142,7 +142,7 @@ def test_abstract_state_gets_the_current_mesh(run):
         assert (state["w"].sharding, state["step"]) == (create()["w"].sharding, 7)
 
 
-def test_static_attributes_with_state_are_reported(run, caplog):
+def test_state_in_static_pytree_fields_triggers_a_warning(run, caplog):
     model, train = nnx.Linear(2, 2, rngs=nnx.Rngs(0)), Train(0, 0)
     model.noise = numpy.random.default_rng()
     with tierkeep.Checkpointer(run) as ckpt:
@@ -154,13 +154,13 @@ def test_static_attributes_with_state_are_reported(run, caplog):
     ]
 
 
-def test_rngs_with_a_default_stream_resume_and_are_not_advanced(run):
+def test_nnx_rngs_are_saved_and_restored_without_consuming_random_numbers(run):
     old, new = nnx.Rngs(1), nnx.Rngs(2)
     resumed(run, {"rngs": old}, {"rngs": new})
     assert old() == new() == nnx.Rngs(1)()
 
 
-def test_weight_average_sharing_variables_does_not_overwrite_the_model(run):
+def test_restore_refuses_different_ema_weights_if_the_ema_aliases_the_model(run):
     model = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
     shared = {"model": model, "ema": nnx.state(model)}
     resumed(run.with_name("equal"), shared, shared)
@@ -168,12 +168,12 @@ def test_weight_average_sharing_variables_does_not_overwrite_the_model(run):
         resumed(run, {**shared, "ema": jax.tree.map(lambda x: x + 1, shared["ema"])}, shared)
 
 
-def test_objects_that_the_script_has_not_created_are_reported(run, caplog):
+def test_restore_warns_of_saved_objects_that_the_script_has_not_created_yet(run, caplog):
     resumed(run, {"ema": Net(1), "pool": [Net(1)]}, {"ema": None, "pool": []})
     assert "the state lacks the saved objects ema, " in caplog.text
 
 
-def test_restore_fills_a_frozen_pytree_node_but_not_its_source_dict(run):
+def test_restoring_a_frozen_dataclass_does_not_modify_the_dict_it_was_built_from(run):
     reference = {"layer": {"w": jnp.zeros(())}}
     live = Train(0, reference)
     state = resumed(run, Train(0, {"layer": {"w": jnp.ones(())}}), live)
@@ -184,7 +184,9 @@ def test_restore_fills_a_frozen_pytree_node_but_not_its_source_dict(run):
     ("create", "warns"),
     [(list, True), (lambda: nnx.Param(jnp.ones(2)), True), (lambda: {"w": jnp.ones(2)}, False)],
 )
-def test_values_that_became_shared_during_training_are_reported(run, caplog, create, warns):
+def test_restore_warns_if_two_separate_values_were_one_object_when_saved(
+    run, caplog, create, warns
+):
     state = {"a": create(), "b": create()}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(state)

@@ -29,7 +29,7 @@ def started(nodes, step=0, **variables):
     return job
 
 
-def test_job_agents_survive_a_node_replacement_and_exit_with_the_job(lab):
+def test_agents_launched_by_a_job_survive_a_node_replacement_and_exit_with_it(lab):
     a, b, c, spare = lab.nodes
     job = started([a, a, b, c])
     (line,), *others = job.each("logged")
@@ -199,7 +199,7 @@ def test_job_moved_to_other_nodes_neither_starts_over_nor_rolls_back(lab):
 
 
 @pytest.mark.parametrize(("ranks", "disk_every"), [([0], 100), ([0], 1), (None, 1), (None, None)])
-def test_a_clean_end_leaves_the_last_step_in_the_bucket(lab, ranks, disk_every):
+def test_job_that_exits_normally_has_uploaded_its_last_step(lab, ranks, disk_every):
     job, disk = Job(lab.nodes[:2]), disk_every and f"{lab.here}/disk"
     options = {"ranks": ranks, "disk": disk, "disk_every": disk_every, "object_every": 100}
     assert job.restore(f"file://{lab.root}/gpt", **options) == 0
@@ -247,7 +247,7 @@ def test_ranks_without_a_process_group_need_a_shared_folder(lab):
     two_launchers.kill()
 
 
-def test_ranks_with_an_explicit_start_id_also_launch_agents(lab):
+def test_job_with_an_explicit_launch_id_still_starts_its_own_agents(lab):
     """As those of torch.distributed.checkpoint."""
     job = Job(nodes := lab.nodes[:2])
     assert job.restore(lab.run, attempt_id="ab" * 16) == 0

@@ -45,7 +45,7 @@ def test_helm_test_saves_and_restores_through_two_agents(
     assert "helm-test" not in release.command(cluster.nodes[0], "ls", "--cluster")
 
 
-def test_a_first_start_does_not_warn_about_the_network(cluster: Cluster, release: Release) -> None:
+def test_newly_installed_agents_log_no_network_warning(cluster: Cluster, release: Release) -> None:
     for pod in release.pods("agent"):
         assert not re.search(r"warning +network|not an agent of|could not learn", cluster.log(pod))
 
@@ -82,7 +82,9 @@ def test_the_status_page_needs_a_port_forward(cluster: Cluster, release: Release
             forward.kill()
 
 
-def test_the_priority_class_of_the_first_release_is_admitted(cluster: Cluster) -> None:
+def test_pod_using_the_priority_class_name_of_the_first_release_is_still_admitted(
+    cluster: Cluster,
+) -> None:
     spec = {
         "priorityClassName": "tierkeep-tierkeep",
         "schedulingGates": [{"name": "never"}],
@@ -142,7 +144,9 @@ def test_chart_upgrade_fails_no_save_and_no_starting_pod(
 
 @pytest.mark.long
 @pytest.mark.parametrize("manifest", ["jobset-torch.yaml", "jobset-jax.yaml"])
-def test_an_example_resumes_from_ram(cluster: Cluster, release: Release, manifest: str) -> None:
+def test_example_kubernetes_jobs_resume_from_ram_after_their_pods_are_killed(
+    cluster: Cluster, release: Release, manifest: str
+) -> None:
     job = Example(cluster, manifest)
     job.spec["backoffLimit"], job.pod["restartPolicy"] = 100, "OnFailure"
     world, has_bucket = job.spec["completions"], manifest == "jobset-torch.yaml"
@@ -172,7 +176,7 @@ def test_job_loses_no_step_when_a_node_fails(cluster: Cluster) -> None:
     job.trains()
 
 
-def test_an_uninstall_releases_the_nodes_and_trainers_then_fail(
+def test_helm_uninstall_unblocks_node_removal_and_new_trainers_get_a_clear_error(
     cluster: Cluster, release: Release
 ) -> None:
     def holds() -> list[str]:

@@ -202,7 +202,7 @@ def test_second_helm_release_is_refused_without_harming_the_first(release: Relea
 @pytest.mark.parametrize(
     "values", [{"agent": {"identity": "kernel"}}, {"peers": {"enabled": False}}], ids=str
 )
-def test_helm_test_passes_with_other_values(release: Release, values: Values) -> None:
+def test_helm_test_passes_with_non_default_chart_values(release: Release, values: Values) -> None:
     release.apply(AT_ONCE | values)
     until("the rollout", release.is_rolled_out)
     release.helm("test")
@@ -221,7 +221,9 @@ def test_the_chart_of_the_first_release_is_upgraded(release: Release, tmp_path: 
 
 
 @pytest.mark.parametrize("platform", ["eks", "gke", "aks", "rke2", "openshift"])
-def test_the_values_of_a_platform_pass_helm_test(release: Release, platform: str) -> None:
+def test_helm_test_passes_with_the_example_values_for_each_platform(
+    release: Release, platform: str
+) -> None:
     if platform == "openshift":  # The lab stores its constraints, and does not enforce them.
         release.cluster.kubectl("apply", f"--filename={HERE}/etc/openshift.yaml")
         release.cluster.kubectl("wait", "crd", "--all", "--for=condition=Established")

@@ -56,7 +56,7 @@ class Upgrade:
 
 
 @pytest.mark.parametrize("leader", ["old", "new"])
-def test_agents_are_upgraded_one_by_one_and_nodes_are_lost_meanwhile(leader: str) -> None:
+def test_job_survives_node_losses_during_a_rolling_upgrade_of_the_agents(leader: str) -> None:
     needs_lab()
     assert not filecmp.cmp(OLD, COMMAND), "TIERKEEP_OLD_COMMAND is the present command"
     with Lab(4) as made, Job(made, WORLD, numbers=NUMBERS, step_s=0.1) as job:

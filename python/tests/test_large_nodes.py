@@ -65,7 +65,7 @@ def test_numa_node_follows_the_gpu_or_else_the_cpus(
 
 
 @pytest.mark.parametrize("owner", ["ram", "agent"])
-def test_payloads_on_extra_disks_are_read_and_deleted_with_their_steps(
+def test_tensor_files_on_extra_disks_are_readable_and_deleted_with_their_checkpoint(
     request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -116,7 +116,7 @@ def test_payloads_on_extra_disks_are_read_and_deleted_with_their_steps(
 @pytest.mark.parametrize(
     ("timeout_s", "idle_s", "calls"), [(None, 1, 5), (None, 9e9, 1), (1800, 1, 1)]
 )
-def test_progress_extends_only_a_close_without_a_timeout(
+def test_close_keeps_waiting_while_writes_progress_unless_a_timeout_was_given(
     run: Path, monkeypatch: pytest.MonkeyPatch, timeout_s: float | None, idle_s: float, calls: int
 ) -> None:
     ckpt = tierkeep.Checkpointer(run)

@@ -33,7 +33,7 @@ class Warmup:
 
 @pytest.mark.parametrize("held", ["optimizer", "module", "tensor", "nothing"])
 @pytest.mark.parametrize("layout", ["dict", "training_state", "two paths"])
-def test_object_is_loaded_once(run: Path, held: str, layout: str) -> None:
+def test_restore_calls_load_state_dict_once_per_object(run: Path, held: str, layout: str) -> None:
     def make(steps: int) -> dict[str, Any]:
         model = nn.Linear(2, 2)
         optimizer = torch.optim.AdamW(model.parameters())
@@ -73,7 +73,7 @@ def test_objects_load_once_and_after_their_dependencies(run: Path, named: bool) 
     assert calls == [("model",), ("optimizer", 3.0), ("reader", 3.0, 3.0)]
 
 
-def test_init_from_loads_a_module_once(run: Path, tmp_path: Path) -> None:
+def test_initial_weights_are_loaded_into_each_module_only_once(run: Path, tmp_path: Path) -> None:
     save(tmp_path / "base", {"model": nn.Linear(1, 1)})
     model, calls = nn.Linear(1, 1), []
     model.register_load_state_dict_post_hook(lambda *_: calls.append("model"))
@@ -127,7 +127,7 @@ def test_failed_restore_without_memory_for_a_backup_reports_changed_state(
         restore(run, refusing(2))
 
 
-def test_object_whose_restore_cannot_be_undone_is_reported(run: Path) -> None:
+def test_failed_restore_names_the_object_whose_changes_it_could_not_undo(run: Path) -> None:
     save(run, {"warmup": Warmup(None, 40), **refusing(1)})
     with pytest.raises(tierkeep.InvalidError, match="could not undo the changes to warmup:"):
         restore(run, {"warmup": Warmup(None), **refusing(2)})

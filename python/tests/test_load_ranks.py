@@ -112,7 +112,7 @@ def test_tensors_at_different_file_offsets_are_compared_across_ranks(
     assert "the 2 ranks differ in w: " in line
 
 
-def test_parameter_indices_of_different_optimizers_are_not_merged(
+def test_load_does_not_mix_the_state_of_different_optimizers_across_ranks(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each stage numbers its own parameters from 0."""

@@ -165,7 +165,7 @@ def new_run(rng: random.Random, path: Path) -> Run:
     ("jobs", "idle_s"),
     [pytest.param(5, 3, marks=pytest.mark.system), pytest.param(50, 30, marks=pytest.mark.long)],
 )
-def test_jobs_in_a_row_get_their_replicas_and_leave_ram_empty(
+def test_consecutive_jobs_each_get_replicas_and_leave_no_data_in_ram(
     tmp_path: Path, ram: Path, jobs: int, idle_s: int
 ) -> None:
     rng = random.Random(SEED)

@@ -61,7 +61,7 @@ def has_room(run: Path) -> bool:
     return True
 
 
-def test_a_dead_run_that_is_on_disk_gives_its_memory_to_a_new_one(
+def test_memory_of_a_killed_job_is_reclaimed_if_its_checkpoint_is_on_disk(
     run: Path, tmp_path: Path
 ) -> None:
     killed(run, "disk")

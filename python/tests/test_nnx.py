@@ -91,7 +91,7 @@ def test_abstract_nnx_model_gets_weights_and_rng_keys(run: Path) -> None:
     assert (model[1](model[0](jnp.ones(2))) == saved[1](saved[0](jnp.ones(2)))).all()
 
 
-def test_model_that_the_checkpoint_lacks_is_reported(run: Path) -> None:
+def test_restoring_an_nnx_model_that_the_checkpoint_lacks_is_an_error(run: Path) -> None:
     save(run, {"model": Net(0), "other": 3})
     for name, message in (("ema", "ema: not in the checkpoint"), ("other", "an NNX object")):
         with pytest.raises(tierkeep.MismatchError, match=message):

@@ -245,7 +245,7 @@ def test_node_removal_block_expires_and_respects_annotations_set_by_others(node:
     assert node.api.annotations() == {key: "false"}
 
 
-def test_zero_hold_time_never_blocks_node_removal(node: Node) -> None:
+def test_agent_never_blocks_node_removal_if_the_time_limit_for_that_is_zero(node: Node) -> None:
     node.start("--node-hold", "0s")
     save(node.open(object_every=1000), 1)
     # With a hold time, an agent would now keep an earlier agent's annotation and add the others.

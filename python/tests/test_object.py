@@ -115,7 +115,9 @@ def test_a_job_without_a_disk_keeps_its_checkpoints_in_ram_and_in_the_bucket(
     same(tierkeep.load(url, storage_options=options), 3)
 
 
-def test_a_clean_end_waits_for_the_bucket(url: str, options: dict[str, str], ram: Path) -> None:
+def test_closing_normally_waits_for_the_upload_to_the_bucket(
+    url: str, options: dict[str, str], ram: Path
+) -> None:
     with open_(url, options, ram, object_every=2) as ckpt:
         assert ckpt.restore(state(0)) is None
         for step in range(1, 5):

@@ -91,7 +91,9 @@ def test_moments_of_another_optimizer_are_refused_at_the_restore(run: Path) -> N
     restore(run, live, exclude=["optim"])
 
 
-def test_recorded_parameter_names_belong_to_the_saved_optimizer(run: Path) -> None:
+def test_optimizer_recreated_after_a_restore_is_saved_with_its_own_parameter_names(
+    run: Path,
+) -> None:
     """A notebook: model and optimizer are made anew after the restore."""
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(stepped("abc"))

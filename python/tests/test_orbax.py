@@ -121,7 +121,7 @@ def test_without_a_target_arrays_get_their_saved_sharding(root):
 
 
 @pytest.mark.parametrize("item", [None, {"w": object()}, {"w": np.zeros((8, 12), "f4")}])
-def test_restore_args_give_the_shardings(root, item):
+def test_orbax_restore_args_set_the_sharding_of_restored_arrays(root, item):
     tree, sharding = {"w": jnp.ones((8, 12))}, NamedSharding(mesh(4), PartitionSpec("a"))
     with manager(root) as one:
         one.save(1, args=Save(tree))
@@ -173,7 +173,7 @@ def test_values_keep_their_saved_types_without_a_restore_target(root: Path) -> N
         assert equal(one.restore(1, args=Restore(like))["x"], jnp.arange(8))
 
 
-def test_typed_random_keys_come_back_as_such(root: Path) -> None:
+def test_typed_jax_random_keys_round_trip_through_orbax(root: Path) -> None:
     keys = {"one": jax.random.key(7), "split": jax.random.split(jax.random.key(3), 5)}
     saved_ = {**keys, "x": jnp.ones(2)}
     with manager(root) as one:
@@ -268,7 +268,7 @@ def test_run_written_by_orbax_resumes_with_tierkeep(root: Path) -> None:
 # -- what is committed, and what stays --------------------------------------------------------
 
 
-def test_orbax_does_not_commit_what_is_not_complete(root: Path) -> None:
+def test_orbax_does_not_list_a_step_whose_save_failed(root: Path) -> None:
     handler = Handler(level="object")  # There is no bucket.
     with (
         pytest.raises(tierkeep.UnavailableError),
@@ -303,7 +303,7 @@ def test_step_left_uncommitted_by_a_dead_process_is_saved_again(
     assert pinned(run) == {1, 2, 3}
 
 
-def test_a_step_committed_in_ram_need_not_be_on_disk(root: Path) -> None:
+def test_orbax_can_list_and_restore_a_step_that_is_only_in_ram(root: Path) -> None:
     handler = Handler(level="ram", disk_every=10)
     with ocp.CheckpointManager(root, item_handlers=handler) as one:
         for step in (9, 10, 11):
@@ -314,7 +314,7 @@ def test_a_step_committed_in_ram_need_not_be_on_disk(root: Path) -> None:
     assert on_disk(root / "tierkeep/default") == {10}
 
 
-def test_the_run_keeps_what_orbax_keeps_and_nothing_else(root: Path) -> None:
+def test_checkpoints_follow_the_retention_policy_of_orbax(root: Path) -> None:
     run = root / "tierkeep/default"
     kept = {"best_fn": lambda metrics: metrics["good"], "max_to_keep": 2}
     with ocp.CheckpointManager(

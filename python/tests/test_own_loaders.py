@@ -86,7 +86,7 @@ class Preconditioned(torch.optim.SGD):
         super().load_state_dict(saved)
 
 
-def test_extra_optimizer_keys_are_kept_unless_their_order_is_unknown(run):
+def test_custom_optimizer_state_is_restored_but_refused_if_parameters_were_reordered(run):
     old, new = layers(), layers()
     before, after = Preconditioned(old.parameters()), Preconditioned(new.parameters())
     before.factors, before.state["k"] = [torch.ones(()), torch.zeros(())], 7
@@ -128,7 +128,7 @@ def test_moments_get_the_memory_format_of_their_parameter(run):
     assert torch.equal(old, new) and old.stride() == new.stride()
 
 
-def test_optimizer_is_accepted_as_an_alias_for_the_training_state_key(run):
+def test_exclude_pattern_may_use_the_name_optimizer_for_the_optim_key(run):
     model = layers()
     old, new = (torch.optim.SGD(model.parameters(), lr) for lr in (0.1, 0.5))
     states = training_state(model, old), training_state(model, new)
@@ -191,7 +191,7 @@ class SavesMore(nn.Module):
         state[f"{prefix}offset"] = torch.tensor(self.offset)
 
 
-def test_saved_entry_that_nothing_loads_is_an_error(run):
+def test_restore_fails_if_a_module_saved_a_value_that_it_has_no_code_to_load(run):
     old = SavesMore()
     old.offset = 1.0
     with pytest.raises(tierkeep.MismatchError, match=r"model/offset: .* no code that loads it"):
@@ -217,7 +217,7 @@ class Holder:
         vars(self).update(state)
 
 
-def test_objects_inside_a_state_dict_stay_objects(run):
+def test_stateful_objects_nested_in_a_state_dict_are_restored_as_objects(run):
     old, new = (
         Holder(inner=Holder(n=n), model=layers(), alpha=torch.randn(1, requires_grad=True))
         for n in (5, 0)
@@ -260,7 +260,7 @@ def test_generators_continue_their_sequence(run):
 
 
 @pytest.mark.parametrize("rows", [100, 80])
-def test_position_in_a_dataset_of_another_length_is_reported(run, caplog, rows):
+def test_restoring_a_data_loader_warns_if_the_dataset_length_changed(run, caplog, rows):
     old, new = (StatefulDataLoader(range(count)) for count in (100, rows))
     resumed(run, {"loader": old}, {"loader": new}, lambda: next(iter(old)))
     assert ("saved in a dataset of 100 rows" in caplog.text) is (rows != 100)
@@ -293,7 +293,7 @@ def test_tensors_of_an_object_keep_their_strides(run, wrap):
     torch.testing.assert_close(vars(new), vars(old), rtol=0, atol=0, check_stride=True)
 
 
-def test_pickle_that_a_restore_would_refuse_is_reported_at_the_start(run, caplog):
+def test_type_missing_from_the_pickle_allowlist_warns_at_startup(run, caplog):
     allowed = ["argparse:Namespace"]
     with tierkeep.Checkpointer(run, allow_pickle=allowed) as ckpt:
         ckpt.restore([argparse.Namespace(inner=Holder())])
@@ -302,7 +302,7 @@ def test_pickle_that_a_restore_would_refuse_is_reported_at_the_start(run, caplog
     assert tierkeep.load(run, allow_pickle=allowed)[0].inner.tolist() == [1, 1]
 
 
-def test_frozen_weights_that_change_through_data_are_saved(run):
+def test_frozen_weights_modified_through_tensor_data_are_saved(run):
     old = layers().requires_grad_(False)
     new = copy.deepcopy(old)
     states = (training_state(model, trainable_only=True) for model in (old, new))
@@ -311,7 +311,7 @@ def test_frozen_weights_that_change_through_data_are_saved(run):
     assert list(tierkeep.load(run)["model"]) == ["0.weight"]
 
 
-def test_one_container_at_two_paths_is_separated_if_the_saved_values_differ(run):
+def test_aliased_dict_is_split_on_restore_if_its_saved_values_differ(run):
     first = {"loss": 9}
     saved = [{"loss": 1}, {"loss": 2}, {"loss": 1}]
     state = resumed(run, saved, [first] * 3)
@@ -327,13 +327,13 @@ def test_one_container_at_two_paths_is_separated_if_the_saved_values_differ(run)
         ({"shuffle": True}, None),
     ],
 )
-def test_loader_that_cannot_resume_exactly_is_reported_at_the_start(run, caplog, options, warning):
+def test_data_loader_that_cannot_resume_exactly_warns_at_startup(run, caplog, options, warning):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"loader": StatefulDataLoader(range(8), **options)})
     assert warning in caplog.text if warning else not caplog.text
 
 
-def test_iterator_from_before_the_restore_is_reported(run, caplog):
+def test_restore_warns_if_the_data_loader_iterator_was_created_before_it(run, caplog):
     old, new = (StatefulDataLoader(range(8)) for _ in range(2))
     iter(new)
     resumed(run, [old], [new])
@@ -361,7 +361,7 @@ def test_tensor_resized_in_training_is_restored_unless_it_is_an_alias(run):
         tierkeep.Checkpointer(run).restore({"points": owner.detach()}, read_only=True)
 
 
-def test_object_keeps_requires_grad_and_unsupported_cases_are_reported(run, caplog):
+def test_restoring_an_object_keeps_requires_grad_and_warns_of_views_and_missing_parts(run, caplog):
     def holder(**late):
         flat = torch.zeros(4)
         return Holder(flat=flat, view=flat[:2], **late)
@@ -380,7 +380,7 @@ class Compressing(torch.optim.SGD):
         return saved
 
 
-def test_only_optimizer_moments_downcast_by_state_dict_are_upcast_again(run):
+def test_optimizer_that_downcasts_in_state_dict_gets_its_original_dtypes_back(run):
     param = nn.Parameter(torch.ones(2))
     old, new = Compressing([param]), Compressing([param])
     old.state[param] = {"m": torch.ones(2), "v": torch.ones(2).bfloat16()}
@@ -388,7 +388,7 @@ def test_only_optimizer_moments_downcast_by_state_dict_are_upcast_again(run):
     torch.testing.assert_close(new.state[param], old.state[param])
 
 
-def test_optimizer_moments_follow_renamed_weights_without_an_earlier_restore(run):
+def test_renaming_weights_on_restore_also_remaps_their_optimizer_moments(run):
     old, new = layers(), layers()
     before, after = (torch.optim.Adam(model.parameters()) for model in (old, new))
     step(before)
@@ -411,7 +411,7 @@ class Trainer:
             part.load_state_dict(saved)
 
 
-def test_optimizer_inside_a_trainer_gets_sharded_moments(run):
+def test_sharded_optimizer_nested_in_a_custom_object_resumes_exactly(run):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         mesh = dist.device_mesh.init_device_mesh("cpu", (1,))
@@ -430,7 +430,7 @@ def test_optimizer_inside_a_trainer_gets_sharded_moments(run):
         dist.destroy_process_group()
 
 
-def test_two_saved_modules_are_not_loaded_into_one(run):
+def test_restore_fails_if_two_separately_saved_modules_are_now_the_same_object(run):
     old, new = layers(), layers()
     with pytest.raises(tierkeep.MismatchError, match="share one memory"):
         resumed(run, {"pool": old, "opponent": old[1]}, {"pool": new, "opponent": new[0]})

@@ -40,7 +40,7 @@ def command(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(words, capture_output=True, text=True, check=False)
 
 
-def test_packed_values_keep_their_types_and_bits(run: Path) -> None:
+def test_large_non_tensor_values_round_trip_with_exact_types_and_bits(run: Path) -> None:
     moved = collections.OrderedDict(a=1, b=2)
     moved.move_to_end("a")
     items = [None, True, False, -1, 2**31, -(2**63), 2**63, -(7**99), -0.0, NAN, 1j, "", "é\udc80"]
@@ -111,7 +111,7 @@ def test_growing_list_does_not_resize_the_tensor_file_at_each_save(run: Path) ->
     assert len(tierkeep.load(run)["losses"]) == 45_000
 
 
-def test_growing_values_do_not_hide_that_weights_change(
+def test_growing_non_tensor_value_does_not_trigger_the_unchanged_weights_warning(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
@@ -120,7 +120,9 @@ def test_growing_values_do_not_hide_that_weights_change(
     assert "same weights" not in caplog.text
 
 
-def test_each_rank_keeps_its_own_packed_values(run: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_large_non_tensor_values_are_saved_per_rank_even_if_tensors_are_replicated(
+    run: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     def state(rank: int) -> dict[str, Any]:
         seen = {f"{rank}-{n}": BLOB[:5000] for n in range(64)}
         return {"w": np.ones(4), "same": BLOB, "own": BLOB + bytes([rank]), "seen": seen}
@@ -144,7 +146,7 @@ def damage(folder: Path) -> None:
         file.write(b"damage")
 
 
-def test_a_damaged_packed_value_is_a_corrupt_error(run: Path) -> None:
+def test_damaged_large_non_tensor_value_raises_a_corruption_error(run: Path) -> None:
     save(run, {"data": BLOB})
     damage(run)
     with pytest.raises(tierkeep.CorruptError):
@@ -153,7 +155,7 @@ def test_a_damaged_packed_value_is_a_corrupt_error(run: Path) -> None:
         ckpt.restore({"data": b""})
 
 
-def test_a_damaged_packed_value_comes_from_another_tier(run: Path, ram: Path) -> None:
+def test_large_non_tensor_value_damaged_in_ram_is_restored_from_disk(run: Path, ram: Path) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, {"data": BLOB}).wait("disk")
         damage(ram)
@@ -163,7 +165,9 @@ def test_a_damaged_packed_value_comes_from_another_tier(run: Path, ram: Path) ->
     assert len(restored.damaged) == 1
 
 
-def test_commands_treat_packed_values_as_plain_values(run: Path, tmp_path: Path) -> None:
+def test_inspect_and_export_do_not_mistake_a_large_list_for_a_tensor(
+    run: Path, tmp_path: Path
+) -> None:
     save(run, {"w": np.ones(4), "order": list(range(60_000))})
     shown = command("inspect", run).stdout
     assert "order = [0, 1, 2," in shown
@@ -235,7 +239,7 @@ with tierkeep.Checkpointer(sys.argv[1]) as ckpt:
         ("{'k' * (120 << 20): 0}", "too little memory"),
     ],
 )
-def test_a_state_beyond_a_limit_is_refused_under_a_memory_cap(
+def test_oversized_state_is_refused_without_running_out_of_memory(
     run: Path, value: str, words: str
 ) -> None:
     done = subprocess.run(

@@ -69,7 +69,7 @@ def test_resume_reports_a_data_stream_that_diverged_during_training(job, options
     assert ["rank 1 resumes with" in warning for warning in warnings] == [True] * count
 
 
-def test_each_rank_is_compared_with_the_rank_that_it_would_restore(job):
+def test_non_saving_rank_warns_if_its_state_differs_from_the_one_it_would_restore(job):
     [warning] = job([{"w": np.full(9999, value)} for value in (1, 1, 2, 2, 1)], ranks=[0, 2])
     assert "rank 4 does not save, but at step 1 it differs from rank 2 in w" in warning
 
@@ -141,7 +141,7 @@ DDP = """
 """
 
 
-def test_per_rank_weights_and_moments_warn_but_plain_ddp_does_not(run):
+def test_unsaved_state_that_differs_by_rank_warns_but_identical_ddp_state_does_not(run):
     results = [ended(rank) for rank in start(2, DDP, run)]
     assert [code for code, *_ in results] == [0, 0], results
     plain, resumed, [moments], [weights] = json.loads(results[1][1])

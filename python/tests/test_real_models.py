@@ -98,13 +98,13 @@ def round_trip(name, **variables):
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", SMALL)
-def test_small_model_makes_the_round_trip(ram, name):
+def test_small_real_model_round_trips_through_a_checkpoint(ram, name):
     round_trip(name)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SMALL | LARGE)
-def test_model_makes_the_round_trip(ram, name):
+def test_real_model_round_trips_through_a_checkpoint(ram, name):
     # DETR's backbone needs timm.
     round_trip(name, **({"PYTHONPATH": ZOO} if "detr" in name else {}))
 

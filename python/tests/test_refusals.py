@@ -102,7 +102,9 @@ def test_failing_third_party_optimizer_load_leaves_the_weights_unchanged(run: Pa
     assert fingerprint(live) == before
 
 
-def test_object_saved_with_a_shared_tensor_receives_its_values_on_load(run: Path) -> None:
+def test_object_that_shared_a_tensor_when_saved_gets_its_values_in_load_state_dict(
+    run: Path,
+) -> None:
     class Average:
         def __init__(self, of: torch.Tensor) -> None:
             self.of = of
@@ -121,7 +123,7 @@ def test_object_saved_with_a_shared_tensor_receives_its_values_on_load(run: Path
     assert torch.equal(live["weight"], weight)  # type: ignore[arg-type]
 
 
-def test_an_object_may_look_at_the_weights_when_it_loads(run: Path) -> None:
+def test_load_state_dict_of_a_custom_object_sees_the_already_restored_weights(run: Path) -> None:
     class Master:
         """Keeps a copy of the weights in a larger dtype, as optimizers for half precision do."""
 
@@ -176,7 +178,7 @@ class Stream:
         self.rows += state["rows"]
 
 
-def test_an_object_that_holds_no_weights_loads_once(run: Path) -> None:
+def test_restore_calls_load_state_dict_once_on_an_object_without_weights(run: Path) -> None:
     stream = Stream()
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"stream": stream})

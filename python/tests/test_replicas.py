@@ -110,7 +110,9 @@ def both(run: Path, **options: Any) -> list[tierkeep.Checkpointer]:
 
 @pytest.mark.parametrize("capture", ["now", "overlap"])
 @pytest.mark.parametrize("closed", [False, True], ids=["ram", "disk"])
-def test_replicas_come_back_bit_for_bit(run: Path, capture: Any, closed: bool) -> None:
+def test_tensors_replicated_across_ranks_are_restored_bit_for_bit(
+    run: Path, capture: Any, closed: bool
+) -> None:
     replicated = {"mine": False, "*": True}
     options: dict[str, Any] = {"replicated": replicated, "capture": capture}
     states = [replica() for _ in range(2)]

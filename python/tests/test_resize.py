@@ -55,7 +55,7 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("build", [plain, training_state])
 @pytest.mark.parametrize(("before", "after"), LAYOUTS.values(), ids=LAYOUTS)
-def test_each_layer_keeps_its_moments_and_learning_rate_after_a_resize(
+def test_each_layer_keeps_its_moments_and_learning_rate_if_the_rank_count_changes(
     run, caplog, build, before, after
 ):
     job(run, [stage(build, *one) for one in before], save=1)
@@ -70,7 +70,7 @@ def test_each_layer_keeps_its_moments_and_learning_rate_after_a_resize(
     assert "differed" not in caplog.text
 
 
-def test_values_that_differ_between_ranks_are_named(run, caplog):
+def test_resume_on_fewer_ranks_warns_of_values_that_differed_between_ranks(run, caplog):
     def state(rank):
         own = {"offset": rank, "buffer": torch.full((2,), rank), "files": {f"f{rank}": 1}}
         return {**own, "epoch": 3, "w": torch.ones(2), "rng": tierkeep.Rng()}
@@ -82,7 +82,7 @@ def test_values_that_differ_between_ranks_are_named(run, caplog):
     assert "differed between the ranks: offset, buffer, files/f1. " in caplog.text
 
 
-def test_weights_that_differ_between_ranks_are_an_error(run, caplog):
+def test_resume_on_another_rank_count_fails_if_weights_differed_between_ranks(run, caplog):
     experts = [{"model": nn.Linear(2, 2, bias=False)} for _ in range(3)]
     job(run, experts[:2], save=1)
     with pytest.raises(tierkeep.MismatchError, match="model/weight: the ranks saved different"):
@@ -92,7 +92,7 @@ def test_weights_that_differ_between_ranks_are_an_error(run, caplog):
     assert "differed between the ranks: model/weight" in caplog.text
 
 
-def test_object_with_get_state_is_reported_when_resuming_on_more_ranks(run, caplog):
+def test_resume_on_more_ranks_warns_of_a_generator_that_was_saved_per_rank(run, caplog):
     job(run, [{"noise": torch.Generator()}], save=1)
     job(run, [{"noise": torch.Generator()} for _ in range(2)])
     assert "noise: its state was saved with 1 ranks, and the job has 2" in caplog.text

@@ -11,7 +11,7 @@ import tierkeep
 
 
 @pytest.mark.parametrize("is_on", [True, False])
-def test_the_garbage_collector_is_as_before_after_a_restore_or_a_load(run, is_on):
+def test_restore_and_load_leave_the_python_gc_settings_unchanged(run, is_on):
     state = {"w": numpy.ones(3)}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, state)

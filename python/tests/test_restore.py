@@ -127,7 +127,7 @@ class Masked(torch.nn.Module):
         self.register_buffer("history", torch.empty(0))
 
 
-def test_an_expanded_buffer_and_one_that_was_empty_come_back(run: Path) -> None:
+def test_restore_fills_broadcast_tensors_and_resizes_empty_ones(run: Path) -> None:
     trained = Masked()
     trained.mask = torch.arange(4.0).expand(3, 4)
     trained.history = torch.arange(5.0)
@@ -344,7 +344,7 @@ def test_non_strict_restore_ignores_missing_and_unexpected_keys(run: Path) -> No
         restore(run, {"model": nn.Linear(2, 3), "x": 0}, strict=False)
 
 
-def test_include_restores_what_matches_and_nothing_else(run: Path) -> None:
+def test_restore_with_an_include_filter_changes_only_matching_values(run: Path) -> None:
     saved = {"model": nn.Linear(2, 2), "step": 5, "opt": {"a": torch.ones(1), "b": torch.ones(1)}}
     save(run, saved)
     live = {"model": nn.Linear(2, 2), "step": 0, "opt": {"a": torch.zeros(1), "b": torch.zeros(1)}}
@@ -361,14 +361,14 @@ def test_include_restores_what_matches_and_nothing_else(run: Path) -> None:
         restore(run, live, include=["modle/*"])
 
 
-def test_include_ignores_mismatches_outside_the_selection(run: Path) -> None:
+def test_restore_ignores_mismatches_outside_the_include_filter(run: Path) -> None:
     save(run, {"model": nn.Linear(2, 2), "head": torch.ones(10)})
     live = {"model": nn.Linear(2, 2), "head": torch.zeros(3), "extra": nn.Linear(1, 1)}
     restore(run, live, include="model")
     assert live["head"].shape == (3,)
 
 
-def test_rename_by_a_mapping_and_by_a_function(run: Path) -> None:
+def test_restore_renames_keys_with_a_mapping_or_a_function(run: Path) -> None:
     saved = {"net": nn.Linear(2, 2), "a": torch.ones(1), "b": torch.zeros(1)}
     save(run, saved)
     live = {"model": nn.Linear(2, 2), "a": torch.zeros(1), "b": torch.ones(1)}
@@ -565,7 +565,7 @@ def ckpt_load(ckpt: tierkeep.Checkpointer, state: Any) -> Any:
     return tierkeep.load(destination)
 
 
-def test_values_outside_include_are_unchanged(run: Path) -> None:
+def test_restore_leaves_values_outside_the_include_filter_unchanged(run: Path) -> None:
     save(run, {"m": torch.ones(2), "list": [1, 2, [3]], "deep": {"x": torch.ones(1), "n": 5}})
     live = {"deep": {"n": 6, "x": torch.zeros(1)}, "list": [9], "m": torch.zeros(2), "own": 8}
     state = restore(run, live, include=["m", "deep/x"])

@@ -86,14 +86,16 @@ def test_losses_match_after_migrating_to_tierkeep_and_restarting(
 
 
 @pytest.mark.parametrize(("name", "more"), [("last.pt", {"epoch": 1}), ("step-4.pt", {"step": 3})])
-def test_resume_from_needs_an_explicit_step_if_it_is_ambiguous(run, tmp_path, name, more):
+def test_migrating_a_checkpoint_needs_an_explicit_step_if_it_is_ambiguous(
+    run, tmp_path, name, more
+):
     torch.save(Job(1, 3).saved() | more, tmp_path / name)
     with pytest.raises(tierkeep.InvalidError, match=r"optimizer: 3\). Pass resume_step="):
         resumed(run, tmp_path / name, Job(2).state())
     assert resumed(run, tmp_path / name, Job(2).state(), resume_step=3) == 3
 
 
-def test_resume_from_reports_all_missing_and_unexpected_keys(run, tmp_path, caplog):
+def test_migrating_a_checkpoint_reports_all_missing_and_unexpected_keys(run, tmp_path, caplog):
     saved = Job(1, 3).saved()
     torch.save({"net": saved["net"], "lr": saved["lr"], "iter_num": 3}, tmp_path / "a.pt")
     state = Job(2).state() | {"best": 1.0}
@@ -151,7 +153,7 @@ def test_missing_or_truncated_source_is_an_error(run, tmp_path):
 @pytest.mark.parametrize(
     "name", ["last", "a/last", "5/_CHECKPOINT_METADATA", "5/trainer_state.json"]
 )
-def test_start_beside_checkpoints_of_another_tool_warns(run, caplog, name):
+def test_starting_in_a_folder_with_checkpoints_of_another_tool_warns(run, caplog, name):
     (run / name).parent.mkdir(parents=True)
     torch.save({}, run / name)
     with tierkeep.Checkpointer(run) as ckpt:
@@ -160,7 +162,7 @@ def test_start_beside_checkpoints_of_another_tool_warns(run, caplog, name):
     assert caplog.text.count(f"resume_from='{run / name.partition('/')[0]}") == 2
 
 
-def test_reader_opens_steps_of_dcp_and_of_tierkeep(run):
+def test_storage_reader_loads_both_native_dcp_and_tierkeep_checkpoints(run):
     def read(path):
         dcp.load(state := {"w": torch.zeros(()), "n": 0}, storage_reader=StorageReader(path))
         return state["w"].item(), state["n"]
@@ -177,7 +179,7 @@ def test_reader_opens_steps_of_dcp_and_of_tierkeep(run):
 
 @pytest.mark.system
 @pytest.mark.parametrize("wrap", [lambda model: model, lora])
-def test_checkpoint_of_the_trainer_continues_in_a_plain_loop(run, tmp_path, wrap):
+def test_transformers_trainer_checkpoint_resumes_in_a_plain_training_loop(run, tmp_path, wrap):
     def trainer():
         torch.manual_seed(1)
         options = {"max_steps": 4, "save_steps": 2, "max_grad_norm": 0, "use_cpu": True}
@@ -240,13 +242,13 @@ SHARDED = """
 
 
 @pytest.mark.system
-def test_sharded_model_takes_converted_weights_and_a_step_of_dcp(ram, tmp_path):
+def test_sharded_model_loads_pretrained_weights_and_native_dcp_checkpoints(ram, tmp_path):
     mixtral().bfloat16().save_pretrained(tmp_path / "base")
     for code, _, errors in [ended(rank) for rank in start(2, SHARDED, tmp_path)]:
         assert code == 0, errors
 
 
-def test_the_newer_step_of_a_folder_with_both_tools_is_not_skipped_in_silence(run, caplog):
+def test_newer_step_is_never_silently_ignored_in_a_folder_shared_by_dcp_and_tierkeep(run, caplog):
     state = {"w": torch.ones(2)}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(6, state)
@@ -263,7 +265,7 @@ def test_the_newer_step_of_a_folder_with_both_tools_is_not_skipped_in_silence(ru
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_a_flattened_optimizer_is_refused_instead_of_dropped(run, by_name):
+def test_dcp_checkpoint_with_flattened_optimizer_state_is_refused(run, by_name):
     old, options = Job(0, 2), StateDictOptions(flatten_optimizer_state_dict=True)
     weights, moments = get_state_dict(old.model, old.optimizer, options=options)
     dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=run / "step-2")

@@ -24,14 +24,14 @@ def train(ckpt, total, metrics=lambda step: None):
         ckpt.step(step, {"n": step}, metrics=metrics(step))
 
 
-def test_permanently_kept_steps_are_saved_regardless_of_the_time_interval(run):
+def test_steps_to_keep_forever_are_saved_regardless_of_the_time_interval(run):
     with tierkeep.Checkpointer(run, every=10, every_minutes=60, keep_every=100) as ckpt:
         train(ckpt, 350)
     assert durable(run) == [100, 200, 300]
 
 
 @pytest.mark.parametrize(("keep_every", "warning_count"), [(100, 1), (90, 0), (1, 0)])
-def test_keep_every_that_misses_the_save_interval_warns_at_the_first_step(
+def test_retention_interval_that_is_not_a_multiple_of_the_save_interval_warns(
     run, caplog, keep_every, warning_count
 ):
     with tierkeep.Checkpointer(run, every=30, keep_every=keep_every) as ckpt:
@@ -48,7 +48,7 @@ def test_metric_for_an_unsaved_step_warns_once(run, caplog, evaluates_every, war
 
 @pytest.mark.parametrize("total", [230, 234])
 @pytest.mark.parametrize("tiers", ["disk", "bucket", "both"])
-def test_a_save_after_the_loop_reaches_every_tier(run, caplog, tiers, total):
+def test_save_after_the_training_loop_reaches_both_disk_and_bucket(run, caplog, tiers, total):
     place, how = {
         "disk": (run, {"disk_every": 100}),
         "bucket": (f"file://{run}", {"object_every": 100}),
@@ -71,7 +71,7 @@ def test_last_step_only_in_ram_warns_with_a_command_to_persist_it(run, caplog):
     assert durable(run) == [100, 130]
 
 
-def test_last_step_survives_cleanup_of_disk_backed_buffers(run):
+def test_last_step_reaches_disk_on_close_if_buffers_are_files_instead_of_dev_shm(run):
     (run / "_memory").mkdir(parents=True)  # As a start with too small a /dev/shm leaves it.
     with tierkeep.Checkpointer(run, every=10, disk_every=100) as ckpt:
         train(ckpt, 130)
@@ -79,7 +79,7 @@ def test_last_step_survives_cleanup_of_disk_backed_buffers(run):
     assert durable(run) == [100, 130]
 
 
-def test_gc_command_suggested_on_a_full_disk_keeps_retained_steps(run):
+def test_gc_command_suggested_on_a_full_disk_keeps_long_term_checkpoints(run):
     with tierkeep.Checkpointer(run, keep_last=5, keep_every=4, **BEST) as ckpt:
         train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
     subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._saver._keeping.gc_flags())], check=True)
@@ -96,7 +96,7 @@ def test_nan_weights_give_one_warning_whose_rollback_advice_works(run, caplog):
         assert ckpt.restore({"w": np.zeros(4)}, step=17, rollback=True).state["w"][0] == 17
 
 
-def test_final_save_reaches_a_slow_bucket_after_the_retained_steps(run, caplog):
+def test_slow_bucket_gets_the_final_save_as_well_as_all_long_term_checkpoints(run, caplog):
     how = {"object_keep_every": 2, "object_keep_last": 1, "object_bytes_per_second_max": "4MiB"}
     with tierkeep.Checkpointer(f"file://{run}", disk=run.with_name("nvme"), **how) as ckpt:
         for step in range(1, 11):
@@ -106,7 +106,7 @@ def test_final_save_reaches_a_slow_bucket_after_the_retained_steps(run, caplog):
     assert not caplog.messages
 
 
-def test_script_can_wait_for_the_unscheduled_upload_of_a_best_step(run, caplog):
+def test_script_can_wait_for_the_upload_of_a_best_step_outside_the_upload_interval(run, caplog):
     with tierkeep.Checkpointer(f"file://{run}", object_every=10, **BEST) as ckpt:
         ckpt.save(3, {"n": 3}, metrics={"val loss": 1}).wait("object", 60)
         assert durable(f"file://{run}") == [3]

@@ -135,7 +135,9 @@ def test_save_after_a_failed_restore_cannot_replace_good_checkpoints(run: Path) 
     assert [info.step for info in ckpt.steps() if info.complete] == [100, 110]
 
 
-def test_read_only_restore_does_not_clear_a_failed_restore(run: Path) -> None:
+def test_save_stays_refused_after_a_failed_restore_despite_a_later_read_only_restore(
+    run: Path,
+) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(STATE)
         ckpt.save(1, STATE)

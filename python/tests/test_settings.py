@@ -111,7 +111,9 @@ def test_changed_hyperparameters_are_logged_in_one_line(run: Path, logged: Logge
         assert change in line
 
 
-def test_exclude_keeps_the_current_value_without_a_warning(run: Path, logged: Logged) -> None:
+def test_setting_excluded_from_a_restore_keeps_its_current_value_without_a_warning(
+    run: Path, logged: Logged
+) -> None:
     life(run, job())
     state = job(lr=0.01)
     state["args"]["epochs"] = 6
@@ -204,7 +206,7 @@ def life_of_one(run: Path, state: dict[str, Any]) -> None:
         ckpt.save(found.step + 1 if found else 1, state)
 
 
-def test_exclude_skips_mismatched_values(run: Path) -> None:
+def test_restore_ignores_mismatches_in_excluded_values(run: Path) -> None:
     saved = {"model": nn.Linear(2, 2), "head": nn.Linear(2, 9), "old": torch.ones(1), "x": 1}
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore(saved)
@@ -220,7 +222,7 @@ def test_exclude_skips_mismatched_values(run: Path) -> None:
     assert (list(live), live["x"]) == (["model", "head", "x", "new"], 1)
 
 
-def test_internal_settings_record_is_hidden_from_users(run: Path) -> None:
+def test_loaded_state_contains_no_internal_bookkeeping_keys(run: Path) -> None:
     state = life(run, job())
     assert list(tierkeep.load(run)) == list(state)
     live = {"progress": {}}

@@ -25,7 +25,7 @@ def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, d
     assert total(tensor.t().contiguous().t()) == totals[0]
 
 
-def test_frozen_weight_hash_is_stable_and_sampled_checks_agree():
+def test_hash_of_frozen_weights_is_stable_and_both_hash_modes_take_the_same_samples():
     tensors = {"w": torch.arange(6000.0).view(3, 2000), "s": torch.tensor(2.0), "e": torch.ones(0)}
     of_sums, of_bytes = {}, {}
     assert _trained._sha256(tensors, of_sums, True).startswith("1dddaf48680fc215")

@@ -298,7 +298,9 @@ def test_init_from_a_file_or_run_fills_a_sharded_model(
         assert same(model.bias.full_tensor().data, plain.bias.data)
 
 
-def test_shards_of_guarded_optimizers_are_copied_in_the_background(mesh: Any, run: Path) -> None:
+def test_optimizer_step_during_a_background_copy_does_not_alter_the_saved_shards(
+    mesh: Any, run: Path
+) -> None:
     model = fully_shard(nn.Linear(64, 64), mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters())
     model(torch.ones(2, 64)).sum().backward()

@@ -88,13 +88,13 @@ RANKS = """
 
 
 @pytest.mark.parametrize("kind", ["with_sync_save", "with_async_save"])
-def test_ranks_commit_one_checkpoint_that_others_reshard(run: Path, kind: str) -> None:
+def test_checkpoint_saved_on_two_ranks_loads_on_three(run: Path, kind: str) -> None:
     for world, what in ((2, "save"), (3, "load")):
         results = [ended(rank) for rank in start(world, RANKS, run, kind, what)]
         assert all(code == 0 for code, *_ in results), results
 
 
-def test_writer_without_the_barrier_commits_nothing_and_reports_it(run: Path) -> None:
+def test_saving_without_the_tierkeep_barrier_config_raises_and_commits_nothing(run: Path) -> None:
     storage = StorageConfig()
     config = CheckpointManager.Config(save=SyncCheckpointSaverConfig(), storage_config=storage)
     manager = CheckpointManager(config)

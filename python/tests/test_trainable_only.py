@@ -82,7 +82,7 @@ def test_a_frozen_tensor_that_has_changed_is_in_all_later_saves(run):
         _, state = frozen()
 
 
-def test_peft_can_be_turned_on_and_off_between_two_starts(run, tmp_path):
+def test_peft_can_be_turned_on_or_off_between_restarts(run, tmp_path):
     plain, adapted, again = base(1), lora(base(2)), base(3)
     save(run, {"model": plain})
     restore(run, {"model": adapted}, strict=False)

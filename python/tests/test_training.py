@@ -72,7 +72,7 @@ SCHEDULERS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.filterwarnings("ignore:The epoch parameter")
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_a_scheduler_comes_back(name: str, run: Path) -> None:
+def test_learning_rate_scheduler_is_restored(name: str, run: Path) -> None:
     def make(model: nn.Module) -> State:
         optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
         return {"optim": optimizer, "sched": SCHEDULERS[name](optimizer)}
@@ -112,7 +112,7 @@ def test_bf16_parameters_with_fp32_moments_come_back(run: Path, capture: str) ->
     interrupted(make, run, 3, 4, capture=capture)
 
 
-def test_an_optimizer_that_has_state_already_keeps_its_tensors(run: Path) -> None:
+def test_restore_reuses_the_existing_state_tensors_of_an_optimizer(run: Path) -> None:
     build = job(lambda m: {"optim": torch.optim.AdamW(m.parameters())})
     state, train = build()
     with tierkeep.Checkpointer(run) as ckpt:
@@ -194,7 +194,9 @@ def everything() -> tuple[State, Callable[[], float]]:
 
 
 @pytest.mark.parametrize("capture", CAPTURES)
-def test_batch_norm_an_ema_and_two_optimizers_come_back(run: Path, capture: str) -> None:
+def test_state_with_batch_norm_an_ema_and_two_optimizers_is_restored(
+    run: Path, capture: str
+) -> None:
     interrupted(everything, run, 4, 4, capture=capture)
 
 
@@ -246,7 +248,7 @@ def test_tied_weights_are_stored_once_and_come_back_tied(run: Path) -> None:
         assert [k for k in names if k.startswith("model/")] == ["model/embed.weight"]
 
 
-def test_overlapped_save_stores_the_same_bits_as_a_blocking_save(ram: Path, tmp_path: Path) -> None:
+def test_background_save_stores_the_same_bits_as_a_blocking_save(ram: Path, tmp_path: Path) -> None:
     trees = []
     for capture in CAPTURES:
         torch.manual_seed(3)
@@ -275,7 +277,7 @@ def on_disk(run: Path, step: int) -> bool:
     return any(run.glob(f"{step:020}/*/CHECKPOINT.json"))
 
 
-def test_only_tensors_of_guarded_optimizers_are_copied_in_the_background(run: Path) -> None:
+def test_only_tensors_of_registered_optimizers_are_copied_in_the_background(run: Path) -> None:
     """What is not guarded may change the moment `save` returns."""
     model = nn.Linear(700, 700)
     guarded = torch.optim.SGD(model.parameters(), lr=0.1)

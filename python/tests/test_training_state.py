@@ -150,7 +150,7 @@ def test_parameters_in_only_the_saved_or_the_live_optimizer_are_reported(run: Pa
         assert not bias.state
 
 
-def test_a_rank_that_had_no_optimizer_gets_one_that_others_saved(run: Path) -> None:
+def test_rank_that_saved_no_optimizer_restores_it_from_another_rank(run: Path) -> None:
     one, other = nn.Linear(2, 2), nn.Linear(2, 2)
     optimizers = [torch.optim.Adam(model.parameters()) for model in (one, other)]
     for param in one.parameters():

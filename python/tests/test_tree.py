@@ -191,23 +191,23 @@ def renamed(value: Any, old: str, new: str) -> Any:
     return decode(encode_tree(value).replace(old, new))
 
 
-def test_an_unknown_named_tuple_becomes_a_generic_one() -> None:
+def test_named_tuple_of_an_unknown_class_loads_as_a_generic_named_tuple() -> None:
     got = renamed(Point(1, "a"), "test_tree:Point", "elsewhere:Point")
     assert isinstance(got, tuple)
     assert (type(got).__name__, got.x, got.y) == ("Point", 1, "a")
 
 
-def test_an_unknown_dataclass_becomes_a_namespace() -> None:
+def test_dataclass_of_an_unknown_class_loads_as_a_simple_namespace() -> None:
     got = renamed(Settings(0.1), "test_tree:Settings", "elsewhere:Settings")
     assert got == types.SimpleNamespace(lr=0.1, name="adam")
 
 
-def test_an_unknown_enum_becomes_its_name() -> None:
+def test_member_of_an_unknown_enum_loads_as_its_name() -> None:
     got = renamed({Colour.RED: 1}, "test_tree:Colour", "elsewhere:Colour")
     assert got == {_types.UnknownEnum("elsewhere:Colour", "RED"): 1}
 
 
-def test_class_is_used_only_if_it_matches_the_saved_kind() -> None:
+def test_load_does_not_instantiate_a_class_whose_kind_or_fields_differ_from_the_save() -> None:
     assert type(renamed(Point(1, 2), "test_tree:Point", "subprocess:Popen")).__name__ == "Popen"
     got = renamed(Settings(1), "test_tree:Settings", "subprocess:Popen")
     assert type(got) is types.SimpleNamespace
@@ -329,7 +329,7 @@ def test_a_tensor_quantized_to_four_bits_cannot_be_stored() -> None:
         encode_tree({"x": quantized})
 
 
-def test_a_dataclass_with_more_than_its_fields_cannot_be_stored() -> None:
+def test_dataclass_with_attributes_beyond_its_fields_cannot_be_saved() -> None:
     more = Settings(1)
     more.extra = 2  # type: ignore[attr-defined]
     with pytest.raises(tierkeep.InvalidError, match="the attribute extra"):

@@ -79,7 +79,7 @@ class Handler(BaseHTTPRequestHandler):
         pytest.param(True, "500MiB", 32, marks=pytest.mark.long),
     ],
 )
-def test_settings_decide_the_open_requests_and_threads(
+def test_upload_settings_control_the_number_of_concurrent_requests_and_threads(
     monkeypatch: pytest.MonkeyPatch, has_agent: bool, buffers: str, parts: int
 ) -> None:
     with ExitStack() as stack:

@@ -61,7 +61,7 @@ def test_step_numbers_that_reset_each_epoch_warn_once(
     assert "step 1 after step 4" in logged[0]
 
 
-def test_optimizer_state_copy_is_distinguished_from_the_optimizer(
+def test_restoring_into_an_optimizer_state_dict_warns_to_call_load_state_dict(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = job()
@@ -178,7 +178,7 @@ def test_metric_for_a_deleted_step_warns(run: Path, caplog: pytest.LogCaptureFix
     assert "step 1" in logged[0]
 
 
-def test_larger_vocabulary_is_restored_with_the_saved_rows(
+def test_embedding_allowed_to_grow_restores_its_saved_rows_and_keeps_the_new_ones(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def model(words: int) -> nn.Module:

@@ -34,19 +34,21 @@ def sample() -> list[Result]:
 
 
 @pytest.mark.parametrize("name", SAMPLE)
-def test_object_resumes_bit_for_bit(sample: list[Result], name: str) -> None:
+def test_sample_of_library_objects_resumes_bit_for_bit(sample: list[Result], name: str) -> None:
     results = [result for result in sample if result.name == name]
     assert {result.verdict for result in results} == {Verdict.EQUAL}, report(results)
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_faulty_restore_is_detected(sample: list[Result], name: str) -> None:
+def test_resume_test_harness_detects_a_deliberately_faulty_restore(
+    sample: list[Result], name: str
+) -> None:
     assert {result.verdict for result in sample if result.name == name} == {FAULTS[name]}
     assert FAULTS[name] in FAILURES
 
 
 @pytest.mark.long
-def test_every_object_resumes_or_is_refused_early() -> None:
+def test_every_library_object_resumes_correctly_or_is_refused_early() -> None:
     def has_failed(result: Result) -> bool:
         if result.verdict is Verdict.CANNOT_TRAIN:
             return not any(fnmatchcase(result.name, one) for one in NEEDS_GPU + HAS_NO_STATE_DICT)

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn first_proposed_stop_step_wins_and_is_at_least_two_saves_ahead() {
+    fn ranks_asked_to_stop_agree_on_one_final_step_at_least_two_saves_ahead() {
         let dir = tempfile::tempdir().unwrap();
         let mut ranks = [Rank::new(dir.path()), Rank::new(dir.path())];
         for step in 1..=10 {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_stop_record_is_reported_as_corrupt() {
+    fn malformed_stop_request_on_disk_is_logged_and_does_not_stop_the_job() {
         let dir = tempfile::tempdir().unwrap();
         let mut rank = Rank::new(dir.path());
         let decisions = dir.path().join("_decisions").join(attempt(1).dir());

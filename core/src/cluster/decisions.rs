@@ -550,7 +550,7 @@ mod tests {
     use crate::ids::Id;
 
     #[test]
-    fn rank_report_is_replaced_on_retry_and_deleted_with_its_step() {
+    fn tensor_digest_of_a_rank_is_overwritten_on_retry_and_deleted_with_its_step() {
         let dir = tempfile::tempdir().unwrap();
         let attempt = AttemptRef { number: 1, id: Id([1; 16]) };
         let all = Decisions::new(dir.path(), &attempt, false);

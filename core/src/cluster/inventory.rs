@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_reply_is_not_attributed_to_the_next_node() {
+    fn half_parsed_reply_of_one_node_does_not_leak_into_the_reply_of_the_next() {
         let (found, silent) = take(|node, _| {
             let second = if node == "a" { "no set of ranks" } else { "1" };
             let tiers = vec![report(1, if node == "a" { "0" } else { "1" }), report(2, second)];
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_damaged_on_one_node_is_read_from_another() {
+    fn metadata_file_that_is_damaged_on_one_node_is_read_from_another() {
         let good = record::seal(br#"{"format":1}"#);
         for (is_b_good, expected) in [(true, Some(good.clone())), (false, None)] {
             let good = good.clone();

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fetch_tree_is_shallow_and_each_node_serves_few_others() {
+    fn nodes_fetching_the_same_shard_form_a_shallow_tree_with_bounded_fan_out() {
         let mut nodes = Vec::new();
         let mut depth_and_children =
             BTreeMap::from(["a", "b"].map(|name| (name.to_owned(), (0, 0))));

@@ -551,7 +551,7 @@ mod tests {
     use crate::format::chunk::CHUNK_BYTES;
 
     #[test]
-    fn manifest_with_rank_ranges_declares_a_required_feature() {
+    fn manifest_for_over_4096_ranks_declares_that_readers_must_support_rank_ranges() {
         let id = Id([7; 16]);
         let attempt = AttemptRef { number: 1, id };
         for (world, has_ranges) in [(4096, false), (4097, true)] {

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn checksummed_record_round_trips_and_rejects_any_flipped_bit() {
+    fn checksummed_metadata_round_trips_and_any_flipped_bit_is_rejected() {
         let text = seal(br#"{"format":1,"word":"hello"}"#);
         let read: Plain = open(&text, "x").unwrap();
         assert_eq!(read, Plain { format: 1, word: "hello".into() });

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keep_best_retains_a_step_unless_enough_others_are_as_good() {
+    fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
         for (mode, sign) in [(Mode::Min, 1.0), (Mode::Max, -1.0)] {
             let (kept, best) =
                 (KeptSteps::default(), KeepBest { count: 2, metric: "m".into(), mode });

@@ -95,7 +95,7 @@ mod tests {
     const CHUNK: usize = 128 << 10;
 
     #[test]
-    fn mapped_and_read_chunks_give_the_same_bytes_damage_and_errors() {
+    fn restore_detects_corruption_and_truncation_with_both_mmap_and_read() {
         let bytes = Vec::from_iter((0..16 * CHUNK).map(|at| (at % 251) as u8));
         let (file, mut target) = (tempfile::tempfile().unwrap(), vec![0_u8; bytes.len()]);
         file.write_all_at(&bytes, 0).unwrap();

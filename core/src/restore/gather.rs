@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn parameter_indices_of_different_optimizers_are_not_merged() {
+    fn merging_ranks_does_not_mix_the_state_of_different_optimizers() {
         let optimizer = |count: i64| {
             let number = |i: i64| (Value::Int(i), Value::Int(10 * count + i));
             let params = Value::List((0..count).map(Value::Int).collect());

@@ -274,7 +274,7 @@ mod tests {
         b"\x0c\x07\x02\0\0\0ab\x0a\x04\xff\xff\xff\xff\x01\0\0\x0e\x0a\0\0\0{\"set\":[]}\x03\0\0";
 
     #[test]
-    fn packed_values_decode_across_any_block_boundary() {
+    fn binary_encoded_values_decode_wherever_the_input_is_split_into_blocks() {
         let list = Value::List(vec![Value::Int(-1), Value::None]);
         let dict = Value::Dict(vec![(Value::Str("ab".into()), list)]);
         let expected = [dict, Value::Set(vec![Value::Bool(true)])];
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_packed_values_are_reported_as_damage() {
+    fn malformed_binary_encoded_values_are_reported_as_corrupt() {
         let malformed: [&[u8]; 5] = [
             &[tag::LIST; 100_000],
             b"\x08\xff\xff\xff\xff\0",

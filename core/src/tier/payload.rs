@@ -92,7 +92,7 @@ mod tests {
     use crate::testing::contract::Bytes;
 
     #[test]
-    fn throttled_upload_uses_blocks_that_take_only_a_few_seconds() {
+    fn lower_bandwidth_limit_gives_smaller_upload_blocks() {
         let bytes = Bytes(vec![0; 5]);
         let block_at = |rate| ObservedPayload::paced(&bytes, &|_| {}, rate).block_bytes();
         assert_eq!(block_at(1 << 30), bytes.block_bytes());

@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_token_differs_when_a_pid_is_reused() {
+    fn unique_process_id_differs_when_a_pid_is_reused() {
         let words = [writer_suffix(), writer_suffix()];
         assert_ne!(words[0], words[1]);
         let name = |word: &str| format!("rank-000001-01020304.safetensors.{word}.part");

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn pattern_covers_all_paths_below_a_match() {
+    fn glob_that_matches_a_path_also_matches_everything_below_it() {
         for pattern in ["model", "model/*", "*", "mod??", "model/0", "*/weight", "model/0/weight"] {
             assert!(covers(pattern, "model/0/weight"), "{pattern}");
         }

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn huge_pages_stay_inside_the_range_and_keep_earlier_bytes() {
+    fn allocating_huge_pages_for_a_file_keeps_its_length_and_existing_bytes() {
         let (file, len) = (tempfile::tempfile_in("/dev/shm").unwrap(), FILE_BYTES_MIN + 5000);
         file.set_len(len).unwrap();
         file.write_all_at(b"kept", 0).unwrap();

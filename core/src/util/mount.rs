@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_handle_is_a_missing_file_only_if_the_name_is_gone() {
+    fn stale_nfs_handle_counts_as_a_missing_file_only_if_the_path_is_gone() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(if_deleted(stale(), &dir.path().join("gone")).kind(), io::ErrorKind::NotFound);
         assert_eq!(if_deleted(stale(), dir.path()).kind(), stale().kind());

@@ -27,12 +27,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_rank_per_host_gets_as_many_threads_as_eight_ranks() {
+    fn thread_count_scales_with_the_state_size_up_to_a_limit() {
         assert_eq!([0, 100, 256, 1200].map(|gib| scaled(4, gib << 30)), [4, 4, 16, 32]);
     }
 
     #[test]
-    fn local_ranks_come_from_the_launcher() {
+    fn number_of_ranks_on_a_node_is_read_from_launcher_variables() {
         let with = |set: &str, value: &str| local_ranks(|name| (name == set).then(|| value.into()));
         assert_eq!(with("LOCAL_WORLD_SIZE", "4"), 4);
         assert_eq!(with("SLURM_STEP_TASKS_PER_NODE", "8(x2),4"), 8);

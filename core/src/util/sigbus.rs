@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn sigbus_in_another_map_still_ends_the_process() {
+    fn sigbus_outside_checkpoint_memory_still_kills_the_process() {
         assert!(install());
         let file = tempfile::tempfile().unwrap();
         file.set_len(1).unwrap();

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_a_file_during_a_lease_probe_does_not_kill_the_process() {
+    fn checking_whether_a_file_is_in_use_survives_a_concurrent_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let file = File::options().create_new(true).read(true).write(true).open(&path).unwrap();

@@ -244,7 +244,7 @@ fn agent_rejects_invalid_buffer_ids_lengths_and_names() {
 
 /// It comes late where the agent went away meanwhile, and the slot is in hand again.
 #[test]
-fn release_request_for_another_step_does_not_free_a_ram_buffer() {
+fn request_to_free_a_ram_buffer_is_ignored_if_it_names_another_step() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());
@@ -365,7 +365,7 @@ fn client_with_too_many_concurrent_requests_gets_an_error() {
 }
 
 #[test]
-fn client_that_never_opens_a_rank_is_disconnected() {
+fn agent_disconnects_a_client_that_stays_idle_after_the_handshake() {
     let places = Places::new();
     let _hosted = Hosted::new(settings(places.ram()));
     let mut client = Client::new(places.ram());

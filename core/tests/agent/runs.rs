@@ -29,7 +29,7 @@ fn swap(a: &Path, b: &Path) {
 }
 
 #[test]
-fn an_idle_run_gives_its_memory_back_after_its_checkpoint_is_durable_and_not_before() {
+fn memory_of_an_idle_run_is_freed_only_after_its_checkpoint_is_durable() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -59,7 +59,7 @@ fn an_idle_run_gives_its_memory_back_after_its_checkpoint_is_durable_and_not_bef
 
 #[test]
 #[ignore = "make test-system: needs root"]
-fn write_that_failed_on_a_full_disk_is_retried_on_drain_and_trainer_exit() {
+fn write_that_failed_on_a_full_disk_is_retried_on_node_drain_and_trainer_exit() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -106,7 +106,7 @@ fn write_that_failed_on_a_full_disk_is_retried_on_drain_and_trainer_exit() {
 }
 
 #[test]
-fn checkpoint_of_a_dead_trainer_reaches_disk_even_if_its_successor_dies_early() {
+fn ram_checkpoint_of_a_killed_trainer_reaches_disk_even_if_its_restart_dies_too() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);
@@ -130,7 +130,7 @@ fn checkpoint_of_a_dead_trainer_reaches_disk_even_if_its_successor_dies_early() 
 }
 
 #[test]
-fn unscheduled_last_step_reaches_disk_after_the_trainer_closes() {
+fn agent_writes_the_last_step_to_disk_after_close_regardless_of_the_disk_interval() {
     let places = Places::new();
     let mut settings = settings(places.ram());
     settings.idle = Duration::from_millis(200);

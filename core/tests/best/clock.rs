@@ -48,7 +48,7 @@ fn evaluate(ckpt: &Checkpointer, step: u64) {
 }
 
 #[test]
-fn timed_uploads_skip_no_pinned_step_and_no_late_best_step() {
+fn pinned_and_best_steps_are_uploaded_even_between_time_based_uploads() {
     let Some(_time) = simulated_time() else { return };
     let keep = |ckpt: &Checkpointer, step| match (ckpt.config().rank, step) {
         (1, 2) => ckpt.pin(step, true).unwrap(),
@@ -59,7 +59,7 @@ fn timed_uploads_skip_no_pinned_step_and_no_late_best_step() {
 }
 
 #[test]
-fn rank_0_uploads_a_late_best_step_for_ranks_that_have_closed() {
+fn step_found_to_be_the_best_after_other_ranks_closed_is_still_uploaded() {
     let Some(_time) = simulated_time() else { return };
     let evaluate_last = |ckpt: &Checkpointer, step| {
         if ckpt.config().leads() && step == 6 {
@@ -71,7 +71,7 @@ fn rank_0_uploads_a_late_best_step_for_ranks_that_have_closed() {
 }
 
 #[test]
-fn timed_uploads_respect_object_keep_every_above_1() {
+fn steps_to_keep_forever_override_the_upload_timer_unless_that_means_every_step() {
     let Some(_time) = simulated_time() else { return };
     for (every, steps) in [(2, &[2, 4, 6][..]), (1, &[1])] {
         let set = |bucket: &mut Bucket| (bucket.every, bucket.keep_every) = (every, Some(every));

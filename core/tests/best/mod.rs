@@ -123,7 +123,7 @@ fn best_checkpoints_are_kept_in_addition_to_the_newest() {
 }
 
 #[test]
-fn metrics_and_tags_that_come_after_a_save_are_kept_and_decide_what_is_best() {
+fn metrics_added_after_a_save_are_stored_and_used_to_pick_the_best_checkpoint() {
     let places = Places::new();
     let ckpt = Checkpointer::open(keeping_best(&places, 1, Mode::Max)).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();
@@ -254,7 +254,7 @@ fn checkpoints_with_nan_or_infinity_never_evict_the_last_finite_one() {
 }
 
 #[test]
-fn unchanged_weights_are_reported_once() {
+fn saves_with_unchanged_weights_warn_once() {
     let places = Places::new();
     let ckpt = Checkpointer::open(places.config()).unwrap();
     ckpt.begin(&StartOptions::default()).unwrap();

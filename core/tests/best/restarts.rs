@@ -84,7 +84,7 @@ fn steps_after_a_kill(
 }
 
 #[test]
-fn retained_step_reaches_storage_after_the_job_is_killed() {
+fn step_to_keep_long_term_still_reaches_disk_or_bucket_after_a_kill_and_restart() {
     let Some(_time) = simulated_time() else { return };
     for tiers in ["disk", "disk and bucket", "bucket"] {
         for (why, ranks) in
@@ -112,7 +112,7 @@ fn retained_step_reaches_storage_after_the_job_is_killed() {
 }
 
 #[test]
-fn startup_does_not_wait_for_pins_from_a_hanging_bucket() {
+fn startup_does_not_wait_for_a_hanging_bucket_to_list_pinned_checkpoints() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
     let config = || Config { bucket: Some(bucket(&places)), ..places.config_of(0, 1) };

@@ -150,7 +150,7 @@ fn keep_best(config: &mut Config, every: u64) {
 }
 
 #[test]
-fn slow_storage_receives_every_permanently_kept_step() {
+fn slow_storage_skips_no_step_that_is_configured_to_be_kept_forever() {
     for job in Job::of_each_kind() {
         let found = job.run(|config| keep_every(config, 4), |ckpt| train(ckpt, 1..=22));
         assert_eq!(found, (vec![4, 8, 12, 16, 20, 22], vec![]));
@@ -158,7 +158,7 @@ fn slow_storage_receives_every_permanently_kept_step() {
 }
 
 #[test]
-fn slow_storage_receives_the_best_step_regardless_of_its_schedule() {
+fn best_checkpoint_reaches_slow_storage_regardless_of_the_write_interval() {
     for every in [1, 5] {
         for job in Job::of_each_kind() {
             let train = |ckpt: &Checkpointer| (1..=20).for_each(|s| save(ckpt, s, &loss(ckpt, s)));
@@ -168,7 +168,7 @@ fn slow_storage_receives_the_best_step_regardless_of_its_schedule() {
 }
 
 #[test]
-fn best_step_with_a_late_metric_is_kept_or_its_loss_is_reported() {
+fn best_step_whose_metric_arrives_after_the_save_is_stored_or_a_warning_is_logged() {
     let evaluate_later = |ckpt: &Checkpointer| {
         train(ckpt, 1..=7);
         save(ckpt, 7, &loss(ckpt, 7));
@@ -205,7 +205,7 @@ fn slow_storage_receives_a_step_pinned_after_its_save() {
 }
 
 #[test]
-fn the_disk_gets_the_last_step_before_any_rank_has_nan() {
+fn last_finite_step_is_written_to_disk_when_the_weights_of_any_rank_become_nan() {
     let diverge = |ckpt: &Checkpointer| {
         train(ckpt, 1..=7);
         let is_bad = ckpt.config().rank == ckpt.config().world - 1;
@@ -221,7 +221,7 @@ fn the_disk_gets_the_last_step_before_any_rank_has_nan() {
 }
 
 #[test]
-fn busy_trainer_never_skips_a_permanently_kept_step() {
+fn step_to_keep_forever_is_saved_even_if_saves_may_be_skipped_when_busy() {
     let skipping = |ckpt: &Checkpointer| {
         for step in 1..=12 {
             let weights = Weights::of(step as f32);
@@ -236,7 +236,7 @@ fn busy_trainer_never_skips_a_permanently_kept_step() {
 }
 
 #[test]
-fn permanently_kept_steps_are_uploaded_regardless_of_the_upload_interval() {
+fn steps_to_keep_forever_are_uploaded_regardless_of_the_upload_interval() {
     let by_clock = |config: &mut Config| {
         keep_every(config, 4);
         config.bucket.as_mut().unwrap().every_minutes = Some(60);
@@ -247,7 +247,7 @@ fn permanently_kept_steps_are_uploaded_regardless_of_the_upload_interval() {
 }
 
 #[test]
-fn hanging_storage_misses_a_retained_step_but_blocks_no_save() {
+fn hanging_storage_blocks_no_save_and_a_missed_long_term_checkpoint_is_logged() {
     for tiers in [Tiers::Disk, Tiers::Bucket] {
         let job = Job::new(tiers, 1);
         job.hangs.store(true, Ordering::SeqCst);
@@ -265,7 +265,7 @@ fn hanging_storage_misses_a_retained_step_but_blocks_no_save() {
 }
 
 #[test]
-fn hanging_bucket_limits_the_upload_queue_and_reports_dropped_steps() {
+fn upload_queue_stays_bounded_and_dropped_steps_are_logged_while_the_bucket_hangs() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, logged) = job.run(
@@ -285,7 +285,7 @@ fn hanging_bucket_limits_the_upload_queue_and_reports_dropped_steps() {
 }
 
 #[test]
-fn all_ranks_can_close_after_the_last_step_to_upload_was_evicted_from_ram() {
+fn close_succeeds_on_all_ranks_if_a_step_awaiting_upload_was_evicted_from_ram() {
     let Some(_time) = simulated_time() else { return };
     let job = Job::new(Tiers::Bucket, 3);
     job.hangs.store(true, Ordering::SeqCst);
@@ -304,7 +304,7 @@ fn all_ranks_can_close_after_the_last_step_to_upload_was_evicted_from_ram() {
 }
 
 #[test]
-fn final_step_is_uploaded_before_older_retained_steps() {
+fn stopping_job_uploads_its_final_step_ahead_of_older_queued_steps() {
     let job = Job::new(Tiers::DiskAndBucket, 1);
     job.hangs.store(true, Ordering::SeqCst);
     let (steps, logged) = job.run(

@@ -111,7 +111,7 @@ fn play(first: Settings, actions: &[Action]) {
 }
 
 #[test]
-fn resized_job_that_closes_without_saving_keeps_the_step_in_ram() {
+fn ram_checkpoint_survives_a_restart_on_fewer_ranks_that_closes_without_saving() {
     let with = |ranks| Settings { ranks, disk_every: 3, keep_last: 1, keep_every: None };
     let restart = |end, ranks| Action::Restart(end, with(ranks), None);
     play(with(3), &[Action::Save(1), restart(End::Kill, 1), restart(End::Close, 3)]);

@@ -75,7 +75,7 @@ fn reads(tier: Arc<dyn Tier>) -> usize {
 }
 
 #[test]
-fn hundreds_of_restarts_leave_few_records_and_preserve_the_history() {
+fn hundreds_of_restarts_leave_few_metadata_files_and_preserve_the_run_history() {
     let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
     let ckpt = Checkpointer::open(config(&places, bucket.path())).unwrap();
     (1..=2).for_each(|step| upload(&ckpt, step));
@@ -109,7 +109,7 @@ fn hundreds_of_restarts_leave_few_records_and_preserve_the_history() {
 }
 
 #[test]
-fn pruning_records_while_storage_is_unreachable_loses_nothing() {
+fn compacting_the_restart_history_during_a_bucket_outage_loses_nothing() {
     let (places, bucket) = (Places::new(), tempfile::tempdir().unwrap());
     let config = Config { keep_last: 1, ..config(&places, bucket.path()) };
     for step in 1..=2 {
@@ -153,7 +153,7 @@ fn before_a_summary(ckpt: &Checkpointer) {
 }
 
 #[test]
-fn reader_tolerates_records_pruned_after_it_listed_them() {
+fn restart_history_can_be_read_while_it_is_being_compacted() {
     let places = Places::new();
     let (ckpt, done) = (places.open(), AtomicBool::new(false));
     before_a_summary(&ckpt);
@@ -175,7 +175,7 @@ fn reader_tolerates_records_pruned_after_it_listed_them() {
 }
 
 #[test]
-fn restart_records_are_not_pruned_without_two_good_copies_of_their_summary() {
+fn old_restart_history_is_not_deleted_if_its_compacted_copy_is_damaged() {
     let places = Places::new();
     let damage = |tier| -> Arc<dyn Tier> {
         let run = places.destination();

@@ -115,7 +115,7 @@ fn job_saves_and_resumes_on_a_store_without_conditional_writes() {
 }
 
 #[test]
-fn loser_of_two_racing_job_starts_commits_nothing() {
+fn if_two_launches_of_a_job_race_the_loser_cannot_commit_to_the_bucket() {
     let (places, place, other) = (Places::new(), servers::s3(), servers::s3());
     let ckpt = start(&places, &place);
     resume(&ckpt, &SMALL).expect("resume");

@@ -399,7 +399,7 @@ fn timed_uploads_follow_the_interval_and_include_the_final_step() {
 }
 
 #[test]
-fn next_job_and_gc_abort_uploads_of_a_dead_process() {
+fn unfinished_uploads_of_a_dead_process_are_aborted_by_the_next_job_or_by_gc() {
     let (places, place) = (Places::new(), servers::s3());
     let tier = open(&place);
     let dies = |step: u64| {

@@ -149,7 +149,7 @@ fn stale_bucket_listing_delays_the_commit_and_loses_nothing() {
 }
 
 #[test]
-fn retention_respects_a_commit_missing_from_a_stale_listing() {
+fn retention_accounts_for_a_checkpoint_missing_from_a_stale_bucket_listing() {
     let (lag, proxy) = lagging(0);
     let (places, place) = (Places::new(), servers::s3_at(proxy.port));
     lag.never.lock().expect("lock").extend(["00000000000000000002/", "CHECKPOINT.json"]);
@@ -197,7 +197,7 @@ fn resume_finds_a_committed_shard_missing_from_a_stale_listing() {
 }
 
 #[test]
-fn new_job_start_fences_the_old_one_despite_a_stale_listing() {
+fn replaced_job_cannot_commit_even_if_a_stale_bucket_listing_hides_its_successor() {
     let (lag, proxy) = lagging(0);
     let place = servers::s3_at(proxy.port);
     let (old, new) = (Places::new(), Places::new());

@@ -67,7 +67,7 @@ fn resume_and_save(place: &Place, step: u64) -> [Vec<(Op, String)>; 2] {
 }
 
 #[test]
-fn only_rank_0_lists_the_bucket_and_accesses_commit_records() {
+fn only_rank_0_lists_the_bucket_and_accesses_commit_files() {
     let place = servers::s3();
     resume_and_save(&place, 1);
     for (calls, most) in resume_and_save(&place, 2).iter().zip([5, 3]) {
@@ -80,7 +80,7 @@ fn only_rank_0_lists_the_bucket_and_accesses_commit_records() {
 }
 
 #[test]
-fn rank_that_looks_up_a_step_directly_sees_its_deletion_marker() {
+fn rank_gets_not_found_if_its_resume_step_is_being_deleted_from_the_bucket() {
     let (places, place) = (Places::new(), servers::s3());
     resume_and_save(&place, 1);
     let [leader, late] = [0, 1].map(|rank| {
@@ -129,7 +129,7 @@ impl Barrier {
 }
 
 #[test]
-fn clean_close_waits_for_deletions_but_uploads_do_not() {
+fn slow_deletion_of_old_checkpoints_delays_close_but_not_new_uploads() {
     let (places, place) = (Places::new(), servers::s3());
     let deletion = Arc::new(Barrier::default());
     let held = deletion.clone();

@@ -97,7 +97,7 @@ pub(crate) fn ignoring_checksums(
 }
 
 #[test]
-fn a_store_that_ignores_the_newer_checksums_keeps_no_damaged_byte() {
+fn corrupted_upload_is_caught_even_if_the_store_ignores_newer_checksum_headers() {
     let (_proxy, place) = ignoring_checksums(|request| {
         match request.method == "PUT" && !has(request, "content-md5:") {
             true => Behavior::Flipped,

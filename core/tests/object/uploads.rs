@@ -126,7 +126,7 @@ fn upload_survives_a_fault_in_any_one_request() {
 }
 
 #[test]
-fn a_bit_that_flips_on_the_way_to_a_bucket_is_sent_again() {
+fn upload_corrupted_in_transit_is_sent_again() {
     let proxy = survives("a flipped bit", first(Request::is_part, Behavior::Flipped));
     assert_eq!(proxy.count(Request::is_part), 5, "four parts, and one of them again");
 }

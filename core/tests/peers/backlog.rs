@@ -57,7 +57,7 @@ fn finish(job: &Job, bucket: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn retained_steps_reach_the_bucket_after_a_restart_on_any_nodes_and_ranks() {
+fn pending_uploads_of_long_term_checkpoints_finish_after_a_restart_on_any_nodes() {
     let Some(_time) = simulated_time() else { return };
     for nodes in [&["a", "b"][..], &["c", "a"], &["c"], &["b", "c", "a"]] {
         let (world, bucket) = world();
@@ -69,7 +69,7 @@ fn retained_steps_reach_the_bucket_after_a_restart_on_any_nodes_and_ranks() {
 }
 
 #[test]
-fn retained_steps_reach_the_bucket_after_the_agents_restart() {
+fn pending_uploads_of_long_term_checkpoints_finish_after_the_agents_restart() {
     let Some(_time) = simulated_time() else { return };
     for nodes in [&["a"][..], &["a", "b"]] {
         let (world, bucket) = world();
@@ -81,7 +81,7 @@ fn retained_steps_reach_the_bucket_after_the_agents_restart() {
 }
 
 #[test]
-fn restarted_agent_commits_a_retained_step_that_is_no_longer_in_ram() {
+fn restarted_agent_commits_a_long_term_checkpoint_left_uncommitted_on_disk() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     let job = start_changed(&world, &["a"], "copies", |config| {

@@ -71,7 +71,7 @@ fn a_job_restarts_on_a_disk_that_is_read_only_or_full() {
 }
 
 #[test]
-fn the_memory_of_a_job_that_started_on_a_broken_disk_is_freed_after_it_has_moved() {
+fn node_whose_disk_was_broken_at_startup_frees_its_ram_after_the_job_moves_away() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&[]);
     *world.idle.lock().unwrap() = Some(Duration::from_secs(30));
@@ -93,7 +93,7 @@ fn the_memory_of_a_job_that_started_on_a_broken_disk_is_freed_after_it_has_moved
 }
 
 #[test]
-fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
+fn rollback_or_starting_over_is_refused_while_the_disk_is_not_writable() {
     let Some(_time) = simulated_time() else { return };
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };
     let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
@@ -116,7 +116,7 @@ fn a_start_that_abandons_steps_fails_unless_its_record_is_durable() {
 }
 
 #[test]
-fn accept_older_fails_on_a_broken_disk_only_if_it_needs_a_rollback() {
+fn allowing_an_older_step_on_a_read_only_disk_fails_only_if_a_rollback_is_needed() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     for (node, step) in [("a", 1), ("b", 2)] {
@@ -168,7 +168,7 @@ fn steps_reach_the_bucket_from_ram_while_a_disk_is_read_only() {
 }
 
 #[test]
-fn without_replicas_a_broken_disk_is_an_error_at_the_start() {
+fn without_replicas_a_broken_disk_is_an_error_at_startup() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     break_disk(&world, "a", Health::ReadOnly);
@@ -177,7 +177,7 @@ fn without_replicas_a_broken_disk_is_an_error_at_the_start() {
 }
 
 #[test]
-fn the_deletion_of_a_run_that_started_on_a_broken_disk_is_noticed() {
+fn deleted_run_restarts_at_step_0_even_if_it_was_created_on_a_read_only_disk() {
     let Some(_time) = simulated_time() else { return };
     for (disk_every, level) in [(1, Level::Disk), (1000, Level::Peer)] {
         let world = World::new(&NODES);

@@ -207,7 +207,7 @@ fn idle_rank_frees_its_memory_before_the_upload_completes() {
 }
 
 #[test]
-fn shard_with_only_a_corrupt_bucket_copy_fails_once_and_is_then_skipped() {
+fn corrupt_only_copy_in_the_bucket_fails_one_restart_and_the_next_uses_an_older_step() {
     let (world, bucket) = world(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -257,7 +257,7 @@ fn corruption_on_a_node_disk_is_repaired_from_the_bucket() {
 }
 
 #[test]
-fn every_node_prunes_old_restart_records() {
+fn restart_history_stays_bounded_on_every_node_after_many_restarts() {
     let (world, _bucket) = world(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b", "c"], 3, 1);
     assert_eq!(job.resume(), 0);

@@ -47,7 +47,7 @@ fn replaced(step: u64) -> Arc<World> {
 }
 
 #[test]
-fn newer_steps_of_a_replaced_job_are_not_abandoned_without_user_choice() {
+fn resume_needs_a_user_choice_if_a_partitioned_job_got_further_than_its_replacement() {
     let Some(_time) = simulated_time() else { return };
     for (step, attempt) in [(9, 1), (3, 2)] {
         let world = replaced(3);
@@ -58,7 +58,7 @@ fn newer_steps_of_a_replaced_job_are_not_abandoned_without_user_choice() {
 }
 
 #[test]
-fn replacement_job_resumes_once_it_has_caught_up_with_the_old_job() {
+fn resume_needs_no_user_choice_once_a_replacement_caught_up_with_the_partitioned_job() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(Job::start(&replaced(9), &["a"], 1, 1).resume(), 9);
 }
@@ -81,7 +81,7 @@ fn restarts_on_a_partitioned_node_do_not_stop_the_live_job() {
 }
 
 #[test]
-fn diverged_history_is_detected_without_the_start_record_of_the_other_job() {
+fn run_that_diverged_in_a_partition_refuses_to_resume_even_if_some_metadata_is_lost() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     drop(train(&world, "a", 0, 2));

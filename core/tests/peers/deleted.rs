@@ -60,7 +60,7 @@ fn step_of_a_deleted_run_can_be_restored_if_requested_explicitly() {
 }
 
 #[test]
-fn a_directory_that_was_deleted_on_a_former_node_does_not_end_the_run() {
+fn job_still_resumes_if_its_directory_was_deleted_on_nodes_it_no_longer_uses() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     train(&world, &["a"], 0);
@@ -71,7 +71,7 @@ fn a_directory_that_was_deleted_on_a_former_node_does_not_end_the_run() {
 }
 
 #[test]
-fn a_deleted_run_with_a_missing_node_is_neither_resumed_nor_replaced() {
+fn startup_is_refused_if_the_run_looks_deleted_but_one_of_its_nodes_is_down() {
     let Some(_time) = simulated_time() else { return };
     let world = deleted(&["a", "b"]);
     world.lose("b");
@@ -82,7 +82,7 @@ fn a_deleted_run_with_a_missing_node_is_neither_resumed_nor_replaced() {
 }
 
 #[test]
-fn a_run_that_is_left_only_in_disk_replicas_is_neither_resumed_nor_replaced() {
+fn startup_is_refused_if_the_run_was_deleted_locally_but_other_disks_have_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     train(&world, &["a"], 0);

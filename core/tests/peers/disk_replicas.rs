@@ -140,7 +140,7 @@ fn messages(job: &Job) -> Vec<String> {
 }
 
 #[test]
-fn disk_steps_survive_a_power_cut_and_the_loss_of_any_node() {
+fn checkpoints_on_disk_survive_a_power_cut_and_the_loss_of_any_node() {
     let Some(_time) = simulated_time() else { return };
     for dead in NODES {
         let world = World::new(&NODES);
@@ -154,7 +154,7 @@ fn disk_steps_survive_a_power_cut_and_the_loss_of_any_node() {
 }
 
 #[test]
-fn retained_steps_survive_losing_the_disk_of_rank_0_and_the_next_cleanup() {
+fn long_term_checkpoints_survive_losing_the_disk_of_rank_0_and_the_next_cleanup() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 0, keep_some);
@@ -199,7 +199,7 @@ fn best_step_is_kept_while_the_only_node_with_one_of_its_shards_is_down() {
 }
 
 #[test]
-fn replica_only_node_applies_retention_even_after_downtime() {
+fn node_that_only_stores_replicas_deletes_expired_ones_even_after_downtime() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &["a"], 0, keep_some);
@@ -224,7 +224,7 @@ fn replica_only_node_applies_retention_even_after_downtime() {
 }
 
 #[test]
-fn a_pin_by_rank_0_reaches_all_nodes() {
+fn step_pinned_by_rank_0_is_protected_from_deletion_on_all_nodes() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c", "d"];
     let world = World::new(&nodes);
@@ -238,7 +238,7 @@ fn a_pin_by_rank_0_reaches_all_nodes() {
 }
 
 #[test]
-fn a_pin_reaches_the_nodes_that_the_job_has_left() {
+fn pinning_or_unpinning_a_step_also_applies_on_nodes_that_the_job_has_left() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     let start = |nodes: &[&str], step| {
@@ -263,7 +263,7 @@ fn a_pin_reaches_the_nodes_that_the_job_has_left() {
 }
 
 #[test]
-fn each_retained_step_lost_to_a_full_disk_is_reported() {
+fn each_long_term_checkpoint_lost_to_a_full_disk_is_logged() {
     let Some(_time) = simulated_time() else { return };
     let (world, mut full) = (World::new(&NODES), Shares::default());
     full.run_disk_bytes_max = Some(1);
@@ -306,7 +306,7 @@ fn gc_on_one_node_deletes_both_copies_of_an_abandoned_step() {
 }
 
 #[test]
-fn lost_copies_are_replaced_after_a_power_cut_without_a_job() {
+fn agents_recreate_lost_disk_replicas_after_a_power_cut_with_no_job_running() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 0, keep_some);
@@ -325,7 +325,7 @@ fn lost_copies_are_replaced_after_a_power_cut_without_a_job() {
 }
 
 #[test]
-fn a_step_that_a_lost_node_left_in_ram_reaches_two_disks() {
+fn step_that_is_only_in_ram_is_written_to_two_disks_after_a_node_is_lost() {
     let Some(_time) = simulated_time() else { return };
     let nodes = ["a", "b", "c", "d"];
     for (redundancy, dead) in [(Redundancy::Copies, "a"), (Redundancy::Xor { nodes: 4 }, "c")] {
@@ -345,7 +345,7 @@ fn a_step_that_a_lost_node_left_in_ram_reaches_two_disks() {
 }
 
 #[test]
-fn the_last_step_of_a_lost_node_that_never_had_a_disk_replica_reaches_two_disks() {
+fn last_step_reaches_two_disks_after_losing_a_node_that_could_not_use_disk_replicas() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     // A file in the place of its folder: "c" cannot take part in disk replicas.
@@ -359,7 +359,7 @@ fn the_last_step_of_a_lost_node_that_never_had_a_disk_replica_reaches_two_disks(
 }
 
 #[test]
-fn a_shard_gets_its_disk_replica_although_most_nodes_refuse() {
+fn disk_replica_goes_to_the_only_node_that_has_space_for_it() {
     let Some(_time) = simulated_time() else { return };
     let (nodes, mut full) = (["a", "b", "c", "d", "e"], Shares::default());
     full.run_disk_bytes_max = Some(1);
@@ -392,7 +392,7 @@ fn returning_node_keeps_its_steps_while_nodes_with_newer_ones_are_down() {
 }
 
 #[test]
-fn a_step_without_a_replica_in_ram_is_fetched_from_the_senders_disk() {
+fn disk_replicas_protect_against_node_loss_even_with_ram_replicas_disabled() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = open(&world, &["a"], Some(true), |config| config.replicas = Some(0));

@@ -114,7 +114,7 @@ fn newest_step_goes_to_disk_and_bucket_early_while_a_node_drains() {
 }
 
 #[test]
-fn draining_node_unknown_to_rank_0_does_not_block_saves() {
+fn saves_continue_if_a_node_is_draining_and_rank_0_does_not_know_it() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let start = Id::random().unwrap();

@@ -180,7 +180,7 @@ fn deleted_run_is_evicted_even_if_a_late_write_recreated_its_directory() {
 }
 
 #[test]
-fn rank_is_recovered_when_the_agent_of_rank_0_returns_later() {
+fn restarted_agent_recovers_its_rank_even_if_the_agent_of_rank_0_comes_up_later() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     resume_and_train(&start(&world, "run", &["a", "b"], |_| ()), 0, Level::Peer);

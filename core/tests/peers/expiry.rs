@@ -120,7 +120,7 @@ fn replicas_of_a_crashed_job_are_freed_after_its_newest_step_is_on_disk() {
 }
 
 #[test]
-fn next_job_gets_the_memory_before_the_idle_timeout() {
+fn new_job_can_reclaim_the_memory_of_an_ended_job_before_the_idle_timeout() {
     let world = World::new(&[]);
     TWO.iter().for_each(|node| world.begin_with(node, Some(ONE_JOB)));
     for name in ["monday", "tuesday", "wednesday"] {
@@ -131,7 +131,7 @@ fn next_job_gets_the_memory_before_the_idle_timeout() {
 }
 
 #[test]
-fn parity_is_freed_by_a_restarted_agent() {
+fn restarted_agent_frees_the_parity_data_of_an_ended_job() {
     let world = World::new(&THREE);
     finish(&world, parity::start_with(&world, &THREE, 3, |config| config.disk_every = 1));
     assert!(THREE.iter().all(|node| large_files(&world, node) > 0));
@@ -186,7 +186,7 @@ fn replicas_of_a_live_job_stay_although_its_step_is_on_disk() {
 }
 
 #[test]
-fn replicas_of_a_step_that_a_live_job_has_resumed_from_disk_stay() {
+fn replicas_of_a_step_resumed_from_disk_are_not_freed_while_the_job_runs() {
     let Some(_time) = common::time::simulated_time() else { return };
     let world = idle_at_once(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
@@ -198,7 +198,7 @@ fn replicas_of_a_step_that_a_live_job_has_resumed_from_disk_stay() {
 }
 
 #[test]
-fn replicas_of_all_ranks_stay_while_a_node_is_lost_or_has_lost_its_disk() {
+fn replicas_of_a_finished_job_are_not_freed_while_a_node_or_its_disk_is_lost() {
     let world = World::without_disk_replicas(&THREE);
     finish(&world, start(&world, &THREE, |_| ()));
     world.lose("c");
@@ -210,7 +210,7 @@ fn replicas_of_all_ranks_stay_while_a_node_is_lost_or_has_lost_its_disk() {
 }
 
 #[test]
-fn a_replaced_node_without_the_directory_does_not_make_the_run_deleted() {
+fn empty_disk_of_a_replacement_node_is_not_mistaken_for_a_deleted_run() {
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.lose("a");
@@ -221,7 +221,7 @@ fn a_replaced_node_without_the_directory_does_not_make_the_run_deleted() {
 }
 
 #[test]
-fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
+fn deleting_the_run_directory_on_only_one_node_frees_no_replicas() {
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &TWO, |_| ()));
     world.machine("b").delete_run();
@@ -231,7 +231,7 @@ fn a_directory_that_is_deleted_on_one_node_frees_nothing() {
 }
 
 #[test]
-fn disk_copy_on_a_draining_node_does_not_allow_freeing_replicas() {
+fn ram_replicas_are_not_freed_while_the_only_disk_copy_is_on_a_draining_node() {
     let world = World::without_disk_replicas(&TWO);
     finish(&world, start(&world, &["a"], |_| ()));
     world.leave("a");
@@ -242,7 +242,7 @@ fn disk_copy_on_a_draining_node_does_not_allow_freeing_replicas() {
 }
 
 #[test]
-fn disk_copy_on_an_older_agent_version_allows_freeing_replicas() {
+fn ram_replicas_are_freed_even_if_the_node_with_the_disk_copy_runs_an_older_agent() {
     let world = idle_at_once(&TWO);
     world.older.lock().unwrap().insert("a".into());
     finish(&world, start(&world, &["a"], |_| ()));

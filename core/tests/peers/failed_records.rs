@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[test]
-fn failure_to_record_the_chosen_history_keeps_both_histories() {
+fn resolving_a_diverged_run_on_a_read_only_disk_fails_and_keeps_both_branches() {
     let Some(_time) = simulated_time() else { return };
     let world = forked(&[&[3]]);
     disk::set_health(disk::add_common(world.machine("spare").disk.path()), Health::ReadOnly);
@@ -30,7 +30,7 @@ fn failure_to_record_the_chosen_history_keeps_both_histories() {
 }
 
 #[test]
-fn startup_fails_if_the_location_of_run_metadata_cannot_be_recorded() {
+fn startup_fails_if_the_disk_path_of_the_run_cannot_be_written_to_its_ram_directory() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a"]);
     std::fs::create_dir_all(world.config("a", 0, 1, 1).ram_dir().join("_disk")).unwrap();

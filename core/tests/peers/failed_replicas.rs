@@ -74,7 +74,7 @@ fn is_on_disk(world: &World, node: &str, step: u64) -> bool {
 }
 
 #[test]
-fn last_replicated_step_survives_buffer_reuse_and_keep_last() {
+fn newest_step_with_replicas_is_not_overwritten_or_deleted_while_replication_fails() {
     let Some(_time) = simulated_time() else { return };
     // With 2, the schedule leaves step 3 out.
     for disk_every in [1, 2] {

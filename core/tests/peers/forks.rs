@@ -51,7 +51,7 @@ fn go_on(world: &World, node: &str, options: &StartOptions, from: Option<u64>, s
 }
 
 #[test]
-fn diverged_history_is_not_chosen_for_having_more_restarts() {
+fn diverged_run_needs_a_user_choice_even_if_one_branch_has_more_restarts() {
     let fresh = StartOptions { fresh: true, ..StartOptions::default() };
     let cases: [(&[u64], _); 4] = [(&[], Some(4)), (&[], Some(5)), (&[], None), (&[3], Some(5))];
     for (first, choice) in cases {
@@ -68,7 +68,7 @@ fn diverged_history_is_not_chosen_for_having_more_restarts() {
 }
 
 #[test]
-fn diverged_history_without_checkpoints_is_never_chosen() {
+fn diverged_run_resumes_from_the_only_branch_that_has_checkpoints() {
     let world = forked(&[&[], &[]]);
     go_on(&world, "c", &StartOptions::default(), Some(5), 6);
     go_on(&world, "c", &rollback(5), Some(5), 7);

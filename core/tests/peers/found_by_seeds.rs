@@ -17,7 +17,7 @@ use crate::{
 };
 
 #[test]
-fn shard_corrupt_on_all_other_nodes_fails_one_restart_and_loses_one_step() {
+fn corrupt_only_replica_fails_one_restart_and_the_next_uses_the_previous_step() {
     let world = World::new(&["a", "b"]);
     let job = super::resumed::start(&world, &["a"], "copies"); // No step goes to disk.
     assert_eq!(job.resume(), 0);
@@ -36,7 +36,7 @@ fn shard_corrupt_on_all_other_nodes_fails_one_restart_and_loses_one_step() {
 }
 
 #[test]
-fn nodes_skipped_by_one_restart_do_not_delay_the_next() {
+fn after_starting_over_without_its_lost_nodes_a_job_no_longer_waits_for_them() {
     let world = World::new(&["a", "b", "c", "d", "e"]);
     let job = Job::start(&world, &["a", "b", "c", "d"], 4, 1);
     assert_eq!(job.resume(), 0);
@@ -51,7 +51,7 @@ fn nodes_skipped_by_one_restart_do_not_delay_the_next() {
 }
 
 #[test]
-fn stale_fetch_does_not_take_ram_buffers_from_the_restarted_job() {
+fn download_begun_before_a_restart_does_not_write_to_the_buffers_of_the_new_job() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);
@@ -80,7 +80,7 @@ fn stale_fetch_does_not_take_ram_buffers_from_the_restarted_job() {
 }
 
 #[test]
-fn a_rank_that_restores_from_disk_sends_its_replica_from_there() {
+fn shard_restored_from_disk_after_a_reboot_is_replicated_again() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
@@ -121,7 +121,7 @@ fn job_does_not_restart_from_scratch_while_a_missing_node_has_a_saved_step() {
 }
 
 #[test]
-fn stale_release_request_frees_no_replica_of_the_restarted_job() {
+fn request_to_free_replicas_is_ignored_if_it_predates_a_job_restart() {
     let world = World::new(&["a", "b"]);
     for step in [1, 2] {
         let job = Job::start(&world, &["a"], 1, 1);
@@ -137,7 +137,7 @@ fn stale_release_request_frees_no_replica_of_the_restarted_job() {
 }
 
 #[test]
-fn stale_replica_offer_takes_no_ram_buffer_of_the_restarted_job() {
+fn replica_sent_before_a_job_restart_does_not_overwrite_a_newer_one() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 1, 1);
     assert_eq!(job.resume(), 0);

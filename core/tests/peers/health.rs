@@ -53,7 +53,7 @@ fn reboot(world: &Arc<World>, node: &str, recorded: &str) {
 }
 
 #[test]
-fn draining_a_node_without_rank_0_writes_the_newest_step() {
+fn draining_a_node_that_does_not_run_rank_0_writes_the_newest_step_to_disk() {
     let world = World::new(&NODES);
     let job = start(&world, 1, 10);
     job.train([10], Level::Disk);
@@ -66,7 +66,7 @@ fn draining_a_node_without_rank_0_writes_the_newest_step() {
 }
 
 #[test]
-fn status_shows_upload_and_lost_node_of_an_idle_run_after_a_reboot() {
+fn status_of_a_finished_run_still_shows_its_upload_and_a_lost_node_after_a_reboot() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     *world.bucket.lock().unwrap() = Some(format!("file://{}/run", bucket.path().display()));
     let job = start(&world, 0, 1);

@@ -74,7 +74,7 @@ fn different_job_on_new_nodes_is_refused_but_a_restart_is_allowed() {
 }
 
 #[test]
-fn restart_under_a_new_job_name_on_the_same_node_keeps_the_recorded_name() {
+fn run_keeps_its_original_job_name_if_restarted_under_another_on_the_same_node() {
     let Some(_time) = simulated_time() else { return };
     let world = trained("slurm:one");
     for (name, step) in [("", 2), ("slurm:bash", 3)] {
@@ -122,7 +122,7 @@ fn a_run_without_a_name_resumes_on_other_nodes_with_a_warning() {
 }
 
 #[test]
-fn job_whose_path_was_taken_by_another_fails_once_and_then_resumes_its_own_step() {
+fn job_whose_path_was_reused_by_another_job_resumes_only_by_an_explicit_rollback() {
     let Some(_time) = simulated_time() else { return };
     for (other, steps) in [("slurm:two", &[5][..]), ("", &[5]), ("slurm:two", &[])] {
         let world = trained("slurm:one");

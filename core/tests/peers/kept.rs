@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[test]
-fn every_node_writes_the_best_and_permanently_kept_steps_to_disk() {
+fn every_node_writes_the_best_and_the_long_term_checkpoints_to_disk() {
     let nodes = ["a", "b", "c"];
     let (world, start) = (World::new(&nodes), Id::random().unwrap());
     let open = |(rank, node): (u32, &str)| {

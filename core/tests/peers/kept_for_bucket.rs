@@ -6,7 +6,7 @@ use crate::{
 };
 
 #[test]
-fn new_replica_does_not_evict_a_retained_step_awaiting_upload() {
+fn new_replica_does_not_evict_a_long_term_checkpoint_awaiting_upload() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
     run.crash(&world, &["a"]);
@@ -15,7 +15,7 @@ fn new_replica_does_not_evict_a_retained_step_awaiting_upload() {
 }
 
 #[test]
-fn retained_step_resumed_on_fewer_ranks_stays_until_it_is_uploaded() {
+fn long_term_checkpoint_is_still_uploaded_after_a_restart_on_fewer_ranks() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (World::new(&["a", "b"]), BucketOnly::new());
     run.crash(&world, &["a", "b"]);

@@ -53,7 +53,7 @@ fn restart_from(step: u64, world: &World, nodes: &[&str], replicas: u32) {
 }
 
 #[test]
-fn retained_step_is_written_to_disk_before_a_restore_reuses_its_memory() {
+fn long_term_checkpoint_is_written_to_disk_before_a_restore_reuses_its_memory() {
     let Some(_time) = simulated_time() else { return };
     // If it is slow, the shard leaves RAM while its rank is about to read it there.
     for slow_step in [None, Some(KEPT)] {
@@ -65,7 +65,7 @@ fn retained_step_is_written_to_disk_before_a_restore_reuses_its_memory() {
 }
 
 #[test]
-fn new_replica_does_not_evict_a_retained_step_awaiting_its_disk_write() {
+fn new_replica_does_not_evict_a_long_term_checkpoint_awaiting_its_disk_write() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     crash(&world, &["a"]);
@@ -74,7 +74,7 @@ fn new_replica_does_not_evict_a_retained_step_awaiting_its_disk_write() {
 }
 
 #[test]
-fn rank_that_stops_saving_keeps_its_shard_of_a_retained_step() {
+fn long_term_checkpoint_reaches_disk_even_if_a_rank_no_longer_saves_after_a_restart() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     crash(&world, &["a", "b"]);
@@ -92,7 +92,7 @@ fn rank_that_stops_saving_keeps_its_shard_of_a_retained_step() {
 }
 
 #[test]
-fn fetch_by_a_returning_rank_does_not_overwrite_a_retained_step() {
+fn rank_moving_back_to_its_old_node_does_not_overwrite_a_long_term_checkpoint_in_ram() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c", "d"]);
     crash(&world, &["a", "b"]);

@@ -74,7 +74,7 @@ pub(super) fn train(job: &Job, steps: impl IntoIterator<Item = u64>, level: Leve
 }
 
 #[test]
-fn retained_step_that_no_disk_accepts_stays_in_ram_and_the_error_names_it() {
+fn restore_fails_rather_than_evict_a_long_term_checkpoint_while_the_disk_is_full() {
     let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 20);
     crash(&world, &["a", "b"]);
@@ -93,7 +93,7 @@ fn retained_step_that_no_disk_accepts_stays_in_ram_and_the_error_names_it() {
 }
 
 #[test]
-fn save_waits_for_the_upload_of_a_retained_step_before_reusing_its_memory() {
+fn save_waits_for_the_upload_of_a_long_term_checkpoint_before_reusing_its_memory() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (cluster(&["a", "b"], 30), BucketOnly::new());
     run.crash(&world, &["a", "b"]);
@@ -124,7 +124,7 @@ fn resumed_step_survives_a_node_loss_after_its_replicas_were_evicted() {
 }
 
 #[test]
-fn the_replicas_of_a_job_that_is_restoring_go_to_disk_before_another_job_gets_their_memory() {
+fn replicas_of_a_restoring_job_are_written_to_disk_before_another_job_evicts_them() {
     let Some(_time) = simulated_time() else { return };
     let world = cluster(&["a", "b"], 20);
     resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);

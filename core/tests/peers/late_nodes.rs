@@ -124,7 +124,7 @@ fn error_gives_the_same_advice_if_more_nodes_are_missing_than_replicas_exist() {
 }
 
 #[test]
-fn resuming_an_older_step_from_the_bucket_needs_accept_older_only_once() {
+fn permission_to_resume_from_an_older_step_in_the_bucket_is_needed_only_once() {
     let (world, bucket) = (World::without_disk_replicas(&ALL), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(1, url.clone(), Level::Object), (2, None, Level::Disk)] {
@@ -149,7 +149,7 @@ fn resuming_an_older_step_from_the_bucket_needs_accept_older_only_once() {
 }
 
 #[test]
-fn error_names_missing_ranks_if_the_run_has_no_node_list() {
+fn resume_error_names_the_missing_ranks_if_their_nodes_are_unknown() {
     let world = trained(0);
     cut_power(&world);
     for node in ALL {
@@ -177,7 +177,7 @@ fn job_starting_before_its_agent_does_not_reset_the_run_to_step_0() {
 }
 
 #[test]
-fn ranks_that_do_not_save_know_of_the_step_on_the_missing_node() {
+fn job_refuses_to_start_over_while_the_node_of_its_only_saving_rank_is_down() {
     let world = World::without_disk_replicas(&ALL);
     let job = start_with(&world, &NODES, 3, |config| {
         config.savers = vec![0];
@@ -222,7 +222,7 @@ fn lost_node_blocks_a_resume_only_if_a_committed_step_has_no_replica() {
 }
 
 #[test]
-fn late_node_does_not_join_a_job_that_wrongly_started_from_scratch() {
+fn node_that_has_a_checkpoint_refuses_to_join_a_job_that_started_over_without_it() {
     let world = trained(1);
     cut_power(&world);
     world.lose("spare");

@@ -102,7 +102,7 @@ fn step_held_only_in_the_ram_of_lost_nodes_is_abandoned_and_reported() {
 }
 
 #[test]
-fn resume_never_picks_a_step_older_than_one_recorded_as_replicated() {
+fn resume_does_not_silently_use_an_older_step_if_the_newest_replicas_are_unreachable() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = format!("file://{}/run", bucket.path().display());
     *world.bucket.lock().unwrap() = Some(url.clone());
@@ -126,7 +126,7 @@ fn resume_never_picks_a_step_older_than_one_recorded_as_replicated() {
 }
 
 #[test]
-fn partition_missing_too_many_nodes_does_not_choose_a_resume_step() {
+fn job_does_not_resume_in_a_network_partition_that_lacks_too_many_nodes() {
     let world = World::new(&NODES);
     let job = Job::start(&world, &NODES, 4, 1);
     job.resume();

@@ -42,7 +42,7 @@ fn rank_0_reads_the_manifests_that_an_older_agent_cannot_check() {
 }
 
 #[test]
-fn step_of_a_larger_job_reported_by_an_older_agent_is_not_assumed_replicated() {
+fn after_a_job_shrinks_shards_on_an_older_agent_are_not_assumed_to_be_replicated() {
     let Some(_time) = simulated_time() else { return };
     for redundancy in ["copies", "xor:8"] {
         let world = World::without_disk_replicas(&NODES);

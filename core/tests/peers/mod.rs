@@ -138,7 +138,7 @@ fn four_node_job_loses_no_checkpoint_when_one_node_fails() {
 }
 
 #[test]
-fn a_bit_that_flips_on_the_wire_is_found_and_sent_or_fetched_again() {
+fn data_corrupted_between_nodes_is_detected_and_transferred_again() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);
@@ -189,7 +189,7 @@ fn replica_with_a_flipped_bit_is_fetched_from_another_node() {
 }
 
 #[test]
-fn too_few_replica_nodes_fail_after_the_timeout_and_none_fail_at_once() {
+fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled() {
     let world = World::new(&["a", "b", "c"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 2);
@@ -243,7 +243,7 @@ fn unknown_requests_from_a_newer_agent_are_rejected_and_unknown_fields_ignored()
 }
 
 #[test]
-fn invalid_replica_offer_is_rejected() {
+fn invalid_request_to_store_a_replica_is_rejected() {
     let world = World::new(&["a", "b"]);
     let mut model = Model::new(0, &SIZES);
     let ckpt = world.open("a", 1);

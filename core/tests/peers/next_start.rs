@@ -52,7 +52,7 @@ fn saves_continue_after_the_node_of_rank_0_loses_its_ram() {
 }
 
 #[test]
-fn all_ranks_resume_from_an_older_step_with_accept_older() {
+fn all_ranks_resume_from_an_older_step_if_the_user_allows_it() {
     let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
     let url = Some(format!("file://{}/run", bucket.path().display()));
     for (step, bucket, level) in [(2, url.clone(), Level::Object), (3, None, Level::Peer)] {
@@ -121,7 +121,7 @@ fn a_rank_resumes_from_a_checkpoint_that_its_node_has_begun_to_delete() {
 }
 
 #[test]
-fn overwritten_step_follows_the_previous_step_even_if_that_spans_several_nodes() {
+fn step_of_a_multi_node_job_can_be_overwritten_and_then_survives_a_node_loss() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b", "c"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);

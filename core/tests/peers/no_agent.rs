@@ -54,7 +54,7 @@ fn restart_without_an_agent_resumes_if_the_job_last_ran_on_this_node() {
 }
 
 #[test]
-fn restart_without_an_agent_fails_if_the_run_is_recorded_as_moved() {
+fn restart_without_an_agent_fails_if_the_job_last_ran_on_another_node() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     for (step, node) in [(0, "a"), (1, "b")] {

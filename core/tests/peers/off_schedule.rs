@@ -38,7 +38,7 @@ fn assert_skipped(save: &Save) {
 }
 
 #[test]
-fn a_wait_for_the_bucket_returns_for_the_best_step_on_every_rank() {
+fn every_rank_can_wait_for_the_upload_of_a_best_step_outside_the_upload_interval() {
     let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
     start(&world, &["a", "b"], &bucket).each(|ckpt| {
@@ -48,7 +48,7 @@ fn a_wait_for_the_bucket_returns_for_the_best_step_on_every_rank() {
 }
 
 #[test]
-fn a_wait_for_the_bucket_returns_after_a_late_metric_and_for_the_last_step() {
+fn step_skipped_for_upload_is_uploaded_once_it_becomes_the_best_or_the_final_step() {
     let Some(_time) = simulated_time() else { return };
     let (world, bucket) = (World::new(&["a", "b"]), tempfile::tempdir().unwrap());
     start(&world, &["a"], &bucket).each(|ckpt| {

@@ -186,12 +186,12 @@ fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), expected_error: &str,
 }
 
 #[test]
-fn waiting_save_does_not_overwrite_the_last_copy_after_a_node_loss() {
+fn save_waits_rather_than_overwrite_the_last_recoverable_step_after_a_node_loss() {
     saves_wait_and_step_1_stays(|_| {}, "node d of this job is gone", "e");
 }
 
 #[test]
-fn waiting_save_does_not_overwrite_the_last_copy_after_a_node_reboot() {
+fn save_waits_rather_than_overwrite_the_last_recoverable_step_after_a_node_reboot() {
     saves_wait_and_step_1_stays(
         |world| world.begin("d"),
         "node d of this job has lost its RAM",
@@ -200,7 +200,7 @@ fn waiting_save_does_not_overwrite_the_last_copy_after_a_node_reboot() {
 }
 
 #[test]
-fn parity_outlives_a_clean_end_of_the_job() {
+fn node_lost_after_the_job_ended_cleanly_is_still_rebuilt_from_parity() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);
     assert_eq!(job.resume(), 0);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn a_pin_on_any_rank_holds_on_all_nodes_until_any_rank_removes_it() {
+fn step_pinned_by_any_rank_stays_on_all_nodes_until_any_rank_unpins_it() {
     let Some(_time) = simulated_time() else { return };
     // Rank 3 is on the leader's node.
     for (pins, unpins) in [(0, 2), (1, 3), (3, 0)] {

@@ -26,7 +26,7 @@ fn train(world: &Arc<World>) {
 }
 
 #[test]
-fn next_job_start_deletes_the_location_records_of_a_deleted_run() {
+fn new_job_removes_the_metadata_that_a_deleted_run_left_on_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);
     train(&world);
@@ -52,7 +52,7 @@ fn an_empty_disk_after_a_power_cut_is_not_taken_for_a_deleted_run() {
 }
 
 #[test]
-fn agent_deletes_the_location_records_of_a_deleted_run() {
+fn agents_remove_the_leftover_metadata_of_a_deleted_run_after_the_idle_timeout() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&[]);
     *world.idle.lock().unwrap() = Some(Duration::from_secs(30));

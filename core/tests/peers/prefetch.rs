@@ -84,7 +84,7 @@ fn prefetch_reports_a_missing_or_already_local_shard() {
 }
 
 #[test]
-fn a_damaged_replica_of_another_ranks_shard_is_repaired_for_the_rank_that_reads_it() {
+fn damaged_replica_is_repaired_even_if_the_rank_reading_it_did_not_save_it() {
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);

@@ -46,7 +46,7 @@ fn copying_a_checkpoint_from_older_agents_survives_a_node_loss() {
 }
 
 #[test]
-fn while_a_node_is_missing_an_older_step_survives_gc_and_is_read_only_on_request() {
+fn older_step_is_not_deleted_or_read_by_default_while_the_newest_is_unreachable() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&NODES);
     for (step, nodes) in [(1, ["a", "b"]), (2, ["a", "c"])] {

@@ -19,7 +19,7 @@ fn unnamed(world: &World, rank: u32, node: &str) -> Checkpointer {
 }
 
 #[test]
-fn rank_rejected_by_a_stale_rank_0_waits_for_the_new_one_on_another_node() {
+fn rank_that_restarts_before_rank_0_waits_for_the_new_rank_0() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let first = Job {

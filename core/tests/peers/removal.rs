@@ -35,7 +35,7 @@ fn has_run(world: &World) -> [bool; 4] {
 }
 
 #[test]
-fn a_node_that_missed_a_removal_cannot_copy_the_run_back_and_deletes_its_part() {
+fn node_that_was_unreachable_during_rm_deletes_its_copy_instead_of_reviving_the_run() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     // `b` takes no request, but reaches the others and repairs its copies there.
@@ -52,7 +52,7 @@ fn a_node_that_missed_a_removal_cannot_copy_the_run_back_and_deletes_its_part() 
 }
 
 #[test]
-fn a_removal_spares_a_new_run_and_a_restored_backup() {
+fn delayed_rm_does_not_delete_a_new_run_or_a_restored_backup_at_the_same_path() {
     let (world, backup) = (trained(), tempfile::tempdir().unwrap());
     let (reader, (key, savers, _)) = open(&world, "a").choose_now(&Default::default()).unwrap();
     let copy = |from: &tierkeep::Reader, to: &std::path::Path| {
@@ -85,7 +85,7 @@ fn a_removal_spares_a_new_run_and_a_restored_backup() {
 }
 
 #[test]
-fn rm_refuses_with_an_older_agent_or_a_ram_directory_path() {
+fn rm_is_refused_if_an_agent_is_too_old_or_the_path_is_a_ram_directory() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     let ram_dir = world.config("a", 0, 3, 1).ram_dir();
@@ -98,7 +98,7 @@ fn rm_refuses_with_an_older_agent_or_a_ram_directory_path() {
 }
 
 #[test]
-fn a_removal_spares_the_users_files_and_another_run_under_the_same_path() {
+fn rm_does_not_delete_user_files_or_a_different_run_at_the_same_path() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     world.begin("e");

@@ -151,7 +151,7 @@ fn restarted_agent_recreates_the_replicas_of_a_lost_node() {
 }
 
 #[test]
-fn corrupt_or_forged_replica_record_is_ignored_by_repair() {
+fn repair_skips_replicas_whose_metadata_is_corrupt_or_forged() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a"], 6, 1);

@@ -115,7 +115,7 @@ fn resumed_without_a_node(redundancy: &str) -> (Arc<World>, Job) {
 }
 
 #[test]
-fn after_a_resume_on_fewer_ranks_any_other_node_can_be_lost() {
+fn job_resumed_on_fewer_ranks_survives_the_loss_of_one_more_node() {
     let Some(_time) = simulated_time() else { return };
     for (redundancy, lost) in ["copies", "xor:8"].into_iter().flat_map(|r| [(r, 0), (r, 1), (r, 2)])
     {
@@ -209,7 +209,7 @@ fn a_step_that_fewer_ranks_resume_from_the_bucket_gets_replicas_of_all_its_shard
 }
 
 #[test]
-fn a_lost_shard_is_repaired_if_the_rank_in_charge_of_it_never_starts() {
+fn lost_shard_is_replicated_again_even_if_its_rank_never_restarts() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b", "c", "d"]);
     let job = start(&world, &["a", "b", "c", "d"], "copies");

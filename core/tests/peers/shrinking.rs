@@ -20,7 +20,7 @@ fn resume_and_protect(job: &Job) {
 }
 
 #[test]
-fn a_job_without_a_disk_shrinks_within_the_documented_budget() {
+fn diskless_job_resumes_on_fewer_ranks_within_the_documented_memory_budget() {
     let Some(_time) = simulated_time() else { return };
     let (world, run) = (cluster(&["a", "b", "c", "d"], 50), BucketOnly::new());
     resume_and_train(&run.start(&world, &["a", "b", "c", "d"], |_| ()), 0, Level::Peer);
@@ -30,7 +30,7 @@ fn a_job_without_a_disk_shrinks_within_the_documented_budget() {
 }
 
 #[test]
-fn a_job_with_parity_shrinks_within_the_documented_budget() {
+fn job_with_parity_resumes_on_fewer_ranks_within_the_documented_memory_budget() {
     let Some(_time) = simulated_time() else { return };
     // A shard of one chunk is not divided, so a parity is as large as a shard.
     let parity = |config: &mut Config| config.redundancy = Redundancy::Xor { nodes: 4 };

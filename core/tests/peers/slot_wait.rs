@@ -49,7 +49,7 @@ fn progress_does_not_extend_an_explicit_timeout_for_a_ram_buffer() {
 }
 
 #[test]
-fn rank_waiting_for_a_progressing_copy_is_not_a_straggler() {
+fn rank_is_not_timed_out_while_it_waits_for_a_slow_copy_that_makes_progress() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     let job = start_with(&world, &["a", "b"], 2, |config| {

@@ -82,7 +82,7 @@ fn a_transfer_that_stops_making_progress_fails_its_step() {
 }
 
 #[test]
-fn the_ranks_of_a_node_share_one_fetch() {
+fn shard_needed_by_several_ranks_of_a_node_is_downloaded_once() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     assert!(save(&start(&world, &["a"], 1)).remove(0).unwrap());
@@ -94,7 +94,7 @@ fn the_ranks_of_a_node_share_one_fetch() {
 }
 
 #[test]
-fn the_ranks_of_a_node_share_one_fetch_when_they_reshard() {
+fn shard_needed_by_several_ranks_of_a_node_is_downloaded_once_when_resharding() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&["a", "b"]);
     save(&start(&world, &["a", "b"], 2)).into_iter().for_each(|saved| assert!(saved.unwrap()));
@@ -141,7 +141,7 @@ fn copies_sent_by_the_holder(meanwhile: impl FnOnce(&World, &[&str]) + Send) -> 
 }
 
 #[test]
-fn a_node_that_has_fetched_a_shard_passes_it_on() {
+fn node_that_downloaded_a_shard_serves_it_to_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     assert_eq!(copies_sent_by_the_holder(|_, _| ()), 4);
 }

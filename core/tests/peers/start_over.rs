@@ -131,7 +131,7 @@ fn diverged_histories_of_one_run_block_a_resume() {
 }
 
 #[test]
-fn resume_waits_for_the_only_node_that_recorded_a_step_as_complete() {
+fn job_does_not_start_over_while_the_only_node_that_knows_a_step_is_complete_is_down() {
     let world = saved_once(&NODES, 0);
     for node in ["b", "c", "spare"] {
         let root = world.machine(node).destination();
@@ -171,7 +171,7 @@ fn all_ranks_raise_the_startup_error_of_rank_0() {
 }
 
 #[test]
-fn rank_ignores_a_dead_earlier_start_of_the_job() {
+fn restarting_rank_does_not_mistake_a_dead_rank_0_for_a_running_one() {
     let world = trained(0);
     // This leader fails, but only after the dead start's agent has lost its trainer.
     let mut options = StartOptions::default();

@@ -44,12 +44,12 @@ fn job_resumes_from_an_acknowledged_step_under_random_faults() {
 }
 
 #[test]
-fn a_resume_finds_the_step_that_the_status_has_claimed() {
+fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
     seeds::check(12, usize::MAX, claims::run);
 }
 
 #[test]
-fn a_seed_repeats_exactly() {
+fn simulation_is_deterministic_for_a_given_seed() {
     seeds::run_if_child(trial::run);
     let stories = [1, 2].map(|seed| (seeds::story(seed, 0), seeds::story(seed, 1)));
     for (first, second) in &stories {
@@ -67,7 +67,7 @@ fn a_large_job_saves_through_relays_and_resumes_without_many_nodes() {
 
 /// A simulation whose disks and processes forgive everything would find nothing.
 #[test]
-fn a_power_loss_leaves_only_what_was_synced() {
+fn simulated_power_loss_keeps_only_synced_data() {
     use std::{fs, time::Duration};
     seeds::check(1, 1, |cluster, _| {
         let node = cluster.add(0);

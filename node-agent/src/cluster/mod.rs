@@ -355,7 +355,7 @@ mod tests {
 
     /// Here two agents are a large cluster already.
     #[tokio::test]
-    async fn a_large_cluster_runs_gossip_only_for_agents_of_earlier_releases() {
+    async fn large_cluster_uses_the_legacy_gossip_protocol_only_while_old_agents_are_present() {
         let join = async |settings: &Settings| {
             Cluster::join_with(settings.clone(), BTreeMap::new(), 1).await.unwrap()
         };

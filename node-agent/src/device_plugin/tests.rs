@@ -126,7 +126,7 @@ async fn device_plugin_mounts_the_socket_and_reregisters_after_a_kubelet_restart
 }
 
 #[tokio::test]
-async fn a_plugin_that_starts_during_an_upgrade_is_healthy_and_registers_again_when_dropped() {
+async fn device_plugin_is_healthy_during_an_agent_upgrade_and_reregisters_if_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();
@@ -145,7 +145,7 @@ async fn a_plugin_that_starts_during_an_upgrade_is_healthy_and_registers_again_w
 }
 
 #[tokio::test]
-async fn a_kubelet_that_comes_late_is_waited_for() {
+async fn device_plugin_waits_for_a_kubelet_that_starts_late() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path());
     fs::create_dir(&args.kubelet_dir).unwrap();

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tmpfs_without_huge_pages_gets_a_note() {
+    fn doctor_points_out_a_tmpfs_without_huge_pages() {
         let mounts = "a / ext4 rw 0 0\nb /dev/shm tmpfs rw 0 0\nc /dev/shm/h tmpfs rw,huge=within_size 0 0\n";
         let (_root, host) = host(&[("/proc/self/mounts", mounts)], 0);
         let notes =

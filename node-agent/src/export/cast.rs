@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_rounded_to_the_nearest_and_never_become_infinite() {
+    fn float_cast_rounds_to_nearest_and_fails_on_overflow() {
         let numbers = [1.0, -2.5, 1.005, f32::INFINITY, f32::MIN_POSITIVE];
         let small = cast(&of(&numbers), Dtype::F32, Dtype::BF16).unwrap();
         let back = cast(&small, Dtype::BF16, Dtype::F32).unwrap();

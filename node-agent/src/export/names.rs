@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn export_strips_the_prefix_and_keeps_a_single_key_unchanged() {
+    fn export_names_tensors_relative_to_the_selected_prefix() {
         let name = |path, prefix| name_in_file(path, Some(prefix));
         assert_eq!(name_in_file("model/w", None).as_deref(), Some("model/w"));
         assert_eq!(name("model/w", "").as_deref(), Some("model/w"));

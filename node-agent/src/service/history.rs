@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn history_records_the_step_common_to_all_ranks_and_the_mean_copy_time() {
+    fn status_history_tracks_the_step_all_ranks_reached_and_the_mean_copy_time() {
         let mut history = History::default();
         let ms = 1_000_000;
         history.add(

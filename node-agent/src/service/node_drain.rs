@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_ignores_a_rank_without_ram_unless_it_is_uploading() {
+    fn finished_rank_blocks_node_removal_only_while_it_is_uploading() {
         let mut rests = rank(None, Some(3));
         (rests.slot_bytes, rests.on_disk) = (0, Some(4));
         assert!(!is_exposed(&rests), "its job ended, and nobody carries it");

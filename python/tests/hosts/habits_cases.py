@@ -62,14 +62,14 @@ def test_lightning_saves_only_the_head_of_a_frozen_base(run):
     assert fit(run, 2, trainable_only=True) == fit(None, 2)
 
 
-def test_lightning_resumes_with_the_learning_rate_finder_at_each_start(run):
+def test_lightning_resumes_if_the_learning_rate_finder_runs_on_every_launch(run):
     fit(run, 1, tunes=True)
     assert tierkeep.latest_step(run) == 4
     assert fit(run, 2, tunes=True) == fit(None, 2, tunes=True)
 
 
 @pytest.mark.parametrize("dies", [True, False])
-def test_dcp_saves_the_last_step_again_after_the_loop(run, dies):
+def test_second_dcp_save_of_a_step_replaces_the_first_atomically(run, dies):
     script = f"""
         import os, signal, torch, torch.distributed.checkpoint as dcp
 

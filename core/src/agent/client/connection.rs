@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_extends_the_timeout_only_for_long_requests() {
+    fn agent_progress_extends_the_timeout_only_for_long_running_requests() {
         let clock = Arc::new(Fast::default());
         let connection =
             AgentConnection::new("none.sock".into(), Default::default(), None, clock.clone());

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_save_is_forgotten_only_after_its_trainer_knows_how_it_ended() {
+    fn agent_remembers_the_result_of_a_save_until_the_trainer_has_received_it() {
         let mut reported = ReportedSaves::default();
         let notifier = Arc::new(Notifier::default());
         let waiting: Vec<Save> =

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn tenant_uses_its_namespace_bucket_with_the_agent_settings() {
+    fn tenant_may_use_only_its_own_bucket_prefix_and_cannot_override_the_endpoint() {
         let places = ["s3://models/{namespace}/".to_owned(), "file:///mnt/{namespace}".to_owned()];
         for good in ["s3://models/team-a/gpt", "file:///mnt/team-a/x/gpt"] {
             tenancy().own(&tenant(), &places, &open(good)).expect(good);

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn rank_reports_written_by_the_previous_release_are_accepted() {
+    fn rank_progress_files_written_by_the_previous_release_are_accepted() {
         let dir = tempfile::tempdir().expect("tempdir");
         let older = LocalDecisions::new(LocalDecisions::dir(dir.path(), &ATTEMPT));
         older.record("held-7-1", "whole").expect("record");
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_learn_of_a_deleted_record_with_the_next_change() {
+    fn watchers_are_notified_of_a_deleted_key_together_with_the_next_write() {
         let dir = tempfile::tempdir().expect("tempdir");
         let decisions = sole(dir.path());
         let update_after = |since| {
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn late_report_from_an_old_session_is_listed_only_after_it_is_resent() {
+    fn key_already_written_by_an_old_session_is_listed_once_the_new_session_rewrites_it() {
         let dir = tempfile::tempdir().expect("tempdir");
         let [before, now] = [(); 2].map(|()| sole(dir.path()));
         assert!(now.names("inbucket-").expect("names").is_empty());

@@ -342,7 +342,7 @@ mod tests {
 
     /// Two ranks of one node look for a leader whose node is lost. A new trainer waits for the second one.
     #[test]
-    fn request_that_blocks_training_is_sent_without_waiting_for_other_ranks() {
+    fn rank_blocking_a_restart_gives_up_on_a_lost_node_without_waiting_for_other_ranks() {
         let (asks, asked) = channel();
         let peers = double::peers(move |node, _| {
             let _ = asks.send(()); // The test may have ended.

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarted_agent_recovers_all_reports_except_a_truncated_one() {
+    fn restarted_agent_reloads_the_rank_progress_log_and_skips_a_truncated_line() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = ["disk", "ram"].map(|name| dir.path().join(name));
         let reports = Reports::new(dirs.clone());

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_record_names_match_earlier_releases() {
+    fn names_of_rank_coordination_files_match_earlier_releases() {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \

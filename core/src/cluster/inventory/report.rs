@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_inventory_reply_is_rejected() {
+    fn malformed_checkpoint_listing_from_another_node_is_rejected() {
         assert_eq!(numbers("").unwrap(), [0_u32; 0]);
         for text in ["x", "3-1", "0-99999999"] {
             assert!(numbers(text).is_err(), "{text}");

@@ -40,7 +40,7 @@ fn replica_placement_is_balanced_within_one_shard_for_2_to_512_nodes() {
 }
 
 #[test]
-fn nodes_hold_replicas_for_each_other() {
+fn replica_placement_forms_small_groups_of_nodes_that_back_each_other_up() {
     for copies in 1..=3 {
         let size = copies + 1;
         let (nodes, shards) = cluster(size * 500, 40, 8);
@@ -99,7 +99,7 @@ fn replicas_go_to_other_failure_domains_if_possible() {
 }
 
 #[test]
-fn placement_reports_guarantees_that_it_cannot_meet() {
+fn replica_placement_reports_guarantees_that_it_cannot_meet() {
     let (mut nodes, shards) = cluster(4, 4, 1);
     assert_eq!(place(&nodes[..1], &shards[..1], 1).lacks, [Lack::Copies { shard: 0, has: 0 }]);
     assert_eq!(place(&nodes[..2], &shards[..1], 2).lacks[0], Lack::Copies { shard: 0, has: 1 });

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn float_exponents_are_split_into_their_own_byte_plane() {
+    fn compression_groups_the_exponent_bytes_of_floats_together() {
         let bf16: Vec<u8> =
             [1.5_f32, -1.0, 0.75].iter().flat_map(|x| x.to_le_bytes()[2..].to_vec()).collect();
         let mut planes = [0; 6];
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn splitting_into_byte_planes_round_trips() {
+    fn byte_shuffling_for_compression_round_trips() {
         for width in [2, 4, 8] {
             for float in [false, true] {
                 for count in [0, 1, 3, 31, 32, 63, 64, 100, 5000] {

@@ -143,7 +143,7 @@ proptest! {
 }
 
 #[test]
-fn floats_compress_by_the_redundancy_of_their_exponents() {
+fn typical_float_weights_reach_the_expected_compression_ratio() {
     for (width, ratio) in [(2, 0.70), (4, 0.86)] {
         let chunk = weights((4 << 20) / width, width, 7);
         let stored = packed(&chunk, &[float(chunk.len(), width)]).unwrap();

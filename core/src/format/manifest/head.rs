@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metric_named_tree_does_not_end_the_manifest_header() {
+    fn metric_with_the_same_name_as_a_manifest_field_is_parsed_correctly() {
         let head =
             Head::of(br#"{"meta":{"metrics":{"a":1.0,"tree":2.0}},"non_finite":["w"],"tree":!"#);
         assert_eq!(head.meta.metrics, [("a".into(), 1.0), ("tree".into(), 2.0)].into());

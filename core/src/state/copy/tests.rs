@@ -228,7 +228,7 @@ fn copied_bytes_and_checksums_do_not_depend_on_the_thread_count() {
 }
 
 #[test]
-fn restore_returns_the_captured_bytes_and_writes_nothing_else() {
+fn restore_reproduces_the_saved_bytes_and_touches_no_other_memory() {
     for seed in 0..300 {
         let mut state = State::random(seed, false);
         let (slot, crcs) = (state.payload.clone(), state.crcs());

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_prefer_the_given_node_and_avoid_nodes_without_cpus() {
+    fn memory_policy_prefers_the_given_numa_node_and_avoids_numa_nodes_without_cpus() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
         let read = |node| Placement::read(dir.path(), node);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_gets_its_cpus_back_after_an_allocation() {
+    fn cpu_affinity_of_a_thread_is_restored_after_a_numa_local_allocation() {
         let cpus = || sched_getaffinity(None).unwrap();
         let (before, placement) =
             (cpus(), Placement { policy: None, cpus: vec![rustix::thread::sched_getcpu()] });

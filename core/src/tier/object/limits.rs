@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_grow_with_the_node_and_stay_within_its_cgroup() {
+    fn default_bucket_buffers_scale_with_node_size_within_the_cgroup_memory_limit() {
         let (small, budget) = (Limits::OF_TRAINER, 1000 << 30);
         assert_eq!((small.upload_bytes(), small.readahead_bytes()), (160 << 20, 256 << 20));
         let of_chart = budget + budget / 200 + (640 << 20);

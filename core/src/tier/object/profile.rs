@@ -421,7 +421,7 @@ aws_access_key_id = K
     }
 
     #[test]
-    fn option_overrides_the_environment_and_an_explicit_file_must_exist() {
+    fn aws_profile_option_overrides_the_environment_and_a_named_config_file_must_exist() {
         let (_dir, mut options) = files();
         options.insert("aws_profile".into(), "other".into());
         let env = |var: &str| (var == "AWS_PROFILE").then(|| "lab".to_owned());

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_in_china_have_hosts_of_their_own() {
+    fn aws_regions_in_china_use_their_own_endpoint_domain() {
         let of = |builder: AmazonS3Builder| {
             let builder = with_domain(builder);
             [Key::Endpoint, Key::StsEndpoint].map(|key| builder.get_config_value(&key))
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn encryption_has_the_headers_that_the_store_documents() {
+    fn s3_encryption_options_produce_the_documented_request_headers() {
         assert_eq!(headers(&[]).expect("none"), (vec![], vec![]));
         let kms = [
             ("aws_server_side_encryption", "aws:kms"),

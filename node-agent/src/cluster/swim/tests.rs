@@ -353,7 +353,7 @@ fn agent_resyncs_soon_if_one_reply_cannot_hold_all_missed_updates() {
 }
 
 #[test]
-fn few_membership_changes_count_as_churn_only_in_a_small_cluster() {
+fn a_few_joining_nodes_make_a_small_cluster_count_as_unstable_but_not_a_large_one() {
     let joined = |count| {
         let changes = (0..count).map(|at| Change::Joined(Arc::new(agent(at))));
         Difference::apply(&mut Live::new(), changes)
