@@ -193,6 +193,7 @@ def test_runs_are_read_and_removed_while_a_node_is_away(lab: Lab) -> None:
         text = owner.tierkeep(node, "ls", bare, code=1)
         assert "no answer from n1" in text
         assert "broken" not in text
+        assert "is pinned" in owner.tierkeep(node, "pin", bare, "1")
         assert "no answer from n1" in owner.tierkeep(node, "rm", gone)
     finally:
         power_on(away)

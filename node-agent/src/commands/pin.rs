@@ -42,7 +42,18 @@ pub(super) fn run(context: &mut Context<'_>, args: &Pin) -> Result<i32, Failure>
         keys
     } else {
         let which = CheckpointArgs { step: Some(args.step), attempt: args.attempt };
-        let (key, _) = choose(&mut reader, &which)?;
+        let key = match choose(&mut reader, &which) {
+            Ok((key, _)) => key,
+            // A step that needs a missing node must be kept until that node is back.
+            Err(failure) => {
+                let mut steps = reader.overview().map(|all| all.steps).unwrap_or_default();
+                steps.retain(|it| it.key.step.0 == args.step && it.is_elsewhere());
+                steps.retain(|it| {
+                    args.attempt.map_or(it.in_lineage, |n| it.key.attempt.number == n)
+                });
+                steps.pop().ok_or(failure)?.key
+            }
+        };
         let lasts = |tier: &&dyn Tier| matches!(tier.kind(), TierKind::Disk | TierKind::Object);
         let mut lasting = reader.tiers().into_iter().filter(lasts);
         let is_there = lasting

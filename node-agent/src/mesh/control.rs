@@ -68,7 +68,7 @@ impl Control {
             Ok(Err(status)) => Err(failed(io::Error::other(words(&status)))),
             Err(_) => Err(failed(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no answer within {} s", within.as_secs_f64()),
+                format!("no answer within {:.1} s", within.as_secs_f64()),
             ))),
         })
     }
