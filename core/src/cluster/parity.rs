@@ -226,7 +226,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_data_chunk_is_covered_by_exactly_one_parity_block_stored_on_another_node(sizes in vec(vec(1..9 * CHUNK_BYTES, 1..4), 3..10)) {
+        fn each_data_chunk_is_covered_by_exactly_one_parity_block_stored_on_another_node(
+            sizes in vec(vec(1..9 * CHUNK_BYTES, 1..4), 3..10),
+        ) {
             let mut ranks = 0..;
             let mut member = |length| Member { rank: ranks.next().unwrap(), file: String::new(), length };
             let nodes = sizes.into_iter().map(|node| node.into_iter().map(&mut member).collect());

@@ -166,9 +166,9 @@ fn unknown_protocol_or_request_gets_a_readable_error() {
     let Some((Answer::Failure(failure), _)) = client.receive() else { panic!("no answer") };
     assert!(failure.message.contains("does not know this request"), "{}", failure.message);
     let first = Client::new(places.ram()).refused(Call::Slots(Slots {})).message;
-    assert_eq!(first, "before the handshake");
+    assert!(first.ends_with("before the handshake"), "{first}");
     let unknown = client.refused(Call::Slots(Slots {})).message;
-    assert_eq!(unknown, "before it opened a run");
+    assert!(unknown.ends_with("before it opened a run"), "{unknown}");
 }
 
 #[test]

@@ -182,7 +182,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn checksum_of_xor_parity_can_be_computed_from_the_checksums_of_its_inputs(chunks in vec(vec(any::<u8>(), 0..=40), 0..8)) {
+        fn checksum_of_xor_parity_can_be_computed_from_the_checksums_of_its_inputs(
+            chunks in vec(vec(any::<u8>(), 0..=40), 0..8),
+        ) {
             let mut row = [0; 40];
             chunks.iter().flat_map(|chunk| chunk.iter().enumerate()).for_each(|(at, byte)| row[at] ^= byte);
             let known: Vec<_> = chunks.iter().map(|chunk| (crc32fast::hash(chunk), chunk.len())).collect();
