@@ -175,5 +175,5 @@ def test_storage_adapter_supports_file_operations(run: Path) -> None:
     storage.write(run / "step_6" / "late", b"x")
     with pytest.raises(ValueError, match="saved before"):
         storage.publish((0, 1), 60)
-    with pytest.raises(ValueError, match="no file of a step"):
+    with pytest.raises(ValueError, match="not a file of a step"):
         storage.write(run / "file", b"x")

@@ -163,10 +163,13 @@ impl Ownership {
         }
         if how != LockMode::TakesOverEmpty {
             let text = format!("{me}\n");
-            // Truncating first would free a block, which waits for a busy disk.
-            file.write_all_at(text.as_bytes(), 0)
-                .and_then(|()| file.set_len(text.len() as u64))
-                .at("write", path)?;
+            // An agent finds its own pid here. Truncating frees a block, which waits for a busy disk.
+            let mut old = [0; 16];
+            if !file.read_at(&mut old, 0).is_ok_and(|len| old[..len] == *text.as_bytes()) {
+                file.set_len(0)
+                    .and_then(|()| file.write_all_at(text.as_bytes(), 0))
+                    .at("write", path)?;
+            }
         }
         let in_force = Arc::new(AtomicU64::new(generation));
         let owned = Owned { _file: file, pid: me, generation: in_force.clone() };

@@ -38,7 +38,9 @@ pub fn simulated_time() -> Option<SimulatedTime> {
         return Some(SimulatedTime(()));
     }
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", &test, "--nocapture", "--test-threads=2"]).env(CHILD, "1");
+    child
+        .args(["--exact", &test, "--include-ignored", "--nocapture", "--test-threads=2"])
+        .env(CHILD, "1");
     // SAFETY: the closure makes one system call.
     unsafe {
         child.pre_exec(|| {
