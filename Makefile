@@ -132,7 +132,7 @@ CARGO_FLAGS := --workspace --locked
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
-HOSTED_TESTS := bad_input device guarantees odds races ranks replicas reshard savers
+HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas reshard savers
 
 # These modules start object stores or a thousand agents: they run in `make test-system`.
 SYSTEM_TESTS := object thousand
