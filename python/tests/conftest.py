@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import logging
 import os
 import random
 import shutil
 import signal
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -81,6 +83,19 @@ def signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def own_log() -> Iterator[None]:
+    """A Checkpointer that an earlier test left open does not write into this test's log."""
+    earlier = {thread for thread in threading.enumerate() if thread.name == "tierkeep-events"}
+
+    def is_own(record: logging.LogRecord) -> bool:
+        return threading.current_thread() not in earlier
+
+    logging.getLogger("tierkeep").addFilter(is_own)
+    yield
+    logging.getLogger("tierkeep").removeFilter(is_own)
 
 
 @pytest.fixture

@@ -100,9 +100,10 @@ def train(
     for job in jobs:
         assert job.stdout
         lines.append([])
-        while (line := job.stdout.readline().rstrip()) not in ("", "paused"):
-            lines[-1] += [line] * ("step" in line)
-        assert line == "paused" if pause_at else job.wait() == 0, lines
+        # gloo's threads print too, which sometimes gives an empty line.
+        while (line := job.stdout.readline()) not in ("", "paused\n"):
+            lines[-1] += [line.rstrip()] * ("step" in line)
+        assert line == "paused\n" if pause_at else job.wait() == 0, lines
     if pause_at:
         for pid in [pid for node in nodes for pid in node.pids()]:
             os.kill(pid, signal.SIGSTOP)  # Or an agent would notice the others' end.
