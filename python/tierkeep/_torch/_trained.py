@@ -107,7 +107,7 @@ class Base:
         return (
             f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
             f"{ours[:12]}: load the same base model, in the same dtype, and freeze the same "
-            "parameters"
+            f"parameters{'' if is_same_kind else '. Call restore before you cast the model'}"
         )
 
 
