@@ -73,6 +73,7 @@ nav:
           - Export a model: docs/export.md
           - Migrating: docs/migrate.md
           - Buckets: docs/buckets.md
+          - What failures cost: docs/report.md
       - Clusters:
           - Several nodes: docs/several-nodes.md
           - The agent: node-agent/AGENT.md

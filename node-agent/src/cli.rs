@@ -62,6 +62,9 @@ pub(crate) enum Command {
     /// Show the tensors and values of a checkpoint, and where it is stored
     #[command(after_help = "Example: tierkeep inspect ckpt/gpt --tensors 'model/*'")]
     Inspect(Inspect),
+    /// Show where a run's wall time went: goodput, save stalls, repeated steps, restarts and downtime
+    #[command(after_help = "Example: tierkeep report ckpt/gpt --html report.html")]
+    Report(Report),
     /// Read every copy of every checkpoint and report damage
     ///
     /// If an earlier restore marked a step as damaged and all its copies are intact now, this clears the
@@ -117,6 +120,16 @@ Examples:
     /// Writes a test file of 64 MiB (to a bucket 128 MiB) beside RUN, or where it will be, and removes it.
     #[command(after_help = "Example: tierkeep doctor /nvme/ckpt/gpt --need 160GiB")]
     Doctor(Doctor),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Report {
+    /// The run's folder or bucket URL
+    #[arg(value_name = "RUN")]
+    pub(crate) dest: PathBuf,
+    /// Write one self-contained page with a timeline, to FILE or else to stdout
+    #[arg(long, value_name = "FILE", conflicts_with = "json")]
+    pub(crate) html: Option<Option<PathBuf>>,
 }
 
 #[derive(Debug, Args)]

@@ -386,6 +386,21 @@ impl Handle {
         py.detach(move || core.stop_requested(step, every, asked))
     }
 
+    /// Records for the report that training has completed `step`.
+    fn note_step(&self, step: u64) {
+        self.core.note_step(step);
+    }
+
+    /// Records for the report how long ago this process was started.
+    fn note_process_age(&self, seconds: f64) {
+        self.core.note_process_age(Duration::try_from_secs_f64(seconds).unwrap_or_default());
+    }
+
+    /// The time from now until the next `save` returns counts as its stall.
+    fn will_save(&self) {
+        self.core.will_save();
+    }
+
     /// Sends `step`, the last one, to every tier. All ranks must call this.
     fn end_with(&self, py: Python<'_>, step: u64) {
         let core = self.core();

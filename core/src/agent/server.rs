@@ -21,6 +21,7 @@
 
 mod connection;
 mod drain;
+mod extension;
 #[doc(hidden)]
 pub mod health;
 mod job;

@@ -18,3 +18,5 @@ pub mod resume_point;
 pub mod retention;
 pub(crate) mod seal_notes;
 pub mod survey;
+#[doc(hidden)]
+pub mod timeline;

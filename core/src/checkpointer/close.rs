@@ -8,9 +8,10 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use super::{Checkpointer, Inner};
 use crate::{
+    catalog::timeline::End,
     error::Result,
     persist::save::Save,
-    session::CloseMode,
+    session::{CloseMode, extension::Request},
     util::{clock::Deadline, notify::locked},
 };
 
@@ -83,6 +84,7 @@ impl Inner {
     /// that runs for this one.
     pub(super) fn taken_over(&self) -> Result<()> {
         self.wait_for_copies(self.context().config.slot_wait)?;
+        self.end_stopwatch(End::Closed);
         self.owner.taken_over();
         self.shut(CloseMode::Now);
         Ok(())
@@ -105,6 +107,13 @@ impl Inner {
     /// Ends the session. Memory is freed only if the newest checkpoint is durable elsewhere.
     fn shut(&self, how: CloseMode) {
         self.give_up_failed(u64::MAX);
+        let end = if how == CloseMode::Done { End::Closed } else { End::Failed };
+        if self.end_stopwatch(end)
+            && how != CloseMode::Now
+            && let Some(running) = self.owner.running_attempt()
+        {
+            let _ = running.request(Request::FlushProgress); // Else the next start finds it in RAM.
+        }
         self.owner.shut(how);
     }
 }

@@ -20,6 +20,7 @@ pub mod resumed_slot;
 mod save;
 pub mod snapshot;
 mod stop;
+mod stopwatch;
 
 use std::{
     any::Any,
@@ -110,6 +111,9 @@ struct Inner {
     copier: Mutex<Option<mpsc::Sender<save::Work>>>,
     /// The restore that reads this start's checkpoint, while it exists.
     reading: Mutex<Weak<RestoreEnd>>,
+    stopwatch: Mutex<Option<stopwatch::Stopwatch>>,
+    /// When the caller began to prepare the next save.
+    blocked_since: Mutex<Option<Duration>>,
 }
 
 impl Inner {
@@ -273,6 +277,8 @@ impl Checkpointer {
             publishing: AtomicUsize::new(0),
             copier: Mutex::new(None),
             reading: Mutex::default(),
+            stopwatch: Mutex::default(),
+            blocked_since: Mutex::default(),
         });
         locked(&HANDLES).insert(hosted, Arc::downgrade(&inner));
         Self { inner }
@@ -288,7 +294,9 @@ impl Checkpointer {
     pub fn begin(&self, options: &StartOptions) -> Result<Option<ShardReader>> {
         let inner = &self.inner;
         let quiet = || inner.wait_for_copies(self.config().slot_wait);
+        let called = inner.context().clock.monotonic();
         let found = inner.owner.begin(options, &quiet, &|| locked(&inner.saves).clear())?;
+        inner.start_stopwatch(called);
         let reading = found.as_ref().and_then(|found| found.restore_end.as_ref());
         *locked(&inner.reading) = reading.map_or_else(Weak::new, Arc::downgrade);
         Ok(found.map(|found| {
@@ -369,12 +377,13 @@ impl Checkpointer {
         place.check_pid()?;
         let deadline = Deadline::after(&*place.clock, timeout);
         loop {
-            let seen = place.notifier.seen();
+            let (seen, since) = (place.notifier.seen(), place.clock.monotonic());
             if copying.load(Ordering::Acquire) == 0 {
                 return Ok(true);
             }
             let Some(left) = deadline.left(&*place.clock) else { return Ok(false) };
             place.notifier.wait(seen, left);
+            self.inner.note_stall(None, since);
         }
     }
 

@@ -41,6 +41,18 @@ impl Checkpointer {
     pub unsafe fn save(&self, request: SaveRequest) -> Result<Save> {
         self.check_open()?;
         let running = self.running_attempt()?;
+        let since = locked(&self.inner.blocked_since).take();
+        let (since, step) =
+            (since.unwrap_or_else(|| self.inner.context().clock.monotonic()), request.step);
+        // SAFETY: the caller's promise.
+        let save = unsafe { self.save_in(&*running, request) }?;
+        self.inner.note_stall(Some(step), since);
+        Ok(save)
+    }
+
+    /// # Safety
+    /// As [`save`](Self::save).
+    unsafe fn save_in(&self, running: &dyn RunningAttempt, request: SaveRequest) -> Result<Save> {
         let record = running.record();
         let has_metadata = !request.meta.metrics.is_empty() || !request.meta.tags.is_empty();
         if let Some(parent) = record.parent.filter(|parent| self.is_there(parent, request.step)) {
@@ -49,7 +61,7 @@ impl Checkpointer {
         let (save, was_skipped) = self.earlier(request.step)?;
         if let Some(save) = save {
             // SAFETY: the caller's promise.
-            unsafe { self.save_second_time(&save, request, &*running) }?;
+            unsafe { self.save_second_time(&save, request, running) }?;
             return Ok(save);
         }
         // With metrics or tags, or after the step was skipped once, the user wants this very step.
@@ -75,7 +87,7 @@ impl Checkpointer {
         // Steps increase, so no earlier step can be saved again after this one.
         self.inner.give_up_failed(request.step);
         // SAFETY: the caller's promise.
-        match unsafe { self.take(&save, request, &*running) } {
+        match unsafe { self.take(&save, request, running) } {
             Ok(()) => Ok(save),
             // The wait for a slot was interrupted. The caller knows that, and may save the step later.
             Err(e @ Error::Skipped { .. }) => {

@@ -44,6 +44,7 @@ mod slot_reuse;
 pub(crate) mod slot_wait;
 pub(crate) mod stale_slots;
 mod status;
+pub(crate) mod timeline;
 
 use std::sync::{Arc, Mutex};
 

@@ -147,6 +147,15 @@ impl Reader {
         }
     }
 
+    /// The newest durable step of the lineage before `step`, without NaN or infinity.
+    pub fn step_before(&self, step: u64) -> Result<Option<u64>> {
+        let (mut found, _, lineage) = self.survey()?;
+        found.retain(|it| {
+            it.sealed() && !it.deleted() && !it.non_finite() && lineage.contains(&it.key)
+        });
+        Ok(found.iter().map(|it| it.key.step.0).filter(|older| *older < step).max())
+    }
+
     /// The pinned checkpoints.
     pub fn pins(&self) -> Result<BTreeSet<CheckpointKey>> {
         retention::pins(self.records())

@@ -21,6 +21,7 @@ mod reclaim;
 mod resume;
 mod run;
 mod slots;
+mod timeline;
 
 use std::{
     sync::{
@@ -232,6 +233,7 @@ impl LocalSession {
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
         let _starting = StartingGuard(storage);
+        let before = (self.fetched_bytes(), storage.pool.holds());
         // The old attempt keeps running until the new one is recorded.
         let started = begin(storage, options, *decisions);
         *locked(&storage.fetched_into) = None;
@@ -292,6 +294,7 @@ impl LocalSession {
             self.join_as_leader(kept)?;
         }
         self.announce(&record)?;
+        restorable.iter().for_each(|shard| self.note_source(shard, &before, &persister));
         let persister = Arc::downgrade(&persister);
         Ok(restorable.map(|found| {
             let over = RestoreEnd::new(move || {

@@ -12,6 +12,7 @@
 //! - Dropping a `SlotLease` returns its slot. By then the copy into the slot has ended.
 
 pub(crate) mod context;
+pub(crate) mod extension;
 pub(crate) mod local;
 pub(crate) mod start;
 
@@ -172,6 +173,8 @@ pub(crate) trait RunningAttempt: Send + Sync {
     fn give_up(&self, failed: &[u64]);
     /// True until the newest step that can still reach disk is there or has failed.
     fn is_busy(&self) -> bool;
+    /// Answers a request that an older agent refuses with [`Error::Invalid`](crate::Error::Invalid).
+    fn request(&self, request: extension::Request) -> Result<extension::Reply>;
 }
 
 /// A slot that is being filled.

@@ -47,6 +47,7 @@ mod shrinking;
 mod slot_wait;
 mod slow_links;
 mod start_over;
+mod timeline;
 mod two_jobs;
 mod world;
 

@@ -8,6 +8,7 @@ mod ls;
 mod pin;
 mod prefetch;
 mod connect;
+mod report;
 mod restore;
 mod rm;
 mod runs;
@@ -41,6 +42,7 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
             None => runs::run(ram_dir, json, out),
         },
         Command::Inspect(args) => on(cli, out, &args.dest, |c| inspect::run(c, args)),
+        Command::Report(args) => on(cli, out, &args.dest, |c| report::run(c, args)),
         Command::Verify(args) => on(cli, out, &args.dest, |c| verify::run(c, args)),
         Command::Restore(args) => on(cli, out, &args.dest, |c| restore::run(c, args)),
         Command::Export(args) => on(cli, out, &args.dest, |c| export::run(c, args)),

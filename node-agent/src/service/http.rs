@@ -241,14 +241,16 @@ async fn ready(State(about): State<HttpState>) -> Response {
 }
 
 async fn numbers(State(about): State<HttpState>) -> Response {
-    let look = |host: &AgentServer| (host.memory(), host.ranks(), host.peers(), host.leaving());
+    let look = |host: &AgentServer| {
+        (host.memory(), host.ranks(), host.peers(), host.leaving(), host.goodput())
+    };
     let seen = about.asking.ask(ANSWER_WITHIN, look).await;
     let (shares, health) = tokio::join!(about.counting.shares(), about.health.get());
-    let page = seen.and_then(|(memory, ranks, peers, leaving)| {
+    let page = seen.and_then(|(memory, ranks, peers, leaving, goodput)| {
         // Report the ranks even if the file system does not answer.
         let memory =
             memory.inspect_err(|e| tracing::warn!("could not count the RAM in use: {}", e.chain()));
-        metrics::page(memory.ok(), ranks, peers, leaving.is_some(), shares, health.ok())
+        metrics::page(memory.ok(), ranks, peers, leaving.is_some(), shares, health.ok(), goodput)
     });
     match page {
         Ok(page) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),

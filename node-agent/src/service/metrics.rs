@@ -3,7 +3,7 @@
 
 mod health;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use prometheus_client::{
     collector::Collector,
@@ -28,6 +28,7 @@ pub(super) fn page(
     leaving: bool,
     shares: Vec<ShareView>,
     health: Option<Arc<Health>>,
+    goodput: BTreeMap<String, f64>,
 ) -> Result<String> {
     let mut registry = Registry::with_prefix("tierkeep");
     registry.register_collector(Box::new(MetricsSnapshot {
@@ -37,6 +38,7 @@ pub(super) fn page(
         leaving,
         shares,
         health,
+        goodput,
     }));
     let mut page = String::new();
     let written = text::encode(&mut page, &registry);
@@ -51,6 +53,7 @@ struct MetricsSnapshot {
     leaving: bool,
     shares: Vec<ShareView>,
     health: Option<Arc<Health>>,
+    goodput: BTreeMap<String, f64>,
 }
 
 /// One metric: its name without the unit, its help text, its unit, and the function that reads it.
@@ -157,6 +160,9 @@ impl Collector for MetricsSnapshot {
         let leaving = "Whether the node is leaving the cluster";
         number(&mut to, "node_leaving", leaving, None, self.leaving.into())?;
         health::encode(&mut to, self.health.as_deref())?;
+        let goodput = self.goodput.iter().map(|(run, share)| (vec![("run", &**run)], *share));
+        let help = "The share of the run's wall time that went into steps that count";
+        health::family(&mut to, "run_goodput_ratio", help, goodput)?;
         self.steps(&mut to)?;
         self.shares(&mut to, "share", "Space that a run or user takes on this node", |s| s.bytes)?;
         self.shares(&mut to, "share_limit", "Quota of a run or user on this node", |s| {

@@ -8,6 +8,7 @@
 - No rank raises an exception, unless the fault kills the job.
 - After each fault, a new step reaches other nodes, disk and bucket.
 - At each resume and at the end, every rank has the bits of a training that nothing disturbed.
+- `tierkeep report` has the goodput that the gameday counts itself, within one point.
 """
 
 from __future__ import annotations
@@ -63,8 +64,11 @@ class Day(Job):
         super().__init__(lab, NODES, settings=settings, pause_s=PAUSE_S)
         self.nodes = lab.nodes
         self.run = "gpt"
+        self.bucket_options = settings["storage_options"]
         #: (time, step) of each training step.
         self.steps: list[tuple[float, int]] = []
+        #: The time of each step without its save, when it was last trained.
+        self.step_seconds: dict[int, float] = {}
         #: The newest step that each level has acknowledged since the last resume.
         self.acknowledged = dict.fromkeys(("ram", *LEVELS), 0)
         #: (time, step) whenever that rose.
@@ -92,6 +96,7 @@ class Day(Job):
         match report["event"]:
             case "step":
                 self.steps.append((report["at"], report["step"]))
+                self.step_seconds[report["step"]] = report["seconds"]
             case "levels":
                 for level in report["levels"]:
                     if report["step"] > self.acknowledged[level]:
@@ -171,6 +176,12 @@ class Day(Job):
             wanted = [self.ended[rank]["digests"][str(step)] for rank in range(NODES)]
             assert digests == wanted, f"step {step} differs from the undisturbed training"
         return seen[-1][1][0]
+
+    def tierkeep_report(self, *flags: str) -> str:
+        """The output of `tierkeep report`, from the bucket only."""
+        options = [f"--option={name}={value}" for name, value in self.bucket_options.items()]
+        command = ["env", "TIERKEEP_AGENT=off", COMMAND, "report", self.url, *options, *flags]
+        return subprocess.check_output([*_in_hub(self.lab), *command], text=True)
 
     # -- the machines ------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import statistics
 from collections import Counter
 from dataclasses import dataclass
@@ -35,11 +36,26 @@ def usual_step_s(day: Day) -> float:
 
 
 def goodput(day: Day) -> float:
-    """The share of the time that went into steps that count."""
+    """The share of the time that the steps that count would have taken at the usual speed."""
     if len(day.steps) < 2:
         return 0
     (begun, first), (ended, last) = day.steps[0], day.steps[-1]
     return min(1, (last - first) * usual_step_s(day) / (ended - begun))
+
+
+def compare(day: Day, folder: Path) -> str:
+    """Checks `tierkeep report`. Unlike `goodput`, it counts all of a step that a link delayed."""
+    (folder / "tierkeep-report.html").write_text(day.tierkeep_report("--html"))
+    (folder / "tierkeep-report.txt").write_text(day.tierkeep_report())
+    reported = json.loads(day.tierkeep_report("--json"))["goodput"]
+    seconds = dict(day.step_seconds)
+    for resume in day.resumes:  # The warm-up of a new process belongs to its restart.
+        seconds[resume.step + 1] = min(seconds.get(resume.step + 1, 0), usual_step_s(day))
+    trained = sum(seconds[step] for step in seconds if step <= day.step)
+    counted = trained / (day.steps[-1][0] - day.resumes[0].at)
+    text = f"Steps that count took {counted:.1%} of the time; `tierkeep report` has {reported:.1%}."
+    assert abs(reported - counted) <= 0.01, text
+    return text
 
 
 def _row(day: Day, strike: Strike, zero: float) -> list[str]:
@@ -71,7 +87,7 @@ def write(day: Day, strikes: list[Strike], title: str, verdict: str, folder: Pat
         verdict,
         "",
         f"{len(strikes)} faults, {day.step} steps of {usual_step_s(day):.2f} s, "
-        f"{max(0, len(day.resumes) - 1)} resumes, goodput {goodput(day):.0%}.",
+        f"{max(0, len(day.resumes) - 1)} resumes, goodput at that speed {goodput(day):.0%}.",
         ", ".join(f"{name} {count}" for name, count in sorted(counts.items())) + ".",
         "",
         *(

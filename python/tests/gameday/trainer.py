@@ -115,16 +115,19 @@ def cell(options: Options, asked: list[int]) -> bool:
     ckpt.stop_requested()  # Installs the handler before anybody sends the signal.
     send_report(event="resumed", rank=rank, step=step, tier=tier, digest=training.digest())
     saves: list[tierkeep.Save] = []
+    begun = time.monotonic()
     while not ckpt.stop_requested():
         time.sleep(options["pause_s"])
         if training.step(bool(asked)):
             return True
         step += 1
+        seconds = time.monotonic() - begun
         if save := ckpt.step(step, training.state):
             saves.append(save)
+        begun = time.monotonic()
         saves = [save for save in saves if not report(save, rank)]
         if rank == 0:
-            send_report(event="step", step=step, at=time.monotonic())
+            send_report(event="step", step=step, at=begun, seconds=seconds)
     ckpt.close()
     send_report(event="end", rank=rank, step=step, digest=training.digest())
     return False

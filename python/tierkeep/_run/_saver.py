@@ -142,6 +142,7 @@ class Saver:
         self._raise_if_failing()
         self._session.place_near(state)
         self._restorer.begin_if_new()
+        self._session.handle.will_save()
         metadata = (numbers(metrics), words("tags", tags))
         self._keeping.was_saved(number, metadata[0])
         self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
@@ -279,7 +280,10 @@ class Saver:
                 "continue the run, and a save would replace good checkpoints. Call restore again "
                 "with a state that fits, or start over at step 0 with Checkpointer(..., fresh=True)"
             )
-        self._restorer.newest_step = max(self._restorer.newest_step, number)
+        if number > self._restorer.newest_step:
+            self._restorer.newest_step = number
+            if (handle := self._session.opened) is not None and number < 2**64:
+                handle.note_step(number)
         return number
 
     def _raise_if_failing(self) -> None:

@@ -202,6 +202,7 @@ class Session:
             self.opened = self._open()
             found = self.opened.begin(how, step, attempt)
         self._has_begun = True
+        self.handle.note_process_age(_process_age())
         return found
 
     @property
@@ -341,6 +342,15 @@ class Session:
             # place for its slots again.
             shutil.rmtree(self._on_disk, ignore_errors=True)
         return done
+
+
+def _process_age() -> float:
+    """The seconds since this process was started, or 0 if /proc does not have them."""
+    try:
+        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    except (OSError, ValueError, IndexError):
+        return 0.0
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _listens(path: str) -> bool:

@@ -9,11 +9,15 @@ use super::{
     connection::{self, AgentConnection},
 };
 use crate::{
+    agent::protocol::query::{decode, encode},
     catalog::attempt::AttemptRecord,
     error::{Error, ErrorKind, Result},
     format::manifest::SlotDescription,
     persist::save::{Level, Save},
-    session::{CancelCheck, FilledSlot, RunningAttempt, SlotLease},
+    session::{
+        CancelCheck, FilledSlot, RunningAttempt, SlotLease,
+        extension::{self, Reply, Request},
+    },
     tier::memory::map::SlotMap,
     util::{events::add, notify::locked},
 };
@@ -214,6 +218,14 @@ impl RunningAttempt for AgentAttempt {
 
     fn is_busy(&self) -> bool {
         self.shared.is_busy() || self.has_unreported()
+    }
+
+    fn request(&self, request: Request) -> Result<Reply> {
+        let call = Call::List(wire::List { tier: extension::TIER, dir: encode(&request)? });
+        let (Answer::Text(text), fds) = self.connection.ask_now(call, SHORT)? else {
+            return Err(connection::unexpected_answer("List"));
+        };
+        Ok(Reply { file: fds.into_iter().next().map(Into::into), ..decode(text.text.as_bytes())? })
     }
 }
 

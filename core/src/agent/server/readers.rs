@@ -32,7 +32,7 @@ use crate::{
         query::{Query, READER, Scope},
         receive, send,
     },
-    catalog::{nodes::ROSTER, notes::NOTES},
+    catalog::{nodes::ROSTER, notes::NOTES, timeline::TIMELINE},
     cluster::{
         ANSWER_WITHIN, Broken, ChunkSink, Chunks, Flow, IncomingChunk, RunLocation,
         convert::FRAME_BYTES_MAX, parity::PARITY, reply_of, some_of, ticket,
@@ -242,7 +242,7 @@ impl Connection {
 /// Whether tierkeep writes files of this name. Other files on other nodes are not served to readers.
 fn is_of_run(name: &str) -> bool {
     let dir = name.split('/').next().unwrap_or(name);
-    [ATTEMPTS, BAD, ROSTER, PARITY, NOTES].contains(&dir) || parse_step_dir(dir).is_some()
+    [ATTEMPTS, BAD, ROSTER, PARITY, NOTES, TIMELINE].contains(&dir) || parse_step_dir(dir).is_some()
 }
 
 /// Writes one chunk to a reader as it arrives.

@@ -10,11 +10,10 @@ use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc, time::Duration};
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
-    connection::AnswerResult,
-    connection::Connection,
+    connection::{AnswerResult, Connection},
+    extension::answer,
     notify, other_ranks,
-    rank::is_busy,
-    rank::{HostedRank, LeasedSlot},
+    rank::{HostedRank, LeasedSlot, is_busy},
 };
 use crate::{
     agent::protocol::convert,
@@ -29,7 +28,7 @@ use crate::{
     ids::{Rank, Step},
     persist::save::Save,
     session::{
-        CloseMode, FilledSlot, RunningAttempt, Session,
+        CloseMode, FilledSlot, RunningAttempt, Session, extension,
         local::LocalAttempt,
         start::{fetch::with_remotes, locate::with_bucket, other_ranks::shard_here},
     },
@@ -165,6 +164,9 @@ impl Connection {
             }
             Call::Read(read) if convert::tier_kind(read.tier)? == TierKind::Peer => {
                 other_ranks::read(self, hosted, &attempt(hosted)?.record, &read.name)
+            }
+            Call::List(list) if list.tier == extension::TIER => {
+                answer(&attempt(hosted)?, &list.dir)
             }
             Call::List(list) => {
                 let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();

@@ -130,6 +130,18 @@ pub struct PeersView {
 }
 
 impl AgentServer {
+    /// The goodput of each run whose leader is on this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn goodput(&self) -> BTreeMap<String, f64> {
+        let of = |hosted: &HostedRank| {
+            let config = &hosted.session.storage.config;
+            let recorder = hosted.session.recorder().filter(|_| config.leads())?;
+            Some((config.destination.display().to_string(), recorder.known().total().goodput()?))
+        };
+        self.node.hosted_ranks().iter().filter_map(|hosted| of(hosted)).collect()
+    }
+
     /// What this agent does in its cluster. `None`: there are no other agents.
     #[must_use]
     pub fn peers(&self) -> Option<PeersView> {

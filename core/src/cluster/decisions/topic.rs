@@ -49,6 +49,8 @@ pub(super) enum Topic {
     SeveralNodes,
     /// Some rank still moves bytes of a step towards this goal.
     Heartbeat(RankProgress),
+    /// Some rank has restored its shard from a certain tier.
+    RestoreSource,
 }
 
 /// What has to get past a step before its decisions are deleted.
@@ -67,7 +69,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 27] = [
+const TOPICS: [(Topic, &str, Expiry); 28] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -95,6 +97,7 @@ const TOPICS: [(Topic, &str, Expiry); 27] = [
     (Topic::Heartbeat(RankProgress::Held), "replicating", Expiry::Peers),
     (Topic::Heartbeat(RankProgress::InBucket), "uploading", Expiry::Bucket),
     (Topic::Heartbeat(RankProgress::InRam), "queued", Expiry::Disk),
+    (Topic::RestoreSource, "source", Expiry::Attempt),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -160,7 +163,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued";
+                        uploading queued source";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

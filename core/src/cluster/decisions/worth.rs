@@ -39,6 +39,20 @@ impl Decisions {
         self.forget(&[Expiry::AllLanes], step)
     }
 
+    /// With agents: records for the report that a rank has restored from `tier`.
+    pub(crate) fn add_restore_source(&self, tier: &str) {
+        let name = Topic::RestoreSource.name().with(tier);
+        if self.is_spread() && matches!(self.get(&name), Ok(None)) {
+            let _ = self.record(&name, COMPLETE);
+        }
+    }
+
+    pub(crate) fn restore_sources(&self) -> Vec<String> {
+        let names =
+            self.is_spread().then(|| self.names(&Topic::RestoreSource.name()).ok()).flatten();
+        names.iter().flatten().filter_map(|name| Some(name.split_once('-')?.1.into())).collect()
+    }
+
     /// For the leader: records what is left to do for `step` of an earlier start.
     ///
     /// # Errors

@@ -28,6 +28,7 @@ use crate::{
         notes,
         retention::{self, Grace, Policy, RetentionFacts, Victim, merit},
         survey::{CheckpointListing, survey},
+        timeline::TIMELINE,
     },
     cluster::{Peers, RunLocation, convert, remote_tier::read_files},
     config::{
@@ -393,7 +394,8 @@ impl Folder {
         let _changing = locked(&self.changing);
         self.disk.delete_all_extra()?;
         let steps = survey(&[&self.disk])?.into_iter().map(|found| step_dir(found.key.step));
-        let others = [ATTEMPTS, notes::NOTES, retention::PINS, ROSTER, STAGING, DISK_REPLICAS];
+        let others =
+            [ATTEMPTS, notes::NOTES, retention::PINS, ROSTER, STAGING, DISK_REPLICAS, TIMELINE];
         for dir in steps.chain(others.map(String::from)).map(|name| self.root.join(name)) {
             match std::fs::remove_dir_all(&dir) {
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}

@@ -13,7 +13,9 @@ use crate::{
     restore::shard::ShardReader,
     session::{
         CancelCheck, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease,
-        context::SessionContext, start::StartOptions,
+        context::SessionContext,
+        extension::{Reply, Request},
+        start::StartOptions,
     },
     tier::{
         Tier,
@@ -141,6 +143,14 @@ impl RunningAttempt for LocalAttempt {
 
     fn is_busy(&self) -> bool {
         self.persister.is_busy()
+    }
+
+    fn request(&self, request: Request) -> Result<Reply> {
+        match request {
+            Request::OpenProgress => return self.session.open_progress(&self.record),
+            Request::FlushProgress => self.session.flush_progress(),
+        }
+        Ok(Reply::default())
     }
 }
 

@@ -49,6 +49,7 @@ impl Running {
     }
 
     fn join(self, storage: &RankStorage, wait: Duration) -> Result<()> {
+        self.recorder.iter().for_each(|recorder| recorder.stop());
         let deadline = Deadline::after(&*storage.clock, wait);
         loop {
             let seen = storage.notifier.seen();

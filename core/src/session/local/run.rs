@@ -21,6 +21,7 @@ use crate::{
         kept::KeptSteps,
         peers::PeerTarget,
         shards::Shard,
+        timeline::Recorder,
     },
     restore::priority::Resuming,
     session::{
@@ -35,6 +36,7 @@ pub(super) struct Running {
     pub(super) record: Arc<AttemptRecord>,
     pub(super) persister: Arc<Persister>,
     pub(super) threads: Vec<Worker>,
+    pub(super) recorder: Option<Arc<Recorder>>,
     /// See [`ResumeState::parent_stays_in_ram`].
     pub(super) parent_stays_in_ram: bool,
 }
@@ -167,6 +169,7 @@ impl LocalSession {
             record: record.into(),
             persister: persister.clone(),
             threads,
+            recorder: Recorder::start(&persister, storage.bucket.clone()),
             parent_stays_in_ram: found.parent_stays_in_ram,
         });
         Ok(persister)

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use prometheus_client::{encoding::DescriptorEncoder, metrics::MetricType, registry::Unit};
+use prometheus_client::{
+    encoding::{DescriptorEncoder, EncodeGaugeValue},
+    metrics::MetricType,
+    registry::Unit,
+};
 use tierkeep::agent::server::health::{Health, Level, RunHealth};
 
 use super::number;
@@ -10,7 +14,7 @@ use super::number;
 /// Every agent exports these names, so a large outage must not multiply them.
 const LOST_NODES_MAX: usize = 16;
 
-type Sample<'a> = (Vec<(&'static str, &'a str)>, u64);
+type Sample<'a, T> = (Vec<(&'static str, &'a str)>, T);
 
 pub(super) fn encode(to: &mut DescriptorEncoder<'_>, health: Option<&Health>) -> fmt::Result {
     number(to, "health_up", "Whether the runs could be checked", None, health.is_some().into())?;
@@ -20,7 +24,7 @@ pub(super) fn encode(to: &mut DescriptorEncoder<'_>, health: Option<&Health>) ->
         number(to, "certificate_expiry_timestamp", help, Some(&Unit::Seconds), at / 1000)?;
     }
     let lost = health.lost_nodes.iter().take(LOST_NODES_MAX);
-    let lost = lost.map(|node| (vec![("lost_node", &**node)], 1));
+    let lost = lost.map(|node| (vec![("lost_node", &**node)], 1_u64));
     family(to, "node_lost", "A node whose agent is gone", lost)?;
     let of_runs = |value: fn(&RunHealth) -> u64| {
         health.runs.iter().map(move |run| (vec![("run", &*run.run)], value(run)))
@@ -46,11 +50,11 @@ pub(super) fn encode(to: &mut DescriptorEncoder<'_>, health: Option<&Health>) ->
     family(to, "run_surviving_age_seconds", "Time since that step was saved", ages)
 }
 
-fn family<'a>(
+pub(super) fn family<'a, T: EncodeGaugeValue>(
     to: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    samples: impl IntoIterator<Item = Sample<'a>>,
+    samples: impl IntoIterator<Item = Sample<'a, T>>,
 ) -> fmt::Result {
     // Two users may have runs with one path. The worse one comes first, and counts.
     let mut unique = BTreeMap::new();

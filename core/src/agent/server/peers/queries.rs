@@ -27,6 +27,7 @@ use crate::{
         notes::NOTES,
         retention::{Collected, PINS},
         survey::survey,
+        timeline,
     },
     cluster::RunLocation,
     error::{Error, ErrorKind, Result},
@@ -131,6 +132,7 @@ impl PeerService {
                     .files
                     .extend(tier.list(dir)?.iter().map(|entry| format!("{dir}/{}", entry.name)));
             }
+            report.files.extend(timeline::files(&*tier).unwrap_or_default());
             for found in survey(&[&*tier])? {
                 let payloads = &found.listings[0].payloads;
                 for (rank, files) in payloads.iter().filter(|_| payloads.len() <= SIZES_MAX) {

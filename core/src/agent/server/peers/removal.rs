@@ -57,7 +57,7 @@ const SUCCESSORS: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 17] = [
+const OURS: [&str; 18] = [
     ATTEMPTS,
     BAD,
     "_aside",
@@ -75,6 +75,7 @@ const OURS: [&str; 17] = [
     "_replicas",
     "_roster",
     "_staging",
+    "_timeline",
 ];
 
 /// The removals that this agent knows.

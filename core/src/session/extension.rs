@@ -1,0 +1,30 @@
+//! Requests to the owner of a rank that came after the trainer's protocol was released. Its messages cannot
+//! get new variants, so these travel as JSON in a `List` of the tier [`TIER`], which older agents refuse.
+
+use std::{collections::BTreeSet, fs::File};
+
+use serde::{Deserialize, Serialize};
+
+/// The number that takes the place of a tier.
+pub(crate) const TIER: i32 = 1000;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Asks for the file in which the trainer records its progress.
+    OpenProgress,
+    /// The trainer has recorded its end there.
+    FlushProgress,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reply {
+    /// Absent if this rank records nothing. An agent sends it as a descriptor.
+    #[serde(skip)]
+    pub(crate) file: Option<File>,
+    /// The tiers that this rank has restored from.
+    pub(crate) tiers: BTreeSet<String>,
+    /// A warning for the trainer's log. An event of the agent might arrive after the trainer has crashed.
+    pub(crate) advice: Option<String>,
+}
