@@ -69,6 +69,7 @@ nav:
           - PyTorch: docs/pytorch.md
           - JAX: docs/jax.md
           - Training frameworks: docs/trainers.md
+          - Any trainer, unchanged: docs/any-trainer.md
           - Start from existing weights: docs/weights.md
           - Export a model: docs/export.md
           - Migrating: docs/migrate.md

@@ -1,6 +1,7 @@
 //! The arguments of all commands. The doc comments here are the texts of `--help`.
 
 mod agent;
+mod folder;
 mod values;
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
@@ -11,6 +12,7 @@ use tierkeep::config::best::Mode;
 
 pub(crate) use self::{
     agent::{AgentArgs, KEYS},
+    folder::{FolderJob, Put, Run},
     values::{Float, SelfTest, StateFormat},
 };
 
@@ -56,6 +58,18 @@ fn option(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Run any trainer, and save the steps that it writes to a folder as checkpoints
+    ///
+    /// Before the command starts, the newest checkpoint is back in the folder, and TIERKEEP_RESUME_FROM has
+    /// its path. Signals and the exit code pass through. On several nodes, run this once on each.
+    #[command(after_help = "\
+Examples:
+  tierkeep run s3://bucket/gpt --folder out/ -- python train.py
+  tierkeep run /ckpt/gpt --folder out/ --steps 'step-{step}' --done DONE -- torchrun train.py")]
+    Run(Box<Run>),
+    /// Save a finished folder or file as a checkpoint
+    #[command(after_help = "Example: tierkeep put s3://bucket/gpt 500 out/checkpoint-500")]
+    Put(Put),
     /// List a run's checkpoints and the one that the job resumes from; without RUN, the runs in memory
     #[command(after_help = "Example: tierkeep ls ckpt/gpt")]
     Ls(Ls),
@@ -73,7 +87,8 @@ pub(crate) enum Command {
     Verify(Verify),
     /// Copy a checkpoint to another folder or bucket, and verify every byte
     ///
-    /// To write a step that is only in memory to disk, pass the run itself as --to.
+    /// To write a step that is only in memory to disk, pass the run itself as --to. For a checkpoint of
+    /// `tierkeep run` or `tierkeep put`, a folder that is not a run gets the trainer's own files.
     #[command(after_help = "Example: tierkeep restore s3://bucket/gpt --to ./gpt")]
     Restore(Restore),
     /// Write a checkpoint's model, tensors or training state to files that other programs load
@@ -360,6 +375,9 @@ pub(crate) struct Restore {
     /// The folder or bucket URL to copy to: a new one, or one of the same run
     #[arg(long, value_name = "RUN")]
     pub(crate) to: PathBuf,
+    /// Copy a checkpoint of `tierkeep run` as a run, instead of writing the trainer's files
+    #[arg(long)]
+    pub(crate) as_run: bool,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
 }

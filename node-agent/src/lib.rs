@@ -16,6 +16,7 @@ mod context;
 mod device_plugin;
 mod doctor;
 mod export;
+mod folder;
 pub mod service;
 
 mod exit;

@@ -5,6 +5,7 @@ package `tierkeep`, because importing that would cost each command a tenth of a 
 agent some 10 MiB.
 """
 
+import os
 import signal
 import sys
 from importlib.machinery import PathFinder
@@ -16,8 +17,11 @@ def main() -> int:
     package = find_spec("tierkeep")
     folders = package.submodule_search_locations if package else None
     spec = PathFinder.find_spec("tierkeep._tierkeep", folders or [])
+    at = _subcommand()
+    if saves_folder := sys.argv[at : at + 1] in (["run"], ["put"]):
+        sys.argv[at + 1 : at + 1] = _folder_flags(folders or [])
     # Some steps of an export are written in Python.
-    if spec is None or spec.loader is None or "export" in sys.argv:
+    if spec is None or spec.loader is None or ("export" in sys.argv and not saves_folder):
         from tierkeep import _command
 
         return _command.main()
@@ -26,3 +30,22 @@ def main() -> int:
     # Python's own handler would act on Ctrl-C only after the command has ended.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     return int(extension.command(["tierkeep", *sys.argv[1:]]))
+
+
+def _subcommand() -> int:
+    """The index of the first argument after the global options."""
+    at = 1
+    while at < len(sys.argv) and sys.argv[at].startswith("-"):
+        at += 2 if sys.argv[at] in ("--ram-dir", "--option") else 1
+    return at
+
+
+def _folder_flags(folders: list[str]) -> list[str]:
+    """What `run` and `put` need from Python: the interpreter, and the job's name."""
+    flags = [f"--python={sys.executable}"]
+    spec = PathFinder.find_spec("_job_name", [f"{folder}/_settings" for folder in folders])
+    if spec and spec.loader:
+        spec.loader.exec_module(module := module_from_spec(spec))
+        if name := module.derived(os.environ):
+            flags.append(f"--derived-job={name}")
+    return flags

@@ -299,7 +299,9 @@ def pods_of(found: Object) -> Iterator[tuple[Object, dict[str, Any]]]:
             yield head | group["template"], group["template"]["spec"]["template"]["spec"]
 
 
-@pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "path", [*MANIFESTS, EXAMPLES.parent / "any-trainer/jobset.yaml"], ids=lambda path: path.name
+)
 def test_example_manifests_are_valid_and_documented(path: Path) -> None:
     wrong: list[str] = []
     for found in objects(path.read_text()):

@@ -19,14 +19,14 @@ SYSTEM_FILES = {
     "test_lab", "test_node", "test_node_removal", "test_node_notices", "test_object", "test_page",
     "test_page_states", "test_panels", "test_kube",
     "test_shared_folder", "test_slurm", "test_tenants", "test_job_agents", "test_setups",
-    "test_network_folders",
+    "test_network_folders", "test_folder_nodes",
 }  # fmt: skip
 #: These run jobs under other trainers, whose imports alone take most of the time.
 SYSTEM_FILES |= {
     "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
     "test_orbax", "test_torch_checkpointing",
 }  # fmt: skip
-LONG_FILES = {"test_gameday", "test_kube_faults", "test_lab_upgrade"}
+LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
 
 
 def tier_of_file(path: Path) -> str:

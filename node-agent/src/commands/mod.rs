@@ -28,7 +28,7 @@ use crate::{
     context::{Context, choose},
     device_plugin, doctor,
     exit::{Failure, NOT_FOUND, runs_below},
-    export, service, text,
+    export, folder, service, text,
 };
 
 /// Runs one command and returns its exit code.
@@ -36,6 +36,8 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     let ram_dir = cli.ram_dir.as_deref();
     let json = cli.json;
     match &cli.command {
+        Command::Run(args) => folder::run(cli, args),
+        Command::Put(args) => folder::put(cli, args, out),
         Command::Ls(args) => match &args.dest {
             Some(dest) => on(cli, out, dest, |c| ls::run(c, args)),
             None if args.cluster => runs::of_cluster(ram_dir, json, out),

@@ -4,7 +4,7 @@ use serde::Serialize;
 use tierkeep::{
     agent::client::reader::Access,
     error::Result as CoreResult,
-    format::paths::CheckpointKey,
+    format::paths::{ATTEMPTS, CheckpointKey},
     ids::Rank,
     restore::{copy::copy_out, reader::Reader},
 };
@@ -13,6 +13,7 @@ use super::{Context, choose};
 use crate::{
     cli::Restore,
     exit::{FAILED, Failure, OK, print_line},
+    folder,
     progress::Bar,
     text,
 };
@@ -52,21 +53,37 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         let readers = folders.map(|folder| Reader::open_with(folder, ram_dir, options));
         Reader::join(&readers.collect::<CoreResult<Vec<_>>>()?)?
     };
+    let wants_run = args.as_run
+        || args.to == args.dest
+        || args.to.to_string_lossy().contains("://")
+        || args.to.join(ATTEMPTS).is_dir();
     let mut tries = 0;
     let (key, copied) = loop {
         let (key, savers) = choose(&mut reader, &args.which)?;
-        let copied = total(&reader, &key, &savers).and_then(|bytes| {
-            let bar = Bar::new("copying", bytes);
-            let add = |bytes| bar.add(bytes);
-            copy_out(&reader, &key, &savers, &args.to, ram_dir, options, &add)
-        });
+        let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
+        let copied = match reader.shards(&key, &ranks) {
+            Ok(shards) if !wants_run && shards.iter().all(folder::has_files) => {
+                match folder::restore_files(shards, &args.to) {
+                    Ok(written) => return print_files(context, args, (&key, savers), written),
+                    Err(e) => Err(e),
+                }
+            }
+            Ok(shards) => {
+                let sizes = shards.iter().map(|shard| shard.manifest().payload.length);
+                let bar = Bar::new("copying", sizes.sum());
+                let add = |bytes| bar.add(bytes);
+                copy_out(&reader, &key, &savers, &args.to, ram_dir, options, &add)
+                    .map_err(Into::into)
+            }
+            Err(e) => Err(e.into()),
+        };
         match copied {
             Ok(copied) => break (key, copied),
             Err(e) => {
                 // A running job may have replaced this checkpoint by a newer one.
                 (reader, tries) = (reader.refreshed()?, tries + 1);
                 if tries > TRIES || choose(&mut reader, &args.which)?.0 == key {
-                    return Err(e.into());
+                    return Err(e);
                 }
             }
         }
@@ -103,8 +120,25 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
     Ok(OK)
 }
 
-fn total(reader: &Reader, key: &CheckpointKey, savers: &[u32]) -> CoreResult<u64> {
-    let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
-    let shards = reader.shards(key, &ranks)?;
-    Ok(shards.iter().map(|shard| shard.manifest().payload.length).sum())
+fn print_files(
+    context: &mut Context<'_>,
+    args: &Restore,
+    (key, savers): (&CheckpointKey, Vec<u32>),
+    (name, bytes): (String, u64),
+) -> Result<i32, Failure> {
+    let data = Data {
+        step: key.step.0,
+        attempt: key.attempt.number,
+        to: args.to.join(name).display().to_string(),
+        written_ranks: savers,
+        present_ranks: Vec::new(),
+        bytes,
+        resume: None,
+    };
+    if context.json {
+        text::json(context.out, &data)?;
+    } else {
+        writeln!(context.out, "{key}: {} written to {}", text::bytes(bytes), text::safe(&data.to))?;
+    }
+    Ok(OK)
 }

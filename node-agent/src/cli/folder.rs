@@ -1,0 +1,84 @@
+//! The arguments of `tierkeep run` and `tierkeep put`.
+
+use std::{ffi::OsString, path::PathBuf, time::Duration};
+
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    pub(crate) job: FolderJob,
+    /// The folder in which the trainer creates its steps
+    #[arg(long, value_name = "DIR")]
+    pub(crate) folder: PathBuf,
+    /// The name of a step's folder or file, as in 'step-{step}' or ckpt.pt; `*` and `?` are wildcards
+    /// [default: the names that known trainers use]
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) steps: Option<String>,
+    /// The file that the trainer writes last: inside the step or, if its name contains {step}, beside it.
+    /// If repeated, a step needs all of them
+    #[arg(long, value_name = "FILE")]
+    pub(crate) done: Vec<String>,
+    /// The file or link beside the steps that names the newest finished one, in place of --done
+    #[arg(long, value_name = "FILE", conflicts_with = "done")]
+    pub(crate) latest: Option<String>,
+    /// Only one node writes --done or --latest, after all nodes have finished the step
+    #[arg(long)]
+    pub(crate) one_marker: bool,
+    /// Only node 0 writes steps, as is usual with DDP
+    #[arg(long)]
+    pub(crate) one_writer: bool,
+    /// Restore only this node's and node 0's files, instead of all nodes' files
+    #[arg(long)]
+    pub(crate) own_files: bool,
+    /// Restart a failed command up to this many times
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) restarts: u32,
+    /// Warn about a step that is still unfinished after this time
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = humantime::parse_duration)]
+    pub(crate) warn_after: Duration,
+    /// The training command and its arguments, after `--`
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Put {
+    #[command(flatten)]
+    pub(crate) job: FolderJob,
+    /// The step, which must be newer than the run's newest
+    pub(crate) step: u64,
+    /// The step's folder or file
+    pub(crate) path: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct FolderJob {
+    /// The run's folder or bucket URL
+    #[arg(value_name = "RUN")]
+    pub(crate) dest: PathBuf,
+    /// For a run in a bucket: also keep checkpoints below this directory of the node
+    #[arg(long, value_name = "DIR")]
+    pub(crate) disk: Option<PathBuf>,
+    /// Continue if a bucket or a node that may have a newer step does not answer
+    #[arg(long)]
+    pub(crate) accept_older: bool,
+    /// The number of nodes that run this command [default: for `run`, the launcher's; else 1]
+    #[arg(long, value_name = "N")]
+    pub(crate) nodes: Option<u32>,
+    /// The number of this node, from 0 [default: the launcher's]
+    #[arg(long, value_name = "N")]
+    pub(crate) node_rank: Option<u32>,
+    /// Where node 0 listens for the other nodes [default: the launcher's master, at its port plus 100]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) coordinator: Option<String>,
+    /// How long to wait for the other nodes to start
+    #[arg(long, value_name = "TIME", default_value = "15min", value_parser = humantime::parse_duration)]
+    pub(crate) join_timeout: Duration,
+    /// From the Python package: its interpreter, which can start the job's own agents
+    #[arg(long, hide = true)]
+    pub(crate) python: Option<PathBuf>,
+    /// From the Python package: the scheduler's name for the job
+    #[arg(long, hide = true)]
+    pub(crate) derived_job: Option<String>,
+}

@@ -1,0 +1,134 @@
+//! Checks that a job can save on its nodes, and gives it its own agents if it needs them.
+//!
+//! The Python package has that plan for every `Checkpointer`, so a process of it runs beside this one
+//! (`python/tierkeep/_nodes/folder_job.py`). The stand-alone executable can only check.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tierkeep::{
+    Config,
+    agent::client::{Agent, agent_of, ask_for_peers},
+};
+
+use super::{
+    group::Group,
+    launcher::variable,
+    messages::{At, Result, failure},
+};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Message {
+    Gather(Value),
+    Error(String),
+    Plan(Plan),
+}
+
+/// The settings that the plan changes.
+#[derive(Deserialize)]
+struct Plan {
+    path: PathBuf,
+    agent: Option<PathBuf>,
+    replicas: Option<u32>,
+    redundancy: Option<String>,
+    disk_every: Option<u64>,
+    keep_last: Option<usize>,
+}
+
+/// The Python process. It ends with its input.
+pub(super) struct Planner(Child);
+
+impl Planner {
+    /// Changes `config` as the plan requires.
+    pub(super) fn start(
+        python: Option<&Path>,
+        (group, coordinator): (&Group, &str),
+        config: &mut Config,
+    ) -> Result<Option<Self>> {
+        let needs_agents = variable(&["TIERKEEP_AGENT"]).is_some_and(|agent| agent == "job")
+            || config.home().join("_job_agents").exists();
+        if group.nodes == 1 && !needs_agents {
+            return Ok(None);
+        }
+        let has_python = !group.gather(python.is_some())?.contains(&false);
+        let Some(python) = python.filter(|_| has_python) else {
+            return check(group, config, needs_agents).map(|()| None);
+        };
+        let mut command = Command::new(python);
+        command.args(["-m", "tierkeep._nodes.folder_job"]).env("PYTHONSAFEPATH", "1");
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        let mut planner = Self(command.spawn().at("start", python)?);
+        let bucket = config.bucket.as_ref();
+        planner.send(json!({
+            "path": config.destination.to_string_lossy(),
+            "coordinator": coordinator,
+            "rank": config.rank,
+            "world_size": config.world,
+            "savers": config.savers,
+            "attempt_id": config.attempt_id,
+            "ram_dir": config.ram_root.to_string_lossy(),
+            "object": bucket.map(|bucket| &bucket.url),
+            "storage_options": bucket.map(|bucket| &bucket.options),
+        }));
+        let output = planner.0.stdout.take().map(BufReader::new);
+        for line in output.into_iter().flat_map(BufRead::lines).map_while(|line| line.ok()) {
+            match serde_json::from_str(&line) {
+                Ok(Message::Gather(own)) => planner.send(group.gather(own)?),
+                Ok(Message::Error(why)) => return Err(failure(why)),
+                Ok(Message::Plan(plan)) => {
+                    (config.destination, config.agent) = (plan.path, plan.agent);
+                    config.replicas = plan.replicas.or(config.replicas);
+                    config.disk_every = plan.disk_every.unwrap_or(config.disk_every);
+                    config.keep_last = plan.keep_last.unwrap_or(config.keep_last);
+                    if let Some(redundancy) = plan.redundancy {
+                        config.redundancy = redundancy.parse()?;
+                    }
+                    return Ok(Some(planner));
+                }
+                Err(_) => {} // Python's start-up files may print anything.
+            }
+        }
+        Err(failure(format!("{} ended while it set up the job's agents", python.display())))
+    }
+
+    pub(super) fn send(&mut self, message: impl Into<Value>) {
+        if let Some(input) = &mut self.0.stdin {
+            // If the process has died, the agents still serve the job and end after it.
+            let _ = input.write_all(format!("{}\n", message.into()).as_bytes());
+        }
+    }
+}
+
+impl Drop for Planner {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
+    }
+}
+
+fn check(group: &Group, config: &Config, needs_agents: bool) -> Result<()> {
+    let has_peers = match agent_of(config, None)? {
+        // Opening the rank waits for an agent that does not answer yet.
+        Agent::At { socket, .. } => ask_for_peers(&socket, config.token_file.as_deref(), false)
+            .is_none_or(|names| !names.is_empty()),
+        _ => false,
+    };
+    let nodes = group.gather((has_peers, needs_agents))?;
+    if nodes.iter().all(|node| node.0)
+        || nodes.iter().all(|node| *node == (false, false))
+            && !config.is_bucket_only()
+            && group.owners(&config.home())?.iter().all(|owner| *owner == 0)
+    {
+        return Ok(());
+    }
+    Err(failure(
+        "this job needs a connected agent on every node, or a RUN in a folder that all nodes share. \
+         Or use the command from `pip install tierkeep`, which starts the job's own agents",
+    ))
+}

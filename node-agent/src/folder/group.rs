@@ -1,0 +1,231 @@
+//! Lets the nodes of a job exchange what they see in their folders: JSON lines over TCP, through node 0.
+//! It takes the place of a trainer's process group. It carries no files, and commits nothing.
+//!
+//! # Invariants
+//!
+//! - All nodes call [`Group::gather`] in the same order, and branch only on what it has returned.
+//! - After a connection has failed, every call fails on every node.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs},
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use rustix::net::sockopt;
+use serde::{Serialize, de::DeserializeOwned};
+use tierkeep::{
+    ids::Id,
+    util::clock::{Clock, Deadline, SystemClock},
+};
+
+use super::{
+    launcher::Position,
+    layout::OWN,
+    messages::{At, Result, failure, info},
+};
+use crate::text;
+
+const LINE_BYTES_MAX: u64 = 64 << 20;
+const CONNECT: Duration = Duration::from_secs(3);
+const RETRY: Duration = Duration::from_millis(20);
+/// A node whose kernel does not answer for this long is lost.
+const SILENCE_MS: u32 = 120_000;
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn new(stream: TcpStream) -> io::Result<Self> {
+        stream.set_nodelay(true)?;
+        sockopt::set_socket_keepalive(&stream, true)?;
+        sockopt::set_tcp_keepidle(&stream, CONNECT)?;
+        sockopt::set_tcp_keepintvl(&stream, CONNECT)?;
+        sockopt::set_tcp_user_timeout(&stream, SILENCE_MS)?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    fn send(&mut self, line: &str) -> io::Result<()> {
+        self.0.get_mut().write_all(format!("{line}\n").as_bytes())
+    }
+
+    fn receive(&mut self) -> io::Result<String> {
+        let mut line = String::new();
+        self.0.by_ref().take(LINE_BYTES_MAX).read_line(&mut line)?;
+        if line.pop() == Some('\n') { Ok(line) } else { Err(io::Error::other("it has ended")) }
+    }
+
+    fn greeting(&mut self) -> io::Result<String> {
+        self.0.get_ref().set_read_timeout(Some(CONNECT))?;
+        let line = self.receive()?;
+        self.0.get_ref().set_read_timeout(None).map(|()| line)
+    }
+}
+
+/// Clones are the same group.
+#[derive(Clone)]
+pub(super) struct Group {
+    pub(super) rank: usize,
+    pub(super) nodes: usize,
+    /// By the rank at the other end; or why the group has ended.
+    connections: Arc<Mutex<std::result::Result<BTreeMap<u32, Connection>, String>>>,
+}
+
+impl Group {
+    /// Waits for all nodes. They must have the same `settings`.
+    pub(super) fn join(position: &Position, settings: &str, wait: Duration) -> Result<Self> {
+        let Position { rank, nodes, coordinator } = position;
+        let mut connections = BTreeMap::new();
+        if *nodes > 1 {
+            let port = coordinator.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+            let port = port.ok_or_else(|| failure("--coordinator must be HOST:PORT"))?;
+            info(format_args!("node {rank} of {nodes} is waiting for the others at {coordinator}"));
+            let job = format!("tierkeep {}, {nodes} nodes, {settings}", env!("CARGO_PKG_VERSION"));
+            let deadline = Deadline::after(&SystemClock, wait);
+            let joined = match rank {
+                0 => accept(position, port, &job, deadline),
+                _ => connect(position, &job, deadline).map(|leader| [(0, leader)].into()),
+            };
+            connections = joined.map_err(|e| {
+                failure(format!(
+                    "the nodes could not meet at {coordinator}: {e}. Run the same command on \
+                     every node, and check --coordinator and --join-timeout"
+                ))
+            })?;
+        }
+        let connections = Arc::new(Mutex::new(Ok(connections)));
+        let group = Self { rank: *rank as usize, nodes: *nodes as usize, connections };
+        group.gather(()).map(|_| group)
+    }
+
+    /// The values of all nodes, by rank.
+    pub(super) fn gather<T: Serialize + DeserializeOwned>(&self, own: T) -> Result<Vec<T>> {
+        if self.nodes == 1 {
+            return Ok(vec![own]);
+        }
+        let mut state = self.connections.lock().map_err(|_| failure("a thread panicked"))?;
+        let (connections, mut other) = (state.as_mut().map_err(|why| failure(&*why))?, 0);
+        let mut exchange = || -> io::Result<Vec<T>> {
+            let mut line = serde_json::to_string(&own)?;
+            if let Some(leader) = connections.get_mut(&0) {
+                leader.send(&line)?;
+                line = leader.receive()?;
+            } else {
+                for (rank, connection) in connections.iter_mut() {
+                    other = *rank;
+                    line.extend([",", &connection.receive()?]);
+                }
+                for (rank, connection) in connections.iter_mut() {
+                    other = *rank;
+                    connection.send(&line)?;
+                }
+            }
+            Ok(serde_json::from_str(&format!("[{line}]"))?)
+        };
+        exchange().map_err(|e| {
+            let why = format!("lost the connection to tierkeep on node {other} ({e})");
+            *state = Err(why.clone());
+            failure(why)
+        })
+    }
+
+    /// Fails on all nodes if `own` is an error on any.
+    pub(super) fn all_succeed<T>(&self, own: Result<T>) -> Result<T> {
+        let errors = self.gather(own.as_ref().err().map(|failure| failure.why()));
+        let own = own?;
+        match errors?.into_iter().enumerate().find_map(|(rank, why)| Some((rank, why?))) {
+            Some((rank, why)) => Err(failure(format!("on node {rank}: {why}"))),
+            None => Ok(own),
+        }
+    }
+
+    /// Makes the other nodes' calls fail, so that they do not wait for this one.
+    pub(super) fn leave(&self) {
+        if let Ok(mut state) = self.connections.lock() {
+            *state = Err("this node has left the job".into());
+        }
+    }
+
+    /// A new random id, the same on all nodes.
+    pub(super) fn new_id(&self) -> Result<Id> {
+        Ok(self.gather(Id::random()?)?[0])
+    }
+
+    /// For each node, the lowest rank that sees the same directory at its `dir`.
+    pub(super) fn owners(&self, dir: &Path) -> Result<Vec<usize>> {
+        if self.nodes == 1 {
+            return Ok(vec![0]);
+        }
+        let id = self.new_id()?;
+        let probe = |rank| dir.join(format!("{OWN}-{id}-{rank}"));
+        let created = fs::create_dir_all(dir).and_then(|()| File::create(probe(self.rank)));
+        let owners = self.all_succeed(created.map(drop).at("write to", dir)).and_then(|()| {
+            self.gather((0..self.rank).find(|rank| probe(*rank).exists()).unwrap_or(self.rank))
+        });
+        let _ = fs::remove_file(probe(self.rank));
+        owners
+    }
+}
+
+fn accept(
+    position: &Position,
+    port: u16,
+    job: &str,
+    deadline: Deadline,
+) -> io::Result<BTreeMap<u32, Connection>> {
+    let listener = match position.coordinator.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_loopback() => TcpListener::bind(address),
+        // A host's own name may resolve to an address that other nodes do not use.
+        _ => TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port))),
+    }?;
+    listener.set_nonblocking(true)?;
+    let mut joined = BTreeMap::new();
+    while joined.len() + 1 < position.nodes as usize {
+        if deadline.left(&SystemClock).is_none() {
+            let missing: Vec<_> = (1..position.nodes).filter(|n| !joined.contains_key(n)).collect();
+            return Err(io::Error::other(format!("node {} did not come", text::ranges(&missing))));
+        }
+        let Ok(mut other) = listener.accept().and_then(|(stream, _)| Connection::new(stream))
+        else {
+            SystemClock.pause(RETRY);
+            continue;
+        };
+        let greeting = other.greeting().unwrap_or_default();
+        if let Some((rank, other_job)) = greeting.split_once(' ')
+            && let Ok(rank @ 1..) = rank.parse::<u32>()
+            && other.send(job).is_ok()
+            && other_job == job
+            && rank < position.nodes
+        {
+            joined.insert(rank, other); // A restarted node replaces its earlier self.
+        }
+    }
+    Ok(joined)
+}
+
+fn connect(position: &Position, job: &str, deadline: Deadline) -> io::Result<Connection> {
+    let greet = |address| -> io::Result<_> {
+        let mut leader = Connection::new(TcpStream::connect_timeout(&address, CONNECT)?)?;
+        leader.send(&format!("{} {job}", position.rank))?;
+        Ok((leader.greeting()?, leader))
+    };
+    let mut pause = RETRY;
+    loop {
+        let mut answer = Err(io::Error::other("the host name is unknown"));
+        for address in position.coordinator.to_socket_addrs().into_iter().flatten() {
+            answer = answer.or_else(|_| greet(address));
+        }
+        match answer {
+            Ok((other, leader)) if other == job => return Ok(leader),
+            Ok((other, _)) => {
+                return Err(io::Error::other(format!("node 0 has [{other}], this node [{job}]")));
+            }
+            Err(e) if deadline.left(&SystemClock).is_none() => return Err(e),
+            Err(_) => SystemClock.pause(pause),
+        }
+        pause = (pause + RETRY).min(CONNECT);
+    }
+}

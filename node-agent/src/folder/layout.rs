@@ -1,0 +1,399 @@
+//! How trainers name their steps, and how they mark a step as finished.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    fs,
+    mem::MaybeUninit,
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use serde::{Deserialize, Serialize};
+use tierkeep::util::glob;
+
+use super::{
+    formats::pickled_number,
+    listing::{Listing, digest, is_contained, modified_ns},
+    messages::{At, Result},
+};
+use crate::{
+    cli::Run,
+    exit::{Failure, USAGE},
+};
+
+/// How the names of tierkeep's own entries in the trainer's folder begin.
+pub(super) const OWN: &str = ".tierkeep";
+const STEP: &str = "{step}";
+const ORBAX: &str = "_CHECKPOINT_METADATA";
+const TRACKER: &str = "latest_checkpointed_iteration.txt";
+
+#[derive(Clone, Debug, PartialEq)]
+enum Marker {
+    /// All these files exist: inside the step or, with `{step}` in the name, beside it.
+    Files(Vec<String>),
+    /// This file beside the steps names the step.
+    Latest(String),
+    /// The step is a single file, or a folder that was renamed into place.
+    Itself,
+}
+
+#[derive(Clone, Debug)]
+struct Layout {
+    patterns: Vec<String>,
+    /// Any one of them marks a step.
+    markers: Vec<Marker>,
+}
+
+fn known_layouts() -> Vec<Layout> {
+    let file = |name: &str| Marker::Files(vec![name.into()]);
+    let latest = |name: &str| Marker::Latest(name.into());
+    let layout = |patterns: &str, markers: &[Marker]| Layout {
+        patterns: patterns.split(' ').map(Into::into).collect(),
+        markers: markers.into(),
+    };
+    let mut layouts = vec![
+        layout("checkpoint-{step}", &[file("trainer_state.json"), file(".metadata")]),
+        layout("global_step{step}", &[latest("latest")]), // DeepSpeed
+        layout("iter_{step}", &[latest(TRACKER)]),        // Megatron
+        layout("global_step_{step}", &[latest(TRACKER)]), // verl
+        // Lightning writes a file, or a folder with FSDP and DeepSpeed.
+        layout(
+            "*step={step}*.ckpt epoch=*.ckpt last.ckpt last-v*.ckpt",
+            &[file("meta.pt"), file("latest"), Marker::Itself],
+        ),
+    ];
+    // DCP, Orbax and DeepSpeed's tags leave the name to the script.
+    for pattern in ["step[-_]{step}", "checkpoint_{step}", "ckpt[-_]{step}", STEP] {
+        layouts.push(layout(pattern, &[file(".metadata"), file(ORBAX), latest("latest")]));
+    }
+    for stem in ["ckpt[-_]{step}", "checkpoint[-_]{step}", "step[-_]{step}", "ckpt", "checkpoint"] {
+        layouts.push(layout(&format!("{stem}.pt {stem}.pth"), &[Marker::Itself]));
+    }
+    layouts
+}
+
+/// If `name` matches: the digits at `{step}`, which are empty if the pattern has none.
+fn digits<'a>(pattern: &str, name: &'a str) -> Option<&'a str> {
+    let Some((before, after)) = pattern.split_once(STEP) else {
+        return glob::matches(pattern, name).then_some("");
+    };
+    let mut at = 0;
+    name.split_inclusive(|c: char| !c.is_ascii_digit()).find_map(|piece| {
+        let (start, number) = (at, piece.trim_end_matches(|c: char| !c.is_ascii_digit()));
+        at += piece.len();
+        let fits = number.parse::<u64>().is_ok()
+            && glob::matches(before, &name[..start])
+            && glob::matches(after, &name[start + number.len()..]);
+        fits.then_some(number)
+    })
+}
+
+fn version_of(file: &fs::Metadata) -> u64 {
+    digest((file.ino(), file.len(), modified_ns(file)))
+}
+
+/// An entry of the folder that has the name of a step.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Candidate {
+    pub(super) name: String,
+    /// `None`: the versions of this entry are counted.
+    pub(super) number: Option<u64>,
+    /// Changes whenever the marker is written. `None` without a marker.
+    pub(super) marker: Option<u64>,
+    /// Of the file, or of the marker inside the folder.
+    pub(super) modified_ns: i64,
+    pub(super) is_file: bool,
+}
+
+/// A small file beside the steps, by which the trainer finds the newest one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Pointer {
+    Text(String),
+    Link(String),
+}
+
+pub(super) type Pointers = BTreeMap<String, Pointer>;
+
+impl Pointer {
+    pub(super) fn read(path: &Path) -> Option<Self> {
+        let metadata = path.symlink_metadata().ok()?;
+        if metadata.is_symlink() {
+            return Some(Self::Link(path.read_link().ok()?.to_str()?.into()));
+        }
+        let is_small = metadata.is_file() && metadata.len() <= 64 << 10;
+        is_small.then(|| fs::read_to_string(path).ok().map(Self::Text))?
+    }
+
+    /// The name or the number of the step.
+    fn target(&self) -> &str {
+        let (Self::Text(text) | Self::Link(text)) = self;
+        text.trim().trim_end_matches('/').rsplit('/').next().unwrap_or_default()
+    }
+}
+
+/// The trainer's folder on this node.
+pub(super) struct Folder {
+    /// Without links.
+    pub(super) path: PathBuf,
+    layouts: Vec<Layout>,
+    /// The user has described the steps.
+    is_described: bool,
+    /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
+    names: HashMap<String, bool>,
+    events: Option<OwnedFd>,
+    /// Entries that were renamed into place, and not written to since.
+    renamed: HashSet<String>,
+    /// The versions of the entries at the command's start. None of them marks a step beside it.
+    pub(super) outdated: HashSet<u64>,
+}
+
+impl Folder {
+    pub(super) fn new(path: PathBuf) -> Self {
+        let (layouts, (names, renamed, outdated)) = (known_layouts(), Default::default());
+        Self { path, layouts, is_described: false, names, events: None, renamed, outdated }
+    }
+
+    /// Checks the flags, and creates the folder.
+    pub(super) fn described_by(args: &Run) -> Result<Self> {
+        let beside = args.done.iter().filter(|name| name.contains(STEP));
+        let mut beside = args.steps.iter().chain(&args.latest).chain(beside);
+        let wrong = beside.find(|name| name.contains('/') || !is_contained(name)).or_else(|| {
+            let has_braces = |name: &str| name.replacen(STEP, "", 1).contains(['{', '}']);
+            let is_wrong = |name: &&String| !is_contained(name) || name.contains('*');
+            args.done.iter().find(is_wrong).or(args.steps.as_ref().filter(|name| has_braces(name)))
+        });
+        if let Some(name) = wrong {
+            let hint = "--steps and --latest name entries directly in --folder, with at most one \
+                        {step}; --done is a path inside a step, without wildcards";
+            return Err(Failure::own(USAGE, format!("{name:?} is not a valid name"), hint));
+        }
+        if args.folder.to_string_lossy().contains("://") {
+            let hint = "let the trainer write to a directory, and give the bucket as RUN";
+            return Err(Failure::own(USAGE, "--folder cannot be a URL", hint));
+        }
+        fs::create_dir_all(&args.folder).at("create", &args.folder)?;
+        rustix::fs::access(&args.folder, rustix::fs::Access::WRITE_OK).at("write", &args.folder)?;
+        let mut folder = Self::new(args.folder.canonicalize().at("open", &args.folder)?);
+        if let Some(pattern) = &args.steps {
+            let known = folder.find(&pattern.replace(STEP, "1")).map(|(it, _)| it.markers.clone());
+            let usual = ["trainer_state.json", ".metadata", ORBAX];
+            let usual = usual.map(|name| Marker::Files(vec![name.into()]));
+            let mut markers = known.unwrap_or(usual.into());
+            markers.push(Marker::Itself);
+            folder.layouts = vec![Layout { patterns: vec![pattern.clone()], markers }];
+            folder.is_described = true;
+        }
+        let done = (!args.done.is_empty()).then(|| Marker::Files(args.done.clone()));
+        if let Some(marker) = done.or(args.latest.clone().map(Marker::Latest)) {
+            folder.layouts.iter_mut().for_each(|layout| layout.markers = vec![marker.clone()]);
+        }
+        folder.events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+        Ok(folder)
+    }
+
+    fn find<'a>(&self, name: &'a str) -> Option<(&Layout, &'a str)> {
+        self.layouts.iter().find_map(|layout| {
+            Some((layout, layout.patterns.iter().find_map(|pattern| digits(pattern, name))?))
+        })
+    }
+
+    pub(super) fn number_in(&self, name: &str) -> Option<u64> {
+        self.find(name)?.1.parse().ok()
+    }
+
+    /// From now on only entries that are named like `name` are steps.
+    pub(super) fn keep_layout_of(&mut self, name: &str) {
+        if let Some((layout, _)) = self.find(name) {
+            self.layouts = vec![layout.clone()];
+            self.names.clear();
+        }
+    }
+
+    /// The steps in the folder, from number `first` on.
+    pub(super) fn scan(&mut self, first: u64) -> Result<Vec<Candidate>> {
+        self.read_events();
+        let mut before = std::mem::take(&mut self.names);
+        let entries = match fs::read_dir(&self.path) {
+            // Some trainers delete their folder, and create it again.
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+            other => other.at("list", &self.path)?,
+        };
+        for name in entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()) {
+            let is_step = || !name.starts_with(OWN) && self.find(&name).is_some();
+            let is_step = before.remove(&name).unwrap_or_else(is_step);
+            self.names.insert(name, is_step);
+        }
+        let names = self.names.iter().filter(|(_, is_step)| **is_step).map(|(name, _)| name);
+        let names = names.filter(|name| self.number_in(name).is_none_or(|number| number >= first));
+        Ok(names.filter_map(|name| self.candidate(name)).collect())
+    }
+
+    /// The names that the last scan has found, and whether each is named like a step.
+    pub(super) fn names(&self) -> &HashMap<String, bool> {
+        &self.names
+    }
+
+    pub(super) fn outdate_markers(&mut self) {
+        let found =
+            self.names.keys().filter_map(|name| self.path.join(name).symlink_metadata().ok());
+        self.outdated = found.map(|file| version_of(&file)).collect();
+    }
+
+    fn read_events(&mut self) {
+        let Some(events) = &self.events else { return };
+        // Repeated, because the folder may be a new one. Without a watch, no rename counts as a marker.
+        let flags = WatchFlags::MOVE | WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::DELETE;
+        let _ = inotify::add_watch(events, &self.path, flags);
+        let mut buffer = [MaybeUninit::uninit(); 1024];
+        let mut reader = inotify::Reader::new(events, &mut buffer);
+        while let Ok(event) = reader.next() {
+            match event.file_name().map(|name| name.to_string_lossy().into_owned()) {
+                Some(name) if event.events().contains(ReadFlags::MOVED_TO) => {
+                    self.renamed.insert(name);
+                }
+                Some(name) => drop(self.renamed.remove(&name)),
+                None => self.renamed.clear(), // Events were lost.
+            }
+        }
+    }
+
+    /// Whether more than its existence shows that the single file `name` is finished.
+    pub(super) fn is_vouched_for(&mut self, name: &str) -> bool {
+        self.read_events();
+        self.renamed.contains(name)
+            || self.find(name).is_some_and(|(layout, _)| !layout.markers.contains(&Marker::Itself))
+    }
+
+    pub(super) fn candidate(&self, name: &str) -> Option<Candidate> {
+        let (path, (layout, digits)) = (self.path.join(name), self.find(name)?);
+        let metadata = path.symlink_metadata().ok()?;
+        let is_file = metadata.is_file();
+        let may_be_file = self.is_described || name.contains('.');
+        if !(metadata.is_dir() || is_file && may_be_file) {
+            return None;
+        }
+        let modified = std::cell::Cell::new(0);
+        let version = |file: &Path| {
+            let found = file.symlink_metadata().ok()?;
+            let is_pending = file.ends_with(ORBAX)
+                && fs::read_to_string(file).ok()?.contains("\"commit_timestamp_nsecs\": null");
+            if file.starts_with(&path) {
+                modified.set(modified_ns(&found));
+            } else if self.outdated.contains(&version_of(&found)) {
+                return None;
+            }
+            (!is_pending).then(|| version_of(&found))
+        };
+        let mut number = digits.parse().ok();
+        let marker = layout.markers.iter().find_map(|marker| match marker {
+            Marker::Files(files) => files.iter().try_fold(0, |sum, file| {
+                let dir = if file.contains(STEP) { &self.path } else { &path };
+                Some(sum ^ version(&dir.join(file.replace(STEP, digits)))?)
+            }),
+            Marker::Latest(file) => {
+                let file = self.path.join(file);
+                let (version, pointer) = (version(&file)?, Pointer::read(&file)?);
+                let has_number = number.is_some() && pointer.target().parse().ok() == number;
+                (has_number || pointer.target() == name).then_some(version)
+            }
+            Marker::Itself if is_file => version(&path),
+            Marker::Itself => self.renamed.contains(name).then(|| metadata.ino()),
+        });
+        // A folder named `2026` is no step unless its content shows that.
+        let has_content = || [ORBAX, "__0_0.distcp"].iter().any(|file| path.join(file).exists());
+        if digits == name && !self.is_described && marker.is_none() && !has_content() {
+            return None;
+        }
+        if number.is_none() && name.ends_with(".ckpt") {
+            let inside = ["meta.pt", "checkpoint/mp_rank_00_model_states.pt"];
+            let mut files = [path.clone()].into_iter().chain(inside.map(|file| path.join(file)));
+            number = files.find_map(|file| pickled_number(&file, "global_step"));
+        }
+        let modified_ns = if is_file { modified_ns(&metadata) } else { modified.get() };
+        Some(Candidate { name: name.into(), number, marker, modified_ns, is_file })
+    }
+
+    /// Why the step `name` does not count as marked.
+    pub(super) fn missing_marker(&self, name: &str) -> String {
+        match self.find(name).and_then(|(layout, _)| layout.markers.first()) {
+            Some(Marker::Files(files)) => format!("it has no {}", files.join(" or no ")),
+            Some(Marker::Latest(file)) => format!("{file} does not name it"),
+            _ => "it was not renamed into place".into(),
+        }
+    }
+
+    /// Whether a finished step keeps its marker after a newer one is finished.
+    pub(super) fn has_lasting_marker(&self, name: &str) -> bool {
+        let lasts = |marker: &Marker| match marker {
+            Marker::Files(_) => true,
+            Marker::Latest(file) => !self.names.contains_key(file),
+            Marker::Itself => false,
+        };
+        self.find(name).is_some_and(|(layout, _)| layout.markers.iter().all(lasts))
+    }
+
+    /// The trainer's "latest" files as they must read for the step `name`, and its markers beside it.
+    pub(super) fn pointers(&self, name: &str) -> Pointers {
+        let Some((layout, digits)) = self.find(name) else { return Pointers::new() };
+        let is_marker = |file: &str| {
+            layout.markers.iter().any(|marker| match marker {
+                Marker::Files(files) => {
+                    files.iter().any(|it| it.contains(STEP) && it.replace(STEP, digits) == file)
+                }
+                Marker::Latest(latest) => latest == file,
+                Marker::Itself => false,
+            })
+        };
+        let pointer = |file: &String| {
+            let (is_marker, stem) = (is_marker(file), file.split('.').next()?);
+            let is_usual =
+                ["latest", "last", "latest_checkpoint", "last_checkpoint"].contains(&stem);
+            let is_pointer = file != name && (is_marker || is_usual || file == TRACKER);
+            let found = is_pointer.then(|| Pointer::read(&self.path.join(file)))??;
+            let old = found.target();
+            let new = match (self.find(old), old.parse::<u64>(), digits.parse::<u64>()) {
+                (_, Ok(_), Ok(number)) if digits != name => number.to_string(),
+                (Some(_), ..) => name.into(),
+                _ => return is_marker.then_some(found),
+            };
+            let (Pointer::Text(text) | Pointer::Link(text)) = &found;
+            let text =
+                text.rsplit_once(old).map(|(before, after)| [before, &new, after].concat())?;
+            Some(if let Pointer::Text(_) = found {
+                Pointer::Text(text)
+            } else {
+                Pointer::Link(text)
+            })
+        };
+        self.names.keys().filter_map(|file| Some((file.clone(), pointer(file)?))).collect()
+    }
+}
+
+/// Files that each process writes, possibly after another process has written the marker.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct RankFiles {
+    pub(super) found: u64,
+    /// In all nodes together; 0 if this node cannot know.
+    pub(super) expected: u64,
+}
+
+/// The Trainer's random states, or else the optimizer states of ZeRO.
+pub(super) fn rank_files(folder: &Path, listing: &Listing) -> RankFiles {
+    let named = |part: &'static str, end: &'static str| {
+        listing.keys().filter(move |name| name.ends_with(end) && name.contains(part))
+    };
+    let number = |end, key| pickled_number(&folder.join(named("", end).next()?), key);
+    let (found, expected) = match named("/rng_state_", ".pth").count() {
+        0 if listing.keys().next().is_some_and(|step| step.starts_with("checkpoint-")) => (0, None),
+        0 => {
+            let size = |key| number("_model_states.pt", key);
+            let sizes = size("dp_world_size").zip(size("mp_world_size"));
+            let found = named("zero_pp_rank_", "_optim_states.pt").count();
+            (found, sizes.map(|(data, model)| data.saturating_mul(model)))
+        }
+        found => (found, number("/training_args.bin", "num_processes")),
+    };
+    RankFiles { found: found as u64, expected: expected.filter(|_| found > 0).unwrap_or(0) }
+}

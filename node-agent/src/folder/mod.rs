@@ -1,0 +1,39 @@
+//! `tierkeep run` and `tierkeep put`: checkpoints from the folder of a trainer that does not know tierkeep.
+//!
+//! Each node is one rank of an ordinary run, and its files of a step are its shard. This module decides when
+//! files are a finished step. Commit, replicas, disk, bucket, retention and the resume point are the core's.
+//!
+//! # Invariants
+//!
+//! - A step is saved only on evidence that it is finished: its marker exists, every node has its part, and
+//!   no file is open for writing or truncated (`watch`).
+//! - No node publishes its shard unless the files of all nodes were the same before and after they were
+//!   read (`rank`).
+//! - No file of the user is deleted or overwritten. What is in the way is moved aside (`unpack`).
+//! - No link in a step is followed, and no name in a checkpoint leads out of the folder (`shard`).
+//! - Before the command starts, any failure ends the job on all nodes. Afterwards no failure of tierkeep
+//!   ends the command, or changes its exit code (`supervise`).
+
+mod supervise;
+mod manual;
+mod prepare;
+mod watch;
+mod child;
+
+mod rank;
+mod agents;
+mod group;
+mod launcher;
+
+mod unpack;
+mod shard;
+mod layout;
+mod listing;
+mod formats;
+mod messages;
+
+pub(crate) use self::{
+    manual::{put, restore_files},
+    shard::has_files,
+    supervise::run,
+};

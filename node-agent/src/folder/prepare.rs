@@ -1,0 +1,210 @@
+//! Makes the folder ready for a start of the command.
+//!
+//! # Invariants
+//!
+//! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
+//! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
+//!   come from different starts.
+
+use std::{fs, path::PathBuf};
+
+use tierkeep::{ErrorKind, ids::Rank, restore::shard::ShardReader, util::files::write_note};
+
+use super::{
+    layout::{OWN, Pointer},
+    listing::{check_formats, count_files, last_modified_ns, list},
+    messages::{At, Result, failure, info, warn},
+    shard::FileShard,
+    unpack::{Merged, move_aside},
+    watch::{Newest, Phase, Sighting, UNPROVEN, Watcher},
+};
+use crate::exit::Failure;
+
+/// With a folder on each node, this file there names the start and the rank that have last used it.
+const LAST_START: &str = "start";
+
+impl Watcher<'_> {
+    /// Returns the path of the step to resume from, which is empty if there is none.
+    pub(super) fn prepare(&mut self, is_restart: bool) -> Result<PathBuf> {
+        self.folder.outdated.clear();
+        let mut damaged = None;
+        loop {
+            let found = self.rank.resume()?;
+            let key = found.as_ref().map(|shard| shard.key.clone());
+            let done = self.prepare_from(found, is_restart);
+            let is_damaged = matches!(&done, Err(Failure::Core { error, .. }) if error.kind() == ErrorKind::Corrupt);
+            let any_damaged =
+                self.rank.group.gather(is_damaged).is_ok_and(|all| all.contains(&true));
+            match done {
+                Ok(true) => break,
+                Ok(false) => {}
+                // The core has marked the checkpoint, so the next attempt skips it.
+                Err(e) if any_damaged && key != damaged => {
+                    warn(e.why());
+                    damaged = key;
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        self.reset()?;
+        Ok(self.newest.as_ref().map(|it| self.folder.path.join(&it.name)).unwrap_or_default())
+    }
+
+    /// Returns false if the run has got a newer checkpoint, whose parts the nodes must now exchange.
+    fn prepare_from(&mut self, found: Option<ShardReader>, is_restart: bool) -> Result<bool> {
+        let group = self.rank.group.clone();
+        let number = found.as_ref().map(|shard| shard.step().0);
+        let savers = found.as_ref().map_or(0, |shard| shard.manifest().identity.savers.len());
+        let shards =
+            group.all_succeed(found.map_or(Ok(Vec::new()), |own| self.open_shards(own)))?;
+        let merged = group.all_succeed(number.map(|_| Merged::of(&shards)).transpose())?;
+        let entries = merged.as_ref().map(|merged| &merged.index.entries);
+        let facts = entries.map(|entries| (count_files(entries), last_modified_ns(entries)));
+        let (files, saved_ns) = group.gather(facts)?[0].unwrap_or((0, i64::MIN));
+        self.newest = None;
+        if let Some((number, name)) = number.zip(merged.as_ref().map(|it| it.index.name.clone())) {
+            self.folder.keep_layout_of(&name);
+            self.newest = Some(Newest { number, name, files });
+        }
+        let mut newer = self.survey(0)?;
+        let has_numbers = newer.iter().any(|it| it.step.number.is_some());
+        newer.retain(|it| match it.step.number {
+            None => !has_numbers && it.step.modified_ns > saved_ns,
+            found => found > number,
+        });
+        newer.reverse();
+        let is_adopted = self.is_from_one_start()? && self.save_first(&newer, Phase::NotStarted)?;
+        if is_adopted && !self.rank.has_one_folder() {
+            return Ok(false);
+        }
+        if self.newest.is_none() && !is_restart {
+            self.check_understood(&newer)?;
+        }
+        let steps = self.survey(0)?;
+        let merged = merged.filter(|_| !is_adopted);
+        let write = || {
+            self.clear(&steps)?;
+            merged.iter().try_for_each(|merged| self.restore(merged, &shards, savers))
+        };
+        group.all_succeed(if self.rank.owns_folder() { write() } else { Ok(()) })?;
+        let tiers: Vec<_> = shards.into_iter().map(FileShard::finish).collect();
+        match (&self.newest, tiers.first().filter(|_| !is_adopted)) {
+            (Some(it), Some(tier)) => {
+                info(format_args!("restored {} from the {tier} tier", it.name))
+            }
+            (Some(it), None) => info(format_args!("resuming from {} in the folder", it.name)),
+            (None, _) => info("the run has no checkpoint yet"),
+        }
+        Ok(true)
+    }
+
+    /// This node's shard comes first.
+    fn open_shards(&self, own: ShardReader) -> Result<Vec<FileShard>> {
+        let (savers, owners) = (&own.manifest().identity.savers, &self.rank.owners);
+        let wants_all = !self.args.own_files || savers.len() != owners.len();
+        let is_wanted = |rank: &u32| {
+            let is_near = |owner: &usize| [0, self.rank.group.rank].contains(owner);
+            let is_near = owners.get(*rank as usize).is_some_and(is_near);
+            self.rank.owns_folder() && *rank != own.rank.0 && (wants_all || is_near)
+        };
+        let others: Vec<_> = savers.iter().copied().filter(is_wanted).map(Rank).collect();
+        let others = if others.is_empty() { Vec::new() } else { own.find_rest(&others)? };
+        [own].into_iter().chain(others).map(FileShard::open).collect()
+    }
+
+    fn restore(&self, merged: &Merged<'_>, shards: &[FileShard], savers: usize) -> Result<()> {
+        let (folder, name, group) = (&self.folder.path, &merged.index.name, &self.rank.group);
+        while !merged.write(folder)? {
+            move_aside(folder, name, "it differs from the run's checkpoint")?;
+        }
+        for shard in shards {
+            let has_own_folder = savers == group.nodes
+                && self.rank.owners.get(shard.rank as usize) != Some(&group.rank);
+            if !has_own_folder && let Some(file) = merged.conflict(shard, folder)? {
+                return Err(failure(format!(
+                    "{savers} nodes have saved different files as {file}, and files are not \
+                     resharded: resume on {savers} nodes, each with a folder of its own"
+                )));
+            }
+        }
+        merged.write_pointers(folder)
+    }
+
+    /// Refuses to start a run from nothing beside steps that may well be complete.
+    fn check_understood(&self, steps: &[Sighting]) -> Result<()> {
+        let Some(name) = steps.first().map(|it| &it.step.name) else { return Ok(()) };
+        match self.pending.get(name).map(|pending| &pending.why) {
+            Some(why) if steps.len() > 1 || why == UNPROVEN => Err(failure(format!(
+                "{} has steps, but none is known to be finished. The newest is {name}: {why}. If it \
+                 is complete, correct the flags or save it with `tierkeep put`; if not, move the \
+                 steps away",
+                self.folder.path.display()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Moves aside what the trainer must not resume from.
+    fn clear(&self, steps: &[Sighting]) -> Result<()> {
+        let (folder, newest) = (&self.folder.path, self.newest.as_ref());
+        for sighting in steps.iter().filter(|it| newest.is_none_or(|new| new.name != it.step.name))
+        {
+            let (name, number) = (&sighting.step.name, sighting.step.number);
+            let why = if let Some(pending) = self.pending.get(name) {
+                pending.why.clone()
+            } else if number > newest.map(|newest| newest.number) {
+                "it is not known to be finished on all nodes".into()
+            } else if sighting.step.is_file {
+                let Err(e) = check_formats(folder, &list(folder, name)?) else { continue };
+                e.why()
+            } else if !sighting.is_marked()
+                && self.rank.has_one_folder()
+                && self.folder.has_lasting_marker(name)
+            {
+                self.folder.missing_marker(name)
+            } else {
+                continue;
+            };
+            for (file, pointer) in self.folder.pointers(name) {
+                if Pointer::read(&folder.join(&file)) == Some(pointer) && sighting.is_marked() {
+                    move_aside(folder, &file, &format!("it belongs to {name}"))?;
+                }
+            }
+            move_aside(folder, name, &why)?;
+        }
+        let mut names =
+            self.folder.names().keys().filter(|it| it.contains(".orbax-checkpoint-tmp"));
+        names.try_for_each(|name| move_aside(folder, name, "Orbax has not committed it"))
+    }
+
+    fn is_from_one_start(&self) -> Result<bool> {
+        let text = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
+        let texts = self.rank.group.gather(text)?;
+        let id = texts[0].as_ref().and_then(|text| text.split(' ').next());
+        let expected =
+            self.rank.owners.iter().map(|owner| id.map(|id| self.start_text(id, *owner)));
+        Ok(texts.iter().cloned().eq(expected))
+    }
+
+    fn start_text(&self, id: &str, owner: usize) -> String {
+        format!("{id} {owner}/{}", self.rank.group.nodes)
+    }
+
+    /// Returns false while the folder is empty, because some trainers refuse a folder with other files.
+    pub(super) fn record_start(&self, id: &str) -> Result<bool> {
+        let own = self.folder.path.join(OWN);
+        if self.rank.has_one_folder() {
+            let _ = fs::remove_file(own.join(LAST_START));
+        } else if self.rank.owns_folder() {
+            if self.folder.names().is_empty() {
+                return Ok(false);
+            }
+            fs::create_dir_all(&own).at("create", &own)?;
+            write_note(
+                &own.join(LAST_START),
+                self.start_text(id, self.rank.group.rank).as_bytes(),
+            )?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,260 @@
+//! This node as one rank of an ordinary run.
+
+use std::{path::Path, sync::mpsc, thread::JoinHandle, time::Duration};
+
+use tierkeep::{
+    Checkpointer, Config, Hint, Level, Save, StartOptions,
+    catalog::resume_point::SILENT_TIER,
+    config::{bucket::Bucket, extra::ExtraConfig},
+    ids::Step,
+    restore::{fill::ShardRestore, shard::ShardReader},
+    util::{
+        clock::{Clock, Deadline, SystemClock},
+        events::Severity,
+    },
+};
+
+use super::{
+    agents::Planner,
+    group::Group,
+    launcher::{Position, variable},
+    listing::{Entry, last_modified_ns, leaves_step, list},
+    messages::{Result, error, failure, info, warn},
+    shard::{self, Index},
+};
+use crate::{
+    cli::{Cli, FolderJob},
+    exit::{FAILED, Failure, USAGE},
+    progress::Bar,
+    text,
+};
+
+/// How long closing waits for copies that make no progress.
+const CLOSE: Duration = Duration::from_secs(1800);
+/// The same if nodes are lost, without which those copies may never end.
+const CLOSE_ALONE: Duration = Duration::from_secs(10);
+/// Two writes within one tick of the kernel's clock give a file the same time.
+const CLOCK_TICK_MS: u64 = 20;
+
+pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
+    let mut config = Config::new(&job.dest)?;
+    if config.bucket.is_none() && (job.disk.is_some() || !cli.options.is_empty()) {
+        let why = format!("{} is a directory", job.dest.display());
+        return Err(Failure::own(USAGE, why, "--disk and --option are only for a run in a bucket"));
+    }
+    if let Some((disk, bucket)) = job.disk.as_ref().zip(config.bucket.clone()) {
+        config = Config::new(&disk.join(config.destination.file_name().unwrap_or_default()))?;
+        config.bucket = Some(Bucket::new(&bucket.url, config.disk_every)?);
+    }
+    if let Some(bucket) = &mut config.bucket {
+        bucket.options = cli.options.iter().cloned().collect();
+    }
+    if let Some(dir) = &cli.ram_dir {
+        config.ram_root = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+    }
+    config.never_skips = true;
+    config.check()?;
+    Ok(config)
+}
+
+pub(super) struct Rank {
+    pub(super) group: Group,
+    /// For each node, the lowest rank that shares its folder.
+    pub(super) owners: Vec<usize>,
+    handle: Checkpointer,
+    planner: Option<Planner>,
+    logger: JoinHandle<()>,
+    accepts_older: bool,
+    /// The newest step that this attempt has resumed from or may have published.
+    newest: Option<u64>,
+    save: Option<Save>,
+}
+
+impl Rank {
+    /// Waits for the other nodes, which must have the same `settings`.
+    pub(super) fn open(
+        (job, mut config): (&FolderJob, Config),
+        position: &Position,
+        folder: &Path,
+        settings: &str,
+    ) -> Result<Self> {
+        let settings = format!("{:?}, {settings}", job.dest);
+        let group = Group::join(position, &settings, job.join_timeout)?;
+        let owners = group.owners(folder)?;
+        (config.rank, config.world) = (position.rank, position.nodes);
+        config.savers = (0..position.nodes).collect();
+        config.attempt_id = (group.nodes > 1).then(|| group.new_id()).transpose()?;
+        let mut planner =
+            Planner::start(job.python.as_deref(), (&group, &position.coordinator), &mut config)?;
+        let mut extra = ExtraConfig::from_env()?;
+        extra.job.derived.clone_from(&job.derived_job);
+        let agent = config.agent.take().map(|agent| agent.into_os_string());
+        let handle = Checkpointer::find_with(config, extra, agent.as_deref());
+        let handle = group.all_succeed(handle.map_err(Into::into))?;
+        planner.iter_mut().for_each(|planner| planner.send("opened"));
+        let events = handle.event_log().clone();
+        let logger = std::thread::spawn(move || {
+            while let Ok(event) = events.next(CLOSE) {
+                match event {
+                    Some(event) if event.kind == "save_failed" => {} // `save` returns it.
+                    Some(event) if event.severity == Severity::Error => error(event.text),
+                    Some(event) if event.severity == Severity::Warning => warn(event.text),
+                    _ => {}
+                }
+            }
+        });
+        let is_on = |value: String| ["1", "true", "on", "yes"].contains(&&*value.to_lowercase());
+        let accepts_older =
+            job.accept_older || variable(&["TIERKEEP_ACCEPT_OLDER"]).is_some_and(is_on);
+        Ok(Self { group, owners, handle, planner, logger, accepts_older, newest: None, save: None })
+    }
+
+    /// Whether this node is the first of those that share its folder.
+    pub(super) fn owns_folder(&self) -> bool {
+        self.owners[self.group.rank] == self.group.rank
+    }
+
+    pub(super) fn has_one_folder(&self) -> bool {
+        self.owners.iter().all(|owner| *owner == 0)
+    }
+
+    /// Begins an attempt. Returns this node's shard of the newest checkpoint.
+    pub(super) fn resume(&mut self) -> Result<Option<ShardReader>> {
+        let found = self.begin(StartOptions::default(), self.accepts_older)?;
+        let mut skipped = self.handle.attempt().into_iter().flat_map(|record| record.passed_over);
+        match skipped.find(|why| found.is_none() && why.contains(SILENT_TIER)) {
+            Some(tier) => Err(failure(format!(
+                "no checkpoint was found, and --accept-older does not start at step 0 without {tier}"
+            ))),
+            None => Ok(found),
+        }
+    }
+
+    fn begin(&mut self, mut options: StartOptions, older: bool) -> Result<Option<ShardReader>> {
+        options.wish.accept_older = older;
+        let found = self.handle.begin(&options).map_err(|e| match e.hint() {
+            Some(Hint::AcceptOlder) => {
+                let hint = "--accept-older resumes from the newest step in reach, if there is one";
+                Failure::own(FAILED, e.chain(), hint)
+            }
+            _ => e.into(),
+        });
+        let found = self.group.all_succeed(found)?;
+        (self.newest, self.save) = (found.as_ref().map(|shard| shard.step().0), None);
+        found.iter().try_for_each(shard::check_has_files)?;
+        Ok(found)
+    }
+
+    /// Nodes that share a folder divide its files, the largest first.
+    fn share_of(&self, all: &Index) -> Index {
+        let own = self.group.rank;
+        let sharing = (0..self.group.nodes).filter(|rank| self.owners[*rank] == self.owners[own]);
+        let mut loads: Vec<_> = sharing.map(|rank| (0, rank)).collect();
+        let mut files: Vec<_> = all.entries.iter().filter(|(_, it)| it.bytes() > 0).collect();
+        files.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.bytes()));
+        let mut share = all.clone();
+        for (name, entry) in files {
+            let Some((load, rank)) = loads.iter_mut().min() else { break };
+            *load += entry.bytes();
+            if *rank != own {
+                share.entries.remove(name);
+            }
+        }
+        share
+    }
+
+    /// Saves the files of `index` on all nodes. Returns false, and publishes nothing, if on any node they
+    /// have changed since they were listed, or if `confirm` returns false after they were read.
+    pub(super) fn save(
+        &mut self,
+        step: u64,
+        folder: &Path,
+        index: &Index,
+        confirm: impl FnOnce() -> bool + Send + 'static,
+    ) -> Result<bool> {
+        if self.newest >= Some(step) {
+            // The old version must outlast a crash before the new one is complete.
+            let level = self.last_level();
+            let _ = self.save.as_ref().map(|save| save.poll(level, false, CLOSE_ALONE));
+            drop(self.begin(StartOptions::replacing(Step(step)), true)?.map(ShardRestore::of));
+        }
+        self.planner.iter_mut().for_each(|planner| planner.send("saving"));
+        let modified_ms = last_modified_ns(&index.entries).unsigned_abs() / 1_000_000;
+        let age_ms = SystemClock.unix_ms().saturating_sub(modified_ms);
+        SystemClock.pause(Duration::from_millis(CLOCK_TICK_MS.saturating_sub(age_ms)));
+        let vote = |group: &Group, own: Result<bool>| -> Result<bool> {
+            Ok(!group.gather(group.all_succeed(own)?)?.contains(&false))
+        };
+        let (voted, votes) = mpsc::channel();
+        let (group, dir, listed) = (self.group.clone(), folder.to_owned(), index.clone());
+        let after_read = Box::new(move |read: Result<()>| {
+            let is_same = listed.entries.is_empty()
+                || list(&dir, &listed.name).is_ok_and(|now| now == listed.entries);
+            let all = vote(&group, if is_same { read.map(|()| confirm()) } else { Ok(false) });
+            let publishes = matches!(all, Ok(true));
+            voted.send(all).is_ok() && publishes
+        });
+        let request = shard::request(step, folder, self.share_of(index), after_read);
+        // SAFETY: the request owns the memory that it points to.
+        let save = unsafe { self.handle.save(request) };
+        let save = save.and_then(|it| it.poll(Level::Staged, true, Duration::ZERO).map(|_| it));
+        let Ok(all) = votes.try_recv() else {
+            return vote(&self.group, save.map(|_| false).map_err(Into::into)); // There was no slot.
+        };
+        if !all? {
+            return Ok(false);
+        }
+        self.newest = Some(step);
+        let save = self.group.all_succeed(save.map_err(Into::into))?;
+        self.group.all_succeed(reached(&save, Level::Ram, self.handle.config().peer_wait))?;
+        let size = text::bytes(save.progress().bytes);
+        info(format_args!("saved {} as step {step} ({size})", index.name));
+        self.save = Some(save);
+        let leaves = |name, entry: &_| matches!(entry, Entry::Link(to) if leaves_step(name, to));
+        if let Some((name, _)) = index.entries.iter().find(|(name, entry)| leaves(name, entry)) {
+            warn(format_args!(
+                "{name} links out of its step: the link is saved, its target is not"
+            ));
+        }
+        Ok(true)
+    }
+
+    fn last_level(&self) -> Level {
+        if self.handle.config().bucket.is_some() { Level::Object } else { Level::Disk }
+    }
+
+    /// Waits until the newest step is in all tiers. Unless the job `is_over`, agents keep it in RAM too.
+    pub(super) fn close(mut self, is_over: bool) -> Result<()> {
+        let (handle, level) = (&self.handle, self.last_level());
+        let patience = if self.group.gather(()).is_ok() { CLOSE } else { CLOSE_ALONE };
+        self.newest.into_iter().for_each(|step| handle.end_with(step));
+        let progress = || self.save.as_ref().map(Save::progress).unwrap_or_default();
+        let bar = Bar::new("tierkeep: finishing the newest step", progress().bytes);
+        let (deadline, mut shown) = (Deadline::after(&SystemClock, patience), 0);
+        let round = Duration::from_millis(100);
+        while !if is_over { handle.close(round, false) } else { handle.close_failed(round) }? {
+            let now = progress();
+            let bytes = if level == Level::Object { now.object_bytes } else { now.disk_bytes };
+            bar.add(bytes.saturating_sub(shown));
+            shown = shown.max(bytes);
+            let is_stuck = handle.event_log().idle_for(&SystemClock) > patience;
+            if is_stuck && deadline.left(&SystemClock).is_none() {
+                handle.close(CLOSE_ALONE, true)?;
+                break;
+            }
+        }
+        drop(bar);
+        handle.event_log().close();
+        let _ = self.logger.join();
+        let stored = self.save.iter().try_for_each(|save| reached(save, level, Duration::ZERO));
+        if let Some(planner) = self.planner.as_mut().filter(|_| is_over && stored.is_ok()) {
+            planner.send("over");
+        }
+        stored
+    }
+}
+
+fn reached(save: &Save, level: Level, wait: Duration) -> Result<()> {
+    let why = || format!("step {} did not reach the {} tier in time", save.step(), level.name());
+    if save.poll(level, false, wait)? { Ok(()) } else { Err(failure(why())) }
+}

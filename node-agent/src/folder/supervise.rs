@@ -1,0 +1,150 @@
+//! `tierkeep run`: starts the command, saves its steps, and restarts it.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
+
+use tierkeep::util::clock::{Clock, SystemClock};
+
+use super::{
+    child::{self, Child},
+    launcher,
+    layout::Folder,
+    messages::{Result, error, failure, warn},
+    rank::{self, Rank},
+    watch::{Phase, Watcher, cpu_time},
+};
+use crate::{
+    cli::{Cli, Run},
+    exit::{Failure, OK, USAGE},
+};
+
+/// The folder is polled, because inotify does not see what other hosts write.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long commands may take to end after one on another node has failed.
+const GRACE: Duration = Duration::from_secs(30);
+/// How often a failure of tierkeep itself is logged.
+const REMINDER: Duration = Duration::from_secs(300);
+/// How long a command may run without any step before that is logged, in units of `--warn-after`.
+const FIRST_STEP: u32 = 30;
+
+pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
+    child::handle_signals();
+    let position = launcher::position(&args.job, &args.command)?;
+    let config = rank::configure(cli, &args.job)?;
+    let folder = Folder::described_by(args)?;
+    let home = config.home();
+    let real = home
+        .ancestors()
+        .find_map(|dir| Some(dir.canonicalize().ok()?.join(home.strip_prefix(dir).ok()?)));
+    if real.is_some_and(|run| folder.path.starts_with(run)) {
+        let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
+        return Err(Failure::own(USAGE, "--folder is inside RUN", hint));
+    }
+    let Run { steps, done, latest, one_marker, one_writer, restarts, .. } = args;
+    let settings = format!("{:?}", (steps, done.len(), latest, one_marker, one_writer, restarts));
+    let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;
+    let mut watcher = Watcher::new(args, folder, rank);
+    let ended = train(&mut watcher);
+    if ended.is_err() {
+        watcher.rank.group.leave();
+    }
+    if let Err(e) = watcher.rank.close(matches!(ended, Ok(OK))) {
+        error(e.why());
+    }
+    ended
+}
+
+/// Returns the exit code of the command's last start.
+fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
+    let (args, mut restarts) = (watcher.args, 0);
+    loop {
+        let resume_from = watcher.prepare(restarts > 0)?;
+        let id = watcher.rank.group.new_id()?.to_string();
+        watcher.rank.group.all_succeed(watcher.record_start(&id))?;
+        if child::is_stopping() {
+            return Err(failure("a signal has stopped the job before its restart"));
+        }
+        let child = Child::start(&args.command, &resume_from)?;
+        let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
+        let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
+        let code = loop {
+            if let Err(e) = &watched {
+                watcher.rank.group.leave();
+                error(format_args!("{}. New steps are NOT saved until the job restarts", e.why()));
+            }
+            if let Some(code) = child.wait(REMINDER) {
+                break code;
+            }
+        };
+        if !matches!(watched, Ok(true)) {
+            return Ok(code);
+        }
+        restarts += 1;
+        warn(format_args!(
+            "the command ended with code {code}: restart {restarts} of {}",
+            args.restarts
+        ));
+    }
+}
+
+/// Saves steps until the commands of all nodes have ended. Returns whether to restart them.
+fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) -> Result<bool> {
+    let (started, mut failed_at) = (SystemClock.monotonic(), None);
+    let (mut is_recorded, mut is_warned) = (false, false);
+    loop {
+        let (now, begun, code) = (SystemClock.monotonic(), cpu_time(), child.wait(Duration::ZERO));
+        let is_late = failed_at.is_some_and(|at| now >= at + GRACE);
+        let nodes = watcher.rank.group.gather((code, child::is_stopping(), is_late))?;
+        let has_failed = nodes.iter().any(|node| node.0.is_some_and(|code| code != OK));
+        let have_ended = nodes.iter().all(|node| node.0.is_some());
+        let (is_stopping, is_late) = (nodes.iter().any(|node| node.1), nodes[0].2);
+        let restarts = has_failed && may_restart && !is_stopping;
+        if restarts && (is_late || failed_at.is_none()) {
+            child::signal(if is_late { libc::SIGKILL } else { libc::SIGTERM });
+        }
+        failed_at = failed_at.or(has_failed.then_some(now));
+        if have_ended || is_late && !restarts && !is_stopping {
+            let phase = if has_failed { Phase::Failed } else { Phase::Succeeded };
+            while watcher.save_next(phase, is_stopping)? {}
+            for (name, step) in &watcher.pending {
+                error(format_args!("{name} is NOT saved: {}", step.why));
+            }
+            warn_if_no_step(watcher);
+            return have_ended
+                .then_some(restarts)
+                .ok_or_else(|| failure("a node's command has failed"));
+        }
+        let phase = if has_failed { Phase::Failed } else { Phase::Running(child) };
+        let is_saved = watcher.save_next(phase, is_stopping)?;
+        // Without the record, the next start only distrusts the steps that were not saved.
+        is_recorded = is_recorded || watcher.record_start(id).unwrap_or(true);
+        if !is_warned && (now - started) / FIRST_STEP >= watcher.args.warn_after {
+            is_warned = true;
+            warn_if_no_step(watcher);
+        }
+        if !is_saved {
+            // At most 0.2 % of a core while nothing happens, and 10 % while a step is unfinished.
+            let idle = watcher.survey_cost * if watcher.pending.is_empty() { 500 } else { 0 };
+            let pause = idle.max(cpu_time().saturating_sub(begun) * 10).clamp(PAUSE_MIN, PAUSE_MAX);
+            match code {
+                Some(_) => SystemClock.pause(PAUSE_MIN),
+                None => drop(child.wait(pause)),
+            }
+        }
+    }
+}
+
+fn warn_if_no_step(watcher: &Watcher<'_>) {
+    if watcher.newest.is_none() && watcher.pending.is_empty() && watcher.rank.group.rank == 0 {
+        let example = watcher.folder.names().keys().max().map(|name| format!(" (it has {name})"));
+        warn(format_args!(
+            "found no step in {}{}, so nothing is saved: check --folder, or describe the steps \
+             with --steps and --done",
+            watcher.folder.path.display(),
+            example.unwrap_or_default()
+        ));
+    }
+}
