@@ -23,7 +23,8 @@ use crate::exit::{FAILED, Failure};
 static TARGET: AtomicI32 = AtomicI32::new(EXPENDABLE);
 /// A request to stop ends this process.
 const EXPENDABLE: i32 = 0;
-/// The command has ended, and its last step is being saved. That survives one SIGTERM or SIGHUP.
+/// The command has ended, and its last step is being saved. That survives one request to stop, which may
+/// be the one that has ended the command.
 const FINISHING: i32 = -1;
 /// The command is being started. A signal waits in [`DEFERRED`].
 const STARTING: i32 = -2;
@@ -38,11 +39,16 @@ extern "C" fn on_signal(number: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
     unsafe {
         match TARGET.load(SeqCst) {
             // The terminal has sent it to the command too.
-            1.. if is_key && (*info).si_code == libc::SI_KERNEL => {}
+            STARTING | 1.. if is_key && (*info).si_code == libc::SI_KERNEL => {}
             1.. => signal(number),
-            STARTING => DEFERRED.store(number, SeqCst),
+            STARTING => {
+                DEFERRED.store(number, SeqCst);
+                if TARGET.load(SeqCst) != STARTING {
+                    signal(DEFERRED.swap(0, SeqCst));
+                }
+            }
             _ if !stops => {}
-            FINISHING if !is_key => TARGET.store(EXPENDABLE, SeqCst),
+            FINISHING => TARGET.store(EXPENDABLE, SeqCst),
             _ => libc::_exit(128 + number),
         }
     }

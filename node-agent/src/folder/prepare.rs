@@ -32,7 +32,10 @@ impl Watcher<'_> {
             let found = self.rank.resume()?;
             let key = found.as_ref().map(|shard| shard.key.clone());
             let done = self.prepare_from(found, is_restart);
-            let is_damaged = matches!(&done, Err(Failure::Core { error, .. }) if error.kind() == ErrorKind::Corrupt);
+            let is_damaged = match &done {
+                Err(Failure::Core { error, .. }) => error.kind() == ErrorKind::Corrupt,
+                _ => false,
+            };
             let any_damaged =
                 self.rank.group.gather(is_damaged).is_ok_and(|all| all.contains(&true));
             match done {

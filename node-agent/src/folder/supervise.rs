@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// The folder is polled, because inotify does not see what other hosts write.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_IDLE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long commands may take to end after one on another node has failed.
 const GRACE: Duration = Duration::from_secs(30);
@@ -126,9 +127,10 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
             warn_if_no_step(watcher);
         }
         if !is_saved {
-            // At most 0.2 % of a core while nothing happens, and 10 % while a step is unfinished.
-            let idle = watcher.survey_cost * if watcher.pending.is_empty() { 500 } else { 0 };
-            let pause = idle.max(cpu_time().saturating_sub(begun) * 10).clamp(PAUSE_MIN, PAUSE_MAX);
+            // At most 0.2 % of a core while nothing happens, and 10 % while a step is about to be finished.
+            let idle = (watcher.survey_cost * 500).max(PAUSE_IDLE);
+            let pause = if watcher.expects_step() { PAUSE_MIN } else { idle };
+            let pause = pause.max(cpu_time().saturating_sub(begun) * 10).min(PAUSE_MAX);
             match code {
                 Some(_) => SystemClock.pause(PAUSE_MIN),
                 None => drop(child.wait(pause)),

@@ -425,6 +425,11 @@ impl<'a> Watcher<'a> {
         self.newest = Some(newest);
     }
 
+    /// Whether a step has appeared recently, and is not saved yet.
+    pub(super) fn expects_step(&self) -> bool {
+        self.pending.values().any(|step| SystemClock.monotonic() < step.since + RETRY)
+    }
+
     fn report_pending(&mut self, after: Duration) {
         for (name, step) in self.pending.iter_mut().filter(|(_, step)| !step.is_reported) {
             if SystemClock.monotonic().saturating_sub(step.since) >= after {
