@@ -66,6 +66,7 @@ nav:
       - Training:
           - How do I...?: docs/how-do-i.md
           - Saving and restoring: docs/saving.md
+          - Testing a resume: docs/rehearse.md
           - PyTorch: docs/pytorch.md
           - JAX: docs/jax.md
           - Training frameworks: docs/trainers.md

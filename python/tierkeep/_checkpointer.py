@@ -42,10 +42,7 @@ from tierkeep._settings._checks import (
 )
 from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
-from tierkeep.errors import (
-    CorruptError,
-    TierkeepError,
-)
+from tierkeep.errors import CorruptError, TierkeepError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -151,6 +148,7 @@ class Checkpointer:
             step of DCP, Orbax or the Transformers Trainer, or a folder of these for the newest.
         resume_step: the step of `resume_from`. Default: the one in its content or its name.
         max_failures: after this many failed saves in a row, the next save raises the last error.
+        check_state: False turns off the first save's warning about objects that the state lacks.
         stop_signals: the signals that `stop_requested` reports, as in `["SIGUSR1"]`. Default:
             SIGTERM, and SIGUSR1 and SIGUSR2 (which Slurm and submitit send before the end) unless
             the script handles them itself.
@@ -210,6 +208,7 @@ class Checkpointer:
         resume_from: str | os.PathLike[str] | None = None,
         resume_step: int | None = None,
         max_failures: int | None = None,
+        check_state: bool | None = None,
         stop_signals: Iterable[str | int] | None = None,
         threads: int | None = None,
         publish: str | None = None,

@@ -36,6 +36,7 @@ from tierkeep._run._session import Session
 from tierkeep._settings._checks import count, switch
 from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
+from tierkeep._state._missing import MissingState
 from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
@@ -126,6 +127,7 @@ class Restorer:
         self.failed_step: int | None = None
         self.script = Script(session.rank, session.world_size)
         self.left_out = LeftOut()
+        self.missing = MissingState()
         self.rank_check = RankCheck(session)
 
     # -- filling a state ---------------------------------------------------------------------
@@ -205,6 +207,7 @@ class Restorer:
         """Reserves memory for the first save of `state`, and raises what that save would raise."""
         _early.prepare(self._session, state)
         self.left_out.look(state, strict)
+        self.missing.begin(self.newest_step, state)
 
     def _start_new(self, state: Any, request: Request) -> Restored | None:
         session, filled = self._session, state

@@ -28,6 +28,7 @@ from tierkeep._settings._checks import (
     numbers,
     one_of,
     setting,
+    switch,
     words,
 )
 from tierkeep._tierkeep import Save
@@ -52,6 +53,7 @@ class Policy:
     skip_if_busy: bool
     max_failures: int
     stop_signals: frozenset[int] | None
+    check_state: bool
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any]) -> Policy:
@@ -67,6 +69,9 @@ class Policy:
             one_of(*named("busy", "wait"), ("wait", "skip")) == "skip",
             at_least_one(*named("max_failures", sys.maxsize)),
             _stop.numbers(arguments["stop_signals"]),
+            switch("TIERKEEP_CHECK_STATE", default=True)
+            if arguments["check_state"] is None
+            else bool(arguments["check_state"]),
         )
 
 
@@ -95,6 +100,8 @@ class Saver:
         self._went_back = False
         # `step` has asked for the next save; and the newest save is one that it has not asked for.
         self._is_asked = self._is_extra = False
+        if policy.check_state and session.rank == min(session.settings["savers"]):
+            restorer.missing.enable()
 
     def wants(self, step: int) -> bool:
         """Whether `step` has to be saved. Called once for each step."""
@@ -154,6 +161,7 @@ class Saver:
             number, beside, metadata, self._policy.skip_if_busy, guarded
         )
         self.saves.add(save)
+        self._restorer.missing.check(number, state)
         self._restorer.rank_check.after_step(number, state, is_saved=True)
         if self._publisher is not None:
             self._publisher.look_at(state)
@@ -177,6 +185,7 @@ class Saver:
         """See `Checkpointer.close`."""
         if not self._session.is_usable:
             return
+        self._restorer.missing.close()
         left = self._session.countdown(timeout_s)
         try:
             self._restorer.rank_check.close()
@@ -245,6 +254,7 @@ class Saver:
 
     def abort(self) -> None:
         """Closes within seconds. Raises nothing, because there is an exception already."""
+        self._restorer.missing.close()
         if self._publisher is not None:
             self._publisher.close(0)
         try:

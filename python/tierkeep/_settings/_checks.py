@@ -58,12 +58,12 @@ def setting(name: str, given: int | str | None, default: int | str) -> int | str
     return os.environ.get(f"TIERKEEP_{name.upper()}") or default
 
 
-def switch(variable: str) -> bool:
-    """Whether an environment variable is on. It is off if it is not set."""
+def switch(variable: str, default: bool = False) -> bool:
+    """Whether an environment variable is on; `default` if it is not set."""
     value = os.environ.get(variable, "")
     if value.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
         raise InvalidError(f"{variable} = {value!r}: must be 1 or 0")
-    return value.lower() in ("1", "true", "yes", "on")
+    return value.lower() in ("1", "true", "yes", "on") if value else default
 
 
 def at_least_one(name: str, value: int | str) -> int:

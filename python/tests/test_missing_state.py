@@ -1,0 +1,145 @@
+"""The first save warns of objects that train and are not in the state."""
+
+from __future__ import annotations
+
+import random
+import types
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import tierkeep
+from tierkeep._state import _variables
+
+Log = pytest.LogCaptureFixture
+State = dict[str, Any]
+
+
+def train(
+    run: Path, select: Callable[[State], State], restores: bool = True, **options: Any
+) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout())
+    optimizer = torch.optim.Adam(model.parameters())
+    job = types.SimpleNamespace(scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 1))
+    scaler, noise = torch.amp.GradScaler("cpu"), np.random.default_rng(0)
+    loader = StatefulDataLoader(torch.ones(3, 2))
+
+    def state() -> State:
+        objects = {"model": model, "optimizer": optimizer, "scaler": scaler, "loader": loader}
+        return select({**objects, **vars(job), "noise": noise, "rng": tierkeep.Rng()})
+
+    with tierkeep.Checkpointer(run, **options) as ckpt:
+        if restores:
+            ckpt.restore(state())
+        for step, rows in enumerate(loader, 1):
+            scaler.scale(model(rows).sum() * noise.random() * random.random()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            ckpt.step(step, state())
+
+
+def warnings(caplog: Log) -> list[str]:
+    assert "missing state failed" not in caplog.text
+    return [message for message in caplog.messages if "check_state" in message]
+
+
+@pytest.fixture(autouse=True)
+def debug_log(caplog: Log) -> None:
+    caplog.set_level("DEBUG", "tierkeep")
+
+
+@pytest.mark.parametrize("restores", [True, False])
+@pytest.mark.parametrize(
+    ("key", "what", "value"),
+    [
+        ("optimizer", "the optimizer `optimizer` (Adam)", "optimizer"),
+        ("scheduler", "the scheduler `job.scheduler` (StepLR)", "job.scheduler"),
+        ("scaler", "the gradient scaler `scaler` (GradScaler)", "scaler"),
+        ("loader", "the data loader `loader` (StatefulDataLoader)", "loader"),
+        ("noise", "the random number generator `noise` (Generator)", "noise"),
+        ("rng", "the random state of Python's random, torch", "tierkeep.Rng()"),
+    ],
+)
+def test_one_warning_names_the_object_and_the_fix(
+    key: str, what: str, value: str, restores: bool, run: Path, caplog: Log
+) -> None:
+    train(run, lambda state: {k: v for k, v in state.items() if k != key}, restores)
+    [warning] = warnings(caplog)
+    assert f"step 1 lacks {what}, so" in warning and f'Add "{key}": {value} to' in warning
+
+
+class Bundle:
+    def __init__(self, parts: State) -> None:
+        self.parts = parts
+
+    def state_dict(self) -> State:
+        return self.parts
+
+    def load_state_dict(self, state: State) -> None:
+        raise NotImplementedError
+
+
+def copies(state: State) -> State:
+    generators = [state.pop("noise").bit_generator.state, torch.get_rng_state()]
+    return {"all": [*generators, *(v.state_dict() for k, v in state.items() if k != "rng")]}
+
+
+@pytest.mark.parametrize("select", [dict, copies, lambda state: {"all": Bundle(state)}])
+def test_complete_state_has_no_warning(select: Any, run: Path, caplog: Log) -> None:
+    train(run, select, restores=False)
+    assert not warnings(caplog)
+
+
+def test_objects_without_progress_are_not_missed(run: Path, caplog: Log) -> None:
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    validation = StatefulDataLoader(torch.ones(2, 2))
+    _unused = torch.amp.GradScaler(enabled=False), torch.Generator(), list(validation)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"model": model})
+        for rows in torch.utils.data.DataLoader(torch.ones(1, 2)):
+            model(rows).sum().backward()
+            optimizer.step()
+            ckpt.save(1, {"model": model})
+    assert not warnings(caplog)
+
+
+def test_second_run_for_the_best_weights_has_no_warning(run: Path, caplog: Log) -> None:
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+    with tierkeep.Checkpointer(run) as ckpt, tierkeep.Checkpointer(f"{run}-best") as best:
+        ckpt.restore({"model": model, "optimizer": optimizer, "rng": tierkeep.Rng()})
+        model(torch.randn(2)).sum().backward()
+        optimizer.step()
+        best.save(1, {"model": model})
+    assert not warnings(caplog)
+
+
+def test_warning_can_be_turned_off(run: Path, caplog: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    train(run, lambda state: {"model": state["model"]}, check_state=False)
+    monkeypatch.setenv("TIERKEEP_CHECK_STATE", "0")
+    train(run, lambda state: {"model": state["model"]}, fresh=True)
+    assert not warnings(caplog)
+
+
+def test_failure_of_the_check_does_not_fail_a_save(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_variables, "training_objects", lambda: 1 / 0)
+    train(run, dict)
+    assert tierkeep.latest_step(run) == 3
+
+
+def test_check_keeps_no_variable_alive(run: Path) -> None:
+    activations = torch.ones(2)
+    reference = weakref.ref(activations)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"step": 1})
+        del activations
+        assert reference() is None

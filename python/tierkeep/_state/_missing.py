@@ -1,0 +1,281 @@
+"""Warns at the first save if the script trains with an object that its state lacks.
+
+The check prefers silence to a false alarm: `tierkeep rehearse` is the proof.
+
+# Invariants
+
+- It runs once, never raises, and calls no `state_dict`, which may be a collective.
+- It reads no tensor on a device, and keeps no object of the script alive.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import random
+import re
+import sys
+import weakref
+from typing import Any
+
+from tierkeep._rng import Rng
+from tierkeep._state import _encoded, _tree, _types, _variables
+from tierkeep._state._variables import attributes, kind_of
+from tierkeep._torch import _data_position
+
+logger = logging.getLogger("tierkeep")
+
+_RANDOM = "random number generator"
+#: Keys that show that the state has a copy of an object's state, with the kind of that object.
+_COPIES = {
+    "param_groups": "optimizer",
+    "exp_avg": "optimizer",
+    "opt_state": "optimizer",
+    "last_epoch": "scheduler",
+    "_growth_tracker": "gradient scaler",
+    "_iterator_finished": "data loader",
+    "bit_generator": _RANDOM,
+}
+_RANDOM_NAME = re.compile(r"rng|random|get_?state", re.IGNORECASE)
+#: The lengths of the states of Python's, NumPy's and PyTorch's generators.
+_RANDOM_SHAPES = ((625,), (624,), (5056,))
+_KEYS_MAX = 256
+_VALUES_MAX = 2000
+
+#: A script may divide its state among several runs, or save only its best weights to a second one.
+_checks: weakref.WeakSet[MissingState] = weakref.WeakSet()
+
+
+class MissingState:
+    """The check of one Checkpointer."""
+
+    def __init__(self) -> None:
+        self._is_due = False
+        self._first_step = 0
+        #: The positions of generators, optimizers and loaders before training, by name and id.
+        self._globals: dict[str, tuple[Any, Any]] = {}
+        self._positions: dict[tuple[str, int], Any] = {}
+        self.saved: _Saved | None = None
+
+    def enable(self) -> None:
+        """Turns the check on, unless a framework decides what is saved."""
+        modules = (str(frame.f_globals.get("__name__")) for frame in _variables.frames())
+        caller = next((name for name in modules if not name.startswith("tierkeep._")), "")
+        self._is_due = caller == "tierkeep.accelerate" or not caller.startswith("tierkeep.")
+        _checks.add(self)
+        self.begin(0, None)
+
+    def close(self) -> None:
+        _checks.discard(self)
+
+    def begin(self, step: int, state: Any) -> None:
+        """Called before training, which continues from `step`."""
+        if not self._is_due:
+            return
+        try:
+            found = _variables.training_objects()
+            self._positions = {(name, id(v)): _position(kind, v) for name, kind, v in found}
+            self._first_step = step
+            self.saved = None if state is None else _Saved(state)
+            # Otherwise the script has yet to create its model, which draws random numbers too.
+            if state is not None or any(kind == "optimizer" for _, kind, _ in found):
+                self._globals = _global_generators()
+        except Exception:
+            logger.debug("the check for missing state failed", exc_info=True)
+
+    def check(self, step: int, state: Any) -> None:
+        """Called with each state that is saved."""
+        if not self._is_due or step <= self._first_step:
+            return
+        self._is_due = False
+        try:
+            missing = self._missing(state)
+        except Exception:
+            logger.debug("the check for missing state failed", exc_info=True)
+            return
+        if missing:
+            logger.warning(
+                "the state of step %d lacks %s, so a resumed run will differ from this one. Add %s "
+                "to the state. `tierkeep rehearse` tests a resume, and check_state=False turns "
+                "this warning off",
+                step,
+                " and ".join(missing),
+                ", ".join(missing.values()),
+            )
+
+    def _missing(self, state: Any) -> dict[str, str]:
+        """Maps the description of each missing object to the entry that the state needs."""
+        before, own = self.saved, _Saved(state)
+        self.saved = own
+        if before is not None and before.modules != own.modules:
+            self._globals = {}  # A new model has drawn its weights.
+        states = [check.saved for check in _checks if check.saved is not None]
+        found = _variables.training_objects()
+        missing = {}
+        for name, kind, value in found:
+            key = re.sub(r"\W+", "_", name.rpartition(".")[2]).strip("_")
+            is_saved = any(saved.has(key, kind, value) for saved in states)
+            if not is_saved and self._is_used(name, kind, value, own):
+                missing[f"the {kind} `{name}` ({type(value).__name__})"] = f'"{key}": {name}'
+                own.add(value)  # Its parts need no entry of their own.
+        if not any(saved.has_global_generators for saved in states):
+            now = _global_generators()
+            used = [name for name, old in self._globals.items() if _has_drawn(name, old, now[name])]
+            if used:
+                missing[f"the random state of {', '.join(used)}"] = '"rng": tierkeep.Rng()'
+        return missing
+
+    def _is_used(self, name: str, kind: str, value: Any, saved: _Saved) -> bool:
+        now = _position(kind, value)
+        has_moved = bool(self._positions.get((name, id(value)), now) != now)
+        if kind == "optimizer":
+            return has_moved or (bool(now) and saved.is_trained_by(value))
+        if kind == "scheduler":  # One that steps once in an epoch has not moved yet.
+            return has_moved or saved.is_trained_by(value.optimizer)
+        if kind == "gradient scaler":
+            return attributes(value).get("_scale") is not None
+        if _data_position.is_loader(value):  # A validation loader is at its end.
+            return _data_position.is_iterating(value)
+        return has_moved
+
+
+class _Saved:
+    """What a state contains, or may contain through the `state_dict` of one of its objects."""
+
+    def __init__(self, state: Any) -> None:
+        self._ids: set[int] = set()
+        #: Kinds of which the state has a copy, and names that it uses.
+        self._copies: set[str] = set()
+        self._names: set[str] = set()
+        self.modules: list[weakref.ref[Any]] = []
+        self._addresses: set[int] = set()
+        self.has_global_generators = False
+        self.add(state)
+
+    def add(self, state: Any) -> None:
+        pending = [state]
+        for value in itertools.islice(pending, _VALUES_MAX):
+            self._note(value)
+            if (below := _tree.children(value)) is not None:
+                for key, child in itertools.islice(_tree.items(below), _KEYS_MAX):
+                    if isinstance(key, str):
+                        self._note_key(key, child)
+                    if type(child) not in _tree.SCALARS:
+                        pending.append(child)
+        objects = [("", live) for _, live in _tree.leaves(state, tensors=False)]
+        self._ids.update(id(live) for _, live in objects)
+        for _, part in _variables.reachable(objects, _may_save_attributes):
+            self._note(part)
+
+    def _note_key(self, key: str, value: Any) -> None:
+        if key in _COPIES:
+            self._copies.add(_COPIES[key])
+        if kind_of(value) in (None, "tensor"):
+            self._names.add(key)
+            if _RANDOM_NAME.search(key) and type(value) in (dict, list, tuple, bytes):
+                self._note_random_copy()
+
+    def _note_random_copy(self) -> None:
+        self._copies.add(_RANDOM)
+        self.has_global_generators = True
+
+    def _note(self, value: Any) -> None:
+        self._ids.add(id(value))
+        torch, kind = _types.torch_if_imported(), kind_of(value)
+        if type(value) is Rng or (torch and value is torch.default_generator):
+            self.has_global_generators = True
+        elif type(value) is tuple and (len(value),) in _RANDOM_SHAPES:
+            self._note_random_copy()
+        elif kind == "tensor" or type(value).__name__ == "ndarray":
+            if "uint" in str(value.dtype) and tuple(value.shape) in _RANDOM_SHAPES:
+                self._note_random_copy()
+            elif type(value) in _types.plain_tensor_types() and value.layout == torch.strided:
+                self._addresses.add(value.data_ptr())
+        elif kind == "scheduler":
+            for part in attributes(value).get("_schedulers", ()):
+                self._note(part)
+        elif kind == "module" and hasattr(type(value), "named_parameters"):
+            self.modules.append(weakref.ref(value))
+        elif kind == "object":  # Its `state_dict` may read global variables.
+            code = getattr(type(value).state_dict, "__code__", None)
+            names = (*code.co_names, *code.co_freevars) if code else ()
+            self._names.update(() if _variables.is_ours(value) else names)
+            self.has_global_generators |= isinstance(value, Rng)
+            self.has_global_generators |= any(map(_RANDOM_NAME.search, names))
+
+    def has(self, name: str, kind: str, value: Any) -> bool:
+        # A copy of a loader of the script's own class has no known keys.
+        is_copied = kind == "data loader" and any(
+            re.search("loader|data|sampler|pos", key) for key in self._names if "." not in key
+        )
+        if is_copied and not _data_position.is_loader(value):
+            return True
+        return id(value) in self._ids or kind in self._copies or name in self._names
+
+    def is_trained_by(self, optimizer: Any) -> bool:
+        """Whether the state has parameters of `optimizer`."""
+        groups = attributes(optimizer).get("param_groups", ())
+        first = [param for group in groups for param in group["params"][:1]]
+        plain = (param for param in first if type(param) in _types.plain_tensor_types())
+        if id(optimizer) in self._ids or any(p.data_ptr() in self._addresses for p in plain):
+            return True
+        ids, modules = set(map(id, first)), (module() for module in self.modules)
+        return any(id(p) in ids for one in modules if one is not None for p in one.parameters())
+
+
+def _may_save_attributes(value: Any) -> bool:
+    """A scheduler refers to its optimizer, but does not save it. Nor does an ordinary module."""
+    kind = kind_of(value)
+    if kind == "module":
+        methods = (getattr(type(value), name, None) for name in ("state_dict", "get_extra_state"))
+        return any(not getattr(method, "__module__", "").startswith("torch.") for method in methods)
+    return kind not in ("scheduler", "tensor")
+
+
+def _position(kind: str, value: Any) -> Any:
+    """A small value that changes when training uses the object."""
+    members = attributes(value)
+    if kind == _RANDOM and (accessors := _encoded.accessors(value)):
+        return _frozen(accessors.state_dict())
+    if kind == "optimizer" and "opt_state" in members:  # Flax replaces the array at each step.
+        return [id(leaf) for leaf in sys.modules["jax"].tree.leaves(value)[-8:]]
+    if kind == "optimizer":  # SGD without momentum has no state.
+        states = itertools.islice(members.get("state", {}).values(), _KEYS_MAX)
+        return any(v is not None for one in states if type(one) is dict for v in one.values())
+    if kind == "scheduler" or (kind == "data loader" and hasattr(type(value), "state_dict")):
+        return [member for member in members.values() if type(member) is int]
+    return None
+
+
+def _frozen(state: Any) -> Any:
+    """The state of a generator, in a form that `==` compares."""
+    if isinstance(state, dict):
+        return [_frozen(value) for value in state.values()]
+    if isinstance(state, tuple) and (len(state),) not in _RANDOM_SHAPES:
+        return [_frozen(value) for value in state]
+    return state.tolist() if hasattr(state, "tolist") else state
+
+
+def _global_generators() -> dict[str, tuple[Any, Any]]:
+    """Maps the name of each process-wide generator to its seed, if that is known, and its state."""
+    found: dict[str, tuple[Any, Any]] = {"Python's random": (None, random.getstate())}
+    if numpy := sys.modules.get("numpy.random"):
+        found["numpy.random"] = None, _frozen(numpy.get_state(legacy=False))
+    if torch := _types.torch_if_imported():
+        found["torch"] = torch.initial_seed(), _frozen(torch.get_rng_state())
+        for index, one in enumerate(torch.cuda.default_generators):
+            found[f"cuda:{index}"] = one.initial_seed(), _frozen(one.get_state())
+    return found
+
+
+def _has_drawn(name: str, before: tuple[Any, Any], now: tuple[Any, Any]) -> bool:
+    if before == now or before[0] != now[0]:  # A script that seeds each step needs no state.
+        return False
+    if name != "torch":
+        return True
+    # Each DataLoader draws one seed for its workers, whether or not they use it.
+    torch = sys.modules["torch"]
+    generator = torch.Generator()
+    generator.set_state(torch.tensor(before[1], dtype=torch.uint8, device="cpu"))
+    torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+    return bool(_frozen(generator.get_state()) != now[1])
