@@ -2,6 +2,7 @@
 
 mod agent;
 mod folder;
+mod rehearse;
 mod values;
 
 use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
@@ -13,6 +14,7 @@ use tierkeep::config::best::Mode;
 pub(crate) use self::{
     agent::{AgentArgs, KEYS},
     folder::{FolderJob, Put, Run},
+    rehearse::Rehearse,
     values::{Float, SelfTest, StateFormat},
 };
 
@@ -135,6 +137,12 @@ Examples:
     /// Writes a test file of 64 MiB (to a bucket 128 MiB) beside RUN, or where it will be, and removes it.
     #[command(after_help = "Example: tierkeep doctor /nvme/ckpt/gpt --need 160GiB")]
     Doctor(Doctor),
+    /// Test in a few steps whether a training script resumes exactly
+    ///
+    /// Runs the script to a checkpoint and a little further, resumes it in new processes, and compares the
+    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means an exact resume.
+    #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
+    Rehearse(Rehearse),
 }
 
 #[derive(Debug, Args)]

@@ -20,8 +20,9 @@ def main() -> int:
     at = _subcommand()
     if saves_folder := sys.argv[at : at + 1] in (["run"], ["put"]):
         sys.argv[at + 1 : at + 1] = _folder_flags(folders or [])
-    # Some steps of an export are written in Python.
-    if spec is None or spec.loader is None or ("export" in sys.argv and not saves_folder):
+    # A rehearsal and some steps of an export are written in Python.
+    needs_python = {"export", "rehearse"} & set(sys.argv) and not saves_folder
+    if spec is None or spec.loader is None or needs_python:
         from tierkeep import _command
 
         return _command.main()

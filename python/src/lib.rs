@@ -45,7 +45,7 @@ mod _tierkeep {
         nodes::{
             agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
         },
-        places::{similar_runs, size_in_bytes},
+        places::{remove_rehearsal, similar_runs, size_in_bytes},
         reader::Reader,
         resumed_slot::ResumedSlot,
         save::{Progress, Save},

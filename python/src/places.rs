@@ -3,9 +3,19 @@
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
-use tierkeep::{config, restore::similar, tier::object::address::Options};
+use tierkeep::{
+    config,
+    restore::similar,
+    tier::{
+        Tier,
+        object::{ObjectTier, address::Options},
+    },
+};
 
-use crate::{errors::Raise, wait};
+use crate::{
+    errors::{Raise, invalid},
+    wait,
+};
 
 /// Runs with a path that is similar to this one, the most similar first. `options` are those of the
 /// bucket.
@@ -23,4 +33,28 @@ pub(crate) fn similar_runs(
 #[pyfunction]
 pub(crate) fn size_in_bytes(py: Python<'_>, name: &str, text: &str) -> PyResult<u64> {
     config::bytes(name, text).raise(py)
+}
+
+/// Deletes the objects and unfinished uploads of a rehearsal's scratch run. Refuses any other URL.
+#[pyfunction]
+pub(crate) fn remove_rehearsal(py: Python<'_>, url: String, options: Options) -> PyResult<()> {
+    if !url.contains("/tierkeep-rehearsal-") {
+        return Err(invalid(py, format!("{url} is not the scratch run of a rehearsal")));
+    }
+    wait::apart(py, move || {
+        let tier = ObjectTier::open(&url.parse()?, &options)?;
+        remove_below(&tier, "")?;
+        tier.sweep(&|_| false).map(drop)
+    })
+}
+
+fn remove_below(tier: &dyn Tier, dir: &str) -> tierkeep::Result<()> {
+    for entry in tier.list(dir)? {
+        let name = if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) };
+        if entry.is_dir {
+            remove_below(tier, &name)?;
+        }
+        tier.delete(&name)?;
+    }
+    Ok(())
 }

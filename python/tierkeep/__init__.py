@@ -13,7 +13,7 @@ while training continues.
 Start with `Checkpointer`.
 """
 
-from tierkeep import progress
+from tierkeep import _rehearse, progress
 from tierkeep._checkpointer import Checkpointer
 from tierkeep._events import Event
 from tierkeep._facts import Restored, StepInfo
@@ -54,3 +54,5 @@ __all__ = [
     "progress",
     "steps",
 ]
+
+_rehearse.install(__name__)

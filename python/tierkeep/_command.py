@@ -13,6 +13,10 @@ from tierkeep._weights import _hub
 def main() -> int:
     """Runs the command with the arguments of this process; returns its exit code."""
     arguments = sys.argv[1:]
+    if _subcommand(arguments) == "rehearse":
+        from tierkeep._rehearse import command
+
+        return command.main(arguments)
     if (index := _hub.target(arguments)) is not None:
         return _hub.export(arguments, index)
     if _subcommand(arguments) == "export":

@@ -98,7 +98,7 @@ def steps(
     Takes no lock and writes nothing. The arguments are those of `load`.
     """
     try:
-        reader = _reader(destination, ram_dir, storage_options)
+        reader = _reader(destination, ram_dir, storage_options, lists=True)
     except CheckpointNotFoundError:  # A training that starts now has saved nothing yet.
         return []
     return [StepInfo(**row) for row in reader.steps()]
@@ -115,7 +115,7 @@ def latest_step(
     Takes no lock and writes nothing. The arguments are those of `load`.
     """
     try:
-        reader = _reader(destination, ram_dir, storage_options)
+        reader = _reader(destination, ram_dir, storage_options, lists=True)
     except CheckpointNotFoundError:
         step = None
     else:
@@ -129,9 +129,10 @@ def _reader(
     destination: str | os.PathLike[str],
     ram_dir: str | os.PathLike[str] | None,
     storage_options: Mapping[str, str] | None,
+    lists: bool = False,
 ) -> Reader:
     return Reader(
-        anywhere(destination, storage_options),
+        anywhere(destination, storage_options, lists),
         None if ram_dir is None else os.fspath(ram_dir),
         dict(storage_options or {}),
     )

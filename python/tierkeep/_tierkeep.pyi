@@ -38,6 +38,7 @@ __all__ = [
     "plain_span",
     "ram_limit",
     "reader_for",
+    "remove_rehearsal",
     "settings_for",
     "similar_runs",
     "size_in_bytes",
@@ -414,6 +415,9 @@ def differing_tensors(shards: list[Found]) -> set[str]:
 
 def join_path(keys: Iterable[Any]) -> str:
     """The escaped path of the place that these keys lead to."""
+
+def remove_rehearsal(url: str, options: Mapping[str, str]) -> None:
+    """Deletes the scratch run of a rehearsal from its bucket."""
 
 def similar_runs(destination: str | os.PathLike[str], options: Mapping[str, str]) -> list[str]:
     """Runs whose path is nearly this one, the most similar first."""

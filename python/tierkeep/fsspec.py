@@ -156,7 +156,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no typ
 
     def _reader(self, at: Place) -> Reader:
         options = dict(self._options or {})
-        return Reader(anywhere(at.run, self._options), self._ram_dir, options)
+        return Reader(anywhere(at.run, self._options, at.step is None), self._ram_dir, options)
 
     def _chosen(self, at: Place) -> dict[int, Found]:
         return dict(self._reader(at).choose(at.step)[0])

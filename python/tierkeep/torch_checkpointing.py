@@ -335,13 +335,13 @@ class Storage(host.Storage):
             raise InvalidError(f"{path} is not a step: use <run>/step_<number>")
         return at
 
-    def _reader(self, run: str) -> Reader:
+    def _reader(self, run: str, lists: bool = False) -> Reader:
         options = self._config.storage_options
-        return Reader(anywhere(run, options), self._config.ram_dir, dict(options or {}))
+        return Reader(anywhere(run, options, lists), self._config.ram_dir, dict(options or {}))
 
     def _steps(self, path: Path) -> list[str]:
         try:
-            rows = self._reader(str(path)).steps()
+            rows = self._reader(str(path), lists=True).steps()
         except CheckpointNotFoundError:
             return []
         return [f"step-{row['step']}" for row in rows if row["complete"] and row["in_lineage"]]

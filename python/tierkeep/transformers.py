@@ -47,6 +47,7 @@ from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import _accelerate_common
 from tierkeep._hosts._accelerate_common import Order, RankState, State
@@ -423,3 +424,6 @@ def _without_weights(trainer: Trainer, folder: str) -> None:
             load(path, *rest, **more)
 
     trainer._load_from_checkpoint = load_others
+
+
+_rehearse.install(__name__)

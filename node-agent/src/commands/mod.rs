@@ -14,6 +14,7 @@ mod rm;
 mod runs;
 mod health;
 mod status;
+mod rehearse;
 mod top;
 mod verify;
 
@@ -35,6 +36,7 @@ use crate::{
 pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     let ram_dir = cli.ram_dir.as_deref();
     let json = cli.json;
+    rehearse::check_allowed(&cli.command)?;
     match &cli.command {
         Command::Run(args) => folder::run(cli, args),
         Command::Put(args) => folder::put(cli, args, out),
@@ -63,6 +65,7 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
             Some(AgentCommand::SelfTest(args)) => crate::kubernetes::self_test::run(args, out),
         },
         Command::Status(args) => status::run(args, json, out),
+        Command::Rehearse(args) => rehearse::run(cli, args),
         Command::Top(args) => top::run(args, json, out),
         Command::Doctor(args) => {
             let options = cli.options.iter().cloned().collect();

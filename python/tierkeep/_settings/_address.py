@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from tierkeep import _rehearse
 from tierkeep._settings._checks import size
 from tierkeep.errors import InvalidError
 
@@ -117,10 +118,14 @@ def keeping(
     return {**options, last: count} if count else {every: 1, **options}
 
 
-def anywhere(destination: str | os.PathLike[str], options: Mapping[str, str] | None) -> str:
-    """The directory or the place in a bucket that `destination` names."""
+def anywhere(
+    destination: str | os.PathLike[str], options: Mapping[str, str] | None, lists: bool = False
+) -> str:
+    """The directory or bucket URL that `destination` names, to read from or, with `lists`, only
+    to list its steps.
+    """
     path = os.fsdecode(destination)
     _check_slashes(path)
     if options and not is_url(path):
         raise InvalidError(f"{path} is a directory: leave out storage_options=, only for a bucket")
-    return expanded(path)
+    return _rehearse.for_reading(expanded(path), lists)

@@ -18,6 +18,7 @@ them too. Orbax commits a step only after the checkpoint of all processes is com
 The run keeps what Orbax has committed until Orbax deletes it.
 """
 
+from tierkeep import _rehearse
 from tierkeep.orbax import _cleanup
 from tierkeep.orbax._handler import Handler, Restore, Save
 from tierkeep.orbax._next import PyTreeHandler, context
@@ -26,3 +27,5 @@ from tierkeep.orbax._runs import close_all
 __all__ = ["Handler", "PyTreeHandler", "Restore", "Save", "close_all", "context"]
 
 _cleanup.guard()
+
+_rehearse.install(__name__)

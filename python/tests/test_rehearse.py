@@ -1,0 +1,212 @@
+"""`tierkeep rehearse`. Each use of `rehearse` also checks that disk and RAM stay as they were."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import ports
+import pytest
+import rehearsals
+import servers
+from agents import COMMAND, Agent
+from hub import Hub
+from rehearsals import JAX, NUMPY, TORCH, changed, files, python, rehearse
+
+import tierkeep
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples"
+TORCHRUN = ["--", Path(sys.executable).with_name("torchrun"), "--standalone", "--nproc-per-node=2"]
+SAVE = "ckpt.step(step, state)"
+RESUME = "found.step + 1 if found else 1"
+
+
+def long(*values: object) -> object:
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub: Hub) -> None:
+
+    settings = f"publish='hf://org/model', ram_dir={str(ram)!r}, disk_every=7000, every_minutes=9"
+    script = changed(
+        NUMPY,
+        *("every=1000", f"every=1000, {settings}"),
+        *(SAVE, f"{SAVE}.wait('peer'); ckpt.pin(step); assert ckpt._publisher is None"),
+    )
+    with tierkeep.Checkpointer(tmp_path / "ckpt/run") as real:
+        real.save(50, {"other": 1})
+    result = rehearse(tmp_path, ram, *python(script))
+    assert (result["verdict"], result["resumed_from"]) == ("exact", ["ram", "disk"])
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "words"),
+    [
+        (('"velocity": velocity, ', ""), "incomplete", "variable `velocity`"),
+        (("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
+        ((RESUME, "1"), "not_resumed", "found.step"),
+        long((', "generator": generator', ""), "incomplete", "generator `generator`"),
+        long((RESUME, "found.step if found else 0"), "incomplete", "runs twice"),
+        long(("ckpt.restore(state)", "None"), "not_resumed", "no restore"),
+        long(("every=1000", "fresh=True"), "not_resumed", "fresh=True"),
+        long(('"ckpt/run"', "str(os.getpid())"), "not_resumed", "path of the run"),
+        long(("state = {", "state = {'a': 1} or {"), "unproven", "no compared value"),
+        long(("every=1000", "every='auto', disk_bytes_per_day_max=1"), "exact", "from step 3"),
+        long((SAVE, "break"), "unproven", "never saved"),
+        long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
+        long((SAVE, "input()"), "unproven", "stdin"),
+        long((SAVE, f"assert not found; {SAVE}"), "unproven", "failed in start 2"),
+        long((SAVE, f"{SAVE}; found and sys.exit()"), "unproven", "did not save step 22"),
+        long((SAVE, f"{SAVE}; step == 6 and sys.exit()"), "exact", "from step 3"),
+        long((SAVE, "step % 100 or ckpt.save(step, state)"), "exact", "up to step 200"),
+    ],
+)
+def test_verdict(
+    changes: tuple[str, str], verdict: str, words: str, tmp_path: Path, ram: Path
+) -> None:
+    result = rehearse(tmp_path, ram, *python(changed(NUMPY, *changes)))
+    assert result["verdict"] == verdict
+    assert words in str([result["summary"], result["causes"]])
+
+
+@pytest.mark.long
+def test_ignored_values_are_not_compared_and_prove_nothing(tmp_path: Path, ram: Path) -> None:
+    timed = ("state = {", "state = {'t': 0.0, ", SAVE, f"state['t'] = time.time(); {SAVE}")
+    script = python(changed(NUMPY, *timed))
+    assert [row["path"] for row in rehearse(tmp_path, ram, *script)["differences"]] == ["t"]
+    assert rehearse(tmp_path, ram, "--ignore=t", *script)["verdict"] == "exact"
+    assert rehearse(tmp_path, ram, "--ignore=*", *script)["verdict"] == "unproven"
+
+
+def test_command_inside_a_rehearsal_cannot_change_the_run(run: Path, ram: Path) -> None:
+    with tierkeep.Checkpointer(run) as real:
+        real.save(1, {"step": 1})
+    assert "exit code 2" in rehearse(run.parent, ram, "--", COMMAND, "pin", run, 1)["summary"]
+
+
+def test_script_that_hangs_times_out(tmp_path: Path, ram: Path) -> None:
+    result = rehearse(tmp_path, ram, "--timeout=100ms", "--", "sleep", "1000")
+    assert "saved no step at all" in result["summary"]
+
+
+def test_ctrl_c_ends_all_processes_and_removes_the_scratch_run(tmp_path: Path, ram: Path) -> None:
+    worker = "subprocess.Popen(['sleep', '1000'], start_new_session=True)"
+    hang = f"{SAVE}; import subprocess; print('pid', {worker}.pid); time.sleep(1000)"
+    command = [COMMAND, "rehearse", "--verbose", "--at=1", *python(changed(NUMPY, SAVE, hang))]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+        pid = next(line.split()[1] for line in process.stderr if line.startswith("pid"))
+        had_files = os.listdir(tmp_path) and os.listdir(ram)
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 130
+    assert had_files and not files(tmp_path, ram) and not Path("/proc", pid).exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", [[], ["--", "./absent"], ["--", "env", "-i", "true"]])
+def test_unusable_command_is_refused(command: list[str]) -> None:
+    assert subprocess.run([COMMAND, "rehearse", *command]).returncode == 2
+
+
+@pytest.mark.long
+def test_agent_is_not_used(tmp_path: Path, ram: Path, agent: Agent) -> None:
+    script = changed(
+        NUMPY,
+        *("every=1000", f"agent={str(agent.socket)!r}, replicas=1"),
+        *(SAVE, f"{SAVE}; assert ckpt.settings['agent'] is None"),
+    )
+    assert rehearse(tmp_path, ram, *python(script))["verdict"] == "exact"
+
+
+@pytest.mark.long
+def test_each_tier_is_read_and_the_bucket_is_cleaned(
+    tmp_path: Path, ram: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    import boto3
+
+    log = tmp_path_factory.mktemp("log") / "tiers"
+    note = f"    found and open({str(log)!r}, 'a').write(found.tier + ' ')\n    for step"
+    with servers.s3(tmp_path_factory.mktemp("s3")) as options:
+        keys = {key: value for key, value in options.items() if "access_key" in key}
+        client = boto3.client("s3", "us-east-1", endpoint_url=options["aws_endpoint"], **keys)
+        client.put_object(Bucket=servers.BUCKET, Key="run/real", Body=b"1")
+        bucket = f"'s3://{servers.BUCKET}/run', storage_options={dict(options)}"
+        for run in (f"{bucket}, disk='nvme'", bucket, f"'file://{tmp_path}/run'"):
+            script = changed(NUMPY, '"ckpt/run"', run, "    for step", note)
+            assert rehearse(tmp_path, ram, *python(script))["verdict"] == "exact"
+        left = client.list_objects_v2(Bucket=servers.BUCKET)["Contents"]
+    assert [entry["Key"] for entry in left] == ["run/real"]
+    assert log.read_text() == "ram disk object ram object ram object "
+
+
+OMISSIONS = {
+    "model": "module `model`",
+    "average": "module `average`",
+    "optimizer": "optimizer `optimizer`",
+    "scheduler": "scheduler `scheduler`",
+    "scaler": "gradient scaler `scaler`",
+    "loader": "data loader `loader`",
+    "position": "position of a DataLoader",
+    "rng": "random state of torch",
+    "numpy": "random state of numpy",
+    "noise": "generator `noise`",
+    "progress": "variable `progress`",
+    "level": "variable `curriculum.level`",
+    "moments": "variable `moments`",
+    "key": "variable `key`",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("omitted", OMISSIONS)
+def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Path) -> None:
+    script = JAX if omitted in ("moments", "key") else TORCH
+    result = rehearse(tmp_path, ram, *python(script, omitted))
+    assert result["verdict"] == "incomplete"
+    [cause] = result["causes"]
+    assert OMISSIONS[omitted] in cause
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("omitted", ["nothing", "rank"])
+def test_torchrun(omitted: str, tmp_path: Path, ram: Path) -> None:
+    (tmp_path / "train.py").write_text(TORCH)
+    result = rehearse(tmp_path, ram, *TORCHRUN, "train.py", omitted)
+    assert result["verdict"] == ("exact" if omitted == "nothing" else "incomplete")
+    assert ("rank 1, which does not save" in str(result["causes"])) == (omitted == "rank")
+
+
+def _scripts() -> dict[str, list[str]]:
+    paths = sorted(set(EXAMPLES.glob("adapters/*.py")) - {EXAMPLES / "adapters/small.py"})
+    readme = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())[0]
+    demo = ["run", "--journal=..", "--steps=8", "--every=2", "--seed=1"]
+    return {
+        **{path.stem: [str(path), "run"] for path in paths},
+        **{path.stem: [str(path)] for path in sorted(EXAMPLES.glob("kubernetes/*.py"))},
+        **{name: ["-c", vars(rehearsals)[name]] for name in ("DCP", "LIGHTNING_IO", "ORBAX_V1")},
+        "readme": ["-c", readme],
+        "demo": [str(EXAMPLES / "demo/train.py"), *demo],
+    }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", _scripts())
+def test_example_has_no_warning_and_passes_beside_its_real_run(
+    name: str, tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {"DEST": "run", "STEPS": "50"}
+    if name == "train_jax":
+        address = f"127.0.0.1:{ports.reserve()}"
+        variables |= {"WORLD_SIZE": "1", "JOB_COMPLETION_INDEX": "0", "COORDINATOR": address}
+    for variable, value in variables.items():
+        monkeypatch.setenv(variable, value)
+    launcher = TORCHRUN[1:] if name in ("demo", "train_torch") else [sys.executable]
+    command, folder = [*launcher, *_scripts()[name]], tmp_path / "job"
+    folder.mkdir()
+    real = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    assert real.returncode == 0 and "check_state" not in real.stderr, real.stderr
+    assert rehearse(folder, ram, "--", *command)["verdict"] == "exact"

@@ -1,0 +1,202 @@
+"""Checksums of a live state, and of what the script has outside of it.
+
+Every byte of the state counts. A value that cannot be read raises an error, so it never passes as
+equal. The values outside the state explain a difference, and are read as far as possible.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import gc
+import hashlib
+import io
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep import _jax
+from tierkeep._rng import imported_states
+from tierkeep._state import _encoded, _sharded, _tree, _types, _variables
+from tierkeep._state._paths import Keys
+from tierkeep._tierkeep import join_path
+from tierkeep._torch import _data_position, _tensors
+
+#: Maps paths to short values as Python prints them, and to `<dtype[shape] checksum>` for tensors.
+Digest = dict[str, str]
+
+_TEXT_MAX = 60
+#: The limits for one variable, which may be a dataset.
+_BYTES_MAX = 64 << 20
+_VALUES_MAX = 2000
+_ZIP = b"PK\x03\x04"
+
+
+def _checksum(data: Any) -> str:
+    return hashlib.sha256(data).hexdigest()[:24]
+
+
+def _text(value: Any) -> str:
+    text = ascii(value)
+    return text if len(text) <= _TEXT_MAX else f"<value {_checksum(text.encode())}>"
+
+
+class _Walk:
+    """With `is_variable`, reads only containers, numbers and tensors, and only up to the limits."""
+
+    def __init__(self, value: Any, is_variable: bool = False) -> None:
+        self.digest: Digest = {}
+        self._is_variable, self._bytes, self._values = is_variable, 0, 0
+        self._visit(value, (), ())
+
+    def _visit(self, live: Any, keys: Keys, parents: tuple[int, ...]) -> None:
+        self._values += 1
+        found = "<cycle>" if id(live) in parents else self._read(live)
+        if isinstance(found, str):
+            self.digest[join_path(keys)] = found
+            return
+        for key, child in _tree.items(found):
+            if self._is_variable and self._values > _VALUES_MAX:
+                return
+            name = () if key is ... else (key if type(key) in (str, int) else repr(key),)
+            self._visit(child, (*keys, *name), (*parents, id(live)))
+
+    def _read(self, live: Any) -> str | _tree.Children:
+        """The digest of a leaf, or the children. The key `...` adds nothing to the path."""
+        if type(live) is bytes:
+            return _torch_file(live) or f"<bytes {_checksum(live)}>"
+        if type(live) in _tree.SCALARS or isinstance(live, enum.Enum):
+            return _text(live)
+        if (sharded := _sharded.look(live)) is not None:
+            return _parts([box.local for box in sharded.boxes])
+        if _jax.is_key(live) or _encoded.is_composite(live):
+            return {...: _encoded.encode(live)}
+        if _tree.is_tensor(live):
+            return self._tensor(live)
+        if (below := _tree.children(live)) is not None:
+            is_long = not self._is_variable and not isinstance(below, dict) and len(below) > 64
+            return _text(below) if is_long and _tree.are_scalars(below) else below
+        if self._is_variable:
+            return _text(live) if type(live).__module__ == "numpy" else ()
+        if _tree.is_object(live):
+            return {...: live.state_dict()}
+        if (encoded := _encoded.encode(live, in_node=True)) is not None:
+            return {...: encoded[-1]}
+        if isinstance(live, set | frozenset):
+            return _text(sorted(repr(_Walk(item).digest) for item in live))
+        # The bytes of a pickle would depend on which equal strings are the same object.
+        reduced = live.__reduce_ex__(4)
+        if isinstance(reduced, str):
+            return reduced
+        parts = [list(part) if isinstance(part, Iterator) else part for part in reduced[1:]]
+        return {type(live).__name__: parts}
+
+    def _tensor(self, live: Any) -> str | _tree.Children:
+        if self._is_variable:
+            self._bytes += live.nbytes
+            if self._bytes > _BYTES_MAX:
+                return ()
+        if _jax.is_array(live):
+            shards = [shard.data for shard in live.addressable_shards]
+            return _parts([_types.library("numpy").asarray(shard) for shard in shards])
+        form = f"{str(live.dtype).removeprefix('torch.')}{list(live.shape)}"
+        if not hasattr(live, "detach"):
+            if live.dtype.hasobject:
+                return {...: live.tolist()}
+            flat = live.ravel()
+            data = flat.view("u1")
+        elif live.is_meta or _tensors.lacks_storage(live):
+            return ()  # A save refuses it.
+        else:
+            torch = sys.modules["torch"]
+            flat = torch.empty(live.shape, dtype=live.dtype, device="cpu").copy_(live.detach())
+            flat = flat.view(-1)
+            data = flat.view(torch.uint8).numpy()
+        if not live.shape:
+            return _text(flat.item())
+        return (form.startswith("uint8") and _torch_file(data)) or f"<{form} {_checksum(data)}>"
+
+
+def _parts(parts: list[Any]) -> _tree.Children:
+    return {...: parts[0]} if len(parts) == 1 else parts
+
+
+def _torch_file(data: Any) -> _tree.Children | None:
+    """The content of bytes from `torch.save`, which some frameworks hand to tierkeep."""
+    if bytes(data[: len(_ZIP)]) == _ZIP and (torch := _types.torch_if_imported()):
+        with contextlib.suppress(Exception):  # Then the bytes are compared.
+            return {...: torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)}
+    return None
+
+
+@contextlib.contextmanager
+def unnoticed() -> Iterator[None]:
+    """Undoes the random number that `state_dict` draws in a loader that has not started."""
+    torch = _types.torch_if_imported()
+    with torch.random.fork_rng(devices=[]) if torch else contextlib.nullcontext():
+        yield
+
+
+def of(state: Any) -> Digest:
+    return _Walk(state).digest
+
+
+def loader_iterators() -> list[Any]:
+    """The unfinished iterators of PyTorch's loaders. A `for` loop has no variable for its own."""
+    module = sys.modules.get("torch.utils.data.dataloader")
+    kinds = [vars(module)["_BaseDataLoaderIter"]] if module else []
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    known = set(map(id, kinds))
+    found = [one for one in gc.get_objects() if id(type(one)) in known] if known else []
+    return [
+        one for one in found if vars(one).get("_num_yielded") and not vars(one).get("_finished")
+    ]
+
+
+def variables() -> dict[str, Any]:
+    """The script's variables, and the attributes of instances of its own classes."""
+    found = dict(_variables.variables())
+    for name, value in _variables.reachable(list(found.items()), _is_of_script):
+        if _is_of_script(value):
+            members = _variables.attributes(value).items()
+            found.update((f"{name}.{key}", member) for key, member in members)
+    return {name: value for name, value in found.items() if not _variables.is_ours(value)}
+
+
+def _is_of_script(value: Any) -> bool:
+    name = str(type(value).__module__)
+    if name in ("__main__", "types", "argparse"):
+        return True
+    is_library = "-packages/" in str(getattr(sys.modules.get(name), "__file__", "-packages/"))
+    is_standard = name.partition(".")[0] in sys.stdlib_module_names
+    return not (is_library or is_standard or _variables.is_ours(value))
+
+
+def outside() -> dict[str, tuple[str, Digest]]:
+    """The kind and the digest of the script's objects, variables and generators, by name."""
+    found = {f"{k} (global)": ("random state", of(v)) for k, v in imported_states().items()}
+    for name, value in variables().items():
+        with contextlib.suppress(Exception):
+            if digest := _Walk(value, is_variable=True).digest:
+                found[name] = "variable", digest
+    for name, kind, value in _variables.training_objects():
+        with contextlib.suppress(Exception):
+            found[name] = kind, of(_progress(kind, value))
+    plain = [vars(one)["_num_yielded"] for one in loader_iterators() if not _tree.is_object(one)]
+    if plain:
+        found["DataLoader"] = "position", of(sorted(plain))
+    return found
+
+
+def _progress(kind: str, value: Any) -> Any:
+    """The part of an object that training changes. `state_dict` of a module may be a collective."""
+    if kind == "module" and hasattr(type(value), "named_parameters"):
+        return dict([*value.named_parameters(), *value.named_buffers()])
+    if _types.is_optimizer(value):
+        return [value.state.get(p, {}) for group in value.param_groups for p in group["params"]]
+    if kind == "scheduler":
+        return {key: vars(value).get(key) for key in ("last_epoch", "best", "num_bad_epochs")}
+    if _data_position.is_loader(value):
+        return value if _data_position.is_iterating(value) else ()
+    return () if kind == "data loader" and not _tree.is_object(value) else value

@@ -1,0 +1,258 @@
+"""Compares the resumes with the uninterrupted start, and finds the likely cause of a difference.
+
+After one wrong step nearly everything differs. A cause is a value outside the state that differs,
+and whose pair of values (uninterrupted, resumed) occurs nowhere in the state. This also works if
+the state has only a copy of an object, under any name.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from tierkeep._rehearse.start import Key, Start
+
+#: These shape the rest of the run, even if no weight differs within a few steps.
+_TRAINS = ("optimizer", "scheduler", "gradient scaler")
+_HAS_STATE = (*_TRAINS, "module", "object")
+_FLOAT = re.compile(r"<b?float|<complex|<value|<bytes|-?\d+[.e]|-?inf|nan")
+_ABSENT = "absent"
+
+
+@dataclasses.dataclass
+class Verdict:
+    """The result of a rehearsal. The fields are the keys of `--json`."""
+
+    #: "exact", "incomplete", "nondeterministic", "not_resumed" or "unproven".
+    verdict: str
+    summary: str
+    causes: list[str] = dataclasses.field(default_factory=list)
+    differences: list[dict[str, object]] = dataclasses.field(default_factory=list)
+    notes: list[str] = dataclasses.field(default_factory=list)
+
+
+class _Difference(NamedTuple):
+    key: Key
+    path: str
+    #: The value of the uninterrupted start, and then those of the resumes.
+    values: tuple[str, ...]
+
+    @property
+    def repeats(self) -> bool:
+        return len(set(self.values[1:])) == 1
+
+
+def _differences(key: Key, digests: list[dict[str, str]]) -> list[_Difference]:
+    paths = dict.fromkeys(path for digest in digests for path in digest)
+    rows = ((path, tuple(digest.get(path, _ABSENT) for digest in digests)) for path in paths)
+    return [_Difference(key, path, values) for path, values in rows if len(set(values)) > 1]
+
+
+@dataclasses.dataclass
+class _Suspect:
+    """Something outside the state that differs after a resume."""
+
+    name: str
+    kind: str
+    rows: list[_Difference] = dataclasses.field(default_factory=list)
+    #: Whether training has changed one of these values.
+    has_moved: bool = False
+    #: Whether the state has other values of it, or a saving rank has it.
+    is_partly_saved: bool = False
+    is_on_saver: bool = False
+
+    @property
+    def repeats(self) -> bool:
+        return all(row.repeats for row in self.rows)
+
+    def __str__(self) -> str:
+        first, what = self.rows[0], f"the {self.kind} `{self.name}`"
+        if self.kind == "position":
+            return (
+                "the position of a DataLoader is not in the state: use torchdata's "
+                "StatefulDataLoader, and add this data loader to the state"
+            )
+        if self.kind == "random state":
+            what = f"the random state of {self.name.split()[0]}"
+        if not self.is_on_saver:
+            return f"{what} differs on rank {first.key[2]}, which does not save: remove ranks="
+        if self.kind == "random state":
+            return f'{what} is not restored: add "rng": tierkeep.Rng() to the state'
+        if self.is_partly_saved:
+            return f"`{first.path}` of {what} is not restored: add it to the state"
+        return f"{what} is not restored: add it to the state"
+
+
+class Comparison:
+    """`keys` are the reports after the checkpoint that all `starts` have made."""
+
+    def __init__(self, starts: list[Start], keys: list[Key], ignore: list[str]) -> None:
+        self._starts, self._keys, self._ignore = starts, keys, ignore
+        self._first = starts[0].states
+        self._checkpoint = min(self._first)[0]
+        rows = [
+            row
+            for key in keys
+            for row in _differences(key, [start.states[key]["inside"] for start in starts])
+        ]
+        self._rows = [row for row in rows if not self._ignores(row.path)]
+        self._suspects = self._find_suspects({row.values for row in rows})
+
+    def _ignores(self, path: str) -> bool:
+        return any(
+            path == one or fnmatchcase(path, one) or fnmatchcase(path, f"{one}/*")
+            for one in self._ignore
+        )
+
+    def _find_suspects(self, explained: set[tuple[str, ...]]) -> list[_Suspect]:
+        found: dict[str, _Suspect] = {}
+        for key in self._keys:
+            sides = [start.states[key]["outside"] for start in self._starts]
+            before = self._first[self._checkpoint, key[1], key[2]]["outside"]
+            for name, (kind, now) in sides[0].items():
+                if self._ignores(name) or not all(name in side for side in sides):
+                    continue
+                differing = _differences(key, [side[name][1] for side in sides])
+                if rows := [row for row in differing if row.values not in explained]:
+                    suspect = found.setdefault(name, _Suspect(name, kind))
+                    old = before[name][1] if name in before else {}
+                    suspect.rows += rows
+                    suspect.has_moved |= any(old.get(r.path) != now.get(r.path) for r in rows)
+                    suspect.is_partly_saved |= kind == "module" and len(rows) < len(differing)
+                    suspect.is_on_saver |= key[2] in self._first[key]["savers"]
+        # One value may have several names. Objects go before variables.
+        suspects, seen = [], set[tuple[str, ...]]()
+        for suspect in sorted(found.values(), key=lambda one: one.kind == "variable"):
+            values = {row.values for row in suspect.rows}
+            if suspect.kind in _TRAINS or not values <= seen:
+                suspects.append(suspect)
+            seen |= values
+        return suspects
+
+    def _is_lost(self, suspect: _Suspect) -> bool:
+        """Whether `suspect` fails the rehearsal even if the states are equal."""
+        if suspect.kind != "variable":
+            return suspect.kind in (_HAS_STATE if suspect.has_moved else _TRAINS)
+        # An average of the weights, or moments: tensors with the shapes of saved ones.
+        saved = {v.rpartition(" ")[0] for v in self._first[suspect.rows[0].key]["inside"].values()}
+        forms = {row.values[0].rpartition(" ")[0] for row in suspect.rows}
+        is_like_weights = forms <= saved and all("float" in form for form in forms)
+        return is_like_weights and suspect.has_moved and not self._rows
+
+    def verdict(self) -> Verdict:
+        lost = [one for one in self._suspects if self._is_lost(one)]
+        if self._rows:
+            return self._explain(lost)
+        if lost:
+            summary = "the saved state resumes exactly, but training changes more than that"
+            return Verdict("incomplete", summary, list(map(str, lost)))
+        if doubt := self._doubt():
+            return Verdict("unproven", doubt)
+        last = self._keys[-1][0]
+        paths = (
+            path for key in self._keys if key[0] == last for path in self._first[key]["inside"]
+        )
+        count = sum(not self._ignores(path) for path in paths)
+        summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
+        result = Verdict("exact", f"{summary}are identical up to step {last}")
+        if others := [one for one in self._suspects if one.has_moved and one.repeats]:
+            result.notes.append(f"not restored, without effect in these steps: {_names(others)}")
+        return result
+
+    def _doubt(self) -> str | None:
+        """Why equal states prove nothing."""
+        pairs = [
+            (self._first[self._checkpoint, key[1], key[2]], self._first[key]) for key in self._keys
+        ]
+        if not any(
+            old["inside"].get(path) != value and not self._ignores(path)
+            for old, new in pairs
+            for path, value in new["inside"].items()
+        ):
+            return (
+                "no compared value changed after the checkpoint. Does the state have the live "
+                "model, or only a copy from before training?"
+            )
+        if any("last_epoch" in path for _, new in pairs for path in new["inside"]):
+            return None
+        old, new = pairs[-1]
+        for name, entry in new["outside"].items():
+            is_idle = entry == old["outside"].get(name) and entry[1].get("last_epoch") == "0"
+            if entry[0] == "scheduler" and is_idle and not self._ignores(name):
+                return (
+                    f"the scheduler `{name}` is not in the state, and has not stepped yet. Add it "
+                    "to the state, or pass --at with a later step"
+                )
+        return None
+
+    def _explain(self, lost: list[_Suspect]) -> Verdict:
+        step = self._rows[0].key[0]
+        repeats = all(row.repeats for row in self._rows)
+        early = [one for one in self._suspects if one.rows[0].key[0] <= step]
+        moved = [one for one in early if one.has_moved]
+        variables = [one for one in moved if one.kind == "variable" and one.repeats]
+        # Noise in the arithmetic explains neither other batches, nor other counters and rates.
+        unstable = {row.path for row in self._rows if not row.repeats}
+        counters = [
+            row
+            for row in self._rows
+            if row.path not in unstable
+            and (row.path.endswith("/lr") or not _FLOAT.match(row.values[0]))
+        ]
+        has_other_batches = any(one.rows[0].values[0].startswith("<") for one in variables)
+        is_incomplete = repeats or has_other_batches or bool(counters)
+        weak = ("variable",) if is_incomplete else ("variable", "position")
+        named = [*lost, *(one for one in moved if one.kind not in weak and one not in lost)]
+        causes = list(map(str, named))
+        if self._starts[1].steps[0] == self._checkpoint:
+            causes.insert(0, f"step {self._checkpoint} runs twice: continue after found.step")
+        constants = [one for one in early if not (one.has_moved or one.repeats)]
+        unseeded = [
+            f"the {one.kind} `{one.name}` differs at every start: seed it, or add it to the state"
+            for one in constants
+            if one.kind in ("variable", "module") and re.match(r"<\w+\[", one.rows[0].values[0])
+        ]
+        if causes or is_incomplete:
+            summary = f"after a resume from step {self._checkpoint}, step {step} differs"
+            result = Verdict("incomplete", summary, causes or self._guess(variables, counters))
+            result.causes += unseeded
+        else:
+            summary = (
+                f"resumes from the same checkpoint differ from each other, from step {step} on. "
+                "Counters, learning rates and batches show no sign of an incomplete state"
+            )
+            usual = (
+                "nondeterministic kernels (see torch.use_deterministic_algorithms), an unseeded "
+                "generator, or a time in the state (skip it with --ignore)"
+            )
+            result = Verdict("nondeterministic", summary, unseeded or [usual])
+        for row in self._rows:
+            if row.key[0] == step:
+                resumed = next(value for value in row.values if value != row.values[0])
+                where = {"path": row.path, "rank": row.key[2], "step": step}
+                result.differences.append({**where, "expected": row.values[0], "resumed": resumed})
+        return result
+
+    def _guess(self, variables: list[_Suspect], counters: list[_Difference]) -> list[str]:
+        """The causes if no known kind of object is missing."""
+        # Variables that the loop assigns, such as the loss, do not exist at the restore.
+        restores = self._starts[1].events("restored")
+        existed = {name for event in restores for name in event.get("names", ())}
+        if carried := [str(one) for one in variables if one.name in existed]:
+            return carried
+        causes = [
+            f"{row.path} is saved, but continues differently: does the script reset it, or ignore "
+            "the restored value?"
+            for row in counters[:1]
+        ]
+        if "DataLoader" in self._first[self._keys[0]]["outside"]:
+            causes.append("a plain DataLoader does not restore its order: use StatefulDataLoader")
+        if variables:
+            causes.append(f"one of these variables may belong in the state: {_names(variables)}")
+        return causes or ["something outside the state, such as gradients or a worker's generator"]
+
+
+def _names(suspects: list[_Suspect]) -> str:
+    return ", ".join(f"`{one.name}`" for one in suspects[:8])
