@@ -67,6 +67,7 @@ nav:
           - How do I...?: docs/how-do-i.md
           - Saving and restoring: docs/saving.md
           - Testing a resume: docs/rehearse.md
+          - Automatic schedule: docs/schedule.md
           - PyTorch: docs/pytorch.md
           - JAX: docs/jax.md
           - Training frameworks: docs/trainers.md

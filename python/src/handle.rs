@@ -386,6 +386,16 @@ impl Handle {
         py.detach(move || core.stop_requested(step, every, asked))
     }
 
+    /// Whether `every="auto"` saves `step`. `limits` are the bytes a day for the disk and the bucket.
+    fn auto_is_due(&self, py: Python<'_>, step: u64, limits: [u64; 2]) -> PyResult<bool> {
+        py.detach(|| self.core.auto_is_due(step, limits)).raise(py)
+    }
+
+    /// `stop_requested` for `every="auto"`.
+    fn auto_stop_requested(&self, py: Python<'_>, step: u64, asked: bool) -> bool {
+        py.detach(|| self.core.auto_stop_requested(step, asked))
+    }
+
     /// Records for the report that training has completed `step`.
     fn note_step(&self, step: u64) {
         self.core.note_step(step);

@@ -181,13 +181,15 @@ impl Save {
             }
         };
         if level == Level::Disk && !this.is_due_for_disk() && !this.now(Level::Disk).raise(py)? {
+            let why = match this.disk_every {
+                1 => {
+                    "every=\"auto\" leaves it out: call save() for a step that must go there".into()
+                }
+                every => format!("disk_every = {every}"),
+            };
             return Err(invalid(
                 py,
-                format!(
-                    "step {} does not go to disk, because disk_every = {}",
-                    this.core.step(),
-                    this.disk_every
-                ),
+                format!("step {} does not go to disk, because {why}", this.core.step()),
             ));
         }
         this.until(py, level, own, timeout_s)?;

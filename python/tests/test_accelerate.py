@@ -168,6 +168,15 @@ def test_checkpoint_without_hook_files_is_restored(
     assert "no files of register_save_state_pre_hook" in caplog.text
 
 
+def test_accelerate_accepts_the_automatic_schedule(run: Path) -> None:
+    prepared = accelerator()
+    prepared.prepare(nn.Linear(6, 2))
+    with Keeper(prepared, run, every="auto", keep_every=70) as keeper:
+        keeper.restore()
+        saved = [step for step in range(1, 71) if keeper.step(step)]
+    assert (saved[0], saved[-1]) == (1, 70) and len(saved) < 70
+
+
 def test_accelerate_saves_after_jumping_past_the_save_interval_and_on_sigterm(run: Path) -> None:
     prepared = accelerator()
     net = prepared.prepare(nn.Linear(6, 2))

@@ -288,6 +288,14 @@ def test_missed_save_interval_is_saved_at_the_next_step(
     assert again[1] == baseline[1][11:]
 
 
+def test_automatic_schedule_saves_the_first_step_and_kept_steps(
+    run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = saved_steps(monkeypatch)
+    fit(run, keeps={"every": "auto", "keep_every": 7})
+    assert steps[0] == 1 and 7 in steps and len(steps) < steps[-1]
+
+
 class Undecided(pl.Callback):
     """Whether to validate is another answer each time: it is so where the clock decides."""
 

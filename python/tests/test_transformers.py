@@ -175,6 +175,15 @@ def test_training_resumes_mid_epoch_bit_for_bit(
     assert tierkeep.load(run, include=["trainer/*"])["trainer"]["state"]["global_step"] == 15
 
 
+def test_automatic_schedule_saves_kept_steps_and_the_last_one(run: Path, tmp_path: Path) -> None:
+    callback = CheckpointCallback(
+        run, every="auto", keep_every=7, keep_last=15, disk_bytes_per_day_max=1
+    )
+    trainer = make(tmp_path / "out", 0, callback)
+    trainer.train(resume_from_checkpoint=callback.newest(trainer))
+    assert {int(seal.parts[-3]) for seal in run.glob("*/*/CHECKPOINT.json")} - {1} == {7, 14, 15}
+
+
 def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> None:
     def language(output: Path, seed: int, *callbacks: Any) -> Trainer:
         config = GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=2)

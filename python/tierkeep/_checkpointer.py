@@ -26,20 +26,11 @@ from tierkeep._run._driver import Driver
 from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._restorer import Restorer
 from tierkeep._run._saver import Policy, Saver
-from tierkeep._run._saves import (
-    Saves,
-    disk_failures,
-)
+from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._settings import _agent, _ranks
 from tierkeep._settings._address import absolute, expanded, places
-from tierkeep._settings._checks import (
-    count,
-    counts,
-    names,
-    one_of,
-    seconds,
-)
+from tierkeep._settings._checks import count, counts, names, one_of, seconds
 from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
 from tierkeep.errors import CorruptError, TierkeepError
@@ -84,7 +75,9 @@ class Checkpointer:
         storage_options: settings of the bucket, under the names that Rust's `object_store` uses, as
             in `{"aws_endpoint": "http://host:9000"}`. They add to AWS_*, GOOGLE_* or AZURE_* in the
             environment.
-        every: `step` saves the steps that are divisible by this number; default: 1.
+        every: `step` saves the steps that are divisible by this number; default: 1. With `"auto"`,
+            tierkeep chooses the steps for each tier from the cost of a save and the failure rate.
+        disk_bytes_per_day_max, object_bytes_per_day_max: limits for `"auto"`; default: 1 TB a rank.
         every_minutes: `step` saves at most one of those steps every N minutes, the same on all
             ranks. Default: no limit. The ranks coordinate at every step divisible by `every`:
             choose `every` so that these steps are seconds apart.
@@ -173,8 +166,10 @@ class Checkpointer:
         *,
         disk: str | os.PathLike[str] | None = None,
         storage_options: Mapping[str, str] | None = None,
-        every: int | None = None,
+        every: int | Literal["auto"] | None = None,
         every_minutes: float | None = None,
+        disk_bytes_per_day_max: int | str | None = None,
+        object_bytes_per_day_max: int | str | None = None,
         rank: int | None = None,
         world_size: int | None = None,
         ranks: Iterable[int] | None = None,
@@ -262,12 +257,12 @@ class Checkpointer:
 
     @property
     def every(self) -> int:
-        """`step` saves the steps that are divisible by this number."""
+        """`step` saves the steps that are divisible by this number. It is 1 with `every="auto"`."""
         return self._policy.every
 
     @every.setter
     def every(self, every: int) -> None:
-        self._policy.every = every
+        self._policy.every, self._policy.auto = every, None
 
     @property
     def last_error(self) -> TierkeepError | None:
@@ -282,9 +277,10 @@ class Checkpointer:
         mode = mode if self._session.is_ours else f"of process {self._session.pid}"
         mode = mode if self.rank in self.settings["savers"] else f"{mode}, does not save"
         run = self.settings.get("object") or self.settings["destination"]
+        every = "'auto'" if self._policy.auto else self.every
         return (
             f"Checkpointer({run!r}, rank {self.rank} of "
-            f"{self.world_size} ({self._ranks.source}), {mode}, every={self.every}, "
+            f"{self.world_size} ({self._ranks.source}), {mode}, every={every}, "
             f"capture={self._policy.capture!r}{', closed' if self._session.closed else ''})"
         )
 
@@ -406,13 +402,13 @@ class Checkpointer:
         metrics: Mapping[str, float | None] | None = None,
         tags: Iterable[str] = (),
     ) -> Save | None:
-        """Saves `state` if `step`, or a step since the last call, is divisible by `every`; else
-        returns None at once.
+        """Saves `state` if `step`, or a step since the last call, is divisible by `every`, or if
+        `every="auto"` chooses it; else returns None at once.
 
         Raises:
             InvalidError: as `save`, but at the first call already, even if no save is due.
         """
-        if self._saver.wants(step):
+        if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)
         self._saver.skip(state, metrics)
         return None

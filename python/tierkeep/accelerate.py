@@ -34,7 +34,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from accelerate import Accelerator
@@ -86,7 +86,7 @@ class Keeper:
         accelerator: Accelerator,
         destination: str | os.PathLike[str],
         *,
-        every: int | None = None,
+        every: int | Literal["auto"] | None = None,
         trainable_only: bool = False,
         **options: Any,
     ) -> None:
@@ -133,13 +133,15 @@ class Keeper:
     def step(
         self, step: int, *, metrics: Mapping[str, float] | None = None, tags: Iterable[str] = ()
     ) -> Save | None:
-        """Saves if `step` is divisible by `every`; else returns None at once.
+        """Saves if `step` is due by `every`; else returns None at once.
 
         With gradient accumulation, call it after a step of the optimizer
         (`accelerator.sync_gradients`), because tierkeep does not save gradients.
         """
         return (
-            self.save(step, metrics=metrics, tags=tags) if driver(self.ckpt).wants(step) else None
+            self.save(step, metrics=metrics, tags=tags)
+            if driver(self.ckpt).wants(step, metrics)
+            else None
         )
 
     def save(

@@ -39,7 +39,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -90,7 +90,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self,
         destination: str | os.PathLike[str],
         *,
-        every: int | None = None,
+        every: int | Literal["auto"] | None = None,
         trainable_only: bool = False,
         **options: Any,
     ) -> None:
@@ -252,7 +252,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._resumes:
             self._rng.put_back()
             self._resumes = False
-        elif step > self._begun_at and step % self.ckpt.every == 0:
+        elif step > self._begun_at and driver(self.ckpt).is_scheduled(step, step - 1):
             self._rng.note()
             self._save(state)
 
@@ -270,7 +270,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Stops the training after this step if the job was asked to stop."""
         assert self.ckpt is not None
-        driver(self.ckpt).note_step(state.global_step)
+        step = driver(self.ckpt).note_step(state.global_step)
+        driver(self.ckpt).is_scheduled(step, step - 1)  # Decides now; `on_step_begin` saves.
         if self.ckpt.stop_requested():
             self.stopped = control.should_training_stop = True
 

@@ -105,6 +105,8 @@ struct State {
     record: Option<AttemptRecord>,
     decisions: u32,
     stop_after: Option<u64>,
+    /// The last step that the automatic schedule has kept off the disk.
+    only_in_ram: Option<u64>,
     /// Steps whose saves failed on this rank for good. True: an agent knows.
     failed: BTreeMap<u64, bool>,
     /// The agent is still copying something of this rank. Only notifications change this, because the agent
@@ -405,7 +407,7 @@ impl Session for AgentSession {
         state.failed.clear();
         state.record = Some(record);
         state.decisions = begun.decisions;
-        state.stop_after = None;
+        (state.stop_after, state.only_in_ram) = (None, None);
         let until = Deadline::after(&*self.shared.context.clock, NOTIFIED_WITHIN);
         state.busy_until = (begun.busy && !state.busy).then_some(until);
         drop(state);

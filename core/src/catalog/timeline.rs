@@ -11,6 +11,7 @@
 //! - Durations within a start come from the monotonic clock. Only the time between two starts comes from wall
 //!   clocks.
 
+pub(crate) mod experience;
 mod split;
 #[cfg(test)]
 mod tests;

@@ -42,6 +42,10 @@ impl Checkpointer {
         let deadline = Deadline::after(&*place.clock, timeout);
         let running = self.inner.owner.running_attempt();
         self.inner.give_up_failed(u64::MAX);
+        // After a failure, the other ranks may not be there to write their shards.
+        if how == CloseMode::Done || (how == CloseMode::Failed && place.config.is_lone()) {
+            self.inner.promote(None);
+        }
         // A restore that failed may still be in somebody's hands, as in the traceback of a notebook.
         if let Some(reading) = locked(&self.inner.reading).upgrade() {
             reading.report();

@@ -13,6 +13,7 @@
 //!   slots as they were.
 //! - In a forked child process every call is refused, and nothing is changed.
 
+mod auto;
 mod close;
 pub mod device;
 #[doc(hidden)]
@@ -111,6 +112,7 @@ struct Inner {
     copier: Mutex<Option<mpsc::Sender<save::Work>>>,
     /// The restore that reads this start's checkpoint, while it exists.
     reading: Mutex<Weak<RestoreEnd>>,
+    auto: Mutex<Option<auto::AutoSchedule>>,
     stopwatch: Mutex<Option<stopwatch::Stopwatch>>,
     /// When the caller began to prepare the next save.
     blocked_since: Mutex<Option<Duration>>,
@@ -277,6 +279,7 @@ impl Checkpointer {
             publishing: AtomicUsize::new(0),
             copier: Mutex::new(None),
             reading: Mutex::default(),
+            auto: Mutex::default(),
             stopwatch: Mutex::default(),
             blocked_since: Mutex::default(),
         });
@@ -297,6 +300,9 @@ impl Checkpointer {
         let called = inner.context().clock.monotonic();
         let found = inner.owner.begin(options, &quiet, &|| locked(&inner.saves).clear())?;
         inner.start_stopwatch(called);
+        let resumed = found.as_ref().map(|shard| (shard.step().0, shard.manifest().payload.length));
+        *locked(&inner.auto) =
+            Some(auto::AutoSchedule::new(inner.context().clock.monotonic(), resumed));
         let reading = found.as_ref().and_then(|found| found.restore_end.as_ref());
         *locked(&inner.reading) = reading.map_or_else(Weak::new, Arc::downgrade);
         Ok(found.map(|found| {
@@ -384,6 +390,7 @@ impl Checkpointer {
             let Some(left) = deadline.left(&*place.clock) else { return Ok(false) };
             place.notifier.wait(seen, left);
             self.inner.note_stall(None, since);
+            self.inner.auto_has_waited(since);
         }
     }
 
@@ -439,6 +446,9 @@ impl Checkpointer {
     /// There is no such complete checkpoint, or the tier did not answer.
     pub fn pin(&self, step: u64, pinned: bool) -> Result<()> {
         self.check_open()?;
+        if pinned {
+            self.inner.promote(Some(step));
+        }
         let save = locked(&self.inner.saves).get(&step).cloned();
         if pinned && save.is_some_and(|save| save.stays_in_memory()) {
             let run = crate::util::text::shell_word(&self.config().destination);

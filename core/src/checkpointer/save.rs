@@ -44,8 +44,10 @@ impl Checkpointer {
         let since = locked(&self.inner.blocked_since).take();
         let (since, step) =
             (since.unwrap_or_else(|| self.inner.context().clock.monotonic()), request.step);
+        self.inner.promote(Some(step));
         // SAFETY: the caller's promise.
         let save = unsafe { self.save_in(&*running, request) }?;
+        self.inner.auto_was_saved(&save, since);
         self.inner.note_stall(Some(step), since);
         Ok(save)
     }

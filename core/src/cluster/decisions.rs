@@ -17,6 +17,7 @@ pub(crate) mod claims;
 pub(crate) mod heartbeats;
 pub(crate) mod local;
 mod node;
+pub(crate) mod plans;
 mod progress;
 mod reports;
 pub(crate) mod remote;
@@ -524,7 +525,10 @@ impl Decisions {
     fn was_changed(&self, name: &Name) {
         match (&self.node, Topic::of(name)) {
             // Every rank records these, and none reads them back.
-            (Some(node), Some(Topic::Due | Topic::Saving | Topic::Digest | Topic::Report(_))) => {
+            (
+                Some(node),
+                Some(Topic::Due | Topic::Plan | Topic::Saving | Topic::Digest | Topic::Report(_)),
+            ) => {
                 node.expect_news();
             }
             (Some(node), _) => node.outdate(),

@@ -159,8 +159,10 @@ impl BucketLane {
         if !self.is_due(step) && may_be_best && save.is_pending(Level::Ram) {
             locked(&self.state).saves.insert(step, save.clone());
         } else if !self.is_due(step) {
-            let why =
-                format!("skipped for the bucket because object_every = {}", self.settings.every);
+            let why = match self.settings.every {
+                1 => "skipped for the bucket by every=\"auto\"".into(),
+                every => format!("skipped for the bucket because object_every = {every}"),
+            };
             save.fail(Level::Object, &Error::Skipped { step: Step(step), why });
         } else if save.is_pending(Level::Object) {
             // With a schedule by time, the leader's clock decides which step is due.
@@ -184,7 +186,8 @@ impl BucketLane {
 
     pub(super) fn is_due(&self, step: u64) -> bool {
         let (context, schedule) = (&self.context, &self.context.schedule);
-        let is_chosen = step.is_multiple_of(self.settings.every)
+        let is_left_out = context.kept.is_left_out(Lane::Bucket, step);
+        let is_chosen = (step.is_multiple_of(self.settings.every) && !is_left_out)
             || schedule.is_last(step)
             || context.kept.is_due(Lane::Bucket, step)
             // Ranks whose own disks have it have offered it already, and wait for the leader's choice.

@@ -286,7 +286,8 @@ impl PersistContext {
     /// The same by the schedule alone, which is equal on all ranks.
     pub(super) fn is_scheduled(&self, step: u64) -> bool {
         !self.is_bucket_only()
-            && (step.is_multiple_of(self.config.disk_every)
+            && ((step.is_multiple_of(self.config.disk_every)
+                && !self.kept.is_left_out(Lane::Disk, step))
                 || self.is_parent(step)
                 || self.kept.is_due(Lane::Disk, step)
                 || self.schedule.is_last(step))
@@ -341,6 +342,8 @@ impl PersistContext {
             format!(
                 "skipped for disk because the disk is slower than the saves, and step {newer} is newer"
             )
+        } else if self.kept.is_left_out(Lane::Disk, save.step()) {
+            "skipped for disk by every=\"auto\"".into()
         } else {
             format!("skipped for disk because disk_every = {}", self.config.disk_every)
         };

@@ -39,10 +39,16 @@ pub(crate) enum Reason {
     LastFinite,
     /// The trainer has pinned it.
     Pinned,
+    /// The trainer wants it in the tiers that the automatic schedule has left out (`persist::planned`).
+    Promoted,
+    /// These two keep nothing. They are the marks with which that schedule leaves tiers out.
+    OnlyRam,
+    NoUpload,
 }
 
 impl Reason {
-    const MARKED: [Self; 4] = [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned];
+    const MARKED: [Self; 5] =
+        [Self::Best, Self::LateBest, Self::LastFinite, Self::Pinned, Self::Promoted];
 
     /// The word in the name of a decision.
     pub(super) fn word(self) -> &'static str {
@@ -52,12 +58,18 @@ impl Reason {
             Self::LateBest => "latebest",
             Self::LastFinite => "finite",
             Self::Pinned => "pinned",
+            Self::Promoted => "promoted",
+            Self::OnlyRam => "onlyram",
+            Self::NoUpload => "noupload",
         }
     }
 
     /// `None` for a reason that only a newer release knows.
     pub(super) fn of(word: &str) -> Option<Self> {
-        Self::MARKED.into_iter().chain([Self::Multiple]).find(|reason| reason.word() == word)
+        Self::MARKED
+            .into_iter()
+            .chain([Self::Multiple, Self::OnlyRam, Self::NoUpload])
+            .find(|reason| reason.word() == word)
     }
 
     /// Goes on after "step 5" in a message.
@@ -67,6 +79,8 @@ impl Reason {
             Self::Best | Self::LateBest => "is among the best",
             Self::LastFinite => "is the last one without NaN or infinity",
             Self::Pinned => "is pinned",
+            Self::Promoted => "should go to all tiers",
+            Self::OnlyRam | Self::NoUpload => "was saved automatically",
         }
     }
 }
@@ -79,6 +93,8 @@ struct KeptState {
     best: Vec<(u64, f64)>,
     /// When a save first asked for the slot of a kept step.
     asked_at: BTreeMap<u64, Duration>,
+    /// The last step for which `take_promoted` was true.
+    promoted: Option<u64>,
 }
 
 /// The kept steps that one rank knows of.
@@ -125,7 +141,22 @@ impl KeptSteps {
     pub(super) fn is_due(&self, lane: Lane, step: u64) -> bool {
         let marks = &locked(&self.0).marks;
         marks.contains_key(&(step, Reason::Best))
+            || marks.contains_key(&(step, Reason::Promoted))
             || (lane == Lane::Disk && marks.contains_key(&(step, Reason::LastFinite)))
+    }
+
+    /// Whether the automatic schedule keeps `step` out of `lane`.
+    pub(super) fn is_left_out(&self, lane: Lane, step: u64) -> bool {
+        let marks = &locked(&self.0).marks;
+        marks.contains_key(&(step, Reason::OnlyRam))
+            || (lane == Lane::Bucket && marks.contains_key(&(step, Reason::NoUpload)))
+    }
+
+    /// True once, after `step` was promoted.
+    pub(super) fn take_promoted(&self, step: u64) -> bool {
+        let mut state = locked(&self.0);
+        state.marks.contains_key(&(step, Reason::Promoted))
+            && state.promoted.replace(step) != Some(step)
     }
 
     /// The first of the step's marks whose reason still holds.

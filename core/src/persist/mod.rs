@@ -37,6 +37,7 @@ mod follower;
 pub(crate) mod kept;
 pub(crate) mod only_slot;
 pub(crate) mod peers;
+mod planned;
 mod resume;
 pub mod save;
 pub(crate) mod shards;
@@ -314,6 +315,7 @@ impl Persister {
         }
         let stages = [
             judged,
+            self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
             self.disk.retry(),

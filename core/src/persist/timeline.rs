@@ -20,7 +20,7 @@ use std::{
 
 use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::timeline::{STARTS_MAX, Start, TIMELINE, Timeline, files},
+    catalog::timeline::{STARTS_MAX, Start, TIMELINE, Timeline, experience::Experience, files},
     error::{Context, Result},
     format::paths::ATTEMPTS,
     tier::{Tier, TierKind, disk::DiskTier, memory::MemoryTier},
@@ -130,6 +130,10 @@ impl Recorder {
     /// The timeline as of the last write.
     pub(crate) fn known(&self) -> Timeline {
         locked(&self.state).known.clone()
+    }
+
+    pub(crate) fn experience(&self) -> Experience {
+        locked(&self.state).known.experience(self.attempt)
     }
 
     /// Writes what has changed, and waits a moment for that.

@@ -5,6 +5,11 @@ use std::{collections::BTreeSet, fs::File};
 
 use serde::{Deserialize, Serialize};
 
+use crate::{
+    catalog::timeline::experience::Experience,
+    cluster::decisions::plans::{Intervals, Plan},
+};
+
 /// The number that takes the place of a tier.
 pub(crate) const TIER: i32 = 1000;
 
@@ -15,6 +20,10 @@ pub(crate) enum Request {
     OpenProgress,
     /// The trainer has recorded its end there.
     FlushProgress,
+    /// Asks for a plan of the automatic schedule. The leader adds its intervals if they have changed.
+    Plan { proposal: Plan, intervals: Option<Intervals> },
+    /// Sends the newest step to the tiers that its plan has left out.
+    Promote { step: u64 },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,4 +36,8 @@ pub(crate) struct Reply {
     pub(crate) tiers: BTreeSet<String>,
     /// A warning for the trainer's log. An event of the agent might arrive after the trainer has crashed.
     pub(crate) advice: Option<String>,
+    pub(crate) plan: Option<Plan>,
+    /// For the other ranks: the leader's.
+    pub(crate) intervals: Option<Intervals>,
+    pub(crate) experience: Experience,
 }

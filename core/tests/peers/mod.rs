@@ -1,5 +1,6 @@
 //! Shards on other nodes.
 
+mod auto_schedule;
 mod backlog;
 mod broken_disk;
 mod bucket;

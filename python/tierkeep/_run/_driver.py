@@ -36,6 +36,8 @@ class Driver:
         self.wants = saver.wants
         #: In place of `wants`, if the adapter decides which steps are saved.
         self.note_step = saver.note_step
+        #: After `note_step`: whether `every` saves the step.
+        self.is_scheduled = saver.is_scheduled
         #: Closes within seconds, after an exception.
         self.abort = saver.abort
 

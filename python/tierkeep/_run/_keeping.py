@@ -26,6 +26,7 @@ class RetentionCheck:
         self._leads = settings["rank"] == min(settings["savers"])
         self._metric: str | None = settings["metric"] if settings["keep_best"] else None
         self._metric_was_missing = False
+        self._had_metric = False
         # A step that had the metric and was not saved; and whether such a step was told.
         self._unsaved: int | None = None
         self._warned_unsaved = False
@@ -58,6 +59,14 @@ class RetentionCheck:
             kept > self._every and step % math.lcm(kept, reach) == 0
             for kept, reach in self._multiples.values()
         )
+
+    def is_evaluation(self, metrics: Mapping[str, Any] | None) -> bool:
+        """Whether this step has the metric of `keep_best`, and the step before did not."""
+        if self._metric is None:
+            return False
+        had = self._had_metric
+        self._had_metric = isinstance(metrics, Mapping) and metrics.get(self._metric) is not None
+        return self._had_metric and not had
 
     def was_saved(self, step: int, metrics: Mapping[str, float]) -> None:
         """Warns once if a save has metrics, but not the one that `keep_best` compares."""

@@ -22,6 +22,7 @@ from tierkeep._run._saves import (
     with_way_out,
 )
 from tierkeep._run._session import IDLE_SECONDS, Session
+from tierkeep._settings import _auto
 from tierkeep._settings._checks import (
     at_least_one,
     minutes_of,
@@ -48,6 +49,8 @@ class Policy:
     """The arguments of `Checkpointer` that decide when and how it saves."""
 
     every: int
+    #: With `every="auto"`: the bytes a day for the disk and the bucket. `every` is then 1.
+    auto: tuple[int, ...] | None
     pause_s: float
     capture: str
     skip_if_busy: bool
@@ -62,8 +65,10 @@ class Policy:
         def named(name: str, default: int | str) -> tuple[str, int | str]:
             return name, setting(name, arguments[name], default)
 
+        auto = _auto.limits(arguments)
         return cls(
-            at_least_one(*named("every", 1)),
+            1 if auto else at_least_one(*named("every", 1)),
+            auto,
             60 * minutes_of(arguments["every_minutes"]),
             one_of(*named("capture", "now"), ("now", "overlap")),
             one_of(*named("busy", "wait"), ("wait", "skip")) == "skip",
@@ -88,6 +93,8 @@ class Saver:
     ) -> None:
         self._session, self._restorer, self.saves = session, restorer, saves
         self._policy, self._publisher = policy, publisher
+        if policy.auto:
+            _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
         self._last_step = _stop.LastStep(policy.stop_signals)
@@ -103,7 +110,7 @@ class Saver:
         if policy.check_state and session.rank == min(session.settings["savers"]):
             restorer.missing.enable()
 
-    def wants(self, step: int) -> bool:
+    def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
         # A script that accumulates gradients may skip the numbers that `every` divides.
@@ -128,11 +135,23 @@ class Saver:
                 # No tier skips this step.
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
+        if self._policy.auto:
+            # Only a single process can be sure that all ranks have the metric.
+            is_evaluated = self._session.world_size == 1 and self._keeping.is_evaluation(metrics)
+            self._is_asked = is_evaluated or self.is_scheduled(number, before)
+            return self._is_asked
         if (number % self._policy.every and not is_passed) or not self._is_due(number):
             self._restorer.check_begun()
             return False
         self._is_asked = True
         return True
+
+    def is_scheduled(self, step: int, before: int) -> bool:
+        """Whether `every` saves `step`, which follows `before`. Call it before `stop_requested`."""
+        if not self._policy.auto:
+            return step // self._policy.every > before // self._policy.every
+        self._restorer.begin_if_new()
+        return self._session.handle.auto_is_due(step, self._policy.auto)
 
     def skip(self, state: Any, metrics: Mapping[str, float | None] | None) -> None:
         """Called in place of `save` for a step that is not due."""
@@ -177,6 +196,8 @@ class Saver:
             )
         if self._session.opened is None:
             return asked and self._session.world_size == 1
+        if self._policy.auto:
+            return self._session.handle.auto_stop_requested(self._restorer.newest_step, asked)
         return self._session.handle.stop_requested(
             self._restorer.newest_step, self._policy.every, asked
         )
@@ -239,6 +260,8 @@ class Saver:
                 advice = 'use busy="wait", or save it with a tag'
         elif self._attempted_step == trained:
             return  # The save has failed, and its error was reported.
+        elif self._policy.auto:
+            why = 'every="auto" does not know which step is the last'
         elif not self._steps:
             why, advice = "no save was due", "end the training at a step that `every` divides"
         elif newest is None:

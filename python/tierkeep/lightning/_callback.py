@@ -9,7 +9,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Literal
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
@@ -52,7 +52,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     Args:
         destination: the run, as in `tierkeep.Checkpointer`.
-        every: the number of optimizer steps between saves.
+        every: the number of optimizer steps between saves, or `"auto"`.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
             Without it, Lightning ends with an exception.
         trainable_only: as in `tierkeep.torch.training_state`.
@@ -67,7 +67,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self,
         destination: str | os.PathLike[str],
         *,
-        every: int | None = None,
+        every: int | Literal["auto"] | None = None,
         stop_on_sigterm: bool = False,
         trainable_only: bool = False,
         allow_pickle: Iterable[str] = (),
@@ -211,11 +211,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._ckpt is None or step == before:
             return  # The batch has only accumulated gradients.
         self._seen = driver(self._ckpt).note_step(step)
-        every = self._ckpt.every
+        is_due = driver(self._ckpt).is_scheduled(step, before)
         is_last = 0 < trainer.max_steps <= step
         if self._stop_on_sigterm and self._ckpt.stop_requested():
             is_last = trainer.should_stop = self._stopped = True
-        if is_last or step // every > before // every:
+        if is_last or is_due:
             self._is_due = True
             if not trainer.fit_loop.epoch_loop._num_ready_batches_reached():
                 self._save(trainer)

@@ -11,6 +11,7 @@ use super::{
 use crate::{
     agent::protocol::query::{decode, encode},
     catalog::attempt::AttemptRecord,
+    cluster::decisions::plans::Depth,
     error::{Error, ErrorKind, Result},
     format::manifest::SlotDescription,
     persist::save::{Level, Save},
@@ -89,7 +90,8 @@ impl RunningAttempt for AgentAttempt {
         }
         let step = save.step();
         let last = locked(&self.shared.state).stop_after;
-        if step.is_multiple_of(self.shared.context.config.disk_every)
+        let is_left_out = locked(&self.shared.state).only_in_ram == Some(step);
+        if (step.is_multiple_of(self.shared.context.config.disk_every) && !is_left_out)
             || self.record.parent.is_some_and(|parent| parent.step == step)
             || last.is_some_and(|last| step >= last)
         {
@@ -185,7 +187,7 @@ impl RunningAttempt for AgentAttempt {
             return;
         }
         state.stop_after = Some(step);
-        let saves: Vec<Save> = state.saves.values().cloned().collect();
+        let saves: Vec<Save> = state.saves.range(step..).map(|it| it.1.clone()).collect();
         drop(state);
         saves.iter().for_each(|save| self.mark_due(save));
         // If there is no agent, the next one gets this request.
@@ -222,10 +224,24 @@ impl RunningAttempt for AgentAttempt {
 
     fn request(&self, request: Request) -> Result<Reply> {
         let call = Call::List(wire::List { tier: extension::TIER, dir: encode(&request)? });
-        let (Answer::Text(text), fds) = self.connection.ask_now(call, SHORT)? else {
-            return Err(connection::unexpected_answer("List"));
+        let is_for_schedule = matches!(request, Request::Plan { .. } | Request::Promote { .. });
+        let (answer, fds) = loop {
+            if !self.wait_for_agent(!is_for_schedule, None)? {
+                return Err(self.connection.is_away());
+            }
+            if let Some(response) = self.connection.ask_until(&call, SHORT, None)? {
+                break response;
+            }
         };
-        Ok(Reply { file: fds.into_iter().next().map(Into::into), ..decode(text.text.as_bytes())? })
+        let Answer::Text(text) = answer else {
+            self.shared.learn_from(answer); // The state of a promoted save.
+            return Ok(Reply::default());
+        };
+        let reply: Reply = decode(text.text.as_bytes())?;
+        if let Some(plan) = reply.plan.filter(|plan| plan.save == Some(Depth::Ram)) {
+            locked(&self.shared.state).only_in_ram = Some(plan.step);
+        }
+        Ok(Reply { file: fds.into_iter().next().map(Into::into), ..reply })
     }
 }
 

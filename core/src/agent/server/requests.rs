@@ -166,7 +166,7 @@ impl Connection {
                 other_ranks::read(self, hosted, &attempt(hosted)?.record, &read.name)
             }
             Call::List(list) if list.tier == extension::TIER => {
-                answer(&attempt(hosted)?, &list.dir)
+                answer(hosted, &attempt(hosted)?, &list.dir)
             }
             Call::List(list) => {
                 let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();

@@ -179,7 +179,7 @@ impl NodeView {
             let text = match (before.texts.get(&name), Topic::of(&name)) {
                 (Some(known), _) => known.clone(),
                 (_, Some(Topic::Digest)) => continue,
-                (_, Some(Topic::Report(_) | Topic::Mark | Topic::Due)) => None,
+                (_, Some(Topic::Report(_) | Topic::Mark | Topic::Due | Topic::Plan)) => None,
                 (_, topic) => {
                     now.changed = listed;
                     match topic {

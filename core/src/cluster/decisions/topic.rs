@@ -51,6 +51,10 @@ pub(super) enum Topic {
     Heartbeat(RankProgress),
     /// Some rank has restored its shard from a certain tier.
     RestoreSource,
+    /// A plan of the automatic schedule, by its number.
+    Plan,
+    /// The intervals that the leader has chosen for that schedule.
+    Intervals,
 }
 
 /// What has to get past a step before its decisions are deleted.
@@ -69,7 +73,7 @@ pub(super) enum Expiry {
 }
 
 /// Each topic with the first word of its names.
-const TOPICS: [(Topic, &str, Expiry); 28] = [
+const TOPICS: [(Topic, &str, Expiry); 30] = [
     (Topic::Due, "due", Expiry::Disk),
     (Topic::Saving, "save", Expiry::Disk),
     (Topic::Report(RankProgress::InRam), "inram", Expiry::Disk),
@@ -98,6 +102,8 @@ const TOPICS: [(Topic, &str, Expiry); 28] = [
     (Topic::Heartbeat(RankProgress::InBucket), "uploading", Expiry::Bucket),
     (Topic::Heartbeat(RankProgress::InRam), "queued", Expiry::Disk),
     (Topic::RestoreSource, "source", Expiry::Attempt),
+    (Topic::Plan, "plan", Expiry::Attempt),
+    (Topic::Intervals, "intervals", Expiry::Attempt),
 ];
 
 /// The name of a decision or report: `<topic>[-<step>][-<detail>]`.
@@ -163,7 +169,7 @@ mod tests {
         let words = TOPICS.map(|row| row.0.name().0).join(" ");
         let released = "due save inram alike ram carry ondisk gaveup sealed nonfinite stays copy held peers \
                         send inbucket bucket keep backlog bye stop init nodes writing replicating \
-                        uploading queued source";
+                        uploading queued source plan intervals";
         assert_eq!(words, released);
         let name = Topic::Report(RankProgress::Held).at(7).with(3);
         assert_eq!((&*name, step_of(&name)), ("held-00000000000000000007-3", Some((7, "3"))));

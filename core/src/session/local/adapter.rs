@@ -149,6 +149,22 @@ impl RunningAttempt for LocalAttempt {
         match request {
             Request::OpenProgress => return self.session.open_progress(&self.record),
             Request::FlushProgress => self.session.flush_progress(),
+            Request::Promote { step } => self.persister.promote(step)?,
+            Request::Plan { proposal, intervals } => {
+                let (decisions, leads) =
+                    (self.persister.decisions(), self.session.storage.config.leads());
+                intervals.map_or(Ok(()), |new| decisions.set_intervals(proposal.number, &new))?;
+                return Ok(Reply {
+                    plan: Some(self.persister.plan(proposal)?),
+                    intervals: if leads { None } else { decisions.intervals() },
+                    experience: self
+                        .session
+                        .recorder()
+                        .map(|it| it.experience())
+                        .unwrap_or_default(),
+                    ..Reply::default()
+                });
+            }
         }
         Ok(Reply::default())
     }

@@ -54,7 +54,12 @@ impl LocalSession {
     pub(super) fn open_progress(&self, record: &AttemptRecord) -> Result<Reply> {
         let Some(recorder) = self.recorder() else { return Ok(Reply::default()) };
         let (file, tiers) = recorder.open_progress()?;
-        Ok(Reply { file: Some(file), tiers, advice: self.advice(record, recorder.known()) })
+        Ok(Reply {
+            file: Some(file),
+            tiers,
+            advice: self.advice(record, recorder.known()),
+            ..Reply::default()
+        })
     }
 
     pub(super) fn flush_progress(&self) {

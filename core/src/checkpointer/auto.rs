@@ -1,0 +1,281 @@
+//! The automatic schedule: which steps are saved, and which tiers each one goes to.
+//!
+//! The leader measures and chooses an interval for each tier (`intervals`). Every few seconds, at a step that
+//! all ranks know, each rank proposes a plan by its own clock (`planner`). The first proposal counts
+//! (`cluster::decisions::plans`), and the lanes apply it (`persist::planned`).
+//!
+//! # Invariants
+//!
+//! - Ranks that call with the same steps save the same steps for the same tiers. Clocks and measurements only
+//!   shape proposals, and no rank waits for another one.
+//! - A rank that cannot read a plan warns, saves only the multiples of `keep_every`, and catches up later.
+//! - A step without a plan costs no request. Only the monotonic clock is used.
+//! - A save that no plan has asked for goes to all tiers, and so does the newest one when the job closes.
+
+mod intervals;
+mod planner;
+#[cfg(test)]
+mod simulation;
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use self::{
+    intervals::Estimates,
+    planner::{Planner, kept_in},
+};
+use super::{Checkpointer, Inner};
+use crate::{
+    cluster::decisions::plans::{Depth, Intervals, Plan},
+    error::{Error, ErrorKind, Result},
+    persist::save::Save,
+    session::{RunningAttempt, context::SessionContext, extension::Request},
+    util::notify::locked,
+};
+
+/// How many stalls the estimate uses.
+const STALLS_MAX: usize = 5;
+
+/// The shortest time between two log lines about the schedule.
+const LOG_SECONDS: f64 = 600.0;
+
+/// The schedule of one start on one rank. Times are seconds since `began`.
+pub(super) struct AutoSchedule {
+    began: Duration,
+    planner: Planner,
+    estimates: Estimates,
+    /// By tier: the counters of bytes and nanoseconds after the last copy.
+    counted: [(u64, u64); 3],
+    /// The last plan that has asked for a save.
+    due: Option<(u64, Depth)>,
+    /// The newest save.
+    saved: Option<(u64, Depth)>,
+    /// This process was asked to stop; and the step after which all ranks do.
+    is_asked_to_stop: bool,
+    last_step: Option<u64>,
+    /// Set after a plan could not be read.
+    retry_at: Option<f64>,
+    has_missed: bool,
+    logged: Option<(f64, Intervals)>,
+}
+
+fn differ(a: &Intervals, b: &Intervals, factor: f64) -> bool {
+    a.iter().zip(b).any(|(a, b)| a.max(*b) > factor * a.min(*b))
+}
+
+impl AutoSchedule {
+    /// `resumed`: the step of the checkpoint, and the size of this rank's shard.
+    pub(super) fn new(began: Duration, resumed: Option<(u64, u64)>) -> Self {
+        Self {
+            began,
+            planner: Planner::new(resumed.map(|it| it.0)),
+            estimates: Estimates { bytes: resumed.map_or(0, |it| it.1), ..Estimates::default() },
+            counted: Default::default(),
+            due: None,
+            saved: None,
+            is_asked_to_stop: false,
+            last_step: None,
+            retry_at: None,
+            has_missed: false,
+            logged: None,
+        }
+    }
+
+    fn now(&self, context: &SessionContext) -> f64 {
+        context.clock.monotonic().saturating_sub(self.began).as_secs_f64()
+    }
+
+    /// For the leader: chooses the intervals. Returns them if they have changed.
+    fn choose(&mut self, context: &SessionContext, now: f64) -> Option<Intervals> {
+        let (config, sums) = (&context.config, &context.event_log.counters);
+        // The answer to the first plan brings the earlier starts.
+        if !config.leads() || self.planner.number == 0 {
+            return None;
+        }
+        let counters = [
+            (&sums.peer_bytes, &sums.peer_ns, config.replicas.unwrap_or(1)),
+            (&sums.disk_bytes, &sums.disk_ns, 1),
+            (&sums.object_bytes, &sums.object_ns, 1),
+        ];
+        for (tier, (bytes, ns, copies)) in counters.into_iter().enumerate() {
+            let (new, old) =
+                ((bytes.load(Ordering::Relaxed), ns.load(Ordering::Relaxed)), self.counted[tier]);
+            if new.0 > old.0 && new.1 > old.1 {
+                let per_byte = (new.1 - old.1) as f64 / 1e9 / (new.0 - old.0) as f64;
+                self.estimates.copies[tier] =
+                    per_byte * self.estimates.bytes as f64 * f64::from(copies);
+                self.counted[tier] = new;
+            }
+        }
+        let steady = self.estimates.steady(config, now);
+        if self.logged.is_none_or(|(at, old)| now > at + LOG_SECONDS && differ(&old, &steady, 2.0))
+        {
+            self.logged = Some((now, steady));
+            context.event_log.info("schedule", None, self.estimates.explain(config, now));
+        }
+        let new = self.estimates.current(config, now);
+        let has_changed = self.planner.intervals.is_none_or(|old| differ(&old, &new, 1.05));
+        (has_changed || self.retry_at.is_some()).then(|| *self.planner.intervals.insert(new))
+    }
+
+    /// Reads or makes the plans up to `step`. Without `may_save`, this rank proposes no save.
+    fn advance(&mut self, inner: &Inner, step: u64, may_save: bool) -> Result<()> {
+        let (context, config) = (inner.context(), &inner.context().config);
+        let now = self.now(context);
+        while self.planner.needs_plan(config, step, now) && self.retry_at.is_none_or(|at| now >= at)
+        {
+            inner.owner.check_open(false)?;
+            let Some(running) = inner.owner.running_attempt() else { break };
+            let intervals = may_save.then(|| self.choose(context, now)).flatten();
+            let mut proposal = self.planner.propose(config, step, now);
+            proposal.save.take_if(|_| !may_save || self.saved.is_some_and(|it| it.0 >= step));
+            proposal.stops = self.is_asked_to_stop;
+            match running.request(Request::Plan { proposal, intervals }) {
+                Ok(reply) => {
+                    self.retry_at = None;
+                    self.estimates.earlier = reply.experience;
+                    self.planner.intervals = reply.intervals.or(self.planner.intervals);
+                    self.follow(context, &*running, &reply.plan.unwrap_or(proposal), (step, now));
+                }
+                Err(e) if e.kind() == ErrorKind::Invalid && self.planner.number == 0 => {
+                    return Err(Error::invalid(
+                        "every=\"auto\": this node's agent is too old for this setting: upgrade the agent, \
+                         or give every= a number",
+                    ));
+                }
+                Err(e) if e.kind() == ErrorKind::Fenced => return Err(e),
+                Err(e) => self.postpone(context, &e, (step, now)),
+            }
+            if step == u64::MAX {
+                break; // No plan can name a later step.
+            }
+        }
+        Ok(())
+    }
+
+    fn follow(
+        &mut self,
+        context: &SessionContext,
+        running: &dyn RunningAttempt,
+        plan: &Plan,
+        (step, now): (u64, f64),
+    ) {
+        let is_missed =
+            plan.step < step && plan.save.is_some() && self.saved.is_none_or(|it| it.0 < plan.step);
+        if is_missed && context.config.saves() {
+            running.give_up(&[plan.step]);
+        }
+        let is_behind = is_missed || plan.number > self.planner.number;
+        if is_behind && !self.has_missed {
+            let text = format!(
+                "every=\"auto\": this rank is at step {step} and has missed saves of the other ranks, whose \
+                 schedule is at step {}: call step() with the same numbers on all ranks",
+                plan.step
+            );
+            context.event_log.warn("schedule_missed", Some(step), text);
+        }
+        self.has_missed |= is_behind;
+        if plan.step > step {
+            (self.planner.number, self.planner.next) = (plan.number, plan.step);
+            return;
+        }
+        self.planner.follow(plan, now);
+        self.due = plan.save.map(|depth| (plan.step, depth)).or(self.due);
+        if plan.stops && self.last_step.is_none() {
+            self.last_step = Some(plan.step);
+            running.stop_after(plan.step);
+            let text = format!("the job was asked to stop: it ends after step {}", plan.step);
+            context.event_log.info("stopping", Some(plan.step), text);
+        }
+    }
+
+    /// Tries again later, so that requests that fail take at most a fifth of the time.
+    fn postpone(&mut self, context: &SessionContext, error: &Error, (step, asked): (u64, f64)) {
+        let now = self.now(context);
+        if self.retry_at.replace(now + (4.0 * (now - asked)).max(1.0)).is_none() {
+            let text = format!(
+                "every=\"auto\": could not read the schedule, so training continues without automatic \
+                 saves until that works again: {}",
+                error.chain()
+            );
+            context.event_log.error("schedule_unknown", Some(step), text);
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Checkpointer {
+    /// Whether the automatic schedule saves `step`. All ranks call this after each step, and then save if it
+    /// is true. `bytes_per_day_max` limits this rank's writes to disk and to the bucket. `disk_every` and the
+    /// bucket's `every` must be 1.
+    ///
+    /// # Errors
+    /// The handle is closed or was taken over, or the agent is too old.
+    pub fn auto_is_due(&self, step: u64, bytes_per_day_max: [u64; 2]) -> Result<bool> {
+        self.inner.context().check_pid()?;
+        if locked(&self.inner.auto).is_none() {
+            self.running_attempt()?;
+        }
+        let Some(auto) = &mut *locked(&self.inner.auto) else { return Ok(false) };
+        auto.estimates.bytes_per_day_max = bytes_per_day_max;
+        auto.advance(&self.inner, step, true)?;
+        let is_due =
+            auto.due.is_some_and(|it| it.0 == step) || kept_in(self.config(), step).is_some();
+        Ok(is_due && auto.saved.is_none_or(|it| it.0 < step))
+    }
+
+    /// As [`stop_requested`](Self::stop_requested). Several ranks stop at one of the next two plans.
+    #[must_use]
+    pub fn auto_stop_requested(&self, step: u64, asked: bool) -> bool {
+        if self.config().is_lone() || !self.inner.context().is_ours() {
+            return self.stop_requested(step, 1, asked);
+        }
+        let Some(auto) = &mut *locked(&self.inner.auto) else { return false };
+        auto.is_asked_to_stop = asked;
+        let _ = auto.advance(&self.inner, step, false); // The next save raises it.
+        auto.last_step.is_some()
+    }
+}
+
+impl Inner {
+    /// Called after each save, which has blocked training since `since`.
+    pub(super) fn auto_was_saved(&self, save: &Save, since: Duration) {
+        let (context, step) = (self.context(), save.step());
+        let bytes = locked(&self.layout).as_ref().map(|layout| layout.len);
+        let Some(auto) = &mut *locked(&self.auto) else { return };
+        if auto.saved.is_some_and(|it| it.0 >= step) || save.progress().skipped.is_some() {
+            return;
+        }
+        let depth = auto.due.filter(|it| it.0 == step).map_or(Depth::Bucket, |it| it.1);
+        auto.saved = Some((step, depth));
+        auto.planner.was_saved(step, depth, auto.now(context));
+        auto.estimates.bytes = bytes.unwrap_or(auto.estimates.bytes);
+        auto.estimates.stalls.truncate(STALLS_MAX - 1);
+        auto.estimates
+            .stalls
+            .insert(0, context.clock.monotonic().saturating_sub(since).as_secs_f64());
+    }
+
+    /// Training has waited for the overlapped copy of the last save since `since`.
+    pub(super) fn auto_has_waited(&self, since: Duration) {
+        if let Some(stall) =
+            locked(&self.auto).as_mut().and_then(|it| it.estimates.stalls.first_mut())
+        {
+            *stall += self.context().clock.monotonic().saturating_sub(since).as_secs_f64();
+        }
+    }
+
+    /// Sends the newest save to the tiers that its plan has left out, unless `only` names another step.
+    pub(super) fn promote(&self, only: Option<u64>) {
+        let Some(auto) = &mut *locked(&self.auto) else { return };
+        let is_meant =
+            |it: &(u64, Depth)| it.1 < Depth::Bucket && only.is_none_or(|step| step == it.0);
+        let Some((step, _)) = auto.saved.filter(is_meant) else { return };
+        auto.saved = Some((step, Depth::Bucket));
+        if let Some(Err(e)) =
+            self.owner.running_attempt().map(|it| it.request(Request::Promote { step }))
+        {
+            let text = format!("step {step} may not reach the disk or the bucket: {}", e.chain());
+            self.context().event_log.warn("not_kept", Some(step), text);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Chooses each tier's interval by Young's formula: the square root of twice the cost of a checkpoint times
+//! the mean time between the failures that need it. The optimum is flat, so rough estimates are enough.
+//!
+//! # Invariants
+//!
+//! - A tier's interval is never shorter than its limit in bytes a day allows, nor than twice its last copy.
+//! - A slower tier never has a shorter interval than a faster one.
+
+use crate::{
+    catalog::timeline::experience::Experience, cluster::decisions::plans::Intervals, config::Config,
+};
+
+const HOUR: f64 = 3600.0;
+
+/// Before its first failure, a job is assumed to fail once in this time, and once more for each 1,000 ranks.
+const ASSUMED_LIFETIME: f64 = 8.0 * HOUR;
+
+/// That assumption weighs as much as this many seconds of training.
+const ASSUMED_FOR: f64 = 60.0;
+
+/// By tier: the assumed share of the failures that need it.
+const ASSUMED_SHARE: [f64; 3] = [1.0, 0.5, 0.1];
+
+/// The share of a background copy's time that training loses. benches/compare has about half of this.
+pub(super) const SLOWDOWN: f64 = 0.05;
+
+const SHORTEST: Intervals = [1.0, 10.0, 60.0];
+
+/// What the intervals depend on. Arrays are by `Depth`, and times in seconds.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Estimates {
+    pub(super) earlier: Experience,
+    /// The size of this rank's shard.
+    pub(super) bytes: u64,
+    /// The stalls of the last few saves.
+    pub(super) stalls: Vec<f64>,
+    /// The time of the last copy to other nodes, to disk and to the bucket.
+    pub(super) copies: [f64; 3],
+    /// For the disk and the bucket.
+    pub(super) bytes_per_day_max: [u64; 2],
+}
+
+impl Estimates {
+    /// The lower median, because the first save also allocates memory.
+    fn stall(&self) -> f64 {
+        let mut all = self.stalls.clone();
+        all.extend(self.earlier.stall.filter(|_| all.len() < 2));
+        all.sort_by(f64::total_cmp);
+        all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(self.bytes as f64 / 2e9)
+    }
+
+    /// The mean time between failures, after this start has run for `uptime`.
+    fn lifetime(&self, config: &Config, uptime: f64) -> f64 {
+        let assumed = ASSUMED_LIFETIME / (1.0 + f64::from(config.world) / 1000.0);
+        let seconds = self.earlier.seconds + uptime;
+        match self.earlier.failures[0] {
+            0 => assumed + seconds,
+            count => (ASSUMED_FOR + seconds) / (ASSUMED_FOR / assumed + f64::from(count)),
+        }
+    }
+
+    /// The shortest interval that the limit of the disk (1) or the bucket (2) allows.
+    fn limit(&self, tier: usize) -> f64 {
+        24.0 * HOUR * self.bytes as f64 / self.bytes_per_day_max[tier - 1].max(1) as f64
+    }
+
+    /// With two slots, the second save after a step would wait for that step's copy to disk.
+    fn shortest_in_ram(&self, config: &Config) -> f64 {
+        let for_disk = if config.slots == 2 { 0.6 * self.copies[1] } else { 0.0 };
+        SHORTEST[0].max(2.0 * self.copies[0]).max(for_disk)
+    }
+
+    /// The intervals in the long run.
+    pub(super) fn steady(&self, config: &Config, uptime: f64) -> Intervals {
+        let (stall, lifetime) = (self.stall(), self.lifetime(config, uptime));
+        let failures = self.earlier.failures.map(f64::from);
+        let young = |cost: f64, tier: usize| {
+            let share = (failures[tier] + ASSUMED_SHARE[tier]) / (failures[0] + 1.0);
+            (2.0 * cost * lifetime / share).sqrt().min(HOUR)
+        };
+        let ram = young(stall + SLOWDOWN * self.copies[0], 0).max(self.shortest_in_ram(config));
+        let durable = |tier: usize, serves: usize| {
+            let floor = SHORTEST[tier].max(self.limit(tier)).max(2.0 * self.copies[tier]);
+            young(SLOWDOWN * self.copies[tier], serves).max(floor).max(ram)
+        };
+        // Each interval is a multiple of the one before, so that no tier needs saves of its own.
+        let disk = durable(if config.is_bucket_only() { 2 } else { 1 }, 1);
+        let has_both = config.bucket.is_some() && !config.is_bucket_only();
+        let bucket = if has_both { disk * (durable(2, 2) / disk).ceil() } else { disk };
+        let count = (disk / ram).round().min((disk / self.shortest_in_ram(config)).floor());
+        [if config.slots == 1 { disk } else { disk / count }, disk, bucket]
+    }
+
+    /// The same, but a new run risks at most a quarter of its work, because new scripts fail early.
+    pub(super) fn current(&self, config: &Config, uptime: f64) -> Intervals {
+        let mut intervals = self.steady(config, uptime);
+        if config.slots > 1 {
+            let early = ((self.earlier.seconds + uptime) / 4.0).max(20.0 * self.stall());
+            intervals[0] = intervals[0].min(early.max(self.shortest_in_ram(config)));
+        }
+        intervals
+    }
+
+    /// The choice and its reason, for the log.
+    pub(super) fn explain(&self, config: &Config, uptime: f64) -> String {
+        let intervals = self.steady(config, uptime);
+        let mut text = format!("every=\"auto\": saving to RAM every {}", time(intervals[0]));
+        if self.current(config, uptime)[0] < intervals[0] {
+            text += " (more often at first)";
+        }
+        let tiers = [
+            (1, "disk", "disk", !config.is_bucket_only()),
+            (2, "the bucket", "object", config.bucket.is_some()),
+        ];
+        for (tier, name, prefix, _) in tiers.into_iter().filter(|it| it.3) {
+            text += &format!(", to {name} every {}", time(intervals[tier]));
+            if self.limit(tier) > 0.9 * intervals[tier] {
+                text += &format!(" (limited by {prefix}_bytes_per_day_max)");
+            }
+        }
+        let source = match self.earlier.failures[0] {
+            0 => format!("assumed for a world size of {}", config.world),
+            count => format!("this run had {count} in {}", time(self.earlier.seconds + uptime)),
+        };
+        let (cost, lifetime) =
+            (self.stall() + SLOWDOWN * self.copies[0], self.lifetime(config, uptime));
+        format!(
+            "{text}, because a save costs {} and a failure is expected every {} ({source})",
+            time(cost),
+            time(lifetime)
+        )
+    }
+}
+
+fn time(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("{:.1} ms", 1000.0 * seconds),
+        ..120.0 => format!("{seconds:.1} s"),
+        ..7200.0 => format!("{:.0} min", seconds / 60.0),
+        _ => format!("{:.1} h", seconds / HOUR),
+    }
+}

@@ -1,0 +1,94 @@
+//! One rank's proposals. It reads no clock and no file: times are seconds since the start began.
+
+use crate::{
+    cluster::decisions::plans::{Depth, Intervals, Plan},
+    config::Config,
+};
+
+/// The longest time between two plans. It limits the delay of a stop.
+const PLAN_SECONDS: f64 = 5.0;
+
+/// The most steps between two plans. It limits the damage if steps suddenly get slower.
+const PLAN_STEPS: u64 = 1000;
+
+#[derive(Debug)]
+pub(super) struct Planner {
+    /// `None` until the leader has chosen them.
+    pub(super) intervals: Option<Intervals>,
+    /// When a step last went to each tier. `None` for a run without a checkpoint.
+    saved_at: Option<[f64; 3]>,
+    /// The step and the time of the last plan or save.
+    previous: (u64, f64),
+    /// The number and the step of the next plan.
+    pub(super) number: u64,
+    pub(super) next: u64,
+}
+
+/// The multiples that stay for ever in each tier. A value of 1 singles out no step.
+fn kept_multiples(config: &Config) -> impl Iterator<Item = (u64, Depth)> {
+    let in_bucket = config.bucket.as_ref().and_then(|bucket| bucket.keep_every);
+    let all = [(config.keep_every, Depth::Disk), (in_bucket, Depth::Bucket)].into_iter();
+    all.filter_map(|(every, depth)| Some((every.filter(|every| *every > 1)?, depth)))
+}
+
+/// The tier that has to get `step` whatever the intervals are.
+pub(super) fn kept_in(config: &Config, step: u64) -> Option<Depth> {
+    kept_multiples(config).filter(|it| step.is_multiple_of(it.0)).map(|it| it.1).max()
+}
+
+impl Planner {
+    pub(super) fn new(resumed: Option<u64>) -> Self {
+        let (step, saved_at) = (resumed.unwrap_or(0), resumed.map(|_| [0.0; 3]));
+        Self {
+            intervals: None,
+            saved_at,
+            previous: (step, 0.0),
+            number: 0,
+            next: step.saturating_add(1),
+        }
+    }
+
+    /// The seconds until each tier is due. The first step of a run is due for all, which measures them.
+    fn waits(&self, now: f64) -> [f64; 3] {
+        let (Some(saved_at), intervals) = (self.saved_at, self.intervals) else { return [0.0; 3] };
+        [0, 1, 2].map(|tier| intervals.map_or(f64::MAX, |all| saved_at[tier] + all[tier] - now))
+    }
+
+    /// Whether `step` needs a plan. A single process agrees with nobody, so it can follow its clock.
+    pub(super) fn needs_plan(&self, config: &Config, step: u64, now: f64) -> bool {
+        step >= self.next
+            || (config.is_lone() && step > self.previous.0 && now - self.previous.1 > PLAN_SECONDS)
+    }
+
+    pub(super) fn propose(&self, config: &Config, step: u64, now: f64) -> Plan {
+        let (mut waits, interval) = (self.waits(now), self.intervals.map_or(0.0, |all| all[0]));
+        if waits[1] < interval / 2.0 {
+            waits[0] = waits[1]; // The disk's save comes so soon that it serves both.
+        }
+        let due = [Depth::Ram, Depth::Disk, Depth::Bucket]
+            .into_iter()
+            .rfind(|it| waits[*it as usize] <= 0.0);
+        // The bucket gets its steps from the disk, whose limit also holds.
+        let due = due.filter(|_| waits[1] <= 0.0).or((waits[0] <= 0.0).then_some(Depth::Ram));
+        let save = due.max(kept_in(config, step)).map(|depth| match depth {
+            Depth::Disk if config.bucket.is_none() || config.is_bucket_only() => Depth::Bucket,
+            depth => depth,
+        });
+        let pause = if save.is_some() { interval } else { waits[0] }.min(PLAN_SECONDS);
+        let steps = step.saturating_sub(self.previous.0).max(1);
+        let ahead = (pause * steps as f64 / (now - self.previous.1).max(1e-9)).ceil() as u64;
+        let next = step.saturating_add(ahead.clamp(1, steps.saturating_mul(4).min(PLAN_STEPS)));
+        let kept =
+            kept_multiples(config).map(|(every, _)| (step / every + 1).saturating_mul(every));
+        Plan { number: self.number, step, save, stops: false, next: kept.fold(next, u64::min) }
+    }
+
+    pub(super) fn follow(&mut self, plan: &Plan, now: f64) {
+        (self.number, self.next, self.previous) = (plan.number + 1, plan.next, (plan.step, now));
+    }
+
+    pub(super) fn was_saved(&mut self, step: u64, depth: Depth, now: f64) {
+        self.saved_at.get_or_insert_default()[..=depth as usize].fill(now);
+        self.previous = (step.max(self.previous.0), now);
+    }
+}

@@ -1,0 +1,174 @@
+//! Drives the planner, its estimates and the timeline with simulated steps, copies and failures.
+#![allow(clippy::print_stdout)]
+
+use std::path::Path;
+
+use super::{
+    intervals::{Estimates, SLOWDOWN},
+    planner::Planner,
+};
+use crate::{
+    catalog::timeline::{End, Start, Timeline},
+    cluster::decisions::plans::Depth,
+    config::{Config, bucket::Bucket},
+    ids::Id,
+};
+
+const DAY: f64 = 86_400.0;
+const GB: u64 = 1_000_000_000;
+const RESTART: f64 = 30.0;
+
+/// Seconds for a step, a stall and a write to disk, and the size of a shard.
+#[derive(Clone, Copy, Debug)]
+struct Job {
+    step: f64,
+    stall: f64,
+    write: f64,
+    bytes: u64,
+}
+
+const SMALL: Job = Job { step: 1.0, stall: 0.16, write: 2.2, bytes: GB };
+
+fn config() -> Config {
+    Config { world: 64, ..Config::new(Path::new("/run")).unwrap() }
+}
+
+impl Job {
+    fn estimates(&self) -> Estimates {
+        Estimates { bytes: self.bytes, bytes_per_day_max: [1000 * GB; 2], ..Estimates::default() }
+    }
+
+    /// One start. Returns the time, the step and the depth of each save, and the number of plans.
+    fn run(
+        &self,
+        config: &Config,
+        mut known: Estimates,
+        seconds: f64,
+    ) -> (Vec<(f64, u64, Depth)>, u64) {
+        let (mut planner, mut saves, mut now, mut step) =
+            (Planner::new(Some(0)), Vec::new(), 0.0, 0);
+        while now < seconds {
+            now += (planner.next - step) as f64 * self.step;
+            step = planner.next;
+            planner.intervals = Some(known.current(config, now));
+            let plan = planner.propose(config, step, now);
+            planner.follow(&plan, now);
+            let Some(depth) = plan.save else { continue };
+            now += self.stall;
+            planner.was_saved(step, depth, now);
+            saves.push((now, step, depth));
+            known.stalls = vec![self.stall];
+            if depth > Depth::Ram {
+                known.copies[1] = self.write;
+                now += SLOWDOWN * self.write;
+            }
+        }
+        (saves, planner.number)
+    }
+
+    /// The steps that count after all `lives`, each of which may end with the loss of RAM.
+    fn automatic(&self, lives: &[(f64, bool)]) -> f64 {
+        let (mut timeline, mut steps, mut tier, config) =
+            (Timeline::new(Id([1; 16])), 0, "ram", config());
+        for (attempt, (seconds, loses_ram)) in (1..).zip(lives.iter().copied()) {
+            let known = Estimates { earlier: timeline.experience(attempt), ..self.estimates() };
+            let (saves, _) = self.run(&config, known, seconds);
+            let survives = |it: &&(f64, u64, Depth)| match loses_ram {
+                true => it.2 > Depth::Ram && it.0 + self.write <= seconds,
+                false => it.0 <= seconds,
+            };
+            steps += saves.iter().rfind(survives).map_or(0, |it| it.1);
+            let stalls = saves.len() as f64 * self.stall;
+            timeline.starts.push(Start {
+                attempt,
+                tiers: [tier.into()].into(),
+                step: (seconds / self.step) as u64,
+                saves: saves.len() as u64,
+                stall_us: (1e6 * stalls) as u64,
+                training_us: (1e6 * (seconds - stalls)) as u64,
+                ..Start::default()
+            });
+            tier = if loses_ram { "disk" } else { "ram" };
+        }
+        steps as f64
+    }
+
+    /// The same with a save after `every` steps, of which each `nth` goes to disk. 0 above the disk's limit.
+    fn fixed(&self, lives: &[(f64, bool)], every: f64, nth: f64) -> f64 {
+        let period = every * self.step + self.stall + SLOWDOWN * self.write / nth;
+        if DAY / (nth * period) * self.bytes as f64 > 1e12 {
+            return 0.0;
+        }
+        let saves = |(seconds, loses_ram): &(f64, bool)| match loses_ram {
+            true => ((seconds - self.write).max(0.0) / (nth * period)).floor() * nth,
+            false => (seconds / period).floor(),
+        };
+        every * lives.iter().map(saves).sum::<f64>()
+    }
+}
+
+#[test]
+fn automatic_schedule_is_within_one_point_of_the_best_fixed_intervals() {
+    let mut seed = 1_u64;
+    let mut random = || {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        ((seed >> 11) + 1) as f64 / (1_u64 << 53) as f64
+    };
+    for job in [SMALL, Job { step: 10.0, stall: 5.0, write: 20.0, bytes: 10 * GB }] {
+        for minutes in [10.0, 30.0, 120.0, 480.0] {
+            let count = (5.0 * DAY / 60.0 / minutes) as usize;
+            let lives: Vec<_> =
+                (0..count).map(|_| (-60.0 * minutes * random().ln(), random() < 0.25)).collect();
+            let points = 100.0 * job.step / lives.iter().map(|it| it.0 + RESTART).sum::<f64>();
+            let ladder = || (0..30).map(|power| 1.25_f64.powi(power).round());
+            let fixed = ladder().flat_map(|every| ladder().map(move |nth| (every, nth)));
+            let best = points
+                * fixed.map(|(every, nth)| job.fixed(&lives, every, nth)).fold(0.0, f64::max);
+            let auto = points * job.automatic(&lives);
+            println!(
+                "stall {} s, a failure every {minutes} min: auto {auto:.2}%, best {best:.2}%",
+                job.stall
+            );
+            assert!((best - auto).abs() < 1.0);
+        }
+    }
+}
+
+#[test]
+fn steps_of_a_millisecond_need_few_plans_and_steps_of_ten_minutes_are_all_saved() {
+    let (saves, plans) = Job { step: 0.001, ..SMALL }.run(&config(), SMALL.estimates(), 3600.0);
+    assert!(
+        (30..60).contains(&saves.len()) && plans < 4000,
+        "{} saves, {plans} plans",
+        saves.len()
+    );
+    let (saves, plans) = Job { step: 600.0, ..SMALL }.run(&config(), SMALL.estimates(), 6000.0);
+    assert_eq!((saves.len(), plans), (10, 10));
+}
+
+#[test]
+fn single_process_notices_at_once_that_its_steps_have_become_slow() {
+    let mut planner = Planner::new(Some(0));
+    planner.next = 1000;
+    let lone = Config { world: 1, ..config() };
+    assert!(planner.needs_plan(&lone, 1, 600.0) && !planner.needs_plan(&lone, 1, 0.001));
+    assert!(!planner.needs_plan(&config(), 1, 600.0));
+}
+
+#[test]
+fn automatic_schedule_respects_the_limits_of_disk_and_bucket() {
+    let config = Config { bucket: Some(Bucket::new("file:///bucket/run", 1).unwrap()), ..config() };
+    let known = Estimates { bytes_per_day_max: [100 * GB, 10 * GB], ..SMALL.estimates() };
+    let (saves, _) = SMALL.run(&config, known, DAY);
+    let count = |depth| saves.iter().filter(|it| it.2 >= depth).count();
+    assert!((90..=100).contains(&count(Depth::Disk)) && (8..=10).contains(&count(Depth::Bucket)));
+    assert!(count(Depth::Ram) > 400);
+}
+
+#[test]
+fn requested_stop_does_not_count_as_a_failure() {
+    let mut timeline = Timeline::new(Id([1; 16]));
+    let ends = [Some(End::Closed), Some(End::Failed), None, Some(End::Closed)];
+    timeline.starts.extend(ends.map(|end| Start { end, step: 1, ..Start::default() }));
+    assert_eq!(timeline.experience(1).failures, [2, 0, 0]);
+}

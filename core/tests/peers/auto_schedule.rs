@@ -1,0 +1,149 @@
+//! The automatic schedule on several ranks: with agents and node-local disks, and on a shared folder.
+
+use std::{
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread::sleep,
+    time::Duration,
+};
+
+use tierkeep::{
+    Checkpointer, Config, Level, Save,
+    config::bucket::Bucket,
+    testing::hooked::{Hooked, Op},
+    tier::{Tier, TierKind},
+};
+
+use crate::{
+    common::{self, Model, Places, SMALL, time::simulated_time, wait},
+    peers::world::World,
+};
+
+const NO_LIMITS: [u64; 2] = [u64::MAX; 2];
+
+fn step(ckpt: &Checkpointer, step: u64) -> Option<Save> {
+    let is_due = ckpt.auto_is_due(step, NO_LIMITS).unwrap();
+    is_due.then(|| Model::at(ckpt.config().rank, &SMALL, step).save(ckpt, step).unwrap())
+}
+
+/// Trains until the last rank asks to stop, or to step 40. The ranks take turns at being first. Returns each
+/// saved step with the number of durable tiers that it has reached.
+fn train(configs: Vec<Config>, stops: bool, between: impl Fn(u64) + Sync) -> Vec<(u64, usize)> {
+    let barrier = Barrier::new(configs.len());
+    let run = |config: Config| {
+        let (rank, world) = (u64::from(config.rank), u64::from(config.world));
+        let ckpt = Checkpointer::open(config).unwrap();
+        assert_eq!(common::resume(&ckpt, &SMALL).unwrap(), 0);
+        let mut saves = Vec::new();
+        for number in 1..=40 {
+            if barrier.wait().is_leader() {
+                between(number);
+            }
+            barrier.wait();
+            sleep(Duration::from_millis(100 + 400 * ((rank + number) % world)));
+            saves.extend(step(&ckpt, number));
+            if ckpt.auto_stop_requested(number, stops && rank + 1 == world && number > 25) {
+                assert_eq!(saves.last().map(Save::step), Some(number));
+                break;
+            }
+            assert!(!stops || number < 40);
+        }
+        sleep(Duration::from_secs(2 * (world - rank))); // The leader closes last.
+        common::close(&ckpt);
+        let tiers = |save: &Save| {
+            wait(save, Level::Ram);
+            (save.step(), usize::from(save.progress().disk) + usize::from(save.progress().object))
+        };
+        saves.iter().map(tiers).collect::<Vec<_>>()
+    };
+    let mut all: Vec<_> = std::thread::scope(|scope| {
+        let ranks: Vec<_> = configs.into_iter().map(|config| scope.spawn(|| run(config))).collect();
+        ranks.into_iter().map(|rank| rank.join().unwrap()).collect()
+    });
+    all.dedup();
+    assert_eq!(all.len(), 1, "{all:?}");
+    all.remove(0)
+}
+
+/// Three ranks, of which the last one does not save.
+fn configs(bucket: &tempfile::TempDir, of: impl Fn(u32) -> Config) -> Vec<Config> {
+    let bucket = Bucket::new(&format!("file://{}/run", bucket.path().display()), 1).ok();
+    let config = |rank| Config {
+        savers: vec![0, 1],
+        keep_every: Some(17),
+        bucket: bucket.clone(),
+        ..of(rank)
+    };
+    (0..3).map(config).collect()
+}
+
+fn assert_all_kinds(saved: &[(u64, usize)]) {
+    assert_eq!((saved[0], saved[saved.len() - 1].1), ((1, 2), 2), "{saved:?}");
+    assert!(saved.contains(&(17, 1)) && saved.iter().any(|it| it.1 == 0), "{saved:?}");
+    assert!(saved.iter().any(|it| it.1 == 1 && it.0 % 17 > 0), "{saved:?}");
+}
+
+#[test]
+fn ranks_choose_the_same_steps_for_each_tier_while_their_agents_restart() {
+    let Some(_time) = simulated_time() else { return };
+    let (nodes, bucket) = (["a", "b", "c"], tempfile::tempdir().unwrap());
+    let world = World::new(&nodes);
+    let configs = configs(&bucket, |rank| world.config(nodes[rank as usize], rank, 3, 1));
+    assert_all_kinds(&train(configs, false, |step| match step {
+        6 => world.restart("b", |_| ()),
+        22 => world.restart("a", |_| ()),
+        _ => {}
+    }));
+}
+
+#[test]
+fn ranks_on_a_shared_folder_choose_the_same_steps_and_stop_together() {
+    let Some(_time) = simulated_time() else { return };
+    for stops in [false, true] {
+        let (folder, bucket) = (common::ram(), tempfile::tempdir().unwrap());
+        let rams = [(); 3].map(|()| common::ram());
+        let of =
+            |rank| common::config(&folder.path().join("run"), rams[rank as usize].path(), rank, 3);
+        assert_all_kinds(&train(configs(&bucket, of), stops, |_| ()));
+    }
+}
+
+#[test]
+fn disk_that_gets_ten_times_slower_gets_fewer_steps_and_blocks_no_more_saves() {
+    let Some(_time) = simulated_time() else { return };
+    let (places, seconds) = (Places::without_real_disk(), Arc::new(AtomicU64::new(30)));
+    let slow = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let seconds = seconds.clone();
+        Arc::new(Hooked::before(tier, move |call| {
+            if (call.kind, call.op) == (TierKind::Disk, Op::Put) {
+                sleep(Duration::from_secs(seconds.load(Ordering::Relaxed)));
+            }
+            Ok(())
+        }))
+    };
+    let config = Config {
+        slot_wait: Duration::from_secs(900),
+        disk_wait: Duration::from_secs(900),
+        ..places.alone()
+    };
+    let ckpt = Checkpointer::open_wrapped(config, &slow).unwrap();
+    // Returns the steps that reached the disk, and the simulated seconds that saves were blocked.
+    let train = |steps: std::ops::Range<u64>| {
+        let sealed = || ckpt.event_log().counters.disk_sealed.load(Ordering::Relaxed);
+        let (before, mut blocked) = (sealed(), 0);
+        for number in steps {
+            sleep(Duration::from_secs(50));
+            let begun = std::time::Instant::now();
+            step(&ckpt, number);
+            blocked += begun.elapsed().as_secs();
+        }
+        (sealed() - before, blocked)
+    };
+    let (fast, _) = train(1..41);
+    seconds.store(300, Ordering::Relaxed);
+    assert!(train(41..61).1 > 0);
+    let (slow, blocked) = train(61..101);
+    assert!((1..=fast / 2).contains(&slow) && blocked == 0, "{fast}, {slow}, {blocked}");
+}

@@ -1,0 +1,97 @@
+"""`every="auto"` from Python. The core's tests have the intervals and several nodes."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
+import pytest
+
+import tierkeep
+
+STATE = {"weights": b"1234"}
+#: After the first step, the schedule itself sends nothing to disk or to the bucket.
+AUTO = {"every": "auto", "disk_bytes_per_day_max": 1, "object_bytes_per_day_max": 1}
+
+
+def on_disk(run) -> list[int]:
+    return sorted(int(seal.parts[-3]) for seal in run.glob("*/*/CHECKPOINT.json"))
+
+
+def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
+    caplog.set_level(logging.INFO, "tierkeep")
+    losses = {33: 2.0, 66: 1.0, 99: 3.0}
+    best = {"keep_best": 1, "metric": "loss", "mode": "min"}
+    with tierkeep.Checkpointer(run, **AUTO, **best, keep_every=70, keep_last=1) as ckpt:
+        for step in range(1, 211):
+            ckpt.step(step, STATE, metrics={"loss": losses.get(step)})
+    assert on_disk(run) == [66, 70, 140, 210] and ckpt.counters()["disk_sealed"] <= 7
+    [line] = [text for text in caplog.messages if "saving to RAM every" in text]
+    assert "limited by disk_bytes_per_day_max" in line and "because a save costs" in line
+
+
+@pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.system)])
+def test_explicit_save_sends_an_automatic_step_to_all_tiers(tmp_path, owner, request):
+    request.getfixturevalue(owner)
+    with tierkeep.Checkpointer(f"file://{tmp_path}/bucket/run", disk=tmp_path, **AUTO) as ckpt:
+        ckpt.step(1, STATE).wait("object")
+        steps = itertools.count(2)
+        while not (save := ckpt.step(next(steps), STATE)):
+            time.sleep(0.001)
+        with pytest.raises(tierkeep.InvalidError, match='every="auto" leaves it out'):
+            save.wait("disk")
+        ckpt.save(save.step, STATE).wait("object")
+    assert on_disk(tmp_path / "run") == on_disk(tmp_path / "bucket/run") == [1, save.step]
+
+
+def test_ranks_without_a_disk_upload_their_newest_step_when_they_close(ram, tmp_path):
+    url, barrier = f"file://{tmp_path}/run", Barrier(2, timeout=60)
+
+    def train(rank: int) -> int:
+        with tierkeep.Checkpointer(
+            url, rank=rank, world_size=2, attempt_id="a" * 32, **AUTO
+        ) as ckpt:
+            ckpt.restore(dict(STATE))
+            ckpt.step(1, STATE).wait("object")
+            steps = itertools.count(2)
+            while not (save := ckpt.step(next(steps), STATE)):
+                time.sleep(0.001 * rank)
+                barrier.wait()
+            assert not save.is_due_for_object
+            barrier.wait()
+        return save.step
+
+    with ThreadPoolExecutor(2) as pool:
+        [last] = set(pool.map(train, range(2)))
+    assert on_disk(tmp_path / "run") == [1, last]
+
+
+def test_auto_from_the_environment_saves_the_step_after_sigterm(run, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_EVERY", "auto")
+    with tierkeep.Checkpointer(run) as ckpt:
+        for step in range(1, 100):
+            if step == 7:
+                signal.raise_signal(signal.SIGTERM)
+            ckpt.step(step, STATE)
+            if ckpt.stop_requested():
+                break
+    assert on_disk(run)[-1] == step == 7 and "every='auto'" in repr(ckpt)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"disk_every": 10}, "remove disk_every"),
+        ({"every_minutes": 1}, "remove every_minutes"),
+        ({"disk_bytes_per_day_max": 0}, "at least 1"),
+        ({"object_bytes_per_day_max": "much"}, "must be a size"),
+        ({"every": 10}, 'limits only every="auto"'),
+    ],
+)
+def test_settings_that_contradict_auto_are_refused(run, options, message):
+    with pytest.raises(tierkeep.InvalidError, match=message):
+        tierkeep.Checkpointer(run, **AUTO | options)
