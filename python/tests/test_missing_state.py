@@ -15,7 +15,7 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import tierkeep
-from tierkeep._state import _variables
+from tierkeep._state import _missing, _variables
 
 Log = pytest.LogCaptureFixture
 State = dict[str, Any]
@@ -50,7 +50,8 @@ def warnings(caplog: Log) -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def debug_log(caplog: Log) -> None:
+def isolated(caplog: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_missing, "_checks", weakref.WeakSet())  # Other tests leave runs open.
     caplog.set_level("DEBUG", "tierkeep")
 
 

@@ -48,7 +48,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
     ("changes", "verdict", "words"),
     [
         (('"velocity": velocity, ', ""), "incomplete", "variable `velocity`"),
-        (("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
+        long(("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
         ((RESUME, "1"), "not_resumed", "found.step"),
         long((', "generator": generator', ""), "incomplete", "generator `generator`"),
         long((RESUME, "found.step if found else 0"), "incomplete", "runs twice"),

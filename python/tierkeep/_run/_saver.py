@@ -107,8 +107,8 @@ class Saver:
         self._went_back = False
         # `step` has asked for the next save; and the newest save is one that it has not asked for.
         self._is_asked = self._is_extra = False
-        if policy.check_state and session.rank == min(session.settings["savers"]):
-            restorer.missing.enable()
+        if policy.check_state:
+            restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
 
     def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
         """Whether `step` has to be saved. Called once for each step."""

@@ -50,15 +50,18 @@ class MissingState:
     """The check of one Checkpointer."""
 
     def __init__(self) -> None:
-        self._is_due = False
+        self._is_due = self._warns = False
         self._first_step = 0
         #: The positions of generators, optimizers and loaders before training, by name and id.
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
         self.saved: _Saved | None = None
 
-    def enable(self) -> None:
-        """Turns the check on, unless a framework decides what is saved."""
+    def enable(self, warns: bool) -> None:
+        """Turns the check on, unless a framework decides what is saved. Without `warns`, it only
+        notes the state, for the checks of other Checkpointers in this process.
+        """
+        self._warns = warns
         modules = (str(frame.f_globals.get("__name__")) for frame in _variables.frames())
         caller = next((name for name in modules if not name.startswith("tierkeep._")), "")
         self._is_due = caller == "tierkeep.accelerate" or not caller.startswith("tierkeep.")
@@ -85,7 +88,7 @@ class MissingState:
 
     def check(self, step: int, state: Any) -> None:
         """Called with each state that is saved."""
-        if not self._is_due or step <= self._first_step:
+        if not (self._is_due and self._warns) or step <= self._first_step:
             return
         self._is_due = False
         try:
