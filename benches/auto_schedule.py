@@ -77,11 +77,14 @@ def work(tool: str, run: str, layers: int) -> None:
 
 
 def step_seconds(layers: int) -> float:
-    state, train = training(layers)
-    state, begun = train(state, 0), time.monotonic()
-    for step in range(50):
-        state = train(state, step)
-    return (time.monotonic() - begun) / 50
+    """The fastest of 20 rounds, so that a warm-up or other load does not inflate the goodput."""
+    (state, train), rounds = training(layers), []
+    for _ in range(20):
+        begun = time.monotonic()
+        for step in range(10):
+            state = train(state, step)
+        rounds.append((time.monotonic() - begun) / 10)
+    return min(rounds)
 
 
 def measure(tool: str, lives: list[float], args: argparse.Namespace) -> tuple[int, int]:
