@@ -49,7 +49,7 @@ def measure(args: argparse.Namespace, ram: Path, keys: dict[str, str]) -> dict[s
     out, run, found = ram / "out", f"s3://{servers.BUCKET}/gpt", collections.defaultdict(list)
 
     def commits() -> set[str]:
-        listed = client.list_objects_v2(Bucket=servers.BUCKET, Prefix="gpt/step")
+        listed = client.list_objects_v2(Bucket=servers.BUCKET, Prefix="gpt/0")
         return {it["Key"] for it in listed.get("Contents", ()) if "CHECKPOINT" in it["Key"]}
 
     job = Wrapper(run, out, *DONE)

@@ -70,7 +70,7 @@ def measure(args: argparse.Namespace, ram: Path, disk: Path) -> dict[str, object
         target = newest(out) + SAVE_STEPS * chance.randint(1, 2)
         trainer = train(out, SAVE_STEPS)
         try:
-            while newest(out) < target or not any(run.glob("step*/*/CHECKPOINT.json")):
+            while newest(out) < target or not any(run.glob("*/*/CHECKPOINT.json")):
                 assert trainer.poll() is None, processes.ended(trainer)
                 time.sleep(0.02)
             time.sleep(chance.random())

@@ -158,7 +158,8 @@ pub(crate) fn runs_below(dest: &Path) -> Vec<String> {
 pub(crate) fn print_line(line: &str) {
     let mut err = io::stderr().lock();
     // An error means that somebody has closed stderr.
-    let _ = writeln!(err, "{}", safe_lines(line));
+    // One write, so that the output of a wrapped command cannot split the line.
+    let _ = err.write_all((safe_lines(line) + "\n").as_bytes());
 }
 
 fn safe_lines(text: &str) -> String {

@@ -36,6 +36,7 @@ def out(tmp_path):
         ("it7", {"newest": "it7\n"}, ("--steps", "it{step}", "--latest", "newest")),
     ],
 )
+@pytest.mark.system
 def test_a_step_is_saved_after_its_marker_and_restored_with_it(run, out, name, marker, flags):
     (job,) = start(run, [out], *flags)
     assert os.listdir(out) == []
@@ -179,6 +180,7 @@ def test_other_commands_work_and_a_damaged_step_is_skipped(run, out, tmp_path):
     for number in (1, 2):
         tierkeep("put", run, number, out / f"step-{number}")
     assert "already at step 2" in tierkeep("put", run, 2, out / "step-2", code=1)
+    assert "goodput" in tierkeep("report", run)
     tierkeep("pin", run, 1)
     tierkeep("gc", run, "--keep-last=1")
     tierkeep("restore", run, "--as-run", "--to", tmp_path / "copy")
