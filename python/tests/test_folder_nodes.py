@@ -111,6 +111,7 @@ def test_a_step_that_changes_after_it_was_listed_is_not_published(run, folders, 
     nodes = start(run, folders, *DONE, "--one-marker")
     agent.process.send_signal(signal.SIGSTOP)  # The nodes wait for a slot, after their listing.
     write(folders[1], {"step-1/weights": "weights 1"})
+    nodes[0].expect("it has no DONE")
     with opened(folders[1] / "step-1/b.pt"):
         write(folders[0], {"step-1/weights": "weights 1", "DONE": ""})
         (folders[0] / "DONE").rename(folders[0] / "step-1/DONE")

@@ -265,13 +265,16 @@ impl<'a> Watcher<'a> {
         }
         let (index, folder) = (self.index(name)?, self.folder.path.clone());
         let marker = sighting.markers[self.rank.group.rank];
-        if marker.is_some() && self.folder.candidate(name).and_then(|it| it.marker) != marker {
+        check_closed(&folder.join(name))?;
+        // A file that was closed after the listing would later look rewritten.
+        if list(&folder, name)? != index.entries
+            || marker.is_some() && self.folder.candidate(name).and_then(|it| it.marker) != marker
+        {
             return Err(failure("the trainer is changing it"));
         }
         let is_unproven = self.rank.owns_folder()
             && !check_formats(&folder, &index.entries)?
             && !self.folder.is_vouched_for(name);
-        check_closed(&folder.join(name))?;
         let old = self.baselines.get(name).map(|old| &old.index);
         let mut old_entries = old.iter().flat_map(|old| &old.entries);
         let part = Part {
@@ -283,7 +286,10 @@ impl<'a> Watcher<'a> {
             rank_files: rank_files(&folder, &index.entries),
             is_unproven,
             is_changed: old != Some(&index),
-            is_rewritten: old_entries.any(|(name, old)| index.entries.get(name) != Some(old)),
+            // A new file is visible, and empty, a moment before its descriptor is.
+            is_rewritten: old_entries.any(|(name, old)| {
+                index.entries.get(name).is_none_or(|now| now != old && old.bytes() > 0)
+            }),
             has_waited,
         };
         Ok((index, part))
@@ -399,7 +405,11 @@ impl<'a> Watcher<'a> {
         self.is_behind = !is_saved;
         match saved {
             Ok(true) => self.advance(Newest { number, name: name.clone(), files }),
-            Ok(false) => self.note(name).why = "it changed while it was being read".into(),
+            Ok(false) => {
+                let (pending, why) = (self.note(name), "it changed while it was being read");
+                pending.is_reported &= pending.why == why;
+                pending.why = why.into();
+            }
             Err(e) if matches!(phase, Phase::NotStarted) => return Err(e),
             Err(e) => {
                 error(format_args!("{name} is NOT saved: {}", e.why()));
