@@ -62,3 +62,9 @@ pub fn forget(place: &Path, world: u32) {
         let _ = std::fs::remove_file(log_path(place, rank));
     }
 }
+
+/// Whether `event` is the warning about several starts in a row from `step`. Random kills cause it if
+/// they come early, or if the newer steps were lost with the RAM.
+pub fn is_no_progress_from(event: &str, step: u64) -> bool {
+    event.contains("no_progress: ") && event.contains(&format!(" resumed from step {step} "))
+}

@@ -21,7 +21,7 @@ use std::{
 
 use crate::common::{
     Places, SMALL, events, files, resume,
-    trials::{Random, forget, logged_lines, number, seed},
+    trials::{Random, forget, is_no_progress_from, logged_lines, number, seed},
 };
 use agent::{Agent, Agents};
 use checks::{Promised, RankReports};
@@ -121,6 +121,11 @@ impl Run {
         Self { seed, random, places, place, trials, trial, promised, newest: 0, agents, settings }
     }
 
+    /// Whether `event` is a warning that the earlier starts of this run can explain.
+    fn follows_from_earlier_starts(&self, event: &str) -> bool {
+        is_no_progress_from(event, self.newest) || self.is_kept_too_late(event)
+    }
+
     /// Whether `event` warns that a step cannot stay which an earlier start did not have to keep.
     fn is_kept_too_late(&self, event: &str) -> bool {
         let step = event.split_once("not_kept: step ").and_then(|(_, rest)| rest.split_once(' '));
@@ -140,10 +145,10 @@ impl Run {
         let away = [": agent_", "could not reach the agent", ": incomplete: "];
         let away = if self.agents.is_some() { &away[..] } else { &[] };
         let expected = |e: &str| e.contains(SKIPPED) || away.iter().any(|part| e.contains(part));
-        let strange = reports.events.iter().filter(|e| !expected(e) && !self.is_kept_too_late(e));
-        let strange: Vec<_> = strange.collect();
+        let strange = reports.events.iter().filter(|e| !expected(e));
+        let strange: Vec<_> = strange.filter(|e| !self.follows_from_earlier_starts(e)).collect();
         self.settings.push(trial.settings.clone());
-        assert!(strange.is_empty(), "told of, and it was only killed: {strange:#?}");
+        assert!(strange.is_empty(), "a kill does not explain these events: {strange:#?}");
         let right = reports.resumed.iter().all(|step| *step == self.newest);
         assert!(right, "resumed from {:?}, step {} is the newest", reports.resumed, self.newest);
         self.promised.ram = self.promised.ram.max(reports.ram.last().copied().unwrap_or(0));
@@ -209,7 +214,7 @@ impl Run {
         assert_eq!(steps, [self.newest; WORLD as usize], "restored");
         for ckpt in &ranks {
             let mut events = events(ckpt);
-            events.retain(|event| !self.is_kept_too_late(event));
+            events.retain(|event| !self.follows_from_earlier_starts(event));
             assert_eq!(events, [""; 0]);
         }
         self.settings.push(settings.clone());

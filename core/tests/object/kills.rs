@@ -28,7 +28,7 @@ use watch::{End, Operation, Phase, Watch};
 use crate::{
     common::{
         Places, files,
-        trials::{Random, forget, logged_lines, number, seed},
+        trials::{Random, forget, is_no_progress_from, logged_lines, number, seed},
     },
     object::servers::{self, Place},
 };
@@ -154,12 +154,13 @@ impl Run {
         reports.strange.retain(|logged| !is_lost || !logged.contains("event object_away: "));
         // On a busy machine, one rank may start seconds after the other.
         reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
+        let newest = if back > 0 { back } else { self.newest };
+        reports.strange.retain(|logged| !is_no_progress_from(logged, newest));
         assert!(
             reports.strange.is_empty(),
-            "told of, and it was only killed: {:#?}",
+            "a kill does not explain these events: {:#?}",
             reports.strange
         );
-        let newest = if back > 0 { back } else { self.newest };
         let right = reports.resumed.iter().all(|step| *step == newest);
         assert!(right, "resumed from {:?}, step {newest} is the newest", reports.resumed);
         let all_resumed = newest > 0 && reports.resumed.len() == self.model.bytes.len();
