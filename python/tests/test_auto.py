@@ -35,7 +35,7 @@ def test_auto_keeps_multiples_and_best_steps_and_logs_its_choice(run, caplog):
 
 
 @pytest.mark.parametrize("owner", ["ram", pytest.param("agent", marks=pytest.mark.system)])
-def test_explicit_save_sends_an_automatic_step_to_all_tiers(tmp_path, owner, request):
+def test_saving_a_step_that_auto_has_saved_sends_it_to_all_tiers(tmp_path, owner, request):
     request.getfixturevalue(owner)
     with tierkeep.Checkpointer(f"file://{tmp_path}/bucket/run", disk=tmp_path, **AUTO) as ckpt:
         ckpt.step(1, STATE).wait("object")

@@ -205,7 +205,7 @@ def test_rerun_notebook_cell_takes_over_the_run(run: Path) -> None:
     assert tierkeep.load(run) == {"n": 7}
 
 
-def test_a_live_process_with_the_same_rank_is_refused_with_its_pid(run: Path) -> None:
+def test_second_process_for_a_rank_gets_an_error_with_the_pid_of_the_first(run: Path) -> None:
     owner = python(
         """
         import sys, tierkeep
