@@ -2,7 +2,9 @@
 
 import json
 import os
+import pickle
 import pty
+import select
 import shutil
 import signal
 import subprocess
@@ -63,22 +65,61 @@ def test_a_start_keeps_every_file_of_the_user(run, out):
 
 
 def test_files_that_follow_the_marker_are_waited_for(run, out):
-    (job,) = start(run, [out], *DONE)
+    (job,) = start(run, [out])
     (out / "step-1").mkdir()
     with (out / "step-1/slow").open("w") as slow:
-        write(out, step(1))
+        write(out, {"step-1/.metadata": "m"})
         job.expect("is still writing")
         slow.write("slow")
     job.expect("saved step-1")
     write(out, {"step-1/late": "late"})
     job.expect("saved step-1")
     expected = read(out)
-    write(out, step(2))
+    write(out, {"step-2/slow": "slow", "step-2/.metadata": "m"})
     end(job, code=1)
-    assert "step-2 is NOT saved: it has 2 files, and step-1 had 4" in job.log
+    assert "step-2 is NOT saved: it has 2 files, and step-1 had 3" in job.log
     shutil.rmtree(out / "step-1")
-    end(*start(run, [out], *DONE, resumes="step-1"))
+    end(*start(run, [out], resumes="step-1"))
     assert read(out) == expected
+
+
+@pytest.mark.parametrize(("flags", "saved"), [((), 3), (["--done=.metadata"], 2)])
+def test_fewer_files_count_once_the_next_step_or_done_confirms_them(run, out, flags, saved):
+    write(out, {"step-1/a": "a", "step-1/b": "b", "step-1/.metadata": "m"})
+    (job,) = start(run, [out], *flags, resumes="step-1")
+    write(out, {"step-2/a": "a", "step-2/.metadata": "m"})
+    if not flags:
+        job.expect("it has 2 files")
+        write(out, {"step-3/a": "a", "step-3/.metadata": "m"})
+    job.expect(f"saved step-{saved}")
+    end(job)
+    assert saved_steps(run) == [1, saved]
+
+
+@pytest.mark.parametrize(
+    ("times", "rest"),
+    [
+        pytest.param({"a": 4, "DONE": 5}, {"late": 6}, id="late file of the last version"),
+        pytest.param({"a": 7, "DONE": 5, "late": 6}, {"DONE": 8, "late": 9}, id="of the next"),
+    ],
+)
+def test_an_overwritten_folder_is_never_saved_as_a_mix_of_versions(run, out, times, rest):
+    def rewrite(times):
+        for name, time in times.items():
+            write(out, {"new": str(time)})
+            os.utime(out / "new", (time, time))
+            (out / "new").rename(out / "state" / name)
+
+    (job,) = start(run, [out], "--steps=state", "--done=DONE")
+    (out / "state").mkdir()
+    rewrite({"a": 1, "late": 3, "DONE": 2})
+    job.expect("as step 1")
+    with (out / "state/hold").open("w"):
+        rewrite(times)
+    job.expect("are of two versions")
+    rewrite(rest)
+    job.expect("as step 2")
+    end(job)
 
 
 def test_a_rewritten_step_needs_a_new_marker(run, out, agent, tmp_path):
@@ -104,20 +145,118 @@ def test_a_marker_of_an_earlier_start_does_not_finish_a_new_step(run, out):
     assert saved_steps(run) == []
 
 
-def test_a_file_of_unknown_format_counts_only_if_renamed_or_outlived(run, out):
+def test_a_file_of_unknown_format_counts_only_if_renamed_or_the_command_succeeds(run, out):
     (job,) = start(run, [out], "--restarts=1")
     write(out, {"tmp": "first"})
     (out / "tmp").rename(out / "ckpt.pt")
     job.expect("saved ckpt.pt as step 1")
-    job.process.send_signal(signal.SIGSTOP)
     write(out, {"ckpt.pt": "sec"})
+    job.expect("its format does not show")
     job.exit(1)
-    job.process.send_signal(signal.SIGCONT)
     assert job.started() == "ckpt.pt"
     assert (read(out), aside(out)) == ({"ckpt.pt": "first"}, {"ckpt.pt": "sec"})
     write(out, {"ckpt.pt": "second"})
     end(job)
     assert saved_steps(run) == [1, 2]
+
+
+def test_a_numbered_file_of_unknown_format_counts_when_the_next_begins_not_at_a_stop(run, out):
+    command = ("sh", "-c", "trap 'exit 0' TERM; echo started []; read code")
+    job = Wrapper(run, out, "--steps={step}.bin", command=command)
+    job.started()
+    write(out, {"1.bin": "complete", "2.bin": "ha"})
+    job.expect("saved 1.bin")
+    job.process.terminate()
+    assert job.wait() == 0 and saved_steps(run) == [1]
+
+
+@pytest.mark.parametrize("protocol", [2, 4, 5, "npy"])
+def test_pickles_and_arrays_that_are_written_in_place_count_when_complete(run, out, protocol):
+    array, path = np.ones((300, 200)), out / "state"
+    state = {"w": array, "more": [2**70, 1.5, {"."}, b"." * 300, None, *range(70_000)]}
+    (job,) = start(run, [out], "--steps=state")
+    for cut, expected in ((1, "format does not show"), (0, "as step 1")):
+        with path.open("wb") as file:
+            np.save(file, array) if protocol == "npy" else pickle.dump(state, file, protocol)
+            file.truncate(file.tell() - cut)
+        job.expect("is truncated" if cut and protocol == "npy" else expected)
+    end(job)
+
+
+def test_an_interrupted_npz_file_is_refused(run, tmp_path, monkeypatch):
+    def interrupt(file, array, **_):
+        np.lib.format.write_array_header_1_0(file, np.lib.format.header_data_from_array_1_0(array))
+        raise KeyboardInterrupt
+
+    for number, save in enumerate((np.savez, np.savez_compressed)):
+        save(path := tmp_path / "state.npz", a=np.ones(9), b=np.array("text"), c=np.ones(()))
+        tierkeep("put", run, number, path)
+    monkeypatch.setattr(np.lib.format, "write_array", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        np.savez(path, a=np.ones(9))
+    assert "is truncated" in tierkeep("put", run, 2, path, code=1)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"__0_0.distcp": "0", ".metadata": pickle.dumps(["__0_0.distcp", "__1_0.distcp"], 4)},
+        {"actor/model_world_size_2_rank_0.pt": "0"},
+    ],
+    ids=["dcp", "verl"],
+)
+def test_a_step_that_lacks_the_files_of_an_unknown_node_is_not_saved(run, out, files):
+    files = {k: v if isinstance(v, str) else v.decode("latin-1") for k, v in files.items()}
+    (job,) = start(run, [out], *DONE)
+    write(out, step(1, **files))
+    end(job)
+    assert "NOT saved: only 1 of 2 files" in job.log and saved_steps(run) == []
+    assert "only 1 of 2 files" in tierkeep("put", run, 1, out / "step-1", code=1)
+
+
+def test_steps_of_another_layout_than_the_run_are_reported(run, out):
+    write(out, step(1))
+    (job,) = start(run, [out], "--done=DONE", resumes="step-1")
+    write(out, {"checkpoint-5/DONE": ""})
+    end(job)
+    assert "checkpoint-5 and others like it are NOT saved" in job.log
+    assert "found no new step" in job.log
+
+
+def test_a_start_does_not_replace_last_ckpt_by_a_file_that_lightning_would_not_find(run, out):
+    def save(name, number):
+        write(out, {f"{name}/meta.pt": pickle.dumps({"global_step": number}).decode("latin-1")})
+
+    save("last.ckpt", 1)
+    end(*start(run, [out], resumes="last.ckpt"))
+    save("epoch=1-step=2.ckpt", 2)
+    end(*start(run, [out], resumes="last.ckpt"))
+    assert saved_steps(run) == [1] and aside(out) == {}
+
+
+def test_only_a_first_step_that_was_begun_under_tierkeep_is_moved_aside(run, out):
+    write(out, step(1))
+    assert "none is known to be" in tierkeep("run", run, "--folder", out, "--", "true", code=1)
+    shutil.rmtree(out)
+    (job,) = start(run, [out])
+    write(out, step(1))
+    end(job, code=1)
+    (job,) = start(run, [out], "--restarts=1")
+    assert aside(out) == step(1)
+    write(out, step(1) | step(2))
+    job.exit(9)
+    assert job.wait() == 1 and read(out) == step(1) | step(2)
+
+
+def test_a_restart_kills_the_workers_that_the_command_has_left_behind(run, out):
+    script = 'setsid sleep 600 >/dev/null 2>&1 & echo "worker $!"; read code; exit $code'
+    job = Wrapper(run, out, "--restarts=1", command=("sh", "-c", script))
+    first = os.pidfd_open(int(job.expect("worker ").split()[1]))
+    job.exit(1)
+    os.kill(int(job.expect("worker ").split()[1]), signal.SIGKILL)
+    assert "has left behind" in job.log and select.select([first], [], [])[0]
+    os.close(first)
+    end(job)
 
 
 @pytest.mark.parametrize("fault", ["killed", "interrupted", "unpicklable", "safetensors"])
@@ -201,6 +340,14 @@ def test_training_continues_after_a_step_that_exceeds_the_ram_budget(run, out):
     assert saved_steps(run) == [2]
 
 
+def test_a_last_step_that_could_not_be_saved_fails_the_job(run, out):
+    job = Wrapper(run, out, *DONE, TIERKEEP_RAM_BYTES_MAX="8MiB")
+    job.started()
+    write(out, step(1, weights="w" * 2**24))
+    job.exit(0)
+    assert job.wait() == 1 and "may be only in the folder" in job.log
+
+
 def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_path):
     def refusal(run, *flags, code, command=("touch", tmp_path / "started")):
         return tierkeep("run", run, "--folder", out, *flags, "--", *command, code=code)
@@ -209,6 +356,7 @@ def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_pat
     assert "inside RUN" in refusal(out, code=2)
     assert "no rank" in refusal(run, code=2, command=["torchrun", "--nnodes", "2"])
     assert "fixed number" in refusal(run, code=2, command=["torchrun", "--nnodes=1:4"])
+    assert "fixed number" in refusal(run, code=2, command=["sh", "-c", "N=2; torchrun --nnodes $N"])
     assert "could not start" in refusal(run, code=127, command=[tmp_path / "missing"])
     write(out, step(1) | step(2))
     assert "none is known to be finished" in refusal(run, code=1)

@@ -61,6 +61,18 @@ def test_unsaved_steps_are_adopted_only_from_the_folders_of_one_start(run, folde
     assert aside(b) == step(2, b="first start")
 
 
+def test_an_overwritten_folder_does_not_keep_old_files_of_other_nodes(run, folders):
+    a, b = folders
+    for version in "12":
+        flags = ("--steps=state", "--done=DONE", "--one-marker")
+        nodes = start(run, folders, *flags, resumes="state" * (version == "2"))
+        write(b, {"state/b": version})
+        write(a, {"state/a": version, "state/DONE": version})
+        end(*nodes)
+    end(*start(run, folders, *flags, resumes="state"))
+    assert read(a) == read(b) == {"state/a": "2", "state/b": "2", "state/DONE": "2"}
+
+
 def test_nodes_that_share_the_folder_store_each_file_once(run, folders):
     out = folders[0]
     nodes = start(run, [out, out], *DONE)

@@ -123,7 +123,7 @@ def test_the_trainer_step_waits_for_the_random_state_of_its_last_rank(run, tmp_p
     (job,) = start(run, [out])
     late = (plain / "checkpoint-2/rng_state_1.pth").rename(tmp_path / "late")
     (plain / "checkpoint-2").rename(out / "checkpoint-2")
-    assert "only 1 of 2 ranks" in job.expect("checkpoint-2")
+    assert "only 1 of 2 files" in job.expect("checkpoint-2")
     late.rename(out / "checkpoint-2/rng_state_1.pth")
     end(job)
     assert saved_steps(run) == [2]
@@ -139,7 +139,7 @@ def test_the_deepspeed_step_waits_for_the_optimizer_of_its_last_rank(run, tmp_pa
     for name in ("global_step1", "latest"):
         (plain / name).rename(out / name)
     end(job)
-    assert "NOT saved: only 1 of 2 ranks" in job.log
+    assert "NOT saved: only 1 of 2 files" in job.log
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 
 use std::{
     ffi::{OsString, c_int, c_void},
-    io,
+    fs, io,
     os::unix::process::ExitStatusExt,
     path::Path,
     process::Command,
@@ -18,6 +18,9 @@ use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 
 use super::messages::Result;
 use crate::exit::{FAILED, Failure};
+
+/// The variable that the command and its descendants are recognised by.
+const TAG: &str = "_TIERKEEP_START";
 
 /// The command's pid, or one of the states below.
 static TARGET: AtomicI32 = AtomicI32::new(EXPENDABLE);
@@ -83,14 +86,31 @@ pub(super) fn signal(number: c_int) {
     }
 }
 
+/// Kills the processes that the command with `tag` has left behind, such as the workers of a killed
+/// launcher. Returns their pids.
+pub(super) fn kill_remains(tag: &str) -> Vec<i32> {
+    let wanted = format!("{TAG}={tag}");
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let remains = processes.filter_map(|process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        let variables = fs::read(process.path().join("environ")).ok()?;
+        variables.split(|byte| *byte == 0).find(|it| *it == wanted.as_bytes())?;
+        // SAFETY: `kill` accesses no memory.
+        unsafe { libc::kill(pid, libc::SIGKILL) };
+        Some(pid)
+    });
+    remains.collect()
+}
+
 /// The exit code of a started command, as a shell reports it.
 #[derive(Clone, Default)]
 pub(super) struct Child(Arc<(Mutex<Option<i32>>, Condvar)>);
 
 impl Child {
-    pub(super) fn start(words: &[OsString], resume_from: &Path) -> Result<Self> {
+    /// `tag` marks the command and all that it starts, for [`kill_remains`].
+    pub(super) fn start(words: &[OsString], resume_from: &Path, tag: &str) -> Result<Self> {
         let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).env("TIERKEEP_RESUME_FROM", resume_from);
+        command.args(&words[1..]).env("TIERKEEP_RESUME_FROM", resume_from).env(TAG, tag);
         TARGET.store(STARTING, SeqCst);
         let process = command.spawn();
         TARGET.store(process.as_ref().map_or(EXPENDABLE, |it| it.id().cast_signed()), SeqCst);

@@ -1,21 +1,35 @@
 //! What a file's own bytes show about whether its writer has finished. Nothing is unpickled.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+use std::{
+    collections::HashSet,
+    fs::File,
+    io::{self, BufReader, Read, Seek},
+    os::unix::fs::FileExt,
+    path::Path,
+};
 
 /// The most that is read of a pickle, a zip directory or a safetensors header.
 const METADATA_BYTES_MAX: u64 = 256 << 20;
 const ZIP_END_BYTES: usize = 22;
+const NPY: &[u8] = b"\x93NUMPY";
 
 /// Whether the file is complete. `None` if its format cannot show that.
 pub(super) fn is_complete(path: &Path) -> io::Result<Option<bool>> {
     let file = File::open(path)?;
     let (len, head) = (file.metadata()?.len(), read(&file, 0, 10)?);
     Ok(if head.starts_with(b"PK\x03\x04") {
-        Some(zip_entries(&file).is_some_and(|entries| has_all_storages(&file, &entries)))
+        Some(zip_entries(&file).is_some_and(|entries| {
+            has_all_storages(&file, &entries) && !ends_in_short_array(&file, &entries)
+        }))
+    } else if head.starts_with(NPY) {
+        npy_len(&file, 0).filter(|needed| *needed >= len).map(|needed| needed == len)
+    } else if matches!(head[..], [0x80, 2..=5, ..]) {
+        // Legacy `torch.save` and joblib begin like this too, so a failure shows nothing.
+        (pickle_len(file) == Some(len)).then_some(true)
     } else if head.get(4..) == Some(b"\0\0\0\0{\"") {
         Some(safetensors_len(&file, &head).is_some_and(|needed| needed <= len))
     } else if path.extension().is_some_and(|extension| extension == "json") {
-        Some(serde_json::from_reader::<_, serde::de::IgnoredAny>(io::BufReader::new(file)).is_ok())
+        Some(serde_json::from_reader::<_, serde::de::IgnoredAny>(BufReader::new(file)).is_ok())
     } else {
         (len == 0).then_some(false)
     })
@@ -26,6 +40,19 @@ pub(super) fn pickled_number(path: &Path, key: &str) -> Option<u64> {
     let file = File::open(path).ok()?;
     let find = |bytes: Vec<u8>| after_string(&bytes, key).find_map(|rest| Some(integer(rest)?.0));
     find(read(&file, 0, 512).ok()?).or_else(|| find(pickle(&file, &zip_entries(&file)?)?))
+}
+
+/// The number of files that DCP's `.metadata` refers to.
+pub(super) fn dcp_files(metadata: &Path) -> Option<u64> {
+    let bytes = read(&File::open(metadata).ok()?, 0, u64::MAX).ok()?;
+    let names = (0..bytes.len()).filter_map(|at| match &bytes[at..] {
+        [b'X', len, 0, 0, 0, rest @ ..] | [0x8c, len, rest @ ..] => {
+            let name = rest.get(..usize::from(*len))?;
+            (name.starts_with(b"__") && name.ends_with(b".distcp")).then_some(name)
+        }
+        _ => None,
+    });
+    Some(names.collect::<HashSet<_>>().len() as u64)
 }
 
 fn read(file: &File, at: u64, most: u64) -> io::Result<Vec<u8>> {
@@ -45,8 +72,73 @@ fn safetensors_len(file: &File, head: &[u8]) -> Option<u64> {
     ends.max().unwrap_or(0).checked_add(8 + len)
 }
 
-/// The names and sizes in the directory at the end of a zip file. `None` if it is missing.
-fn zip_entries(file: &File) -> Option<Vec<(String, u64)>> {
+/// The length that the header of the array at `at` announces. `None` for objects and records.
+fn npy_len(file: &File, at: u64) -> Option<u64> {
+    let head = read(file, at, 12).ok().filter(|head| head.starts_with(NPY))?;
+    let width = if *head.get(6)? == 1 { 2 } else { 4 };
+    let (start, len) = (8 + width as u64, little_endian(&head, 8, width)?);
+    let header = String::from_utf8(read(file, at + start, len).ok()?).ok()?;
+    let between = |before, after| Some(header.split_once(before)?.1.split_once(after)?.0);
+    let dtype = between("'descr': '", '\'')?.get(1..)?;
+    let item: u64 = dtype.strip_prefix(['b', 'i', 'u', 'f', 'c', 'V'])?.parse().ok()?;
+    let mut shape = between("'shape': (", ')')?.split([',', ' ']).filter(|it| !it.is_empty());
+    shape.try_fold(item, |all, size| all.checked_mul(size.parse().ok()?))?.checked_add(start + len)
+}
+
+/// The length of the pickle at the start of the file, from the lengths of its opcodes' arguments.
+fn pickle_len(file: File) -> Option<u64> {
+    let mut reader = BufReader::new(file);
+    loop {
+        let mut number = |width: usize| {
+            let mut bytes = [0; 8];
+            reader.read_exact(&mut bytes[..width]).ok().map(|()| u64::from_le_bytes(bytes))
+        };
+        let argument = match number(1)? as u8 {
+            b'.' => return reader.stream_position().ok(),
+            b'K' | b'h' | b'q' | 0x80 | 0x82 => 1,
+            b'M' | 0x83 => 2,
+            b'J' | b'j' | b'r' | 0x84 => 4,
+            b'G' | 0x95 => 8,
+            b'C' | b'U' | 0x8a | 0x8c => number(1)?,
+            b'B' | b'T' | b'X' | 0x8b => number(4)?,
+            0x8d | 0x8e | 0x96 => number(8)?,
+            b'c' => {
+                for _ in 0..2 {
+                    while number(1)? != u64::from(b'\n') {}
+                }
+                0
+            }
+            0x81 | 0x85..=0x89 | 0x8f..=0x94 | 0x97 | 0x98 => 0,
+            opcode if b"()012NQR]abdelstu}".contains(&opcode) => 0,
+            _ => return None,
+        };
+        reader.seek_relative(argument.try_into().ok()?).ok()?;
+    }
+}
+
+struct ZipEntry {
+    name: String,
+    size: u64,
+    header_at: u64,
+}
+
+impl ZipEntry {
+    fn content_at(&self, file: &File) -> Option<u64> {
+        let head = read(file, self.header_at, 30).ok().filter(|it| it.starts_with(b"PK"))?;
+        Some(self.header_at + 30 + little_endian(&head, 26, 2)? + little_endian(&head, 28, 2)?)
+    }
+}
+
+/// After an exception, `numpy.savez` ends its zip file properly in the middle of an array.
+fn ends_in_short_array(file: &File, entries: &[ZipEntry]) -> bool {
+    entries.last().filter(|last| last.name.ends_with(".npy")).is_some_and(|last| {
+        let needed = last.content_at(file).and_then(|at| npy_len(file, at)).unwrap_or(1);
+        last.size < needed.min(u32::MAX.into())
+    })
+}
+
+/// The directory at the end of a zip file. `None` if it is missing.
+fn zip_entries(file: &File) -> Option<Vec<ZipEntry>> {
     let tail_at = file.metadata().ok()?.len().saturating_sub(65 << 10);
     let tail = read(file, tail_at, 65 << 10).ok()?;
     let last = tail.len().checked_sub(ZIP_END_BYTES)?;
@@ -63,25 +155,25 @@ fn zip_entries(file: &File) -> Option<Vec<(String, u64)>> {
     while rest.starts_with(b"PK\x01\x02") {
         let len = |at| Some(little_endian(rest, at, 2)? as usize);
         let name = String::from_utf8_lossy(rest.get(46..46 + len(28)?)?);
-        entries.push((name.into_owned(), little_endian(rest, 24, 4)?));
+        let (size, header_at) = (little_endian(rest, 24, 4)?, little_endian(rest, 42, 4)?);
+        entries.push(ZipEntry { name: name.into_owned(), size, header_at });
         rest = rest.get(46 + len(28)? + len(30)? + len(32)?..)?;
     }
     rest.is_empty().then_some(entries)
 }
 
 /// `torch.save` writes its pickle first, and does not compress it.
-fn pickle(file: &File, entries: &[(String, u64)]) -> Option<Vec<u8>> {
-    let (_, size) = entries.first().filter(|(name, _)| name.ends_with("/data.pkl"))?;
-    let head = read(file, 0, 30).ok()?;
-    read(file, 30 + little_endian(&head, 26, 2)? + little_endian(&head, 28, 2)?, *size).ok()
+fn pickle(file: &File, entries: &[ZipEntry]) -> Option<Vec<u8>> {
+    let first = entries.first().filter(|first| first.name.ends_with("/data.pkl"))?;
+    read(file, first.content_at(file)?, first.size).ok()
 }
 
 /// After an exception such as `KeyboardInterrupt`, `torch.save` still ends its zip file properly. Storages
 /// are numbered from 0, so such a file's pickle refers to the one after the last that was written.
-fn has_all_storages(file: &File, entries: &[(String, u64)]) -> bool {
+fn has_all_storages(file: &File, entries: &[ZipEntry]) -> bool {
     let Some(pickle) = pickle(file, entries) else {
         let trailer = ["/version", "/byteorder", "/serialization_id"];
-        return !entries.iter().all(|(name, _)| trailer.iter().any(|end| name.ends_with(end)));
+        return !entries.iter().all(|it| trailer.iter().any(|end| it.name.ends_with(end)));
     };
     // The key is followed by the device, the size, TUPLE and BINPERSID.
     let ends_reference = |rest: &[u8]| {
@@ -95,7 +187,7 @@ fn has_all_storages(file: &File, entries: &[(String, u64)]) -> bool {
         let (_, rest) = integer(skip_memo(rest.get(device..)?))?;
         skip_memo(rest.strip_prefix(b"t")?).starts_with(b"Q").then_some(())
     };
-    let next = entries.iter().filter(|(name, _)| name.contains("/data/")).count().to_string();
+    let next = entries.iter().filter(|it| it.name.contains("/data/")).count().to_string();
     after_string(&pickle, &next).find_map(ends_reference).is_none()
 }
 

@@ -39,9 +39,12 @@ pub(super) struct Position {
 pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position> {
     let line = command.join(" ".as_ref()).to_string_lossy().into_owned();
     let words: Vec<_> = line.split([' ', '=', '\n']).filter(|word| !word.is_empty()).collect();
-    let argument = |names: &[&str]| {
+    let written = |names: &[&str]| {
         let pair = words.windows(2).find(|pair| names.contains(&&*pair[0].replace('_', "-")))?;
-        let value = pair[1].trim_matches(['"', '\'']);
+        Some(pair[1].trim_matches(['"', '\'']))
+    };
+    let argument = |names: &[&str]| {
+        let value = written(names)?;
         match value.strip_prefix('$') {
             Some(name) => variable(&[name.trim_matches(['{', '}'])]), // Inside `sh -c`.
             None => Some(value.to_owned()),
@@ -60,8 +63,10 @@ pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position
         };
         given.map(Ok).or_else(|| text.map(parse)).transpose()
     };
-    let nodes = argument(&["--nnodes", "--num-nodes", "--num-machines"])
+    let flags = ["--nnodes", "--num-nodes", "--num-machines"];
+    let nodes = argument(&flags)
         .or_else(|| variable(&VARIABLES.map(|pair| pair.0)))
+        .or_else(|| written(&flags).map(Into::into)) // What only the shell can expand is refused.
         .filter(|_| !command.is_empty());
     let nodes = number(job.nodes, nodes, "the number of nodes")?.unwrap_or(1);
     if nodes == 1 && job.node_rank.unwrap_or(0) == 0 {

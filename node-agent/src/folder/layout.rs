@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use tierkeep::util::glob;
 
 use super::{
-    formats::pickled_number,
+    formats::{dcp_files, pickled_number},
     listing::{Listing, digest, is_contained, modified_ns},
-    messages::{At, Result},
+    messages::{At, Result, failure},
 };
 use crate::{
     cli::Run,
@@ -104,6 +104,13 @@ pub(super) struct Candidate {
     /// Of the file, or of the marker inside the folder.
     pub(super) modified_ns: i64,
     pub(super) is_file: bool,
+    /// When the marker was written.
+    pub(super) marked_ns: Option<i64>,
+}
+
+/// Whether this is Lightning's `last.ckpt`, or a later version of it.
+pub(super) fn is_last(name: &str) -> bool {
+    name.starts_with("last") && name.ends_with(".ckpt")
 }
 
 /// A small file beside the steps, by which the trainer finds the newest one.
@@ -259,6 +266,18 @@ impl Folder {
         }
     }
 
+    /// The first pattern of the known layout that `name` belongs to, whichever layout the run has.
+    pub(super) fn known_pattern(&self, name: &str) -> Option<String> {
+        let all = Self::new(self.path.clone());
+        let (layout, _) = all.find(name).filter(|_| !self.is_described)?;
+        all.candidate(name).map(|_| layout.patterns[0].clone())
+    }
+
+    /// Whether the folder `name` has got all its files at once.
+    pub(super) fn is_atomic(&self, name: &str) -> bool {
+        self.renamed.contains(name) || self.path.join(name).join(ORBAX).exists()
+    }
+
     /// Whether more than its existence shows that the single file `name` is finished.
     pub(super) fn is_vouched_for(&mut self, name: &str) -> bool {
         self.read_events();
@@ -274,7 +293,7 @@ impl Folder {
         if !(metadata.is_dir() || is_file && may_be_file) {
             return None;
         }
-        let modified = std::cell::Cell::new(0);
+        let (modified, marked) = (std::cell::Cell::new(0), std::cell::Cell::new(None));
         let version = |file: &Path| {
             let found = file.symlink_metadata().ok()?;
             let is_pending = file.ends_with(ORBAX)
@@ -284,6 +303,7 @@ impl Folder {
             } else if self.outdated.contains(&version_of(&found)) {
                 return None;
             }
+            marked.set(marked.get().max(Some(modified_ns(&found))));
             (!is_pending).then(|| version_of(&found))
         };
         let mut number = digits.parse().ok();
@@ -312,7 +332,8 @@ impl Folder {
             number = files.find_map(|file| pickled_number(&file, "global_step"));
         }
         let modified_ns = if is_file { modified_ns(&metadata) } else { modified.get() };
-        Some(Candidate { name: name.into(), number, marker, modified_ns, is_file })
+        let marked_ns = marker.and(marked.get());
+        Some(Candidate { name: name.into(), number, marker, modified_ns, is_file, marked_ns })
     }
 
     /// Why the step `name` does not count as marked.
@@ -371,7 +392,7 @@ impl Folder {
     }
 }
 
-/// Files that each process writes, possibly after another process has written the marker.
+/// Files that each process writes, possibly on another node or after another process has written the marker.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct RankFiles {
     pub(super) found: u64,
@@ -379,21 +400,62 @@ pub(super) struct RankFiles {
     pub(super) expected: u64,
 }
 
-/// The Trainer's random states, or else the optimizer states of ZeRO.
-pub(super) fn rank_files(folder: &Path, listing: &Listing) -> RankFiles {
+/// By a pattern for their names: the files of DCP and verl. With `has_late_ranks`, also the Trainer's random
+/// states, or else the optimizer states of ZeRO.
+pub(super) fn rank_files(
+    folder: &Path,
+    listing: &Listing,
+    has_late_ranks: bool,
+) -> BTreeMap<String, RankFiles> {
+    let mut kinds = BTreeMap::<_, RankFiles>::new();
+    let mut add = |pattern: String, found: usize, expected: Option<u64>| {
+        let kind = kinds.entry(pattern).or_default();
+        kind.found += found as u64;
+        kind.expected = expected.unwrap_or(kind.expected);
+    };
+    for (dir, file) in listing.keys().filter_map(|name| name.rsplit_once('/')) {
+        if file == ".metadata" {
+            add(format!("{dir}/*.distcp"), 0, dcp_files(&folder.join(dir).join(file)));
+        } else if file.ends_with(".distcp") {
+            add(format!("{dir}/*.distcp"), 1, None);
+        } else if let Some((kind, rest)) = file.split_once("_world_size_")
+            && let Some((size, _)) = rest.split_once("_rank_")
+        {
+            add(format!("{dir}/{kind}_world_size_{size}_rank_*"), 1, size.parse().ok());
+        }
+    }
     let named = |part: &'static str, end: &'static str| {
         listing.keys().filter(move |name| name.ends_with(end) && name.contains(part))
     };
     let number = |end, key| pickled_number(&folder.join(named("", end).next()?), key);
-    let (found, expected) = match named("/rng_state_", ".pth").count() {
-        0 if listing.keys().next().is_some_and(|step| step.starts_with("checkpoint-")) => (0, None),
-        0 => {
+    let is_trainer = listing.keys().next().is_some_and(|step| step.starts_with("checkpoint-"));
+    match (named("/rng_state_", ".pth").count(), named("zero_pp_rank_", "_optim_states.pt").count())
+    {
+        _ if !has_late_ranks => {}
+        (found @ 1.., _) => {
+            add("rng_state_*.pth".into(), found, number("/training_args.bin", "num_processes"));
+        }
+        (0, found @ 1..) if !is_trainer => {
             let size = |key| number("_model_states.pt", key);
             let sizes = size("dp_world_size").zip(size("mp_world_size"));
-            let found = named("zero_pp_rank_", "_optim_states.pt").count();
-            (found, sizes.map(|(data, model)| data.saturating_mul(model)))
+            let expected = sizes.map(|(data, model)| data.saturating_mul(model));
+            add("*_optim_states.pt".into(), found, expected);
         }
-        found => (found, number("/training_args.bin", "num_processes")),
-    };
-    RankFiles { found: found as u64, expected: expected.filter(|_| found > 0).unwrap_or(0) }
+        _ => {}
+    }
+    kinds
+}
+
+/// Fails if the `parts` of a step together lack the file of a process.
+pub(super) fn check_rank_files(parts: &[&BTreeMap<String, RankFiles>]) -> Result<()> {
+    for (pattern, RankFiles { expected, .. }) in parts.iter().copied().flatten() {
+        let found: u64 = parts.iter().filter_map(|part| part.get(pattern)).map(|it| it.found).sum();
+        if found < *expected {
+            return Err(failure(format!(
+                "only {found} of {expected} files {pattern} exist (if other nodes have the rest, \
+                 see --nodes)"
+            )));
+        }
+    }
+    Ok(())
 }

@@ -31,6 +31,10 @@ impl Entry {
     pub(super) fn bytes(&self) -> u64 {
         if let Self::File { bytes, .. } = self { *bytes } else { 0 }
     }
+
+    pub(super) fn modified_ns(&self) -> Option<i64> {
+        if let Self::File { modified_ns, .. } = self { Some(*modified_ns) } else { None }
+    }
 }
 
 /// Entries by their paths in the trainer's folder. A directory sorts before its content.
@@ -82,11 +86,7 @@ pub(super) fn count_files(listing: &Listing) -> usize {
 }
 
 pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
-    let times = listing.values().map(|entry| match entry {
-        Entry::File { modified_ns, .. } => *modified_ns,
-        _ => 0,
-    });
-    times.max().unwrap_or(0)
+    listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
 }
 
 /// Whether `name` is a relative path that cannot leave its folder.

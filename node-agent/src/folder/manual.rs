@@ -6,8 +6,8 @@ use tierkeep::restore::{fill::ShardRestore, shard::ShardReader};
 
 use super::{
     launcher,
-    layout::Folder,
-    listing::{check_closed, check_formats, count_files, list},
+    layout::{Folder, check_rank_files, rank_files},
+    listing::{Listing, check_closed, check_formats, count_files, list},
     messages::{At, Result, failure, warn},
     rank::{self, Rank},
     shard::{FileShard, Index},
@@ -35,6 +35,8 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
     let mut rank = Rank::open((&args.job, config), &position, dir, &format!("{step} {name:?}"))?;
     let mut save = || {
         let index = rank.group.all_succeed(finished(&mut folder, name))?;
+        let own = rank.owns_folder().then(|| rank_files(dir, &index.entries, false));
+        check_rank_files(&Vec::from_iter(rank.group.gather(own)?.iter().flatten()))?;
         if let Some(found) = rank.resume()? {
             let newest = found.step().0;
             drop(ShardRestore::of(found)); // Copies wait until the restore has ended.
@@ -45,7 +47,7 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
             }
         }
         let changed = || failure(format!("{name} changed while it was being read: try again"));
-        rank.save(step, dir, &index, || true)?.then_some(index).ok_or_else(changed)
+        rank.save(step, dir, &index, &Listing::new())?.then_some(index).ok_or_else(changed)
     };
     let (saved, closed) = (save(), rank.close(true));
     let index = saved.and_then(|index| closed.map(|()| index))?;

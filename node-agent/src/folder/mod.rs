@@ -12,7 +12,7 @@
 //! - No file of the user is deleted or overwritten. What is in the way is moved aside (`unpack`).
 //! - No link in a step is followed, and no name in a checkpoint leads out of the folder (`shard`).
 //! - Before the command starts, any failure ends the job on all nodes. Afterwards no failure of tierkeep
-//!   ends the command, or changes its exit code (`supervise`).
+//!   ends the command. If the newest step could not be stored, the exit code is never 0 (`supervise`).
 
 mod supervise;
 mod manual;

@@ -12,7 +12,7 @@ use tierkeep::{ErrorKind, ids::Rank, restore::shard::ShardReader, util::files::w
 
 use super::{
     layout::{OWN, Pointer},
-    listing::{check_formats, count_files, last_modified_ns, list},
+    listing::{Entry, Listing, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, failure, info, warn},
     shard::FileShard,
     unpack::{Merged, move_aside},
@@ -20,8 +20,9 @@ use super::{
 };
 use crate::exit::Failure;
 
-/// With a folder on each node, this file there names the start and the rank that have last used it.
+/// This file in the folder names the start and the rank that have last used it.
 const LAST_START: &str = "start";
+const OTHER_STARTS: &str = "the nodes' folders were last used by different starts or ranks";
 
 impl Watcher<'_> {
     /// Returns the path of the step to resume from, which is empty if there is none.
@@ -75,13 +76,22 @@ impl Watcher<'_> {
             None => !has_numbers && it.step.modified_ns > saved_ns,
             found => found > number,
         });
+        // A folder that is overwritten may still have old copies of other nodes' files.
+        let overwritten = self.newest.as_ref().filter(|_| !self.rank.has_one_folder());
+        newer
+            .retain(|it| it.step.is_file || overwritten.is_none_or(|old| old.name != it.step.name));
         newer.reverse();
-        let is_adopted = self.is_from_one_start()? && self.save_first(&newer, Phase::NotStarted)?;
+        self.borrowed.clear();
+        let start = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
+        let starts = group.gather(start)?;
+        let is_adopted =
+            self.are_one_start(&starts) && self.save_first(&newer, Phase::NotStarted)?;
         if is_adopted && !self.rank.has_one_folder() {
             return Ok(false);
         }
-        if self.newest.is_none() && !is_restart {
-            self.check_understood(&newer)?;
+        if self.newest.is_none() {
+            let is_ours = is_restart || starts.iter().any(Option::is_some);
+            self.check_understood(&newer, is_ours)?;
         }
         let steps = self.survey(0)?;
         let merged = merged.filter(|_| !is_adopted);
@@ -90,6 +100,9 @@ impl Watcher<'_> {
             merged.iter().try_for_each(|merged| self.restore(merged, &shards, savers))
         };
         group.all_succeed(if self.rank.owns_folder() { write() } else { Ok(()) })?;
+        if let Some(merged) = merged.as_ref().filter(|_| !self.rank.has_one_folder()) {
+            self.borrowed = self.borrowed_from(merged)?;
+        }
         let tiers: Vec<_> = shards.into_iter().map(FileShard::finish).collect();
         match (&self.newest, tiers.first().filter(|_| !is_adopted)) {
             (Some(it), Some(tier)) => {
@@ -99,6 +112,21 @@ impl Watcher<'_> {
             (None, _) => info("the run has no checkpoint yet"),
         }
         Ok(true)
+    }
+
+    /// The restored files that belong to a node with another folder.
+    fn borrowed_from(&self, merged: &Merged<'_>) -> Result<Listing> {
+        let (group, owners) = (&self.rank.group, &self.rank.owners);
+        let own = owners[group.rank];
+        let mut files = group.all_succeed(list(&self.folder.path, &merged.index.name))?;
+        files.retain(|name, entry| {
+            let source = merged.sources.get(name.as_str());
+            *entry != Entry::Dir
+                && source.and_then(|rank| owners.get(*rank as usize)).is_some_and(|it| *it != own)
+        });
+        // Only a folder's first node has read all shards.
+        let is_shared = owners.iter().enumerate().any(|(rank, owner)| rank != *owner);
+        Ok(if is_shared { group.gather(files)?.swap_remove(own) } else { files })
     }
 
     /// This node's shard comes first.
@@ -133,18 +161,19 @@ impl Watcher<'_> {
         merged.write_pointers(folder)
     }
 
-    /// Refuses to start a run from nothing beside steps that may well be complete.
-    fn check_understood(&self, steps: &[Sighting]) -> Result<()> {
+    /// Refuses to start a run from nothing beside steps that may well be complete. Only a first step that
+    /// `is_ours`, because it was begun under tierkeep, is known to be the remains of a crash.
+    fn check_understood(&self, steps: &[Sighting], is_ours: bool) -> Result<()> {
         let Some(name) = steps.first().map(|it| &it.step.name) else { return Ok(()) };
-        match self.pending.get(name).map(|pending| &pending.why) {
-            Some(why) if steps.len() > 1 || why == UNPROVEN => Err(failure(format!(
-                "{} has steps, but none is known to be finished. The newest is {name}: {why}. If it \
-                 is complete, correct the flags or save it with `tierkeep put`; if not, move the \
-                 steps away",
-                self.folder.path.display()
-            ))),
-            _ => Ok(()),
+        let why = self.pending.get(name).map_or(OTHER_STARTS, |pending| &pending.why);
+        if is_ours && steps.len() == 1 && why != UNPROVEN {
+            return Ok(());
         }
+        Err(failure(format!(
+            "{} has steps, but none is known to be finished. The newest is {name}: {why}. If it is \
+             complete, correct the flags or save it with `tierkeep put`; if not, move the steps away",
+            self.folder.path.display()
+        )))
     }
 
     /// Moves aside what the trainer must not resume from.
@@ -156,7 +185,7 @@ impl Watcher<'_> {
             let why = if let Some(pending) = self.pending.get(name) {
                 pending.why.clone()
             } else if number > newest.map(|newest| newest.number) {
-                "it is not known to be finished on all nodes".into()
+                OTHER_STARTS.into()
             } else if sighting.step.is_file {
                 let Err(e) = check_formats(folder, &list(folder, name)?) else { continue };
                 e.why()
@@ -180,13 +209,11 @@ impl Watcher<'_> {
         names.try_for_each(|name| move_aside(folder, name, "Orbax has not committed it"))
     }
 
-    fn is_from_one_start(&self) -> Result<bool> {
-        let text = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
-        let texts = self.rank.group.gather(text)?;
+    fn are_one_start(&self, texts: &[Option<String>]) -> bool {
         let id = texts[0].as_ref().and_then(|text| text.split(' ').next());
         let expected =
             self.rank.owners.iter().map(|owner| id.map(|id| self.start_text(id, *owner)));
-        Ok(texts.iter().cloned().eq(expected))
+        self.rank.has_one_folder() || texts.iter().cloned().eq(expected)
     }
 
     fn start_text(&self, id: &str, owner: usize) -> String {
@@ -196,9 +223,7 @@ impl Watcher<'_> {
     /// Returns false while the folder is empty, because some trainers refuse a folder with other files.
     pub(super) fn record_start(&self, id: &str) -> Result<bool> {
         let own = self.folder.path.join(OWN);
-        if self.rank.has_one_folder() {
-            let _ = fs::remove_file(own.join(LAST_START));
-        } else if self.rank.owns_folder() {
+        if self.rank.owns_folder() {
             if self.folder.names().is_empty() {
                 return Ok(false);
             }

@@ -18,7 +18,7 @@ use super::{
     agents::Planner,
     group::Group,
     launcher::{Position, variable},
-    listing::{Entry, last_modified_ns, leaves_step, list},
+    listing::{Entry, Listing, last_modified_ns, leaves_step, list},
     messages::{Result, error, failure, info, warn},
     shard::{self, Index},
 };
@@ -163,14 +163,15 @@ impl Rank {
         share
     }
 
-    /// Saves the files of `index` on all nodes. Returns false, and publishes nothing, if on any node they
-    /// have changed since they were listed, or if `confirm` returns false after they were read.
+    /// Saves the files of `index` that are not `borrowed`, on all nodes.
+    /// Returns false, and publishes nothing, if on any node they
+    /// have changed since they were listed.
     pub(super) fn save(
         &mut self,
         step: u64,
         folder: &Path,
         index: &Index,
-        confirm: impl FnOnce() -> bool + Send + 'static,
+        borrowed: &Listing,
     ) -> Result<bool> {
         if self.newest >= Some(step) {
             // The old version must outlast a crash before the new one is complete.
@@ -190,11 +191,13 @@ impl Rank {
         let after_read = Box::new(move |read: Result<()>| {
             let is_same = listed.entries.is_empty()
                 || list(&dir, &listed.name).is_ok_and(|now| now == listed.entries);
-            let all = vote(&group, if is_same { read.map(|()| confirm()) } else { Ok(false) });
+            let all = vote(&group, if is_same { read.map(|()| true) } else { Ok(false) });
             let publishes = matches!(all, Ok(true));
             voted.send(all).is_ok() && publishes
         });
-        let request = shard::request(step, folder, self.share_of(index), after_read);
+        let mut share = self.share_of(index);
+        share.entries.retain(|name, entry| borrowed.get(name) != Some(entry));
+        let request = shard::request(step, folder, share, after_read);
         // SAFETY: the request owns the memory that it points to.
         let save = unsafe { self.handle.save(request) };
         let save = save.and_then(|it| it.poll(Level::Staged, true, Duration::ZERO).map(|_| it));

@@ -5,19 +5,19 @@ use std::{
     time::Duration,
 };
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
 use super::{
     child::{self, Child},
     launcher,
-    layout::Folder,
+    layout::{Folder, OWN},
     messages::{Result, error, failure, warn},
     rank::{self, Rank},
     watch::{Phase, Watcher, cpu_time},
 };
 use crate::{
     cli::{Cli, Run},
-    exit::{Failure, OK, USAGE},
+    exit::{FAILED, Failure, OK, USAGE},
 };
 
 /// The folder is polled, because inotify does not see what other hosts write.
@@ -52,13 +52,24 @@ pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
     if ended.is_err() {
         watcher.rank.group.leave();
     }
-    if let Err(e) = watcher.rank.close(matches!(ended, Ok(OK))) {
-        error(e.why());
+    let is_over = matches!(ended, Ok(OK));
+    let closed = watcher.rank.close(is_over);
+    match closed.inspect_err(|e| error(e.why())) {
+        Err(_) if is_over => Ok(unsaved()),
+        _ => ended,
     }
-    ended
 }
 
-/// Returns the exit code of the command's last start.
+/// Whoever sees code 0 may delete the folder.
+fn unsaved() -> i32 {
+    error(format_args!(
+        "the command has succeeded, but its newest step may be only in the folder: keep that, and \
+         save it with `tierkeep put`. The exit code is {FAILED}"
+    ));
+    FAILED
+}
+
+/// Returns the exit code of the command's last start, unless that hides a failure to save.
 fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
     let (args, mut restarts) = (watcher.args, 0);
     loop {
@@ -68,7 +79,8 @@ fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
         if child::is_stopping() {
             return Err(failure("a signal has stopped the job before its restart"));
         }
-        let child = Child::start(&args.command, &resume_from)?;
+        let tag = format!("{id}-{}", watcher.rank.group.rank);
+        let child = Child::start(&args.command, &resume_from, &tag)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {
@@ -81,8 +93,11 @@ fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
             }
         };
         if !matches!(watched, Ok(true)) {
-            return Ok(code);
+            let has_failed =
+                watched.is_err() || watcher.pending.values().any(|it| it.failed_at.is_some());
+            return Ok(if code == OK && has_failed { unsaved() } else { code });
         }
+        watcher.rank.group.all_succeed(end_remains(&tag))?;
         restarts += 1;
         warn(format_args!(
             "the command ended with code {code}: restart {restarts} of {}",
@@ -91,10 +106,26 @@ fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
     }
 }
 
+/// Workers that have outlived their launcher would write into the steps of the next start.
+fn end_remains(tag: &str) -> Result<()> {
+    let (deadline, mut pids) = (Deadline::after(&SystemClock, GRACE), child::kill_remains(tag));
+    if !pids.is_empty() {
+        warn(format_args!("killed the processes {pids:?}, which the command has left behind"));
+    }
+    while !pids.is_empty() {
+        if deadline.left(&SystemClock).is_none() {
+            return Err(failure(format!("no restart, because the processes {pids:?} do not end")));
+        }
+        SystemClock.pause(PAUSE_MIN);
+        pids = child::kill_remains(tag);
+    }
+    Ok(())
+}
+
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.
 fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) -> Result<bool> {
     let (started, mut failed_at) = (SystemClock.monotonic(), None);
-    let (mut is_recorded, mut is_warned) = (false, false);
+    let (mut is_recorded, mut is_warned, mut has_saved) = (false, false, false);
     loop {
         let (now, begun, code) = (SystemClock.monotonic(), cpu_time(), child.wait(Duration::ZERO));
         let is_late = failed_at.is_some_and(|at| now >= at + GRACE);
@@ -108,23 +139,30 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
         }
         failed_at = failed_at.or(has_failed.then_some(now));
         if have_ended || is_late && !restarts && !is_stopping {
-            let phase = if has_failed { Phase::Failed } else { Phase::Succeeded };
-            while watcher.save_next(phase, is_stopping)? {}
+            let has_succeeded = !has_failed && !is_stopping;
+            let phase = if has_succeeded { Phase::Succeeded } else { Phase::Interrupted };
+            while watcher.save_next(phase, is_stopping)? {
+                has_saved = true;
+            }
+            let _ = is_recorded || watcher.record_start(id).is_ok();
             for (name, step) in &watcher.pending {
                 error(format_args!("{name} is NOT saved: {}", step.why));
             }
-            warn_if_no_step(watcher);
+            if !has_saved && (watcher.newest.is_none() || watcher.stranger.is_some()) {
+                warn_of_no_step(watcher);
+            }
             return have_ended
                 .then_some(restarts)
                 .ok_or_else(|| failure("a node's command has failed"));
         }
-        let phase = if has_failed { Phase::Failed } else { Phase::Running(child) };
+        let phase = if has_failed { Phase::Interrupted } else { Phase::Running };
         let is_saved = watcher.save_next(phase, is_stopping)?;
+        has_saved |= is_saved;
         // Without the record, the next start only distrusts the steps that were not saved.
         is_recorded = is_recorded || watcher.record_start(id).unwrap_or(true);
-        if !is_warned && (now - started) / FIRST_STEP >= watcher.args.warn_after {
+        if !is_warned && !has_saved && (now - started) / FIRST_STEP >= watcher.args.warn_after {
             is_warned = true;
-            warn_if_no_step(watcher);
+            warn_of_no_step(watcher);
         }
         if !is_saved {
             // At most 0.2 % of a core while nothing happens, and 10 % while a step is about to be finished.
@@ -139,12 +177,14 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
     }
 }
 
-fn warn_if_no_step(watcher: &Watcher<'_>) {
-    if watcher.newest.is_none() && watcher.pending.is_empty() && watcher.rank.group.rank == 0 {
-        let example = watcher.folder.names().keys().max().map(|name| format!(" (it has {name})"));
+fn warn_of_no_step(watcher: &Watcher<'_>) {
+    if watcher.pending.is_empty() && watcher.rank.group.rank == 0 {
+        let others = watcher.folder.names().iter().filter(|(it, is_step)| !**is_step && *it != OWN);
+        let example = watcher.stranger.as_ref().or(others.map(|(name, _)| name).max());
+        let example = example.map(|name| format!(" (it has {name})"));
         warn(format_args!(
-            "found no step in {}{}, so nothing is saved: check --folder, or describe the steps \
-             with --steps and --done",
+            "found no new step in {}{}, so nothing was saved: check --folder, or describe the \
+             steps with --steps and --done",
             watcher.folder.path.display(),
             example.unwrap_or_default()
         ));

@@ -30,7 +30,7 @@ pub(super) struct Merged<'a> {
     shards: &'a [FileShard],
     pub(super) index: Index,
     /// The rank that each entry comes from.
-    sources: HashMap<&'a str, u32>,
+    pub(super) sources: HashMap<&'a str, u32>,
 }
 
 impl<'a> Merged<'a> {

@@ -4,50 +4,50 @@
 //!
 //! - Every node lists a step's files after the marker was seen, and before any node reads them.
 //! - A marker counts once. If a file changes after it was read, the step needs a new marker.
-//! - Waiting can delay a marked step. It never takes the place of a marker.
+//! - No decision that a step is finished depends on how much time has passed.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
-    path::Path,
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use tierkeep::util::clock::{Clock, Deadline, SystemClock};
+use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    child::{Child, is_stopping},
-    layout::{Candidate, Folder, RankFiles, rank_files},
-    listing::{check_closed, check_formats, count_files, digest, is_contained, list},
+    layout::{Candidate, Folder, OWN, RankFiles, check_rank_files, is_last, rank_files},
+    listing::{
+        Entry, Listing, check_closed, check_formats, count_files, digest, is_contained, list,
+    },
     messages::{Result, error, failure, warn},
     rank::Rank,
     shard::Index,
 };
 use crate::cli::Run;
 
-/// How long a marked step with fewer files than the last one waits for the rest.
-const LATE_FILES: Duration = Duration::from_secs(10);
-/// How long the command must outlive a file of unknown format that it has written in place.
-const SURVIVAL: Duration = Duration::from_secs(2);
 /// How long a step waits after its save has failed.
 const RETRY: Duration = Duration::from_secs(60);
 /// If more steps than this are waiting, the newest is saved and the others are skipped.
 const BACKLOG_MAX: usize = 8;
-pub(super) const UNPROVEN: &str = "its format does not show whether it was written to the end";
+pub(super) const UNPROVEN: &str = "it is written in place, and its format does not show whether it \
+                                   is complete (rename it into place, or see --done and --latest)";
 
 /// What is known about the trainer.
-#[derive(Clone, Copy)]
-pub(super) enum Phase<'a> {
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Phase {
     NotStarted,
-    Running(&'a Child),
+    Running,
     Succeeded,
-    Failed,
+    /// It has failed, or was asked to stop, possibly in the middle of a save.
+    Interrupted,
 }
 
 /// A step that some node has, with each node's marker.
 pub(super) struct Sighting {
     pub(super) step: Candidate,
     markers: Vec<Option<u64>>,
+    /// The trainer has begun a later step. So it has left this one, but may be deleting it.
+    has_successor: bool,
 }
 
 impl Sighting {
@@ -63,12 +63,21 @@ struct Part {
     files: usize,
     /// Of the names and sizes.
     digest: u64,
-    rank_files: RankFiles,
+    rank_files: BTreeMap<String, RankFiles>,
     is_unproven: bool,
+    is_atomic: bool,
     /// Since the step was last read: anything has changed; a file that was there has changed or is gone.
     is_changed: bool,
     is_rewritten: bool,
-    has_waited: bool,
+}
+
+/// The latest marked step that had fewer files than expected. The next one shows whether it was unfinished
+/// or the trainer now writes fewer files.
+#[derive(Clone, Copy)]
+struct Short {
+    order: (Option<u64>, Option<i64>),
+    files: usize,
+    expected: usize,
 }
 
 /// The newest checkpoint.
@@ -82,8 +91,8 @@ pub(super) struct Newest {
 pub(super) struct Pending {
     pub(super) why: String,
     since: Duration,
-    marked_since: Option<Duration>,
-    failed_at: Option<Duration>,
+    /// When tierkeep has failed to save it.
+    pub(super) failed_at: Option<Duration>,
     is_reported: bool,
 }
 
@@ -91,6 +100,7 @@ pub(super) struct Pending {
 struct Baseline {
     index: Index,
     markers: Vec<Option<u64>>,
+    marked_ns: Option<i64>,
     is_saved: bool,
 }
 
@@ -101,7 +111,14 @@ pub(super) struct Watcher<'a> {
     pub(super) newest: Option<Newest>,
     pub(super) pending: BTreeMap<String, Pending>,
     baselines: HashMap<String, Baseline>,
+    /// The other nodes' files that the last restore has put here. Until they are rewritten they are not this
+    /// node's to save, or a folder that is overwritten would keep old versions of them.
+    pub(super) borrowed: Listing,
+    short: Option<Short>,
+    /// Names and errors that need no further message.
     known_names: HashSet<String>,
+    /// An entry that is no step, and has appeared after the last save or the start.
+    pub(super) stranger: Option<String>,
     /// When to look again for changes in the newest step.
     recheck_at: Duration,
     /// The last read was too slow for the trainer.
@@ -123,7 +140,10 @@ impl<'a> Watcher<'a> {
             newest: None,
             pending: BTreeMap::new(),
             baselines: HashMap::new(),
+            borrowed: Listing::new(),
+            short: None,
             known_names: HashSet::new(),
+            stranger: None,
             recheck_at: Duration::ZERO,
             is_behind: false,
             survey_cost: Duration::ZERO,
@@ -133,6 +153,11 @@ impl<'a> Watcher<'a> {
     fn has_one_writer(&self, step: &Candidate) -> bool {
         self.args.one_writer
             || step.is_file && (step.number.is_none() || step.name.ends_with(".ckpt"))
+    }
+
+    /// Whether the user has named what the trainer writes last.
+    fn has_given_marker(&self) -> bool {
+        !self.args.done.is_empty() || self.args.latest.is_some()
     }
 
     /// The steps of all nodes from number `first` on, oldest first.
@@ -152,29 +177,48 @@ impl<'a> Watcher<'a> {
             {
                 let marker = step.marker.filter(|_| node == 0 || !self.has_one_writer(&step));
                 let entry = steps.entry(step.name.clone());
-                entry.or_insert(Sighting { step, markers: vec![None; nodes] }).markers[node] =
-                    marker;
+                let new = Sighting { step, markers: vec![None; nodes], has_successor: false };
+                entry.or_insert(new).markers[node] = marker;
             }
         }
         let mut steps: Vec<_> = steps.into_values().collect();
+        // Lightning writes `last.ckpt` in addition to the others, and resumes from it.
+        let newest = self.newest.as_ref();
+        let is_current = |step: &Candidate| {
+            step.number.zip(newest).is_none_or(|(number, newest)| number >= newest.number)
+        };
+        if newest.is_some_and(|it| is_last(&it.name))
+            || steps.iter().any(|it| is_last(&it.step.name) && is_current(&it.step))
+        {
+            steps.retain(|it| is_last(&it.step.name));
+        }
         steps.sort_by_key(|it| (it.step.number, it.step.modified_ns));
+        let highest = steps.last().and_then(|it| it.step.number);
+        for it in steps.iter_mut().filter(|it| it.step.number.is_some()) {
+            it.has_successor = it.step.number < highest;
+        }
         self.survey_cost = cpu_time().saturating_sub(begun);
         Ok(steps)
     }
 
     /// Takes the folder as it is now for the state from which the command starts.
     pub(super) fn reset(&mut self) -> Result<()> {
-        (self.pending, self.baselines) = Default::default();
+        (self.pending, self.baselines, self.short, self.stranger) = Default::default();
         let steps = self.survey(0)?;
         self.folder.outdate_markers();
         self.known_names = self.folder.names().keys().cloned().collect();
-        for Sighting { step, markers } in steps {
+        for Sighting { step, markers, .. } in steps {
             if step.number.is_none() || step.number == self.newest.as_ref().map(|it| it.number) {
-                let index = self.index(&step.name)?;
-                self.baselines.insert(step.name, Baseline { index, markers, is_saved: true });
+                let (index, marked_ns) = (self.index(&step.name)?, self.marked_ns(&step.name));
+                let baseline = Baseline { index, markers, marked_ns, is_saved: true };
+                self.baselines.insert(step.name, baseline);
             }
         }
         Ok(())
+    }
+
+    fn marked_ns(&self, name: &str) -> Option<i64> {
+        self.folder.candidate(name)?.marked_ns
     }
 
     fn index(&self, name: &str) -> Result<Index> {
@@ -183,16 +227,10 @@ impl<'a> Watcher<'a> {
     }
 
     /// Saves one finished step. Returns false if there was none.
-    pub(super) fn save_next(&mut self, phase: Phase<'_>, hurries: bool) -> Result<bool> {
+    pub(super) fn save_next(&mut self, phase: Phase, hurries: bool) -> Result<bool> {
         let first = self.newest.as_ref().map_or(0, |newest| newest.number);
         let mut steps = self.survey(first)?;
-        self.warn_of_older_steps(first);
-        // Lightning writes `last.ckpt` in addition to the others, and resumes from it.
-        let is_last =
-            |it: &Sighting| it.step.name.starts_with("last") && it.step.name.ends_with(".ckpt");
-        if steps.iter().any(is_last) {
-            steps.retain(is_last);
-        }
+        self.report_new_names(first);
         match steps.last().and_then(|it| it.step.number) {
             Some(_) => steps.retain(|it| it.step.number >= Some(first)),
             None => drop(steps.drain(..steps.len().saturating_sub(1))),
@@ -213,9 +251,9 @@ impl<'a> Watcher<'a> {
     }
 
     /// Listing a saved step again gets a thousandth of the time.
-    fn has_newest_changed(&mut self, steps: &[Sighting], phase: Phase<'_>) -> bool {
+    fn has_newest_changed(&mut self, steps: &[Sighting], phase: Phase) -> bool {
         let (now, begun) = (SystemClock.monotonic(), cpu_time());
-        if matches!(phase, Phase::Running(_)) && now < self.recheck_at {
+        if phase == Phase::Running && now < self.recheck_at {
             return false;
         }
         let mut saved = steps.iter().filter_map(|it| self.baselines.get(&it.step.name));
@@ -226,7 +264,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Saves the first of `steps` that is finished. Notes why those before it are not.
-    pub(super) fn save_first(&mut self, steps: &[Sighting], phase: Phase<'_>) -> Result<bool> {
+    pub(super) fn save_first(&mut self, steps: &[Sighting], phase: Phase) -> Result<bool> {
         for sighting in steps {
             let Candidate { name, number, .. } = &sighting.step;
             let twin = steps.iter().map(|it| &it.step).find(|other| {
@@ -250,17 +288,14 @@ impl<'a> Watcher<'a> {
 
     fn note(&mut self, name: &str) -> &mut Pending {
         let (why, since) = (String::new(), SystemClock.monotonic());
-        let new = Pending { why, since, marked_since: None, failed_at: None, is_reported: false };
+        let new = Pending { why, since, failed_at: None, is_reported: false };
         self.pending.entry(name.into()).or_insert(new)
     }
 
-    fn examine(&mut self, sighting: &Sighting, phase: Phase<'_>) -> Result<(Index, Part)> {
+    fn examine(&mut self, sighting: &Sighting, phase: Phase) -> Result<(Index, Part)> {
         let (name, now) = (&sighting.step.name, SystemClock.monotonic());
         let pending = self.note(name);
-        let has_waited = now >= *pending.marked_since.get_or_insert(now) + LATE_FILES;
-        if matches!(phase, Phase::Running(_))
-            && pending.failed_at.is_some_and(|at| now < at + RETRY)
-        {
+        if phase == Phase::Running && pending.failed_at.is_some_and(|at| now < at + RETRY) {
             return Err(failure(&pending.why));
         }
         let (index, folder) = (self.index(name)?, self.folder.path.clone());
@@ -272,38 +307,65 @@ impl<'a> Watcher<'a> {
         {
             return Err(failure("the trainer is changing it"));
         }
+        if !self.is_one_version(&sighting.step, &index, phase) {
+            return Err(failure("its files are of two versions, judging by their times"));
+        }
         let is_unproven = self.rank.owns_folder()
             && !check_formats(&folder, &index.entries)?
             && !self.folder.is_vouched_for(name);
         let old = self.baselines.get(name).map(|old| &old.index);
         let mut old_entries = old.iter().flat_map(|old| &old.entries);
+        let mut own = index.entries.clone();
+        own.retain(|name, entry| self.borrowed.get(name) != Some(entry));
         let part = Part {
             problem: None,
-            files: count_files(&index.entries),
+            files: count_files(&own),
             digest: digest(Vec::from_iter(
                 index.entries.iter().map(|(name, it)| (name, it.bytes())),
             )),
-            rank_files: rank_files(&folder, &index.entries),
+            rank_files: rank_files(&folder, &own, !self.has_given_marker()),
             is_unproven,
+            is_atomic: self.folder.is_atomic(name),
             is_changed: old != Some(&index),
             // A new file is visible, and empty, a moment before its descriptor is.
             is_rewritten: old_entries.any(|(name, old)| {
                 index.entries.get(name).is_none_or(|now| now != old && old.bytes() > 0)
             }),
-            has_waited,
         };
         Ok((index, part))
     }
 
+    /// A folder that is overwritten keeps its old marker meanwhile. So after a new marker, the files that
+    /// came before the old one must not be newer than it, and those that came after must have been rewritten.
+    fn is_one_version(&self, step: &Candidate, index: &Index, phase: Phase) -> bool {
+        let Some(marked) = self.marked_ns(&step.name) else { return true };
+        let time = |entry: &Entry| entry.modified_ns().unwrap_or(i64::MIN);
+        let Some(old) = self.baselines.get(&step.name) else {
+            let may_be_overwritten = step.number.is_none() && phase == Phase::NotStarted;
+            return !may_be_overwritten || index.entries.values().all(|it| time(it) <= marked);
+        };
+        let is_marker = |name: &str| {
+            name.split_once('/').is_some_and(|(_, file)| self.args.done.iter().any(|it| it == file))
+        };
+        old.marked_ns == Some(marked)
+            || old.index.entries.iter().all(|(name, before)| {
+                let now = index.entries.get(name).filter(|_| !self.borrowed.contains_key(name));
+                let Some(now) = now else { return true };
+                let old_marked = old.marked_ns.unwrap_or(i64::MAX);
+                let is_due = time(before) > old_marked || is_marker(name);
+                !(is_due && now == before || time(before) < old_marked && time(now) > marked)
+            })
+    }
+
     /// The number of files of a finished step, or why the step is not finished. The same on all nodes.
-    fn judge(&self, sighting: &Sighting, parts: &[Part], phase: Phase<'_>) -> Result<usize> {
-        let (Sighting { step, markers }, args) = (sighting, self.args);
+    fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
+        let (Sighting { step, markers, has_successor }, args) = (sighting, self.args);
         let old = self.baselines.get(&step.name);
         let is_new = |node: usize| {
             markers[node].is_some() && old.is_none_or(|old| old.markers[node] != markers[node])
         };
         let is_rewritten = parts.iter().any(|part| part.is_rewritten);
-        let is_described = args.steps.is_some() || !args.done.is_empty() || args.latest.is_some();
+        let is_described = args.steps.is_some() || self.has_given_marker();
         let needs_all_markers = (is_described || step.is_file) && !args.one_marker;
         let mut writers = Vec::new();
         for (node, part) in parts.iter().enumerate() {
@@ -333,7 +395,7 @@ impl<'a> Watcher<'a> {
                 {
                     "its files have changed since it was marked as finished".into()
                 }
-                None if part.is_unproven && matches!(phase, Phase::NotStarted | Phase::Failed) => {
+                None if part.is_unproven && phase != Phase::Succeeded && !has_successor => {
                     UNPROVEN.into()
                 }
                 None => {
@@ -343,28 +405,41 @@ impl<'a> Watcher<'a> {
             };
             return Err(failure(why));
         }
-        let found: u64 = writers.iter().map(|part| part.rank_files.found).sum();
-        let expected = writers.iter().map(|part| part.rank_files.expected).max().unwrap_or(0);
-        if found < expected && args.done.is_empty() && args.latest.is_none() {
-            return Err(failure(format!(
-                "only {found} of {expected} ranks have written their files"
-            )));
-        }
+        check_rank_files(&Vec::from_iter(writers.iter().map(|part| &part.rank_files)))?;
         let files = writers.iter().map(|part| part.files).sum();
-        let may_shrink = match phase {
-            Phase::Running(_) => parts[0].has_waited,
-            other => matches!(other, Phase::Succeeded),
-        };
-        match &self.newest {
-            Some(last) if files < last.files && !may_shrink => {
-                Err(failure(format!("it has {files} files, and {} had {}", last.name, last.files)))
-            }
-            _ => Ok(files),
+        let is_certain = phase == Phase::Succeeded
+            || phase != Phase::NotStarted
+                && (self.has_given_marker() || writers.iter().all(|part| part.is_atomic));
+        if !is_certain || *has_successor {
+            self.check_count(step, files)?;
         }
+        Ok(files)
     }
 
-    fn save(&mut self, sighting: &Sighting, phase: Phase<'_>) -> Result<bool> {
-        let (Sighting { step, markers }, name) = (sighting, &sighting.step.name);
+    /// Scripts add files after a library has written its marker, and delete steps file by file.
+    fn check_count(&mut self, step: &Candidate, files: usize) -> Result<()> {
+        let Some(last) = &self.newest else { return Ok(()) };
+        let order = (step.number, step.marked_ns.filter(|_| step.number.is_none()));
+        let (expected, most) = match self.short {
+            Some(short) if short.order < order => (short.files, files),
+            Some(short) if short.order == order => (short.expected, files.max(short.files)),
+            _ => (last.files, files),
+        };
+        if files >= expected {
+            return Ok(());
+        }
+        if self.short.is_none_or(|short| short.order <= order) {
+            self.short = Some(Short { order, files: most, expected });
+        }
+        Err(failure(format!(
+            "it has {files} files, and {} had {} (if that is right, name its last file with --done)",
+            last.name, last.files
+        )))
+    }
+
+    fn save(&mut self, sighting: &Sighting, phase: Phase) -> Result<bool> {
+        let (Sighting { step, markers, .. }, name) = (sighting, &sighting.step.name);
+        let marked_ns = self.marked_ns(name);
         let (index, part) = self.examine(sighting, phase).unwrap_or_else(|e| {
             (Index::default(), Part { problem: Some(e.why()), is_changed: true, ..Part::default() })
         });
@@ -372,7 +447,7 @@ impl<'a> Watcher<'a> {
         if let Some(old) = self.baselines.get_mut(name).filter(|old| old.is_saved)
             && !parts.iter().any(|part| part.is_changed)
         {
-            old.markers.clone_from(markers);
+            (old.markers, old.marked_ns) = (markers.clone(), marked_ns);
             self.pending.remove(name);
             return Ok(false);
         }
@@ -388,18 +463,12 @@ impl<'a> Watcher<'a> {
         };
         let nothing = Index { name: name.clone(), ..Index::default() };
         let writes = self.rank.owners[own] == 0 || !self.has_one_writer(step);
-        let (path, bytes) = (self.folder.path.join(name), index.bytes());
-        let writer = match phase {
-            Phase::Running(child) if writes && parts[own].is_unproven => Some(child.clone()),
-            _ => None,
-        };
-        let confirm = move || writer.is_none_or(|child| outlives(&child, &path, bytes));
         let number = step.number.unwrap_or(self.newest.as_ref().map_or(1, |it| it.number + 1));
         let saved = self.rank.save(
             number,
             &self.folder.path,
             if writes { &index } else { &nothing },
-            confirm,
+            &self.borrowed,
         );
         let is_saved = matches!(saved, Ok(true));
         self.is_behind = !is_saved;
@@ -418,7 +487,8 @@ impl<'a> Watcher<'a> {
                 pending.failed_at = Some(SystemClock.monotonic());
             }
         }
-        self.baselines.insert(name.clone(), Baseline { index, markers: markers.clone(), is_saved });
+        let baseline = Baseline { index, markers: markers.clone(), marked_ns, is_saved };
+        self.baselines.insert(name.clone(), baseline);
         Ok(is_saved)
     }
 
@@ -432,7 +502,7 @@ impl<'a> Watcher<'a> {
             }
         }
         self.baselines.retain(|name, _| is_newer(name));
-        self.newest = Some(newest);
+        (self.newest, self.short, self.stranger) = (Some(newest), None, None);
     }
 
     /// Whether a step has appeared recently, and is not saved yet.
@@ -449,32 +519,31 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    fn warn_of_older_steps(&mut self, newest: u64) {
+    /// Logs new entries that look like steps, but will never be saved.
+    fn report_new_names(&mut self, newest: u64) {
         for (name, is_step) in self.folder.names() {
-            if *is_step
-                && self.known_names.insert(name.clone())
-                && self.folder.number_in(name).is_some_and(|number| number < newest)
-            {
+            if self.known_names.contains(name) || name.starts_with(OWN) {
+                continue;
+            }
+            self.known_names.insert(name.clone());
+            if *is_step && self.folder.number_in(name).is_some_and(|number| number < newest) {
                 error(format_args!(
                     "{name} is NOT saved, because the run is already at step {newest}: make the \
                      command resume from $TIERKEEP_RESUME_FROM, or give another RUN"
                 ));
+            } else if !is_step {
+                self.stranger = Some(name.clone());
+                if let Some(last) = &self.newest
+                    && let Some(pattern) = self.folder.known_pattern(name)
+                    && self.known_names.insert(format!("/{pattern}"))
+                {
+                    warn(format_args!(
+                        "{name} and others like it are NOT saved, because this run's steps are \
+                         named like {}: if that is wrong, pass --steps and give another RUN",
+                        last.name
+                    ));
+                }
             }
-        }
-    }
-}
-
-/// A killed writer closes its file too. So this checks that the command lives on, or begins the file's next
-/// version, and does not append to the `bytes` that were read.
-fn outlives(child: &Child, path: &Path, bytes: u64) -> bool {
-    let deadline = Deadline::after(&SystemClock, SURVIVAL);
-    loop {
-        let code = child.wait(Duration::from_millis(5));
-        match path.metadata().map(|now| now.len()) {
-            Ok(now) if now != bytes => return now < bytes,
-            _ if code.is_some() => return code == Some(0),
-            _ if deadline.left(&SystemClock).is_none() => return !is_stopping(),
-            _ => {}
         }
     }
 }
