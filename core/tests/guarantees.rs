@@ -155,6 +155,33 @@ fn restore_falls_back_to_another_copy_if_one_is_damaged() {
 }
 
 #[test]
+fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
+    for is_truncated in [true, false] {
+        let places = Places::new();
+        let ckpt = places.open();
+        resume(&ckpt, &SMALL).unwrap();
+        train(&ckpt, &SMALL, [1]);
+        close(&ckpt);
+        drop(ckpt);
+        places.settle();
+        places.wipe_ram();
+        let payload = payload_of(&places.destination(), 1);
+        if is_truncated {
+            common::truncate(&payload);
+        } else {
+            flip(&payload, 8 * 9000);
+            // Only reading finds a flipped bit. Later starts skip that step.
+            assert_eq!(resume(&places.open(), &SMALL).unwrap_err().kind(), ErrorKind::Corrupt);
+        }
+        let error = resume(&places.open(), &SMALL).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Corrupt);
+        assert!(["step 1", "fresh=True"].iter().all(|it| error.chain().contains(it)), "{error}");
+        let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+        assert!(places.open().begin(&fresh).unwrap().is_none());
+    }
+}
+
+#[test]
 fn a_save_that_fails_does_not_kill_training_and_is_never_silent() {
     let places = Places::new();
     let mut config = places.alone();

@@ -303,6 +303,12 @@ pub fn close(ckpt: &Checkpointer) {
     assert!(ckpt.close(Duration::from_secs(30), false).expect("close"), "not closed in time");
 }
 
+/// Cuts a file to half its length.
+pub fn truncate(path: &Path) {
+    let file = std::fs::File::options().write(true).open(path).expect("open");
+    file.set_len(file.metadata().expect("length").len() / 2).expect("truncate");
+}
+
 /// Every file below `dir`, relative, sorted.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
     fn walk(dir: &Path, root: &Path, all: &mut Vec<PathBuf>) {

@@ -4,6 +4,7 @@
 //! # Invariants
 //!
 //! - A start that is refused changes nothing for any history that has a checkpoint.
+//! - A run whose committed checkpoints are all damaged begins at step 0 only with `fresh`.
 //! - Only a rollback resumes from a checkpoint that is not the newest. Without a rollback the newer
 //!   ones would not be abandoned, and still the first save would reuse their slots.
 
@@ -13,7 +14,7 @@ use super::{
     deleted::is_deleted,
     deleted_step::DeletedStep,
     doubt::{Doubt, Situation},
-    evidence::Evidence,
+    evidence::{Evidence, has_shards},
     histories::{Conflict, SET_ASIDE_MAX},
     identity::{self, Identity},
     overtaken, rescue,
@@ -24,8 +25,10 @@ use crate::{
     catalog::{
         attempt::Attempts,
         resume_point::{
-            RestorableCache, ResumePoint, ResumeRequest, decide, decide_before, decide_once,
+            RestorableCache, ResumePoint, ResumeRequest, answering, decide, decide_before,
+            decide_once, lineage_of,
         },
+        survey::{CheckpointListing, survey},
     },
     error::{Error, ErrorKind, Hint, Result},
     ids::Id,
@@ -223,8 +226,11 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
     let is_named = options.fresh || options.rollback || replaces;
     // The user has not chosen between two jobs by deleting a step.
     let deleted = deleted_step.as_ref().filter(|_| rollback.is_some()).map(|step| &step.key);
-    let refusal = overtaken::refusal(around, &evidence, &attempts, deleted.or(chosen.as_ref()))
+    let mut refusal = overtaken::refusal(around, &evidence, &attempts, deleted.or(chosen.as_ref()))
         .filter(|_| !is_named || deleted.is_some());
+    if refusal.is_none() && chosen.is_none() && !is_named {
+        refusal = all_damaged(&tiers, &attempts, &options.wish, &decided)?;
+    }
     let doubt = match is_named {
         true => situation.doubt_of_nodes(),
         false => situation.doubt().or_else(|| without_peers::doubt(storage, chosen.clone())),
@@ -251,6 +257,32 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
         refusal,
     };
     Ok(Round::Chosen(choice.into(), doubt))
+}
+
+/// For a start that has chosen no checkpoint: its error, if it has skipped one that was committed.
+fn all_damaged(
+    tiers: &[&dyn Tier],
+    attempts: &Attempts,
+    request: &ResumeRequest,
+    decided: &ResumePoint,
+) -> Result<Option<Error>> {
+    if decided.passed_over.is_empty() {
+        return Ok(None);
+    }
+    let tiers = answering(tiers, request, &mut Vec::new())?;
+    let found = survey(&tiers)?;
+    let lineage = lineage_of(&tiers, &found, attempts)?;
+    let was_committed = |it: &CheckpointListing| {
+        it.sealed() && !it.deleted() && has_shards(it) && lineage.contains(&it.key)
+    };
+    Ok(found.iter().any(was_committed).then(|| Error::Shared {
+        kind: ErrorKind::Corrupt,
+        message: format!(
+            "the run has checkpoints, but none can be restored ({}). Put good copies of these files \
+             back and run `tierkeep verify`, or start at step 0 with fresh=True",
+            decided.passed_over.join("; ")
+        ),
+    }))
 }
 
 /// Fails if the chosen checkpoint is not the newest, because only a rollback may go back.
