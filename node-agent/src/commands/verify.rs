@@ -135,9 +135,12 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
                     shell_word(context.dest)
                 )
             } else {
-                "every step is restorable from another copy; a restore repairs the copies of its \
-                 step"
-                    .into()
+                format!(
+                    "every step is restorable from another copy. That copy may be in RAM, which is freed \
+                     when the job ends, and a resume repairs only the copies that it reads. To keep a \
+                     step, copy it now: `tierkeep restore {} --step N --to NEW_FOLDER`",
+                    shell_word(context.dest)
+                )
             }
         ));
         return DAMAGE;

@@ -65,10 +65,15 @@ impl PeerLane {
         if let Some(lack) = lack
             && !std::mem::replace(&mut locked(&self.node.sizes).has_warned, true)
         {
+            let less = match (self.context.config.slots, &self.disks) {
+                (1, None) => "disk_replicas=True or ",
+                (1, Some(_)) => "",
+                _ => "slots=1 or ",
+            };
             let text = format!(
                 "the replicas of this node will not fit, so new steps in RAM will not survive its loss: \
-                 {lack}. Raise ram_bytes_max of the agents, or save memory with slots=1 or \
-                 redundancy=\"xor:8\""
+                 {lack}. Raise ram_bytes_max of the agents, or save memory with \
+                 {less}redundancy=\"xor:8\""
             );
             self.context.event_log.warn("replicas_do_not_fit", None, text);
         }
