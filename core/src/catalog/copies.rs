@@ -8,10 +8,13 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::survey::{CheckpointListing, read_good_seal};
+use super::survey::{CheckpointListing, listing_for, read_good_seal};
 use crate::{
     error::{Error, Result},
-    format::manifest::{Seal, ShardManifest, decode, manifest_label, outline},
+    format::{
+        manifest::{Seal, ShardManifest, decode, manifest_label, outline},
+        paths::CheckpointKey,
+    },
     ids::{Id, Rank},
     tier::{Tier, TierKind, label, packed::reader, parallel_requests, read_manifest_with},
     util::parallel::try_parallel_map,
@@ -48,6 +51,14 @@ pub fn copies(
     run_id: Option<&Id>,
 ) -> Result<Copies> {
     CopyFinder::new(tiers, found, run_id).copies(rank)
+}
+
+/// Whether `tier` has a good copy of one shard of a checkpoint that is not being deleted.
+pub(crate) fn has_good_copy(tier: &dyn Tier, key: &CheckpointKey, rank: Rank) -> Result<bool> {
+    let listings = vec![listing_for(tier, key, rank)?];
+    let found = CheckpointListing { key: key.clone(), listings };
+    let finder = CopyFinder::new(std::slice::from_ref(&tier), &found, None);
+    Ok(found.listings[0].has(rank) && !found.deleted() && finder.read(0, rank, false)?.is_ok())
 }
 
 /// Same as [`copies`], for several ranks. The result has the order of `ranks`.

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A shard of that step is overwritten only after this node's disk has it, or the bucket has the step.
+//! - A shard of that step is overwritten only after this node's disk has a good copy, or the bucket has it.
 //!   Each rank ensures that for itself. So the step stays complete whichever ranks are killed in the middle
 //!   of the next save, and the shard never has fewer copies than with two slots.
 //! - The slot also stays until the step is sealed or has failed on disk, and has its replicas or has failed
@@ -15,7 +15,7 @@
 
 use super::{Persister, context::PersistContext};
 use crate::{
-    catalog::survey::{has_lost_payload, listing_for},
+    catalog::copies::has_good_copy,
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -73,7 +73,8 @@ impl Persister {
     pub(super) fn ensure_stored(&self, key: &CheckpointKey) -> bool {
         let (step, rank) = (Some(key.step.0), Rank(self.context.config.rank));
         let is_sealed = self.context.is_own(key) && self.sealed() == step;
-        if (is_sealed && !has_lost_payload(&*self.context.disk, key)) || self.in_bucket() == step {
+        let is_on_disk = || has_good_copy(&*self.context.disk, key, rank).unwrap_or(false);
+        if self.in_bucket() == step || (is_sealed && is_on_disk()) {
             return true;
         }
         match &*locked(&self.own_write) {
@@ -81,8 +82,7 @@ impl Persister {
             OwnWrite::Wanted(_) | OwnWrite::Failed(_) => return false,
             OwnWrite::Done(_) | OwnWrite::None => {}
         }
-        let listing = listing_for(&*self.context.disk, key, rank);
-        if listing.is_ok_and(|listing| listing.has(rank) && !listing.deleted) {
+        if is_on_disk() {
             return true;
         }
         self.was_read();

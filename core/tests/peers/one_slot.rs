@@ -144,6 +144,49 @@ fn replica_in_ram_is_overwritten_only_after_it_is_on_disk() {
     }
 }
 
+/// Truncates every payload of step 1 in `dir`.
+fn truncate_step_1(dir: &std::path::Path) {
+    let is_hit = |file: &std::path::PathBuf| {
+        file.to_str().is_some_and(|it| it.contains("0001/") && it.ends_with(".safetensors"))
+    };
+    let hit: Vec<_> = common::files(dir).into_iter().filter(is_hit).collect();
+    assert!(!hit.is_empty());
+    hit.iter().for_each(|file| common::truncate(&dir.join(file)));
+}
+
+#[test]
+fn truncated_disk_copy_is_rewritten_before_the_only_ram_copy_is_overwritten() {
+    let Some(_time) = simulated_time() else { return };
+    let places = Places::new();
+    let start = |step| {
+        let attempt_id = Some(tierkeep::ids::Id::random().unwrap());
+        [0, 1].map(|rank| {
+            let config = Config { slots: 1, agent: None, attempt_id, ..places.config_of(rank, 2) };
+            let ckpt = Checkpointer::open(config).unwrap();
+            assert_eq!(common::resume(&ckpt, &SHARD).unwrap(), step);
+            ckpt
+        })
+    };
+    let ranks = start(0);
+    let saves = ranks.each_ref().map(|ckpt| save(ckpt, 1).unwrap());
+    saves.iter().for_each(|save| wait(save, Level::Disk));
+    truncate_step_1(&places.destination());
+    assert!(save(&ranks[1], 2).unwrap().poll(Level::Ram, true, PATIENCE).unwrap());
+    drop((saves, ranks));
+    start(1);
+}
+
+#[test]
+fn replica_in_ram_is_not_overwritten_if_its_disk_copy_is_truncated() {
+    let Some(_time) = simulated_time() else { return };
+    let world = cluster(&NODES[..2], 1);
+    let job = start(&world, &["a"], (1, 1), 0);
+    wait(&save(&job.ckpts[0].1, 1).unwrap(), Level::Disk);
+    truncate_step_1(world.machine("b").disk.path());
+    assert!(!replicates(&job, 2));
+    assert!(!world.holders(1).is_empty());
+}
+
 #[test]
 fn only_ram_copy_is_not_overwritten_while_its_disk_write_fails() {
     let Some(_time) = simulated_time() else { return };

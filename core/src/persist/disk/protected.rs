@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::DiskLane;
 use crate::{
-    catalog::{commit::TierListing, retention::Victim},
+    catalog::{commit::TierListing, copies::has_good_copy, retention::Victim},
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -139,8 +139,15 @@ impl DiskLane {
         if !TierListing::of(&*self.context.ram, key)?.has(rank) {
             return Ok(()); // No slot has it.
         }
-        if TierListing::of(&*self.context.disk, key)?.deleted {
+        let (disk, ram) = (&*self.context.disk, &*self.context.ram);
+        let listing = TierListing::of(disk, key)?;
+        if listing.deleted {
             return Err(Error::Fenced { why: format!("{key} is being deleted from the disk") });
+        }
+        if listing.has(rank) && !has_good_copy(disk, key, rank)? && has_good_copy(ram, key, rank)? {
+            disk.delete(&key.manifest(rank))?;
+            let mut payloads = listing.payloads.get(&rank).into_iter().flatten();
+            payloads.try_for_each(|file| disk.delete(&key.file(file)))?;
         }
         self.context.copy_to_disk(key, rank)
     }

@@ -3,15 +3,15 @@
 //!
 //! # Invariants
 //!
-//! - A holder may overwrite a replica that is still needed only after its own disk has that shard. Otherwise
-//!   it takes a second slot, or refuses the new replica.
+//! - A holder may overwrite a replica that is still needed only after its own disk has a good copy.
+//!   Otherwise it takes a second slot, or refuses the new replica.
 //! - Retention spares that copy as it does the rank's own (`persist::disk::protected`).
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use super::{OwnShard, PeerLane};
 use crate::{
-    catalog::{commit::TierListing, survey::survey},
+    catalog::{commit::TierListing, copies::has_good_copy, survey::survey},
     cluster::{convert, remote_tier::PeerTier, replica::one_slot_mark, unexpected_answer},
     error::Result,
     format::paths::{CheckpointKey, TOMBSTONE},
@@ -44,8 +44,14 @@ impl PeerLane {
         let mut keep = vec![one_slot_mark(&shard.key)];
         for key in needed.into_iter().filter(|key| *key != shard.key) {
             let has = |tier| self.has_shard(node, tier, (&key, shard.rank));
-            let is_on_disk =
-                has(TierKind::Disk).unwrap_or(false) || (has(TierKind::Ram)? && store(&key));
+            let is_good = || {
+                let disk = PeerTier::list_files(&self.peers, node, TierKind::Disk, Some(&key))?;
+                has_good_copy(&disk, &key, shard.rank)
+            };
+            let is_on_disk = match has(TierKind::Disk).unwrap_or(false) {
+                true => is_good().unwrap_or(false),
+                false => has(TierKind::Ram)? && store(&key),
+            };
             keep.extend((!is_on_disk).then_some(key));
         }
         // The holder has two slots at most, and needs one of them for `shard`.
