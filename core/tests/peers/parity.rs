@@ -109,6 +109,27 @@ fn corrupt_chunk_without_a_replica_is_rebuilt_from_parity() {
 }
 
 #[test]
+fn rebuild_reads_the_disk_copy_of_a_shard_that_is_truncated_in_ram() {
+    let world = World::without_disk_replicas(&NODES);
+    let start = |nodes: &[&str]| start_with(&world, nodes, 4, |config| config.disk_every = 1);
+    let job = start(&NODES);
+    assert_eq!(job.resume(), 0);
+    job.each(|ckpt| {
+        let save = Model::at(ckpt.config().rank, &SIZES, 1).save(ckpt, 1).unwrap();
+        [Level::Peer, Level::Disk].into_iter().for_each(|level| wait(&save, level));
+    });
+    drop(job);
+    files_of(&world, "c", "safetensors").iter().for_each(|file| common::truncate(file));
+    world.lose("b");
+    world.begin("e");
+    // Rank 2 has not started, so it has not removed its damaged copy either.
+    let job = start(&["a", "e", "c", "d"]);
+    for (_, ckpt) in &job.ckpts[..2] {
+        assert_eq!(common::resume(ckpt, &SIZES).unwrap(), 1);
+    }
+}
+
+#[test]
 fn damaged_parity_gives_an_error_and_no_wrong_bit() {
     let world = World::new(&NODES);
     let job = start(&world, &NODES, 4);

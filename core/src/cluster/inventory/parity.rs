@@ -68,11 +68,12 @@ impl Inventory {
                 Some((part.nodes[*nodes.first()?].clone(), kind))
             })
         };
-        let place_of =
-            |rank| in_tier(rank, TierKind::Ram).or_else(|| in_tier(rank, TierKind::Disk));
+        let places_of = |rank| {
+            [TierKind::Ram, TierKind::Disk].iter().filter_map(|kind| in_tier(rank, *kind)).collect()
+        };
         for stem in self.parity.stems.get(&(key.clone(), rank)).into_iter().flatten() {
             let Some(layout) = self.layout(stem)? else { continue };
-            if let Some(plan) = Plan::new((layout, stem.clone()), rank.0, node_with, place_of) {
+            if let Some(plan) = Plan::new((layout, stem.clone()), rank.0, node_with, places_of) {
                 return Ok(Some(plan));
             }
         }

@@ -51,17 +51,17 @@ pub(crate) struct Plan {
     manifest_on: String,
     /// The node of each holder.
     holders: BTreeMap<usize, String>,
-    /// The other shards in these rows, by rank.
-    others: BTreeMap<u32, (Member, Place)>,
+    /// The other shards in these rows, by rank. Each has at least one place, nearest first.
+    others: BTreeMap<u32, (Member, Vec<Place>)>,
 }
 
 impl Plan {
-    /// `node_with` finds a file of parity, and `place_of` the shard of a rank.
+    /// `node_with` finds a file of parity, and `places_of` the copies of a rank's shard.
     pub(crate) fn new(
         (layout, stem): (Arc<Layout>, Stem),
         rank: u32,
         node_with: impl Fn(&str) -> Option<String>,
-        place_of: impl Fn(u32) -> Option<Place>,
+        places_of: impl Fn(u32) -> Vec<Place>,
     ) -> Option<Self> {
         use std::collections::btree_map::Entry::Vacant;
         let (position, first, lost) = layout.find(rank)?;
@@ -76,7 +76,8 @@ impl Plan {
                 layout.row(holder, row).into_iter().filter(|(shard, _)| shard.rank != rank)
             {
                 if let Vacant(entry) = others.entry(shard.rank) {
-                    entry.insert((shard.clone(), place_of(shard.rank)?));
+                    let places = Some(places_of(shard.rank)).filter(|all| !all.is_empty())?;
+                    entry.insert((shard.clone(), places));
                 }
             }
         }
@@ -86,7 +87,7 @@ impl Plan {
 
     /// The nodes that the plan reads from.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &String> {
-        let others = self.others.values().map(|(_, (node, _))| node);
+        let others = self.others.values().map(|(_, places)| &places[0].0);
         self.holders.values().chain(others).chain([&self.manifest_on])
     }
 
@@ -100,13 +101,29 @@ impl Plan {
             parity
                 .insert(*holder, open_file(peers, node, TierKind::Ram, &self.stem.rows(*holder))?);
         }
-        for (rank, (shard, (node, kind))) in &self.others {
-            shards.insert(
-                *rank,
-                known_file(peers, (node, *kind), key.file(&shard.file), shard.length),
-            );
+        for (rank, (shard, places)) in &self.others {
+            let open = |(node, kind): &Place| {
+                known_file(peers, (node, *kind), key.file(&shard.file), shard.length)
+            };
+            shards.insert(*rank, FirstReadable(places.iter().map(open).collect()));
         }
         Ok(Box::new(Rebuilt { plan: self, parity, shards }))
+    }
+}
+
+/// One or more copies of a file. A read that fails is repeated on the next copy.
+struct FirstReadable(Vec<Box<dyn Source>>);
+
+impl Source for FirstReadable {
+    fn len(&self) -> u64 {
+        self.0[0].len()
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> Result<()> {
+        self.0[0].read_at(offset, into).or_else(|error| {
+            let is_read = self.0[1..].iter().any(|copy| copy.read_at(offset, into).is_ok());
+            if is_read { Ok(()) } else { Err(error) }
+        })
     }
 }
 
@@ -114,7 +131,7 @@ impl Plan {
 struct Rebuilt {
     plan: Plan,
     parity: BTreeMap<usize, Box<dyn Source>>,
-    shards: BTreeMap<u32, Box<dyn Source>>,
+    shards: BTreeMap<u32, FirstReadable>,
 }
 
 impl Source for Rebuilt {
@@ -130,7 +147,7 @@ impl Source for Rebuilt {
             let others =
                 layout.row(holder, row).into_iter().filter(|(shard, _)| shard.rank != lost.rank);
             let mut parts: Vec<_> =
-                others.map(|(shard, at)| (&*self.shards[&shard.rank], at)).collect();
+                others.map(|(shard, at)| (&self.shards[&shard.rank] as &dyn Source, at)).collect();
             parts.push((&*self.parity[&holder], row));
             let mut bytes = vec![0; lost.chunk_len(chunk)];
             xor_chunks(&parts, &mut bytes)?;
