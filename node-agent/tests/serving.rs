@@ -199,12 +199,13 @@ fn status_and_metrics_report_the_quota_usage_of_a_run() {
     assert!(bytes > 4 << 20, "{json}");
     let page = serving.get("/metrics").1;
     let labels = format!("{{owner=\"{owner}\",tier=\"disk\"}}");
-    for line in [
-        format!("tierkeep_share_bytes{labels} {bytes}"),
-        format!("tierkeep_share_limit_bytes{labels} {}", 1 << 30),
-    ] {
-        assert!(page.lines().any(|l| l == line), "no {line} in\n{page}");
-    }
+    let metric = |name: &str| {
+        let value = page.lines().find_map(|line| line.strip_prefix(&format!("{name}{labels} ")));
+        value.unwrap_or_else(|| panic!("no {name} in\n{page}")).parse::<u64>().unwrap()
+    };
+    // Small records, such as the timeline, are written at any time.
+    assert!(metric("tierkeep_share_bytes").abs_diff(bytes) < 1 << 20, "{page}");
+    assert_eq!(metric("tierkeep_share_limit_bytes"), 1 << 30);
     assert!(trainer.close(PATIENCE, true).unwrap());
 }
 
