@@ -111,6 +111,33 @@ def test_objects_without_progress_are_not_missed(run: Path, caplog: Log) -> None
     assert not warnings(caplog)
 
 
+@pytest.mark.parametrize("use", ["none", "shuffle", "dropout"])
+def test_epochs_of_a_loader_alone_need_no_random_state(use: str, run: Path, caplog: Log) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout(0.5 * (use == "dropout")))
+    loader = torch.utils.data.DataLoader(torch.ones(4, 2), shuffle=use == "shuffle")
+    validation = torch.utils.data.DataLoader(torch.ones(2, 2))
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"model": model})
+        for rows in [*loader, *validation, *loader, *validation]:
+            model(rows)
+        ckpt.save(8, {"model": model})
+    assert len(warnings(caplog)) == (use != "none")
+
+
+def test_optimizer_that_steps_after_the_first_save_is_missed_then(run: Path, caplog: Log) -> None:
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.Adam(model.parameters())
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore({"model": model})
+        for step in range(1, 10):
+            model(torch.ones(2)).sum().backward()
+            if step > 2:
+                optimizer.step()
+            ckpt.step(step, {"model": model})
+    [warning] = warnings(caplog)
+    assert "step 4 lacks the optimizer `optimizer` (Adam), so" in warning
+
+
 def test_second_run_for_the_best_weights_has_no_warning(run: Path, caplog: Log) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.Adam(model.parameters())

@@ -4,18 +4,20 @@ The check prefers silence to a false alarm: `tierkeep rehearse` is the proof.
 
 # Invariants
 
-- It runs once, never raises, and calls no `state_dict`, which may be a collective.
+- It warns once, never raises, and calls no `state_dict`, which may be a collective.
 - It reads no tensor on a device, and keeps no object of the script alive.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import random
 import re
 import sys
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
 from tierkeep._rng import Rng
@@ -39,6 +41,7 @@ _COPIES = {
 _RANDOM_NAME = re.compile(r"rng|random|get_?state", re.IGNORECASE)
 #: The lengths of the states of Python's, NumPy's and PyTorch's generators.
 _RANDOM_SHAPES = ((625,), (624,), (5056,))
+_SEEDS_MAX = 1000
 _KEYS_MAX = 256
 _VALUES_MAX = 2000
 
@@ -52,6 +55,8 @@ class MissingState:
     def __init__(self) -> None:
         self._is_due = self._warns = False
         self._first_step = 0
+        #: Set if an optimizer had not stepped at the last check: the step of the next one.
+        self._again_at: int | None = None
         #: The positions of generators, optimizers and loaders before training, by name and id.
         self._globals: dict[str, tuple[Any, Any]] = {}
         self._positions: dict[tuple[str, int], Any] = {}
@@ -78,7 +83,7 @@ class MissingState:
         try:
             found = _variables.training_objects()
             self._positions = {(name, id(v)): _position(kind, v) for name, kind, v in found}
-            self._first_step = step
+            self._first_step, self._again_at = step, None
             self.saved = None if state is None else _Saved(state)
             # Otherwise the script has yet to create its model, which draws random numbers too.
             if state is not None or any(kind == "optimizer" for _, kind, _ in found):
@@ -90,13 +95,16 @@ class MissingState:
         """Called with each state that is saved."""
         if not (self._is_due and self._warns) or step <= self._first_step:
             return
+        if step < (self._again_at or 0):
+            return
         self._is_due = False
         try:
-            missing = self._missing(state)
+            missing = self._missing(step, state)
         except Exception:
             logger.debug("the check for missing state failed", exc_info=True)
             return
         if missing:
+            self._is_due = False
             logger.warning(
                 "the state of step %d lacks %s, so a resumed run will differ from this one. Add %s "
                 "to the state. `tierkeep rehearse` tests a resume, and check_state=False turns "
@@ -106,7 +114,7 @@ class MissingState:
                 ", ".join(missing.values()),
             )
 
-    def _missing(self, state: Any) -> dict[str, str]:
+    def _missing(self, step: int, state: Any) -> dict[str, str]:
         """Maps the description of each missing object to the entry that the state needs."""
         before, own = self.saved, _Saved(state)
         self.saved = own
@@ -114,16 +122,20 @@ class MissingState:
             self._globals = {}  # A new model has drawn its weights.
         states = [check.saved for check in _checks if check.saved is not None]
         found = _variables.training_objects()
-        missing = {}
+        missing, is_first = {}, self._again_at is None
         for name, kind, value in found:
-            key = re.sub(r"\W+", "_", name.rpartition(".")[2]).strip("_")
-            is_saved = any(saved.has(key, kind, value) for saved in states)
-            if not is_saved and self._is_used(name, kind, value, own):
+            key, is_optimizer = _key(name), kind == "optimizer"
+            if not (is_first or is_optimizer) or any(one.has(key, kind, value) for one in states):
+                continue
+            if self._is_used(name, kind, value, own):
                 missing[f"the {kind} `{name}` ({type(value).__name__})"] = f'"{key}": {name}'
                 own.add(value)  # Its parts need no entry of their own.
-        if not any(saved.has_global_generators for saved in states):
-            now = _global_generators()
-            used = [name for name, old in self._globals.items() if _has_drawn(name, old, now[name])]
+            elif is_optimizer and not _is_plain_sgd(value):
+                # Gradients are being accumulated, or a gradient scaler has skipped the first steps.
+                self._is_due, self._again_at = True, 2 * step - self._first_step
+        if is_first and not any(saved.has_global_generators for saved in states):
+            now, seeds = _global_generators(), _worker_seeds(found, step - self._first_step)
+            used = [key for key, old in self._globals.items() if _has_drawn(old, now[key], seeds)]
             if used:
                 missing[f"the random state of {', '.join(used)}"] = '"rng": tierkeep.Rng()'
         return missing
@@ -140,6 +152,28 @@ class MissingState:
         if _data_position.is_loader(value):  # A validation loader is at its end.
             return _data_position.is_iterating(value)
         return has_moved
+
+
+def unsaved(state: Any) -> list[tuple[str, str, bool]]:
+    """(name, kind, whether the state has another of that kind) for the script's objects that are
+    not in `state`, whether or not training has used them.
+    """
+    saved = _Saved(state)
+    found = [one for one in _variables.training_objects() if not _is_plain_sgd(one[2])]
+    lacks = {name: kind for name, kind, value in found if not saved.has(_key(name), kind, value)}
+    kinds = {kind for name, kind, _ in found if name not in lacks}
+    return [(name, kind, kind in kinds) for name, kind in lacks.items()]
+
+
+def _key(name: str) -> str:
+    """The key that the state would have for the variable `name`."""
+    return re.sub(r"\W+", "_", name.rpartition(".")[2]).strip("_")
+
+
+def _is_plain_sgd(value: Any) -> bool:
+    """SGD without momentum never gets a state."""
+    is_sgd = type(value) is getattr(sys.modules.get("torch.optim"), "SGD", None)
+    return is_sgd and not any(group["momentum"] for group in value.param_groups)
 
 
 class _Saved:
@@ -271,14 +305,30 @@ def _global_generators() -> dict[str, tuple[Any, Any]]:
     return found
 
 
-def _has_drawn(name: str, before: tuple[Any, Any], now: tuple[Any, Any]) -> bool:
+def _worker_seeds(found: Iterable[tuple[str, str, Any]], steps: int) -> int:
+    """How many numbers loaders may have drawn from torch without an effect on training: in each
+    epoch, each one draws a seed for its workers. A shuffling one also draws a seed that matters.
+    """
+    data = sys.modules.get("torch.utils.data")
+    loaders = [value for _, _, value in found if data and isinstance(value, data.DataLoader)]
+    samplers = [one.sampler if one.batch_sampler is None else one.batch_sampler for one in loaders]
+    if any(getattr(getattr(one, "sampler", one), "generator", 0) is None for one in samplers):
+        return 1
+    with contextlib.suppress(Exception):  # There is no loader, or one has no length.
+        return min(len(loaders) * (1 + steps // max(map(len, samplers))), _SEEDS_MAX)
+    return max(len(loaders), 1)
+
+
+def _has_drawn(before: tuple[Any, Any], now: tuple[Any, Any], seeds: int) -> bool:
     if before == now or before[0] != now[0]:  # A script that seeds each step needs no state.
         return False
-    if name != "torch":
+    if before[0] is None or (len(before[1]),) not in _RANDOM_SHAPES:  # Not torch's on the CPU.
         return True
-    # Each DataLoader draws one seed for its workers, whether or not they use it.
     torch = sys.modules["torch"]
     generator = torch.Generator()
     generator.set_state(torch.tensor(before[1], dtype=torch.uint8, device="cpu"))
-    torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
-    return bool(_frozen(generator.get_state()) != now[1])
+    for _ in range(seeds):
+        torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+        if _frozen(generator.get_state()) == now[1]:
+            return False
+    return True
