@@ -86,6 +86,25 @@ with tierkeep.Checkpointer("run", every=4, ranks=[0] if omitted == "rank" else N
         progress["epoch"] += 1
 """
 
+#: Counts batches, and updates the weights at every eighth. The batch norm changes at each one.
+ACCUMULATING = """
+import torch
+import tierkeep
+
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+optimizer = torch.optim.Adam(model.parameters())
+state = {"model": model, "rng": tierkeep.Rng(), "optimizer": optimizer}
+with tierkeep.Checkpointer("run", every=1000) as ckpt:
+    found = ckpt.restore(state)
+    for step in range(found.step + 1 if found else 1, 5000):
+        (model(torch.randn(8, 4)) - torch.randn(8, 4)).square().mean().backward()
+        if step % 8 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+        ckpt.step(step, state)
+"""
+
 JAX = """
 import sys
 import jax, optax

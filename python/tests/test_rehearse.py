@@ -31,7 +31,6 @@ def long(*values: object) -> object:
 
 
 def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub: Hub) -> None:
-
     settings = f"publish='hf://org/model', ram_dir={str(ram)!r}, disk_every=7000, every_minutes=9"
     script = changed(
         NUMPY,
@@ -56,6 +55,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(("every=1000", "fresh=True"), "not_resumed", "fresh=True"),
         long(('"ckpt/run"', "str(os.getpid())"), "not_resumed", "path of the run"),
         long(("state = {", "state = {'a': 1} or {"), "unproven", "no compared value"),
+        long(("ones(4), np.zeros(4)", "full(4, np.nan), np.full(4, np.nan)"), "unproven", "floats"),
         long(("every=1000", "every='auto', disk_bytes_per_day_max=1"), "exact", "from step 3"),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
@@ -169,6 +169,29 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
     assert result["verdict"] == "incomplete"
     [cause] = result["causes"]
     assert OMISSIONS[omitted] in cause
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("changes", "verdict", "words"),
+    [
+        ((), "exact", "from step 40"),
+        (('"optimizer": optimizer', ""), "incomplete", "optimizer `optimizer`"),
+        (("every=1000", "every=1"), "incomplete", "gradients"),
+        (
+            ('"optimizer": optimizer', "", "every=1000", "every=1", "step % 8 == 0", "step > 5"),
+            "incomplete",
+            "optimizer `optimizer`",
+        ),
+        (("state = {", "d = torch.optim.Adam(model.parameters()); state = {"), "unproven", "`d`"),
+    ],
+)
+def test_steps_without_an_update_hide_nothing(
+    changes: tuple[str, ...], verdict: str, words: str, tmp_path: Path, ram: Path
+) -> None:
+    result = rehearse(tmp_path, ram, *python(changed(rehearsals.ACCUMULATING, *changes)))
+    assert result["verdict"] == verdict
+    assert words in str([result["summary"], result["causes"]])
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._rng import imported_states
-from tierkeep._state import _encoded, _sharded, _tree, _types, _variables
+from tierkeep._state import _encoded, _missing, _sharded, _tree, _types, _variables
 from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors
@@ -30,6 +30,8 @@ _TEXT_MAX = 60
 _BYTES_MAX = 64 << 20
 _VALUES_MAX = 2000
 _ZIP = b"PK\x03\x04"
+#: A word in the paths of a saved object, by its kind.
+_SIGNS = {"optimizer": "param_groups", "scheduler": "last_epoch"}
 
 
 def _checksum(data: Any) -> str:
@@ -187,6 +189,21 @@ def outside() -> dict[str, tuple[str, Digest]]:
     if plain:
         found["DataLoader"] = "position", of(sorted(plain))
     return found
+
+
+def unsaved(state: Any, inside: Digest) -> list[str]:
+    """The names of the optimizers and schedulers that `state` lacks. `inside` is its digest."""
+    return [
+        name
+        for name, kind, has_other in _missing.unsaved(state)
+        # A framework may hand over a copy, under other names or as bytes.
+        if kind in _SIGNS and (has_other or not any(_SIGNS[kind] in path for path in inside))
+    ]
+
+
+def has_optimizer() -> bool:
+    """Whether the script has an optimizer of PyTorch."""
+    return any(_types.is_optimizer(value) for _, _, value in _variables.training_objects())
 
 
 def _progress(kind: str, value: Any) -> Any:

@@ -12,6 +12,7 @@ import functools
 import inspect
 import math
 import os
+import sys
 import threading
 import time
 import types
@@ -35,6 +36,8 @@ _STEPS = 5
 #: Epochs up to this many batches are included, and `every` up to this is kept.
 _EPOCH_MAX = 50
 _EVERY_MAX = 20
+#: How many steps the checkpoint and the last step may be put off until an optimizer steps.
+_DELAY_MAX = 256
 #: Settings that would skip the checkpoint, or reach beyond the scratch run.
 _DROPPED = (
     *("publish", "replicas", "redundancy", "disk_replicas", "extra_disks", "max_failures", "busy"),
@@ -80,6 +83,34 @@ class _Finished:
         return types.SimpleNamespace(**sizes, **tiers, **rest)
 
 
+class _Updates:
+    """Notices after which steps a PyTorch optimizer has changed the weights. That is not each step
+    if the script accumulates gradients, or if a gradient scaler skips some.
+    """
+
+    def __init__(self) -> None:
+        #: The last step with an update, and the step before the current one.
+        self.newest = self.before = self._step = 0
+        self._is_watching = self._has_stepped = False
+
+    def note(self, step: int) -> None:
+        if step <= self._step:
+            return
+        if not self._step and digest.has_optimizer():
+            sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._hook)
+            # The hook has missed the steps so far. If they are many, one of them was an update.
+            self._is_watching, self._has_stepped = True, step >= _FIRST_STEP
+        if self._has_stepped or not self._is_watching:
+            self.newest = step
+        self.before, self._step, self._has_stepped = self._step, step, False
+
+    def _hook(self, *_: Any) -> None:
+        self._has_stepped = True
+
+    def has_passed(self, multiple: int) -> bool:
+        return self._step // multiple > self.before // multiple
+
+
 class _Process:
     """The progress of this process through its start."""
 
@@ -91,6 +122,8 @@ class _Process:
         self.has_pointers = False
         self._window: dict[str, int] | None = None
         self._checkpoint: int | None = None
+        self._last: int | None = None
+        self._updates = _Updates()
         #: By run: the save of the checkpoint, and the newest reported step.
         self._saves: dict[str, Save] = {}
         self._reported: dict[str, int] = {}
@@ -103,7 +136,8 @@ class _Process:
             checkpoint, runs = plan().at or 0, plan().runs.get(str(ckpt.rank), [])
         else:
             window = self._window = self._window or (self._choose() if step else None)
-            if window is None or (self._checkpoint is None and step < window["at"]):
+            self._updates.note(step)
+            if window is None or not (self._checkpoint or self._is_checkpoint(step, window)):
                 return save() if self.has_pointers else None
             checkpoint = self._checkpoint = self._checkpoint or step
             if step == checkpoint and (self.has_pointers or run not in self._saves):
@@ -111,8 +145,7 @@ class _Process:
                 self._saves[run] = save()
                 report("stored", step=self._saves[run].step)
                 return self._saves[run]
-            last = checkpoint + (1 if self.has_pointers else window["steps"])
-            runs = list(self._saves)
+            last, runs = self._last_step(step, checkpoint, window), list(self._saves)
         if run in runs and step > checkpoint:
             is_past = last <= self._reported.get(run, 0) < step
             if not is_past:
@@ -120,6 +153,25 @@ class _Process:
             if is_past or all(self._reported.get(one, 0) >= last for one in runs):
                 self._wait_for_kill()
         return None
+
+    def _is_checkpoint(self, step: int, window: dict[str, int]) -> bool:
+        """Only after an update does an optimizer have a state that a resume could lose. Between
+        two updates, only a step that the script would save too.
+        """
+        if step < window["at"] or self.has_pointers or plan().at:
+            return step >= window["at"]
+        updates = self._updates
+        is_fair = updates.newest == step or (updates.newest > 0 and updates.has_passed(self.every))
+        return (is_fair and updates.has_passed(window["unit"])) or step > window["at"] + _DELAY_MAX
+
+    def _last_step(self, step: int, checkpoint: int, window: dict[str, int]) -> int:
+        """The last step to compare. Most omissions show only at an update."""
+        if self.has_pointers:
+            return checkpoint + 1
+        least = checkpoint + window["steps"]
+        if self._last is None and self._updates.newest > checkpoint:
+            self._last = max(least, step)
+        return self._last or least + _DELAY_MAX
 
     def _choose(self) -> Any:
         """Chooses the checkpoint and the number of steps after it, the same on all ranks."""
@@ -134,7 +186,7 @@ class _Process:
         early, at = (math.ceil(n / unit) * unit for n in (_FIRST_STEP, max(_FIRST_STEP, short + 1)))
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
         report("window", early=early, epoch=epoch)
-        return scratch.agree("window", window)
+        return scratch.agree("window", {**window, "unit": unit})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:
         if step <= self._reported.get(run, 0):
@@ -148,8 +200,9 @@ class _Process:
                 inside = digest.of(state) if ckpt.rank in savers else {}
             except Exception as error:
                 raise scratch.refusal(f"the state cannot be read: {error!r}") from error
+            unsaved = digest.unsaved(state, inside) if inside else []
         where = {"run": run, "rank": ckpt.rank, "step": step, "savers": savers}
-        report("state", **where, inside=inside, outside=outside)
+        report("state", **where, inside=inside, outside=outside, unsaved=unsaved)
 
     def _wait_for_kill(self) -> NoReturn:
         try:

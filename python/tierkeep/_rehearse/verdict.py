@@ -18,6 +18,7 @@ from tierkeep._rehearse.start import Key, Start
 _TRAINS = ("optimizer", "scheduler", "gradient scaler")
 _HAS_STATE = (*_TRAINS, "module", "object")
 _FLOAT = re.compile(r"<b?float|<complex|<value|<bytes|-?\d+[.e]|-?inf|nan")
+_WEIGHTS = re.compile(r"<b?float|<complex")
 _ABSENT = "absent"
 
 
@@ -166,25 +167,31 @@ class Comparison:
         pairs = [
             (self._first[self._checkpoint, key[1], key[2]], self._first[key]) for key in self._keys
         ]
-        if not any(
-            old["inside"].get(path) != value and not self._ignores(path)
+        values = [
+            (value, old["inside"].get(path) != value)
             for old, new in pairs
             for path, value in new["inside"].items()
-        ):
+            if not self._ignores(path)
+        ]
+        # Counters and generators also advance if the weights are frozen, stale or NaN.
+        weights = [row for row in values if _WEIGHTS.match(row[0])]
+        if not any(has_changed for _, has_changed in weights or values):
             return (
-                "no compared value changed after the checkpoint. Does the state have the live "
-                "model, or only a copy from before training?"
+                f"no compared {'tensor of floats' if weights else 'value'} changed after the "
+                "checkpoint. Does the state have the live model, or only a copy from before "
+                "training? If the weights change later, pass --at or --steps"
             )
-        if any("last_epoch" in path for _, new in pairs for path in new["inside"]):
-            return None
-        old, new = pairs[-1]
-        for name, entry in new["outside"].items():
-            is_idle = entry == old["outside"].get(name) and entry[1].get("last_epoch") == "0"
-            if entry[0] == "scheduler" and is_idle and not self._ignores(name):
-                return (
-                    f"the scheduler `{name}` is not in the state, and has not stepped yet. Add it "
-                    "to the state, or pass --at with a later step"
-                )
+        for old, new in pairs:
+            # A rank may divide its state among several runs.
+            same = (one for _, one in pairs if one["rank"] == new["rank"])
+            for name in sorted(set.intersection(*(set(one["unsaved"]) for one in same))):
+                kind, before = old["outside"].get(name, ("", {}))
+                is_idle = before.get("last_epoch") == "0" if kind == "scheduler" else not before
+                if kind and is_idle and not self._ignores(name):
+                    return (
+                        f"the {kind} `{name}` is not in the state, and has not stepped yet. Add it "
+                        "to the state, or pass --at with a later step"
+                    )
         return None
 
     def _explain(self, lost: list[_Suspect]) -> Verdict:
