@@ -56,7 +56,9 @@ def columns(data: Any, *keys: str) -> list[tuple[Any, ...]]:
 def test_report_has_the_exact_steps_lost_by_sigkill(run, owner, request):
     request.getfixturevalue(owner)
     assert subprocess.run([sys.executable, "-c", KILLED, run]).returncode == -signal.SIGKILL
-    assert columns(report(run), "last_step", "end") == [(27, None)]
+    data = report(run)
+    assert columns(data, "last_step", "end") == [(27, None)]
+    assert "steps 21 to 27 are in no checkpoint" in data["notes"][-1]
     train(run, 40)
     data = report(run)
     assert columns(data, "resumed_step", "tiers", "steps_lost", "last_step", "end") == [

@@ -92,12 +92,23 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
     notes.extend(
         (!is_complete).then(|| "a file in _timeline/ is damaged or could not be read".into()),
     );
+    let (starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
+    let unsaved = starts.last().filter(|it| it.end != Some(End::Closed) && it.last_step > saved);
+    notes.extend(unsaved.map(|it| {
+        format!(
+            "start {}: steps {} to {} are in no checkpoint that was found. They count as training until a \
+             restart discards them",
+            it.attempt,
+            saved + 1,
+            it.last_step
+        )
+    }));
     Ok(Data {
         destination: context.dest.display().to_string(),
         goodput: seconds.goodput(),
         wall_seconds: seconds.wall(),
         seconds,
-        starts: timeline.split(),
+        starts,
         checkpoints,
         advice: advise(&reader, &view, &timeline)?,
         notes,

@@ -77,7 +77,9 @@ def main() -> int:
                 "PASSED: at each resume and at the end, all ranks had the bits of an undisturbed "
                 f"training (SHA-256 of rank 0: {digest[:16]}...)."
             )
-            if not args.old_command:  # Its agents record no times.
+            if args.old_command:
+                verdict += " `tierkeep report` was not compared: the old agents record no times."
+            else:
                 verdict += f" {report.compare(day, folder)}"
         except AssertionError as error:
             verdict = f"FAILED: {str(error).splitlines()[0]}"
