@@ -70,6 +70,21 @@ def test_ranks_without_a_disk_upload_their_newest_step_when_they_close(ram, tmp_
     assert on_disk(tmp_path / "run") == [1, last]
 
 
+def test_new_node_logs_the_failures_that_the_bucket_knows(ram, tmp_path, caplog):
+    caplog.set_level(logging.INFO, "tierkeep")
+    url = f"file://{tmp_path}/bucket/run"
+    with pytest.raises(KeyError), tierkeep.Checkpointer(url, disk=tmp_path / "a", **AUTO) as ckpt:
+        ckpt.step(1, STATE).wait("object")
+        while not any(tmp_path.glob("bucket/run/_timeline/*.json")):
+            time.sleep(0.01)
+        raise KeyError
+    with tierkeep.Checkpointer(url, disk=tmp_path / "b", ram_dir=ram / "b", **AUTO) as ckpt:
+        steps = itertools.count(ckpt.restore(dict(STATE)).step + 1)
+        while "this run had 1 in" not in caplog.text:
+            ckpt.step(next(steps), STATE)
+            time.sleep(0.01)
+
+
 def test_auto_from_the_environment_saves_the_step_after_sigterm(run, monkeypatch):
     monkeypatch.setenv("TIERKEEP_EVERY", "auto")
     with tierkeep.Checkpointer(run) as ckpt:

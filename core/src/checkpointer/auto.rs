@@ -55,7 +55,9 @@ pub(super) struct AutoSchedule {
     /// Set after a plan could not be read.
     retry_at: Option<f64>,
     has_missed: bool,
-    logged: Option<(f64, Intervals)>,
+    has_been_late: bool,
+    /// The time, the intervals and the number of known failures of the last log line.
+    logged: Option<(f64, Intervals, u32)>,
 }
 
 fn differ(a: &Intervals, b: &Intervals, factor: f64) -> bool {
@@ -76,6 +78,7 @@ impl AutoSchedule {
             last_step: None,
             retry_at: None,
             has_missed: false,
+            has_been_late: false,
             logged: None,
         }
     }
@@ -107,9 +110,12 @@ impl AutoSchedule {
             }
         }
         let steady = self.estimates.steady(config, now);
-        if self.logged.is_none_or(|(at, old)| now > at + LOG_SECONDS && differ(&old, &steady, 2.0))
-        {
-            self.logged = Some((now, steady));
+        // On a new node, the earlier starts arrive from the bucket a few seconds later.
+        let failures = self.estimates.earlier.failures[0];
+        if self.logged.is_none_or(|(at, old, known)| {
+            failures > known || (now > at + LOG_SECONDS && differ(&old, &steady, 2.0))
+        }) {
+            self.logged = Some((now, steady, failures));
             context.event_log.info("schedule", None, self.estimates.explain(config, now));
         }
         let new = self.estimates.current(config, now);
@@ -148,6 +154,16 @@ impl AutoSchedule {
             if step == u64::MAX {
                 break; // No plan can name a later step.
             }
+        }
+        if config.leads() && !self.has_been_late && self.planner.is_late(step, now) {
+            self.has_been_late = true;
+            let text = format!(
+                "every=\"auto\": steps have become much slower, and the ranks have agreed to decide \
+                 next at step {}. Until then they neither save automatically nor stop on request. If \
+                 the script calls step() for batches that it only skips, remove those calls",
+                self.planner.next
+            );
+            context.event_log.warn("schedule_late", Some(step), text);
         }
         Ok(())
     }

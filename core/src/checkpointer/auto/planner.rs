@@ -11,6 +11,9 @@ const PLAN_SECONDS: f64 = 5.0;
 /// The most steps between two plans. It limits the damage if steps suddenly get slower.
 const PLAN_STEPS: u64 = 1000;
 
+/// The shortest delay of a plan that is worth a warning.
+const LATE_SECONDS: f64 = 60.0;
+
 #[derive(Debug)]
 pub(super) struct Planner {
     /// `None` until the leader has chosen them.
@@ -19,6 +22,8 @@ pub(super) struct Planner {
     saved_at: Option<[f64; 3]>,
     /// The step and the time of the last plan or save.
     previous: (u64, f64),
+    /// When a step first found the next plan overdue.
+    late_since: Option<f64>,
     /// The number and the step of the next plan.
     pub(super) number: u64,
     pub(super) next: u64,
@@ -43,6 +48,7 @@ impl Planner {
             intervals: None,
             saved_at,
             previous: (step, 0.0),
+            late_since: None,
             number: 0,
             next: step.saturating_add(1),
         }
@@ -58,6 +64,18 @@ impl Planner {
     pub(super) fn needs_plan(&self, config: &Config, step: u64, now: f64) -> bool {
         step >= self.next
             || (config.is_lone() && step > self.previous.0 && now - self.previous.1 > PLAN_SECONDS)
+    }
+
+    /// Whether steps have become so slow that the next plan is far away. One pause, as for an evaluation, does
+    /// not count.
+    pub(super) fn is_late(&mut self, step: u64, now: f64) -> bool {
+        let limit = self.intervals.map_or(0.0, |all| all[0]).max(LATE_SECONDS);
+        if step >= self.next || now - self.previous.1 <= limit {
+            self.late_since = None;
+        } else {
+            self.late_since.get_or_insert(now);
+        }
+        self.late_since.is_some_and(|since| now - since > limit)
     }
 
     pub(super) fn propose(&self, config: &Config, step: u64, now: f64) -> Plan {

@@ -156,6 +156,14 @@ fn single_process_notices_at_once_that_its_steps_have_become_slow() {
 }
 
 #[test]
+fn slow_steps_make_a_plan_late_but_one_pause_does_not() {
+    let mut planner = Planner::new(Some(0));
+    planner.next = 1000;
+    assert!(!planner.is_late(1, 600.0) && !planner.is_late(2, 600.1));
+    assert!(planner.is_late(3, 1200.0));
+}
+
+#[test]
 fn automatic_schedule_respects_the_limits_of_disk_and_bucket() {
     let config = Config { bucket: Some(Bucket::new("file:///bucket/run", 1).unwrap()), ..config() };
     let known = Estimates { bytes_per_day_max: [100 * GB, 10 * GB], ..SMALL.estimates() };
