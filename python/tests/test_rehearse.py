@@ -50,6 +50,20 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(("-= velocity", "-= time.time_ns() % 999983"), "nondeterministic", "each other"),
         ((RESUME, "1"), "not_resumed", "found.step"),
         long((', "generator": generator', ""), "incomplete", "generator `generator`"),
+        long(
+            (SAVE, f"epoch = step - (found.step if found else 0); {SAVE}"), "incomplete", "epochs"
+        ),
+        long(
+            (
+                *("default_rng()", "default_rng(0)"),
+                *("state = {", "x, count = generator.random(4), 0; state = {"),
+                *("+= generator.random(4)", "+= x; x = generator.random(4); count += 1"),
+            ),
+            "incomplete",
+            "ahead must be in the state: `x`",
+        ),
+        long((SAVE, f"epoch = step // 100; {SAVE}"), "unproven", "first epoch"),
+        long((SAVE, f"epoch = step // 10; {SAVE}"), "exact", "from step 20"),
         long((RESUME, "found.step if found else 0"), "incomplete", "runs twice"),
         long(("ckpt.restore(state)", "None"), "not_resumed", "no restore"),
         long(("every=1000", "fresh=True"), "not_resumed", "fresh=True"),
@@ -67,7 +81,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
     ],
 )
 def test_verdict(
-    changes: tuple[str, str], verdict: str, words: str, tmp_path: Path, ram: Path
+    changes: tuple[str, ...], verdict: str, words: str, tmp_path: Path, ram: Path
 ) -> None:
     result = rehearse(tmp_path, ram, *python(changed(NUMPY, *changes)))
     assert result["verdict"] == verdict
@@ -178,6 +192,7 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
         ((), "exact", "from step 40"),
         (('"optimizer": optimizer', ""), "incomplete", "optimizer `optimizer`"),
         (("every=1000", "every=1"), "incomplete", "gradients"),
+        (("every=1000", "every=100"), "incomplete", "gradients"),
         (
             ('"optimizer": optimizer', "", "every=1000", "every=1", "step % 8 == 0", "step > 5"),
             "incomplete",

@@ -147,7 +147,8 @@ class _Rehearsal:
         ):
             result.notes.append(
                 f"these steps may not include the end of an epoch ({epoch} batches): pass --at "
-                "with a step shortly before one to test that too"
+                "with a step shortly before the end of the second one, to test that and the epoch "
+                "counter"
             )
         return result
 

@@ -11,6 +11,7 @@ import enum
 import gc
 import hashlib
 import io
+import re
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -24,6 +25,9 @@ from tierkeep._torch import _data_position, _tensors
 
 #: Maps paths to short values as Python prints them, and to `<dtype[shape] checksum>` for tensors.
 Digest = dict[str, str]
+
+#: The usual names of the variable that counts epochs. It decides when training ends.
+EPOCH = re.compile(r"(\w+\.)?(cur_|current_|i_)?ep(och)?(_?(i|id|idx|index|num))?")
 
 _TEXT_MAX = 60
 #: The limits for one variable, which may be a dataset.
@@ -164,6 +168,12 @@ def variables() -> dict[str, Any]:
             members = _variables.attributes(value).items()
             found.update((f"{name}.{key}", member) for key, member in members)
     return {name: value for name, value in found.items() if not _variables.is_ours(value)}
+
+
+def first_epochs() -> dict[str, str]:
+    """The script's epoch counters that may still have their first value."""
+    named = ((name, value) for name, value in variables().items() if EPOCH.fullmatch(name))
+    return {name: str(value) for name, value in named if type(value) is int and value in (0, 1)}
 
 
 def _is_of_script(value: Any) -> bool:

@@ -91,6 +91,8 @@ class _Updates:
     def __init__(self) -> None:
         #: The last step with an update, and the step before the current one.
         self.newest = self.before = self._step = 0
+        #: The distance between the last two updates; 1 if each step that is offered has one.
+        self.period = 1
         self._is_watching = self._has_stepped = False
 
     def note(self, step: int) -> None:
@@ -101,6 +103,7 @@ class _Updates:
             # The hook has missed the steps so far. If they are many, one of them was an update.
             self._is_watching, self._has_stepped = True, step >= _FIRST_STEP
         if self._has_stepped or not self._is_watching:
+            self.period = 1 if self.newest == self._step else step - self.newest
             self.newest = step
         self.before, self._step, self._has_stepped = self._step, step, False
 
@@ -155,14 +158,16 @@ class _Process:
         return None
 
     def _is_checkpoint(self, step: int, window: dict[str, int]) -> bool:
-        """Only after an update does an optimizer have a state that a resume could lose. Between
-        two updates, only a step that the script would save too.
+        """Only after an update does an optimizer have a state that a resume could lose. The
+        checkpoint lies between two updates if, and only if, some of the script's own would.
         """
         if step < window["at"] or self.has_pointers or plan().at:
             return step >= window["at"]
         updates = self._updates
-        is_fair = updates.newest == step or (updates.newest > 0 and updates.has_passed(self.every))
-        return (is_fair and updates.has_passed(window["unit"])) or step > window["at"] + _DELAY_MAX
+        is_aligned = self.every % updates.period == updates.newest % updates.period == 0
+        is_own = self.every > updates.period and updates.has_passed(self.every)
+        is_fair = updates.newest > 0 and (is_own or is_aligned == (updates.newest == step))
+        return (is_fair or step > window["at"] + _DELAY_MAX) and updates.has_passed(window["unit"])
 
     def _last_step(self, step: int, checkpoint: int, window: dict[str, int]) -> int:
         """The last step to compare. Most omissions show only at an update."""
@@ -185,7 +190,7 @@ class _Process:
         short = epoch if epoch <= _EPOCH_MAX else 0
         early, at = (math.ceil(n / unit) * unit for n in (_FIRST_STEP, max(_FIRST_STEP, short + 1)))
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
-        report("window", early=early, epoch=epoch)
+        report("window", early=early, epoch=epoch, counters=digest.first_epochs())
         return scratch.agree("window", {**window, "unit": unit})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:

@@ -12,6 +12,7 @@ import re
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from tierkeep._rehearse.digest import EPOCH
 from tierkeep._rehearse.start import Key, Start
 
 #: These shape the rest of the run, even if no weight differs within a few steps.
@@ -68,6 +69,10 @@ class _Suspect:
     def repeats(self) -> bool:
         return all(row.repeats for row in self.rows)
 
+    @property
+    def is_epoch(self) -> bool:
+        return bool(EPOCH.fullmatch(self.name)) and self.rows[0].values[0].isdigit()
+
     def __str__(self) -> str:
         first, what = self.rows[0], f"the {self.kind} `{self.name}`"
         if self.kind == "position":
@@ -81,6 +86,12 @@ class _Suspect:
             return f"{what} differs on rank {first.key[2]}, which does not save: remove ranks="
         if self.kind == "random state":
             return f'{what} is not restored: add "rng": tierkeep.Rng() to the state'
+        if self.is_epoch:
+            return (
+                f"{what} is {first.values[1]} instead of {first.values[0]}, so a resumed run "
+                "repeats epochs: add it to the state, and start the loop there. If training does "
+                f"not depend on it, pass --ignore {self.name}"
+            )
         if self.is_partly_saved:
             return f"`{first.path}` of {what} is not restored: add it to the state"
         return f"{what} is not restored: add it to the state"
@@ -127,7 +138,7 @@ class Comparison:
         suspects, seen = [], set[tuple[str, ...]]()
         for suspect in sorted(found.values(), key=lambda one: one.kind == "variable"):
             values = {row.values for row in suspect.rows}
-            if suspect.kind in _TRAINS or not values <= seen:
+            if suspect.kind in _TRAINS or suspect.is_epoch or not values <= seen:
                 suspects.append(suspect)
             seen |= values
         return suspects
@@ -136,6 +147,8 @@ class Comparison:
         """Whether `suspect` fails the rehearsal even if the states are equal."""
         if suspect.kind != "variable":
             return suspect.kind in (_HAS_STATE if suspect.has_moved else _TRAINS)
+        if suspect.is_epoch:
+            return not self._rows
         # An average of the weights, or moments: tensors with the shapes of saved ones.
         saved = {v.rpartition(" ")[0] for v in self._first[suspect.rows[0].key]["inside"].values()}
         forms = {row.values[0].rpartition(" ")[0] for row in suspect.rows}
@@ -192,6 +205,19 @@ class Comparison:
                         f"the {kind} `{name}` is not in the state, and has not stepped yet. Add it "
                         "to the state, or pass --at with a later step"
                     )
+        # In the first epoch, a counter that starts over is right too.
+        if not any(
+            re.search(r"(?<!last_)epoch", path) for _, one in pairs for path in one["inside"]
+        ):
+            outside = pairs[0][0]["outside"]
+            for name, first in self._starts[0].events("window")[0]["counters"].items():
+                is_first = name in outside and first in outside[name][1].values()
+                if is_first and not self._ignores(name):
+                    return (
+                        f"the variable `{name}` is not in the state, and the checkpoint is in the "
+                        "first epoch. Add it to the state, or pass --at with a step of a later "
+                        f"epoch. If the script computes it from the step, pass --ignore {name}"
+                    )
         return None
 
     def _explain(self, lost: list[_Suspect]) -> Verdict:
@@ -247,8 +273,15 @@ class Comparison:
         # Variables that the loop assigns, such as the loss, do not exist at the restore.
         restores = self._starts[1].events("restored")
         existed = {name for event in restores for name in event.get("names", ())}
-        if carried := [str(one) for one in variables if one.name in existed]:
-            return carried
+        carried = [one for one in variables if one.name in existed]
+        has_tensors = any(one.rows[0].values[0].startswith("<") for one in carried)
+        if not has_tensors and (ahead := self._overwritten(existed)):
+            names = ", ".join(f"`{name}`" for name in ahead[:8])
+            cause = f"a batch that is fetched one step ahead must be in the state: {names}"
+            others = [f"or the cause is one of these variables: {_names(carried)}"]
+            return [cause, *others] if carried else [cause]
+        if carried:
+            return list(map(str, carried))
         causes = [
             f"{row.path} is saved, but continues differently: does the script reset it, or ignore "
             "the restored value?"
@@ -259,6 +292,21 @@ class Comparison:
         if variables:
             causes.append(f"one of these variables may belong in the state: {_names(variables)}")
         return causes or ["something outside the state, such as gradients or a worker's generator"]
+
+    def _overwritten(self, existed: set[str]) -> list[str]:
+        """Tensors outside the state that exist before the loop, and that a step replaces. They are
+        right again after the first step, so no comparison shows them.
+        """
+        key = self._rows[0].key
+        old, new = self._first[self._checkpoint, key[1], key[2]], self._first[key]["outside"]
+        saved = set(old["inside"].values())
+        return [
+            name
+            for name, (kind, digest) in old["outside"].items()
+            if kind == "variable" and name in existed and name in new and new[name][1] != digest
+            if not self._ignores(name) and not any(one.name == name for one in self._suspects)
+            if any(value.startswith("<") and value not in saved for value in digest.values())
+        ]
 
 
 def _names(suspects: list[_Suspect]) -> str:
