@@ -66,8 +66,8 @@ impl Planner {
             || (config.is_lone() && step > self.previous.0 && now - self.previous.1 > PLAN_SECONDS)
     }
 
-    /// Whether steps have become so slow that the next plan is far away. One pause, as for an evaluation, does
-    /// not count.
+    /// Whether steps have become so slow that the next plan is far away. One pause, as for an evaluation,
+    /// does not count.
     pub(super) fn is_late(&mut self, step: u64, now: f64) -> bool {
         let limit = self.intervals.map_or(0.0, |all| all[0]).max(LATE_SECONDS);
         if step >= self.next || now - self.previous.1 <= limit {
