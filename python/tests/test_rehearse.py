@@ -63,7 +63,7 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "ahead must be in the state: `x`",
         ),
         long((SAVE, f"epoch = step // 100; {SAVE}"), "unproven", "first epoch"),
-        long((SAVE, f"epoch = step // 10; {SAVE}"), "exact", "from step 20"),
+        long((SAVE, f"epoch = step // 30; {SAVE}"), "exact", "from step 40"),
         long((RESUME, "found.step if found else 0"), "incomplete", "runs twice"),
         long(("ckpt.restore(state)", "None"), "not_resumed", "no restore"),
         long(("every=1000", "fresh=True"), "not_resumed", "fresh=True"),

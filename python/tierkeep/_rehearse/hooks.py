@@ -127,6 +127,8 @@ class _Process:
         self._checkpoint: int | None = None
         self._last: int | None = None
         self._updates = _Updates()
+        #: The script's epoch counters at its first step, if no loader shows an epoch's length.
+        self._counters: dict[str, str] = {}
         #: By run: the save of the checkpoint, and the newest reported step.
         self._saves: dict[str, Save] = {}
         self._reported: dict[str, int] = {}
@@ -163,6 +165,8 @@ class _Process:
         """
         if step < window["at"] or self.has_pointers or plan().at:
             return step >= window["at"]
+        if self._counters and step <= _EPOCH_MAX and digest.first_epochs() == self._counters:
+            return False
         updates = self._updates
         is_aligned = self.every % updates.period == updates.newest % updates.period == 0
         is_own = self.every > updates.period and updates.has_passed(self.every)
@@ -190,7 +194,9 @@ class _Process:
         short = epoch if epoch <= _EPOCH_MAX else 0
         early, at = (math.ceil(n / unit) * unit for n in (_FIRST_STEP, max(_FIRST_STEP, short + 1)))
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
-        report("window", early=early, epoch=epoch, counters=digest.first_epochs())
+        counters = digest.first_epochs()
+        self._counters = {} if epoch else counters
+        report("window", early=early, epoch=epoch, counters=counters)
         return scratch.agree("window", {**window, "unit": unit})
 
     def _report(self, ckpt: Checkpointer, run: str, step: int, state: Any) -> None:
