@@ -52,7 +52,7 @@ def is_complete(folder: Path, reference: Path) -> bool:
 def measure(args: argparse.Namespace, ram: Path, disk: Path) -> dict[str, object]:
     os.environ.update(TIERKEEP_RAM_DIR=str(ram / "tier"), TIERKEEP_AGENT="off", OMP_NUM_THREADS="1")
     out, run, remote = ram / "out", disk / "run", disk / "rclone"
-    steps, chance = SAVE_STEPS * (6 * args.kills + 8), random.Random(args.seed)
+    steps, chance = SAVE_STEPS * (4 * args.kills + 8), random.Random(args.seed)
 
     def train(folder: Path, every: int) -> processes.Process:
         flags = (f"--model={args.model}", f"--steps={steps}", f"--save-steps={every}")
@@ -76,7 +76,7 @@ def measure(args: argparse.Namespace, ram: Path, disk: Path) -> dict[str, object
                 assert trainer.poll() is None, processes.ended(trainer)
                 time.sleep(0.02)
             kill_at = time.monotonic() + chance.random()
-            while time.monotonic() < kill_at and newest(out) < target + 4 * SAVE_STEPS:
+            while time.monotonic() < kill_at and newest(out) < target + 2 * SAVE_STEPS:
                 time.sleep(0.01)
         finally:
             trainer.kill()
@@ -93,9 +93,9 @@ def measure(args: argparse.Namespace, ram: Path, disk: Path) -> dict[str, object
         behind["tierkeep"] += (begun - newest(out)) / SAVE_STEPS / args.kills
         scores["tierkeep"] += is_complete(out, reference)
         shutil.copytree(out, remote)  # Both begin the next round with the same step.
-        print(f"kill {kill + 1}: resumes at {newest(out)}, {scores}")
-    resumed, found = newest(out), weights(train(out, steps))
+        print(f"kill {kill + 1}: resumes at {newest(out)}, {scores}", flush=True)
     end(job)
+    resumed, found = newest(out), weights(train(out, steps))
     return {
         "complete": scores,
         "saves_behind": {tool: round(mean, 2) for tool, mean in behind.items()},

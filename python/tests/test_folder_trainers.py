@@ -170,5 +170,7 @@ def test_two_nodes_resume_with_one_wiped_and_the_bucket_down(tmp_path, source, n
         assert train("out", 4, name) == expected
         for node in nodes:
             node.expect("as step 4")
+            node.exit(0)
+        nodes[0].expect("makes no progress")
         for node in nodes:
             node.kill()

@@ -9,7 +9,7 @@ use tierkeep::{
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
     util::{
-        clock::{Clock, Deadline, SystemClock},
+        clock::{Clock, SystemClock},
         events::Severity,
     },
 };
@@ -163,9 +163,8 @@ impl Rank {
         share
     }
 
-    /// Saves the files of `index` that are not `borrowed`, on all nodes.
-    /// Returns false, and publishes nothing, if on any node they
-    /// have changed since they were listed.
+    /// Saves the files of `index` that are not `borrowed`, on all nodes. Returns false, and publishes
+    /// nothing, if on any node they have changed since they were listed.
     pub(super) fn save(
         &mut self,
         step: u64,
@@ -233,17 +232,27 @@ impl Rank {
         self.newest.into_iter().for_each(|step| handle.end_with(step));
         let progress = || self.save.as_ref().map(Save::progress).unwrap_or_default();
         let bar = Bar::new("tierkeep: finishing the newest step", progress().bytes);
-        let (deadline, mut shown) = (Deadline::after(&SystemClock, patience), 0);
+        let (begun, mut shown, mut is_warned) = (SystemClock.monotonic(), 0, false);
         let round = Duration::from_millis(100);
         while !if is_over { handle.close(round, false) } else { handle.close_failed(round) }? {
             let now = progress();
             let bytes = if level == Level::Object { now.object_bytes } else { now.disk_bytes };
             bar.add(bytes.saturating_sub(shown));
             shown = shown.max(bytes);
-            let is_stuck = handle.event_log().idle_for(&SystemClock) > patience;
-            if is_stuck && deadline.left(&SystemClock).is_none() {
+            let waited = SystemClock.monotonic().saturating_sub(begun);
+            let idle = handle.event_log().idle_for(&SystemClock).min(waited);
+            if idle > patience {
                 handle.close(CLOSE_ALONE, true)?;
                 break;
+            }
+            if idle > CLOSE_ALONE && !std::mem::replace(&mut is_warned, true) {
+                warn(format_args!(
+                    "the command has ended, but the copy to the {} tier makes no progress. \
+                     tierkeep keeps trying for {} minutes. To give up, press Ctrl-C twice and \
+                     keep the folder",
+                    level.name(),
+                    patience.as_secs() / 60
+                ));
             }
         }
         drop(bar);
