@@ -53,10 +53,10 @@ class Wrapper:
         self.wait()
 
 
-def end(*wrappers, code=0):
+def end(*wrappers, code=0, is_saved=True):
     for wrapper in wrappers:
         wrapper.exit(code)
-    assert [wrapper.wait() for wrapper in wrappers] == [code] * len(wrappers)
+    assert [wrapper.wait() for wrapper in wrappers] == [code or int(not is_saved)] * len(wrappers)
 
 
 def start(run, folders, *flags, resumes=""):

@@ -132,7 +132,7 @@ def test_a_rewritten_step_needs_a_new_marker(run, out, agent, tmp_path):
     write(out, step(1))
     job.expect("step-1 is NOT saved, because the run is already at step 5")
     (out / "step-5/a").unlink()
-    end(job)
+    end(job, is_saved=False)
     tierkeep("restore", run, "--to", tmp_path / "copy")
     assert read(tmp_path / "copy") == step(5, a="new", b="new")
 
@@ -141,7 +141,7 @@ def test_a_marker_of_an_earlier_start_does_not_finish_a_new_step(run, out):
     write(out, {TRACKER: "7"})
     (job,) = start(run, [out])
     write(out, {"iter_0000007/half": "h"})
-    end(job)
+    end(job, is_saved=False)
     assert saved_steps(run) == []
 
 
@@ -167,7 +167,7 @@ def test_a_numbered_file_of_unknown_format_counts_when_the_next_begins_not_at_a_
     write(out, {"1.bin": "complete", "2.bin": "ha"})
     job.expect("saved 1.bin")
     job.process.terminate()
-    assert job.wait() == 0 and saved_steps(run) == [1]
+    assert job.wait() == 1 and saved_steps(run) == [1]
 
 
 @pytest.mark.parametrize("protocol", [2, 4, 5, "npy"])
@@ -209,7 +209,7 @@ def test_a_step_that_lacks_the_files_of_an_unknown_node_is_not_saved(run, out, f
     files = {k: v if isinstance(v, str) else v.decode("latin-1") for k, v in files.items()}
     (job,) = start(run, [out], *DONE)
     write(out, step(1, **files))
-    end(job)
+    end(job, is_saved=False)
     assert "NOT saved: only 1 of 2 files" in job.log and saved_steps(run) == []
     assert "only 1 of 2 files" in tierkeep("put", run, 1, out / "step-1", code=1)
 
@@ -346,6 +346,61 @@ def test_a_last_step_that_could_not_be_saved_fails_the_job(run, out):
     write(out, step(1, weights="w" * 2**24))
     job.exit(0)
     assert job.wait() == 1 and "may be only in the folder" in job.log
+
+
+def test_a_last_step_below_the_newest_checkpoint_fails_the_job(run, out):
+    write(out, step(5))
+    (job,) = start(run, [out], *DONE, resumes="step-5")
+    write(out, step(1))
+    end(job, is_saved=False)
+
+
+def test_a_saved_step_may_be_deleted_before_the_command_ends(run, out):
+    write(out, step(1))
+    (job,) = start(run, [out], *DONE, resumes="step-1")
+    (out / "step-1/weights").unlink()
+    job.expect("have changed")
+    shutil.rmtree(out / "step-1")
+    end(job)
+
+
+def test_a_file_without_a_number_is_adopted_only_if_written_under_tierkeep(run, out):
+    def version(number):
+        write(out, {"state.json": f"[{number}]"})
+        os.utime(out / "state.json", (number, number))
+
+    flag = "--steps=state.json"
+    version(1)
+    (job,) = start(run, [out], flag, resumes="state.json")
+    job.kill()
+    version(2)
+    end(*start(run, [out], flag, resumes="state.json"))
+    os.utime(out / "state.json")
+    end(*start(run, [out], flag, resumes="state.json"))
+    write(out, {"state.json": "[1]"})
+    assert "written outside" in tierkeep("run", run, "--folder", out, flag, "--", "true", code=1)
+    assert saved_steps(run)[-1] == 2 and read(out) == {"state.json": "[1]"}
+
+
+def test_a_folder_is_refused_while_an_earlier_command_uses_it(run, out):
+    (job,) = start(run, [out])
+    job.process.kill()
+    job.process.wait()
+    words = ("run", run, "--folder", out, "--join-timeout=0s", "--", "true")
+    assert "is in use" in tierkeep(*words, code=1)
+    job.kill()
+    end(*start(run, [out]))
+
+
+def test_a_step_that_was_put_by_mistake_is_reported(run, out):
+    write(out, {"step-1/__0_0.distcp": "0"} | step(2))
+    assert "no .metadata" in tierkeep("put", run, 1, out / "step-1", code=1)
+    tierkeep("put", run, 9, out / "step-2")
+    assert "step-2 as step 9" in tierkeep("run", run, "--folder", out, "--", "true", code=1)
+    tierkeep("put", run, 10, out)
+    (job,) = start(run, [out.with_name("new")], resumes="out")
+    end(job)
+    assert "out is not named like a step" in job.log
 
 
 def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_path):

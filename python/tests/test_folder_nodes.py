@@ -38,7 +38,7 @@ def test_a_step_needs_all_nodes_and_each_gets_its_own_files_under_a_new_rank(run
     first.expect("node 1 has not marked it")
     write(b, step(2, own="1"))
     write(a, step(3, a="a", own="0"))
-    end(first, second)
+    end(first, second, is_saved=False)
     assert saved_steps(run) == [2]
     end(*start(run, [b, a], *DONE, resumes="step-2"))
     assert read(b) == step(2, a="a", b="b", own="0")

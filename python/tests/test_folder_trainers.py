@@ -138,7 +138,7 @@ def test_the_deepspeed_step_waits_for_the_optimizer_of_its_last_rank(run, tmp_pa
     (job,) = start(run, [out])
     for name in ("global_step1", "latest"):
         (plain / name).rename(out / name)
-    end(job)
+    end(job, is_saved=False)
     assert "NOT saved: only 1 of 2 files" in job.log
 
 

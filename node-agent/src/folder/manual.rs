@@ -37,12 +37,21 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
         let index = rank.group.all_succeed(finished(&mut folder, name))?;
         let own = rank.owns_folder().then(|| rank_files(dir, &index.entries, false));
         check_rank_files(&Vec::from_iter(rank.group.gather(own)?.iter().flatten()))?;
+        let has = |end: &str| index.entries.keys().any(|name| name.ends_with(end));
+        let dcp = rank.group.gather((has(".distcp"), has("/.metadata")))?;
+        if dcp.iter().any(|node| node.0) && !dcp.iter().any(|node| node.1) {
+            return Err(failure(format!(
+                "{name} has files of DCP but no .metadata, so it is unfinished (if another node has \
+                 that, see --nodes)"
+            )));
+        }
         if let Some(found) = rank.resume()? {
             let newest = found.step().0;
             drop(ShardRestore::of(found)); // Copies wait until the restore has ended.
             if newest >= step {
                 return Err(failure(format!(
-                    "the run is already at step {newest}: give a higher STEP"
+                    "the run is already at step {newest}, so {name} was not read: `tierkeep ls` shows \
+                     what the run has, and a newer step needs a higher STEP"
                 )));
             }
         }

@@ -4,11 +4,25 @@
 //!
 //! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
 //! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
-//!   come from different starts.
+//!   come from different starts, or it has no number and was not written under tierkeep.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use tierkeep::{ErrorKind, ids::Rank, restore::shard::ShardReader, util::files::write_note};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use tierkeep::{
+    ErrorKind,
+    ids::Rank,
+    restore::shard::ShardReader,
+    util::{
+        clock::{Clock, Deadline, SystemClock},
+        files::write_note,
+    },
+};
 
 use super::{
     layout::{OWN, Pointer},
@@ -23,8 +37,45 @@ use crate::exit::Failure;
 /// This file in the folder names the start and the rank that have last used it.
 const LAST_START: &str = "start";
 const OTHER_STARTS: &str = "the nodes' folders were last used by different starts or ranks";
+/// This file exists from a start until the command has ended and its last step is stored.
+const UNFINISHED: &str = "unfinished";
+
+/// The command inherits this lock, so that it lasts while a trainer outlives a killed tierkeep.
+pub(super) struct FolderLock(OwnedFd);
+
+impl Drop for FolderLock {
+    fn drop(&mut self) {
+        let _ = flock(&self.0, FlockOperation::Unlock); // Also for daemons that the command has left.
+    }
+}
+
+pub(super) fn record_end(folder: &Path) {
+    let _ = fs::remove_file(folder.join(OWN).join(UNFINISHED));
+}
 
 impl Watcher<'_> {
+    /// Two trainers in one folder would write mixed steps. Does nothing on a file system without locks.
+    pub(super) fn lock_folder(&self, patience: Duration) -> Result<Option<FolderLock>> {
+        let (path, deadline) = (&self.folder.path, Deadline::after(&SystemClock, patience));
+        let lock = || {
+            let dir = rustix::fs::open(path, OFlags::DIRECTORY, Mode::empty()).at("open", path)?;
+            while flock(&dir, FlockOperation::NonBlockingLockExclusive)
+                == Err(rustix::io::Errno::WOULDBLOCK)
+            {
+                if deadline.left(&SystemClock).is_none() {
+                    return Err(failure(format!(
+                        "{0} is in use by another `tierkeep run`, or by a command that has \
+                         outlived one: end that (`fuser {0}` lists it), or give another --folder",
+                        path.display()
+                    )));
+                }
+                SystemClock.pause(Duration::from_millis(20));
+            }
+            Ok(FolderLock(dir))
+        };
+        self.rank.group.all_succeed(self.rank.owns_folder().then(lock).transpose())
+    }
+
     /// Returns the path of the step to resume from, which is empty if there is none.
     pub(super) fn prepare(&mut self, is_restart: bool) -> Result<PathBuf> {
         self.folder.outdated.clear();
@@ -51,6 +102,16 @@ impl Watcher<'_> {
             }
         }
         self.reset()?;
+        if let Some(Newest { name, number, .. }) = &self.newest
+            && self.rank.group.rank == 0
+            && *number > 0
+            && self.folder.names().get(name) == Some(&false)
+        {
+            warn(format_args!(
+                "{name} is not named like a step, so the trainer may not find it, and no step \
+                 below {number} is saved: check --steps, and the PATH of `tierkeep put`"
+            ));
+        }
         Ok(self.newest.as_ref().map(|it| self.folder.path.join(&it.name)).unwrap_or_default())
     }
 
@@ -67,6 +128,7 @@ impl Watcher<'_> {
         let (files, saved_ns) = group.gather(facts)?[0].unwrap_or((0, i64::MIN));
         self.newest = None;
         if let Some((number, name)) = number.zip(merged.as_ref().map(|it| it.index.name.clone())) {
+            self.check_name(&name, number)?;
             self.folder.keep_layout_of(&name);
             self.newest = Some(Newest { number, name, files });
         }
@@ -81,6 +143,13 @@ impl Watcher<'_> {
         newer
             .retain(|it| it.step.is_file || overwritten.is_none_or(|old| old.name != it.step.name));
         newer.reverse();
+        // Without a number, a recent time may be that of a copy of an old version.
+        let is_unfinished = self.folder.path.join(OWN).join(UNFINISHED).exists();
+        let is_trusted = group.gather(is_unfinished)?.contains(&true) || self.newest.is_none();
+        let is_foreign = newer.iter().any(|it| it.step.number.is_none()) && !is_trusted;
+        if is_foreign {
+            newer.clear();
+        }
         self.borrowed.clear();
         let start = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
         let starts = group.gather(start)?;
@@ -97,7 +166,7 @@ impl Watcher<'_> {
         let merged = merged.filter(|_| !is_adopted);
         let write = || {
             self.clear(&steps)?;
-            merged.iter().try_for_each(|merged| self.restore(merged, &shards, savers))
+            merged.iter().try_for_each(|merged| self.restore(merged, &shards, savers, is_foreign))
         };
         group.all_succeed(if self.rank.owns_folder() { write() } else { Ok(()) })?;
         if let Some(merged) = merged.as_ref().filter(|_| !self.rank.has_one_folder()) {
@@ -143,9 +212,35 @@ impl Watcher<'_> {
         [own].into_iter().chain(others).map(FileShard::open).collect()
     }
 
-    fn restore(&self, merged: &Merged<'_>, shards: &[FileShard], savers: usize) -> Result<()> {
+    /// `tierkeep put` takes any name and number, but the trainer's next steps must follow this one.
+    fn check_name(&self, name: &str, number: u64) -> Result<()> {
+        match self.folder.number_in(name) {
+            Some(named) if named < number => Err(failure(format!(
+                "the run has {name} as step {number}, so the trainer's next steps could not be \
+                 saved: put it into another RUN as step {named}"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn restore(
+        &self,
+        merged: &Merged<'_>,
+        shards: &[FileShard],
+        savers: usize,
+        is_foreign: bool,
+    ) -> Result<()> {
         let (folder, name, group) = (&self.folder.path, &merged.index.name, &self.rank.group);
         while !merged.write(folder)? {
+            if let Some(newest) = self.newest.as_ref().filter(|_| is_foreign) {
+                return Err(failure(format!(
+                    "{} was written outside `tierkeep run` and has no step number, so it may be \
+                     older than the run's checkpoint. To resume from it, save it with `tierkeep \
+                     put` as step {}; to resume from the run, move it away",
+                    folder.join(name).display(),
+                    newest.number + 1
+                )));
+            }
             move_aside(folder, name, "it differs from the run's checkpoint")?;
         }
         for shard in shards {
@@ -228,6 +323,7 @@ impl Watcher<'_> {
                 return Ok(false);
             }
             fs::create_dir_all(&own).at("create", &own)?;
+            write_note(&own.join(UNFINISHED), b"")?;
             write_note(
                 &own.join(LAST_START),
                 self.start_text(id, self.rank.group.rank).as_bytes(),

@@ -12,6 +12,7 @@ use super::{
     launcher,
     layout::{Folder, OWN},
     messages::{Result, error, failure, warn},
+    prepare::record_end,
     rank::{self, Rank},
     watch::{Phase, Watcher, cpu_time},
 };
@@ -48,29 +49,35 @@ pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
     let settings = format!("{:?}", (steps, done.len(), latest, one_marker, one_writer, restarts));
     let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;
     let mut watcher = Watcher::new(args, folder, rank);
-    let ended = train(&mut watcher);
+    let lock = watcher.lock_folder(args.job.join_timeout.min(GRACE));
+    let ended = lock.and_then(|_lock| train(&mut watcher));
     if ended.is_err() {
         watcher.rank.group.leave();
     }
-    let is_over = matches!(ended, Ok(OK));
-    let closed = watcher.rank.close(is_over);
-    match closed.inspect_err(|e| error(e.why())) {
-        Err(_) if is_over => Ok(unsaved()),
-        _ => ended,
+    let owns_folder = watcher.rank.owns_folder();
+    let closed = watcher.rank.close(matches!(ended, Ok((OK, true))));
+    let is_stored = closed.inspect_err(|e| error(e.why())).is_ok();
+    let (code, is_saved) = ended?;
+    if !(is_saved && is_stored) {
+        return Ok(if code == OK { unsaved() } else { code });
     }
+    if owns_folder {
+        record_end(&watcher.folder.path);
+    }
+    Ok(code)
 }
 
 /// Whoever sees code 0 may delete the folder.
 fn unsaved() -> i32 {
     error(format_args!(
-        "the command has succeeded, but its newest step may be only in the folder: keep that, and \
-         save it with `tierkeep put`. The exit code is {FAILED}"
+        "the command has succeeded, but its newest step may be only in the folder. Keep that: \
+         `tierkeep put` saves a complete step by hand. The exit code is {FAILED}"
     ));
     FAILED
 }
 
-/// Returns the exit code of the command's last start, unless that hides a failure to save.
-fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
+/// Returns the exit code of the command's last start, and whether its last step was saved.
+fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     let (args, mut restarts) = (watcher.args, 0);
     loop {
         let resume_from = watcher.prepare(restarts > 0)?;
@@ -93,9 +100,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<i32> {
             }
         };
         if !matches!(watched, Ok(true)) {
-            let has_failed =
-                watched.is_err() || watcher.pending.values().any(|it| it.failed_at.is_some());
-            return Ok(if code == OK && has_failed { unsaved() } else { code });
+            return Ok((code, watched.is_ok() && !watcher.has_unsaved()));
         }
         watcher.rank.group.all_succeed(end_remains(&tag))?;
         restarts += 1;

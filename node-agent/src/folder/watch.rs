@@ -92,7 +92,7 @@ pub(super) struct Pending {
     pub(super) why: String,
     since: Duration,
     /// When tierkeep has failed to save it.
-    pub(super) failed_at: Option<Duration>,
+    failed_at: Option<Duration>,
     is_reported: bool,
 }
 
@@ -119,6 +119,8 @@ pub(super) struct Watcher<'a> {
     known_names: HashSet<String>,
     /// An entry that is no step, and has appeared after the last save or the start.
     pub(super) stranger: Option<String>,
+    /// Since the last save, the trainer has written a step below the newest checkpoint.
+    has_refused: bool,
     /// When to look again for changes in the newest step.
     recheck_at: Duration,
     /// The last read was too slow for the trainer.
@@ -144,6 +146,7 @@ impl<'a> Watcher<'a> {
             short: None,
             known_names: HashSet::new(),
             stranger: None,
+            has_refused: false,
             recheck_at: Duration::ZERO,
             is_behind: false,
             survey_cost: Duration::ZERO,
@@ -203,7 +206,8 @@ impl<'a> Watcher<'a> {
 
     /// Takes the folder as it is now for the state from which the command starts.
     pub(super) fn reset(&mut self) -> Result<()> {
-        (self.pending, self.baselines, self.short, self.stranger) = Default::default();
+        (self.pending, self.baselines, self.short, self.stranger, self.has_refused) =
+            Default::default();
         let steps = self.survey(0)?;
         self.folder.outdate_markers();
         self.known_names = self.folder.names().keys().cloned().collect();
@@ -231,6 +235,11 @@ impl<'a> Watcher<'a> {
         let first = self.newest.as_ref().map_or(0, |newest| newest.number);
         let mut steps = self.survey(first)?;
         self.report_new_names(first);
+        if let Some(newest) = &self.newest
+            && !steps.iter().any(|it| it.step.name == newest.name)
+        {
+            self.pending.remove(&newest.name); // Its changes were a deletion.
+        }
         match steps.last().and_then(|it| it.step.number) {
             Some(_) => steps.retain(|it| it.step.number >= Some(first)),
             None => drop(steps.drain(..steps.len().saturating_sub(1))),
@@ -503,6 +512,12 @@ impl<'a> Watcher<'a> {
         }
         self.baselines.retain(|name, _| is_newer(name));
         (self.newest, self.short, self.stranger) = (Some(newest), None, None);
+        self.has_refused = false;
+    }
+
+    /// Whether the step that the trainer has written last is no checkpoint.
+    pub(super) fn has_unsaved(&self) -> bool {
+        self.has_refused || !self.pending.is_empty()
     }
 
     /// Whether a step has appeared recently, and is not saved yet.
@@ -527,6 +542,7 @@ impl<'a> Watcher<'a> {
             }
             self.known_names.insert(name.clone());
             if *is_step && self.folder.number_in(name).is_some_and(|number| number < newest) {
+                self.has_refused = true;
                 error(format_args!(
                     "{name} is NOT saved, because the run is already at step {newest}: make the \
                      command resume from $TIERKEEP_RESUME_FROM, or give another RUN"
