@@ -382,6 +382,29 @@ def test_a_file_without_a_number_is_adopted_only_if_written_under_tierkeep(run, 
     assert saved_steps(run)[-1] == 2 and read(out) == {"state.json": "[1]"}
 
 
+@pytest.mark.parametrize("how", ["resumes", "starts again", "is replaced after a crash"])
+def test_a_file_without_a_number_is_kept_if_training_may_have_gone_back(run, out, how):
+    def wrap():
+        job = Wrapper(run, out, "--steps=state.json", TIERKEEP_KEEP_LAST="1")
+        job.started()
+        return job
+
+    write(out, {"state.json": "[600]"})
+    os.utime(out / "state.json", (1, 1))
+    end(wrap())
+    job = wrap()
+    if how == "resumes":
+        read(out)
+    elif how != "starts again":
+        job.kill()
+    write(out, {"state.json": "[50]"})
+    job = wrap() if job.process.returncode else job
+    end(job)
+    tierkeep("gc", run, "--keep-last=1")
+    assert saved_steps(run) == ([2] if how == "resumes" else [1, 2])
+    assert ("pinned step 1" in job.log) == (how != "resumes")
+
+
 def test_a_folder_is_refused_while_an_earlier_command_uses_it(run, out):
     (job,) = start(run, [out])
     job.process.kill()
@@ -397,6 +420,7 @@ def test_a_step_that_was_put_by_mistake_is_reported(run, out):
     assert "no .metadata" in tierkeep("put", run, 1, out / "step-1", code=1)
     tierkeep("put", run, 9, out / "step-2")
     assert "step-2 as step 9" in tierkeep("run", run, "--folder", out, "--", "true", code=1)
+    shutil.rmtree(out / "step-1")
     tierkeep("put", run, 10, out)
     (job,) = start(run, [out.with_name("new")], resumes="out")
     end(job)

@@ -35,6 +35,10 @@ pub(super) struct Position {
     pub(super) coordinator: String,
 }
 
+pub(super) fn nodes_in_variables() -> Option<String> {
+    variable(&VARIABLES.map(|pair| pair.0))
+}
+
 /// Without a `command`, only `--nodes` makes a job of several nodes.
 pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position> {
     let line = command.join(" ".as_ref()).to_string_lossy().into_owned();
@@ -65,7 +69,7 @@ pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position
     };
     let flags = ["--nnodes", "--num-nodes", "--num-machines"];
     let nodes = argument(&flags)
-        .or_else(|| variable(&VARIABLES.map(|pair| pair.0)))
+        .or_else(nodes_in_variables)
         .or_else(|| written(&flags).map(Into::into)) // What only the shell can expand is refused.
         .filter(|_| !command.is_empty());
     let nodes = number(job.nodes, nodes, "the number of nodes")?.unwrap_or(1);

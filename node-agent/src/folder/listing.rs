@@ -5,10 +5,12 @@ use std::{
     fs::{self, Metadata},
     hash::{DefaultHasher, Hash, Hasher},
     io,
-    os::unix::fs::MetadataExt,
+    mem::MaybeUninit,
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
     path::{Component, Path, PathBuf},
 };
 
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -122,6 +124,26 @@ pub(super) fn check_closed(step: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Notes what first happens to the largest file of a step. Sees only the processes of this node.
+pub(super) struct FirstUse(OwnedFd);
+
+impl FirstUse {
+    pub(super) fn watch(folder: &Path, listing: &Listing) -> Option<Self> {
+        let (name, _) = listing.iter().max_by_key(|(_, entry)| entry.bytes())?;
+        let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
+        let flags = WatchFlags::ACCESS | WatchFlags::CLOSE | WatchFlags::MODIFY;
+        inotify::add_watch(&events, folder.join(name), flags | WatchFlags::ONESHOT).ok()?;
+        Some(Self(events))
+    }
+
+    pub(super) fn was_read(self) -> bool {
+        let mut buffer = [MaybeUninit::uninit(); 1024];
+        let mut reader = inotify::Reader::new(&self.0, &mut buffer);
+        let reads = ReadFlags::ACCESS | ReadFlags::CLOSE_NOWRITE;
+        reader.next().is_ok_and(|event| event.events().intersects(reads))
+    }
 }
 
 /// Fails if a file is truncated. Returns false for a single file whose format cannot show that.

@@ -32,6 +32,22 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
             "{name} is saved as step {step}, but `tierkeep run` takes it for {number}"
         ));
     }
+    if folder.candidate(name).is_none()
+        && let Some(inner) = Folder::new(path.clone()).scan(0).unwrap_or_default().first()
+    {
+        warn(format_args!(
+            "{name} is saved as one step, but contains {}: if that is the step, give it as PATH",
+            inner.name
+        ));
+    }
+    if let Some(nodes) =
+        launcher::nodes_in_variables().filter(|it| it != "1" && args.job.nodes.is_none())
+    {
+        warn(format_args!(
+            "only this node's files are saved, but the job has {nodes} processes or nodes: if each \
+             has a folder of its own, run this on each with --nodes"
+        ));
+    }
     let mut rank = Rank::open((&args.job, config), &position, dir, &format!("{step} {name:?}"))?;
     let mut save = || {
         let index = rank.group.all_succeed(finished(&mut folder, name))?;

@@ -36,7 +36,7 @@ use crate::exit::Failure;
 
 /// This file in the folder names the start and the rank that have last used it.
 const LAST_START: &str = "start";
-const OTHER_STARTS: &str = "the nodes' folders were last used by different starts or ranks";
+const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
 
@@ -266,7 +266,8 @@ impl Watcher<'_> {
         }
         Err(failure(format!(
             "{} has steps, but none is known to be finished. The newest is {name}: {why}. If it is \
-             complete, correct the flags or save it with `tierkeep put`; if not, move the steps away",
+             complete, correct the flags or save it with `tierkeep put` (on all nodes, with \
+             --nodes); if not, move the steps away",
             self.folder.path.display()
         )))
     }

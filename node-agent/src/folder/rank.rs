@@ -132,6 +132,11 @@ impl Rank {
     }
 
     fn begin(&mut self, mut options: StartOptions, older: bool) -> Result<Option<ShardReader>> {
+        if let Some(save) = &self.save {
+            // A new attempt stops the copies of the last one.
+            let _ = save.poll(self.last_level(), false, CLOSE_ALONE);
+        }
+        self.group.gather(())?;
         options.wish.accept_older = older;
         let found = self.handle.begin(&options).map_err(|e| match e.hint() {
             Some(Hint::AcceptOlder) => {
@@ -174,9 +179,6 @@ impl Rank {
         borrowed: &Listing,
     ) -> Result<bool> {
         if self.newest >= Some(step) {
-            // The old version must outlast a crash before the new one is complete.
-            let level = self.last_level();
-            let _ = self.save.as_ref().map(|save| save.poll(level, false, CLOSE_ALONE));
             drop(self.begin(StartOptions::replacing(Step(step)), true)?.map(ShardRestore::of));
         }
         self.planner.iter_mut().for_each(|planner| planner.send("saving"));
@@ -220,6 +222,10 @@ impl Rank {
             ));
         }
         Ok(true)
+    }
+
+    pub(super) fn pin(&self, step: u64) -> Result<()> {
+        self.group.all_succeed(self.handle.pin(step, true).map_err(Into::into))
     }
 
     fn last_level(&self) -> Level {

@@ -17,7 +17,8 @@ use tierkeep::util::clock::{Clock, SystemClock};
 use super::{
     layout::{Candidate, Folder, OWN, RankFiles, check_rank_files, is_last, rank_files},
     listing::{
-        Entry, Listing, check_closed, check_formats, count_files, digest, is_contained, list,
+        Entry, FirstUse, Listing, check_closed, check_formats, count_files, digest, is_contained,
+        list,
     },
     messages::{Result, error, failure, warn},
     rank::Rank,
@@ -121,6 +122,9 @@ pub(super) struct Watcher<'a> {
     pub(super) stranger: Option<String>,
     /// Since the last save, the trainer has written a step below the newest checkpoint.
     has_refused: bool,
+    first_use: Option<FirstUse>,
+    /// The command may not have resumed from the newest checkpoint, which has no number of its own.
+    is_unread: bool,
     /// When to look again for changes in the newest step.
     recheck_at: Duration,
     /// The last read was too slow for the trainer.
@@ -147,6 +151,8 @@ impl<'a> Watcher<'a> {
             known_names: HashSet::new(),
             stranger: None,
             has_refused: false,
+            first_use: None,
+            is_unread: false,
             recheck_at: Duration::ZERO,
             is_behind: false,
             survey_cost: Duration::ZERO,
@@ -209,11 +215,18 @@ impl<'a> Watcher<'a> {
         (self.pending, self.baselines, self.short, self.stranger, self.has_refused) =
             Default::default();
         let steps = self.survey(0)?;
+        (self.first_use, self.is_unread) = (None, false);
         self.folder.outdate_markers();
         self.known_names = self.folder.names().keys().cloned().collect();
         for Sighting { step, markers, .. } in steps {
             if step.number.is_none() || step.number == self.newest.as_ref().map(|it| it.number) {
                 let (index, marked_ns) = (self.index(&step.name)?, self.marked_ns(&step.name));
+                if step.number.is_none()
+                    && self.newest.as_ref().is_some_and(|it| it.name == step.name)
+                {
+                    self.first_use = FirstUse::watch(&self.folder.path, &index.entries);
+                    self.is_unread = true;
+                }
                 let baseline = Baseline { index, markers, marked_ns, is_saved: true };
                 self.baselines.insert(step.name, baseline);
             }
@@ -391,7 +404,10 @@ impl<'a> Watcher<'a> {
                     if part.files == 0 || is_copy {
                         continue;
                     }
-                    format!("node {node} writes it too, but only node 0 was expected to")
+                    format!(
+                        "node {node} writes it too, but only node 0 was expected to (let only that \
+                         node save, or put the step's number into the name)"
+                    )
                 }
                 None if part.files == 0 => {
                     format!("node {node} has no part of it (see --one-writer)")
@@ -448,6 +464,10 @@ impl<'a> Watcher<'a> {
 
     fn save(&mut self, sighting: &Sighting, phase: Phase) -> Result<bool> {
         let (Sighting { step, markers, .. }, name) = (sighting, &sighting.step.name);
+        if self.is_unread {
+            let was_read = self.first_use.take().is_some_and(FirstUse::was_read);
+            self.is_unread = !self.rank.group.gather(was_read)?.contains(&true);
+        }
         let marked_ns = self.marked_ns(name);
         let (index, part) = self.examine(sighting, phase).unwrap_or_else(|e| {
             (Index::default(), Part { problem: Some(e.why()), is_changed: true, ..Part::default() })
@@ -473,12 +493,10 @@ impl<'a> Watcher<'a> {
         let nothing = Index { name: name.clone(), ..Index::default() };
         let writes = self.rank.owners[own] == 0 || !self.has_one_writer(step);
         let number = step.number.unwrap_or(self.newest.as_ref().map_or(1, |it| it.number + 1));
-        let saved = self.rank.save(
-            number,
-            &self.folder.path,
-            if writes { &index } else { &nothing },
-            &self.borrowed,
-        );
+        let files_to_save = if writes { &index } else { &nothing };
+        let saved = self.keep_newest(step, phase).and_then(|()| {
+            self.rank.save(number, &self.folder.path, files_to_save, &self.borrowed)
+        });
         let is_saved = matches!(saved, Ok(true));
         self.is_behind = !is_saved;
         match saved {
@@ -499,6 +517,30 @@ impl<'a> Watcher<'a> {
         let baseline = Baseline { index, markers: markers.clone(), marked_ns, is_saved };
         self.baselines.insert(name.clone(), baseline);
         Ok(is_saved)
+    }
+
+    /// Pins the newest checkpoint if `step` may be earlier in training. Without a number of its own it gets a
+    /// higher one all the same, and retention would delete the most advanced version.
+    fn keep_newest(&mut self, step: &Candidate, phase: Phase) -> Result<()> {
+        let is_doubtful = step.number.is_none() && (self.is_unread || phase == Phase::NotStarted);
+        let Some(Newest { number, name, .. }) = self.newest.as_ref().filter(|_| is_doubtful) else {
+            return Ok(());
+        };
+        self.rank.pin(*number)?;
+        self.is_unread = false;
+        let why = match phase {
+            Phase::NotStarted => {
+                "the folder has a later version, which tierkeep did not see being written"
+            }
+            _ => {
+                "the command has overwritten it without reading it, so it has probably NOT resumed"
+            }
+        };
+        warn(format_args!(
+            "pinned step {number}, the last checkpoint of {name}, because {why}. `tierkeep restore \
+             --step {number}` gives it back, and `tierkeep pin --remove` releases it"
+        ));
+        Ok(())
     }
 
     fn advance(&mut self, newest: Newest) {
