@@ -178,7 +178,7 @@ def test_pickles_and_arrays_that_are_written_in_place_count_when_complete(run, o
     for cut, expected in ((1, "format does not show"), (0, "as step 1")):
         with path.open("wb") as file:
             np.save(file, array) if protocol == "npy" else pickle.dump(state, file, protocol)
-            file.truncate(file.tell() - cut)
+            file.truncate(file.seek(0, os.SEEK_END) - cut)
         job.expect("is truncated" if cut and protocol == "npy" else expected)
     end(job)
 
