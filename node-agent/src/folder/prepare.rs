@@ -25,7 +25,7 @@ use tierkeep::{
 };
 
 use super::{
-    layout::{OWN, Pointer},
+    layout::{Candidate, OWN, Pointer},
     listing::{Entry, Listing, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, failure, info, warn},
     shard::FileShard,
@@ -270,6 +270,30 @@ impl Watcher<'_> {
              --nodes); if not, move the steps away",
             self.folder.path.display()
         )))
+    }
+
+    /// Pins the newest checkpoint if `step` may be earlier in training. Without a number of its own it gets a
+    /// higher one all the same, and retention would delete the most advanced version.
+    pub(super) fn keep_newest(&mut self, step: &Candidate, phase: Phase) -> Result<()> {
+        let is_doubtful = step.number.is_none() && (self.is_unread || phase == Phase::NotStarted);
+        let Some(Newest { number, name, .. }) = self.newest.as_ref().filter(|_| is_doubtful) else {
+            return Ok(());
+        };
+        self.rank.pin(*number)?;
+        self.is_unread = false;
+        let why = match phase {
+            Phase::NotStarted => {
+                "the folder has a later version, which tierkeep did not see being written"
+            }
+            _ => {
+                "the command has overwritten it without reading it, so it has probably NOT resumed"
+            }
+        };
+        warn(format_args!(
+            "pinned step {number}, the last checkpoint of {name}, because {why}. `tierkeep restore \
+             --step {number}` gives it back, and `tierkeep pin --remove` releases it"
+        ));
+        Ok(())
     }
 
     /// Moves aside what the trainer must not resume from.

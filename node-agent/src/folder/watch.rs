@@ -124,7 +124,7 @@ pub(super) struct Watcher<'a> {
     has_refused: bool,
     first_use: Option<FirstUse>,
     /// The command may not have resumed from the newest checkpoint, which has no number of its own.
-    is_unread: bool,
+    pub(super) is_unread: bool,
     /// When to look again for changes in the newest step.
     recheck_at: Duration,
     /// The last read was too slow for the trainer.
@@ -517,30 +517,6 @@ impl<'a> Watcher<'a> {
         let baseline = Baseline { index, markers: markers.clone(), marked_ns, is_saved };
         self.baselines.insert(name.clone(), baseline);
         Ok(is_saved)
-    }
-
-    /// Pins the newest checkpoint if `step` may be earlier in training. Without a number of its own it gets a
-    /// higher one all the same, and retention would delete the most advanced version.
-    fn keep_newest(&mut self, step: &Candidate, phase: Phase) -> Result<()> {
-        let is_doubtful = step.number.is_none() && (self.is_unread || phase == Phase::NotStarted);
-        let Some(Newest { number, name, .. }) = self.newest.as_ref().filter(|_| is_doubtful) else {
-            return Ok(());
-        };
-        self.rank.pin(*number)?;
-        self.is_unread = false;
-        let why = match phase {
-            Phase::NotStarted => {
-                "the folder has a later version, which tierkeep did not see being written"
-            }
-            _ => {
-                "the command has overwritten it without reading it, so it has probably NOT resumed"
-            }
-        };
-        warn(format_args!(
-            "pinned step {number}, the last checkpoint of {name}, because {why}. `tierkeep restore \
-             --step {number}` gives it back, and `tierkeep pin --remove` releases it"
-        ));
-        Ok(())
     }
 
     fn advance(&mut self, newest: Newest) {
