@@ -156,7 +156,7 @@ fn restore_falls_back_to_another_copy_if_one_is_damaged() {
 
 #[test]
 fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
-    for is_truncated in [true, false] {
+    for damage in ["truncated", "no manifest", "flipped"] {
         let places = Places::new();
         let ckpt = places.open();
         resume(&ckpt, &SMALL).unwrap();
@@ -166,8 +166,10 @@ fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
         places.settle();
         places.wipe_ram();
         let payload = payload_of(&places.destination(), 1);
-        if is_truncated {
+        if damage == "truncated" {
             common::truncate(&payload);
+        } else if damage == "no manifest" {
+            std::fs::remove_file(payload.with_file_name("rank-000000.json")).unwrap();
         } else {
             flip(&payload, 8 * 9000);
             // Only reading finds a flipped bit. Later starts skip that step.

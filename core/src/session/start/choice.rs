@@ -14,7 +14,7 @@ use super::{
     deleted::is_deleted,
     deleted_step::DeletedStep,
     doubt::{Doubt, Situation},
-    evidence::{Evidence, has_shards},
+    evidence::Evidence,
     histories::{Conflict, SET_ASIDE_MAX},
     identity::{self, Identity},
     overtaken, rescue,
@@ -272,9 +272,8 @@ fn all_damaged(
     let tiers = answering(tiers, request, &mut Vec::new())?;
     let found = survey(&tiers)?;
     let lineage = lineage_of(&tiers, &found, attempts)?;
-    let was_committed = |it: &CheckpointListing| {
-        it.sealed() && !it.deleted() && has_shards(it) && lineage.contains(&it.key)
-    };
+    let was_committed =
+        |it: &CheckpointListing| it.sealed() && !it.deleted() && lineage.contains(&it.key);
     Ok(found.iter().any(was_committed).then(|| Error::Shared {
         kind: ErrorKind::Corrupt,
         message: format!(
