@@ -249,7 +249,9 @@ def test_only_a_first_step_that_was_begun_under_tierkeep_is_moved_aside(run, out
 
 
 def test_a_restart_kills_the_workers_that_the_command_has_left_behind(run, out):
-    script = 'setsid sleep 600 >/dev/null 2>&1 & echo "worker $!"; read code; exit $code'
+    # The worker announces itself, because a process has no environment in the middle of an exec.
+    worker = 'echo "worker $$"; exec >/dev/null 2>&1; kill -STOP $$'
+    script = f"setsid sh -c '{worker}' & read code; exit $code"
     job = Wrapper(run, out, "--restarts=1", command=("sh", "-c", script))
     first = os.pidfd_open(int(job.expect("worker ").split()[1]))
     job.exit(1)

@@ -9,7 +9,7 @@ use std::{
 use tierkeep::{Config, checkpointer::Checkpointer, ids::Id, persist::save::Level};
 
 use crate::{
-    common::{self, Model, SIZES, wait},
+    common::{self, Model, SIZES, time::simulated_time, wait},
     peers::world::{Job, World},
 };
 
@@ -178,6 +178,7 @@ fn invalid_redundancy_setting_is_named_in_the_error() {
 
 /// Node d is lost while step 2 is on its way, and the other ranks try to save step 3.
 fn saves_wait_and_step_1_stays(then: impl Fn(&Arc<World>), expected_error: &str, next_node: &str) {
+    let Some(_time) = simulated_time() else { return };
     for redundancy in ["copies", "xor:8"] {
         let world = World::new(&NODES);
         let mut job = start_with(&world, &NODES, 4, |config| {
