@@ -131,7 +131,7 @@ fn summary(context: &Context<'_>, data: &Data) -> i32 {
             if lost {
                 format!(
                     "a resume from such a step fails once, and later ones skip it. Until then the status \
-                     and `tierkeep ls {}` still count it, so pin an older step that is good",
+                     and `tierkeep ls {}` still count it, so pin a step that is good, if there is one",
                     shell_word(context.dest)
                 )
             } else {

@@ -97,7 +97,8 @@ impl RamShards {
         if warns_silent && !here.is_empty() {
             let text = format!(
                 "{step} has waited {} s for {}: a checkpoint is complete only when every rank has saved \
-                 it, so call save on every rank, also with `ranks=[0]`",
+                 it, so call save on every rank, also with `ranks=[0]`. If you do, look for a failed \
+                 save in the other ranks' logs",
                 silent_for.as_secs(),
                 ranks(&here),
             );
