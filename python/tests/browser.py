@@ -110,6 +110,7 @@ class Tab:
 
     def open(self, url: str) -> dict[str, Any]:
         """Goes there; the data that the page drew first."""
+        self.page.goto("about:blank")  # Otherwise the answer may be to a poll of the previous page.
         with self.page.expect_response("**/status.json") as answer:
             self.page.goto(url)
         data: dict[str, Any] = answer.value.json()
