@@ -233,20 +233,23 @@ fn close_does_not_wait_for_an_open_restore_handle() {
 
 #[test]
 fn memory_stays_inside_the_budget() {
+    // Room for two slots and the run's small records, but not for a third slot.
+    const BUDGET: u64 = 1_000_000;
+    let sizes = [400_000];
     let places = Places::new();
     let mut config = places.alone();
-    config.ram_bytes_max = Some(104_096);
+    config.ram_bytes_max = Some(BUDGET);
     let ckpt = Checkpointer::open(config).unwrap();
-    resume(&ckpt, &SMALL).unwrap();
+    resume(&ckpt, &sizes).unwrap();
     for step in 1..20 {
-        wait(&Model::at(0, &SMALL, step).save(&ckpt, step).unwrap(), Level::Ram);
+        wait(&Model::at(0, &sizes, step).save(&ckpt, step).unwrap(), Level::Ram);
         let used: u64 = files(places.ram())
             .iter()
             .map(|f| std::fs::metadata(places.ram().join(f)).map_or(0, |m| m.len()))
             .sum();
-        assert!(used < 100_000 + 8192, "{used} bytes: {:?}", files(places.ram()));
+        assert!(used <= BUDGET, "{used} bytes: {:?}", files(places.ram()));
     }
-    let error = ckpt.prepare(&Model::new(0, &[90_000]).state(0).tensors).unwrap_err();
+    let error = ckpt.prepare(&Model::new(0, &[900_000]).state(0).tensors).unwrap_err();
     assert!(error.to_string().contains("2 slots x"), "{error}");
 }
 
