@@ -184,6 +184,47 @@ fn run_whose_checkpoints_are_all_damaged_starts_at_step_0_only_with_fresh() {
 }
 
 #[test]
+fn committed_step_without_its_seal_and_a_manifest_does_not_start_at_step_0() {
+    let places = Places::new();
+    let ranks = [0, 1].map(|rank| Checkpointer::open(places.config_of(rank, 2)).unwrap());
+    for ckpt in &ranks {
+        resume(ckpt, &SMALL).unwrap();
+    }
+    let saves = [0, 1].map(|rank| Model::at(rank, &SMALL, 1).save(&ranks[rank as usize], 1));
+    for save in saves {
+        wait(&save.unwrap(), Level::Disk);
+    }
+    ranks.iter().for_each(close);
+    drop(ranks);
+    places.settle();
+    places.wipe_ram();
+    let payload = payload_of(&places.destination(), 1);
+    for file in ["CHECKPOINT.json", "rank-000001.json"] {
+        std::fs::remove_file(payload.with_file_name(file)).unwrap();
+    }
+    let error = resume(&places.open(), &SMALL).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
+    assert!(["step 1", "fresh=True"].iter().all(|it| error.chain().contains(it)), "{error}");
+}
+
+#[test]
+fn close_keeps_the_memory_if_the_last_step_was_deleted_from_disk() {
+    let places = Places::new();
+    let ckpt = places.open();
+    resume(&ckpt, &SMALL).unwrap();
+    wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
+    let payload = payload_of(&places.destination(), 1);
+    std::fs::remove_dir_all(payload.ancestors().nth(2).unwrap()).unwrap();
+    close(&ckpt);
+    // An agent checks after its trainer has left, and writes to its own log.
+    let is_logged = common::events(&ckpt).iter().any(|event| event.contains("no longer in"));
+    assert!(is_logged || places.is_hosted());
+    drop(ckpt);
+    places.settle();
+    assert_eq!(resume(&places.open(), &SMALL).unwrap(), 1);
+}
+
+#[test]
 fn a_save_that_fails_does_not_kill_training_and_is_never_silent() {
     let places = Places::new();
     let mut config = places.alone();

@@ -16,10 +16,11 @@ use super::{
     run::{Running, Worker},
 };
 use crate::{
-    catalog::survey::has_lost_payload,
+    catalog::survey::{has_lost_payload, has_manifest},
     error::{Error, Result},
-    format::paths::CheckpointKey,
-    ids::Rank,
+    format::paths::{ATTEMPTS, CheckpointKey},
+    ids::{AttemptRef, Rank},
+    persist::Persister,
     session::{CloseMode, context::RankStorage, wait_for_late_ranks},
     tier::disk::DiskTier,
     util::{
@@ -83,6 +84,37 @@ impl LocalSession {
         !has_saved && !persister.is_busy() && !persister.is_fenced()
     }
 
+    /// Whether the disk still has what it had of `key`, the newest checkpoint. Logs an error if not, unless
+    /// the whole run was deleted.
+    fn check_disk_copy(
+        &self,
+        persister: &Persister,
+        attempt: &AttemptRef,
+        key: &CheckpointKey,
+    ) -> bool {
+        let (config, disk) = (&self.storage.config, &*self.storage.disk);
+        let step = Some(key.step.0);
+        let is_only_on_disk = config.saves()
+            && key.attempt.is(attempt)
+            && persister.sealed() == step
+            && persister.in_bucket() != step;
+        let is_gone = has_lost_payload(disk, key)
+            || (is_only_on_disk
+                && has_manifest(disk, key, Rank(config.rank)).is_ok_and(|is_there| !is_there)
+                && disk.list(ATTEMPTS).is_ok_and(|records| !records.is_empty()));
+        if is_gone {
+            let text = format!(
+                "files of {} are no longer in {}, so its copy in memory is kept. Copy it before this \
+                 node restarts: `tierkeep restore {} --to FOLDER`",
+                key.step,
+                config.home().display(),
+                config.destination.display()
+            );
+            self.storage.event_log.error("disk_copy_gone", step, text);
+        }
+        !is_gone
+    }
+
     /// Deletes the files that the disk keeps for the next save. That includes those of other ranks, because
     /// the leader may retire their files after they have closed.
     pub(crate) fn drop_retired(&self) {
@@ -136,6 +168,7 @@ impl LocalSession {
             // A rank that no longer saves does not know whether another one has copied its shard yet.
             let stays = running.parent_stays_in_ram || !self.storage.config.saves();
             let parent = running.record.parent.filter(|_| stays).map(|parent| parent.key());
+            let attempt = running.record.attempt;
             let has_time = ending == CloseMode::Done && !self.storage.is_hosted;
             let stopped = running.join(&self.storage, if has_time { DONE_WAIT } else { STOP_WAIT });
             if let Err(e) = &stopped {
@@ -159,7 +192,7 @@ impl LocalSession {
                 self.drop_retired();
             }
             if is_finished
-                && durable.is_some_and(|key| !has_lost_payload(&*self.storage.disk, &key))
+                && durable.is_some_and(|key| self.check_disk_copy(&persister, &attempt, &key))
                 && let Err(e) =
                     self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {

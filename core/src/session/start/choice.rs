@@ -28,7 +28,7 @@ use crate::{
             RestorableCache, ResumePoint, ResumeRequest, answering, decide, decide_before,
             decide_once, lineage_of,
         },
-        survey::{CheckpointListing, survey},
+        survey::survey,
     },
     error::{Error, ErrorKind, Hint, Result},
     ids::Id,
@@ -229,7 +229,7 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
     let mut refusal = overtaken::refusal(around, &evidence, &attempts, deleted.or(chosen.as_ref()))
         .filter(|_| !is_named || deleted.is_some());
     if refusal.is_none() && chosen.is_none() && !is_named {
-        refusal = all_damaged(&tiers, &attempts, &options.wish, &decided)?;
+        refusal = all_damaged(storage, &tiers, &attempts, &options.wish, &decided)?;
     }
     let doubt = match is_named {
         true => situation.doubt_of_nodes(),
@@ -261,27 +261,34 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
 
 /// For a start that has chosen no checkpoint: its error, if it has skipped one that was committed.
 fn all_damaged(
+    storage: &RankStorage,
     tiers: &[&dyn Tier],
     attempts: &Attempts,
     request: &ResumeRequest,
     decided: &ResumePoint,
 ) -> Result<Option<Error>> {
-    if decided.passed_over.is_empty() {
-        return Ok(None);
-    }
+    let Some(last) = attempts.newest() else { return Ok(None) };
     let tiers = answering(tiers, request, &mut Vec::new())?;
     let found = survey(&tiers)?;
     let lineage = lineage_of(&tiers, &found, attempts)?;
-    let was_committed =
-        |it: &CheckpointListing| it.sealed() && !it.deleted() && lineage.contains(&it.key);
-    Ok(found.iter().any(was_committed).then(|| Error::Shared {
-        kind: ErrorKind::Corrupt,
-        message: format!(
-            "the run has checkpoints, but none can be restored ({}). Put good copies of these files \
-             back and run `tierkeep verify`, or start at step 0 with fresh=True",
+    let decisions = rescue::decisions_of(storage, last);
+    for it in found.iter().rev().filter(|it| !it.deleted() && lineage.contains(&it.key)) {
+        let (key, is_skipped) = (&it.key, !decided.passed_over.is_empty());
+        // Several ranks also record a commit beside the checkpoint, which shows that its seal was lost.
+        let why = if it.sealed() && is_skipped {
             decided.passed_over.join("; ")
-        ),
-    }))
+        } else if key.attempt.is(&last.attempt) && decisions.was_sealed(key.step.0)? {
+            format!("{} was committed, but files of it are missing", key.step)
+        } else {
+            continue;
+        };
+        let message = format!(
+            "the run has checkpoints, but none can be restored ({why}). Put good copies of these files \
+             back and run `tierkeep verify`, or start at step 0 with fresh=True"
+        );
+        return Ok(Some(Error::Shared { kind: ErrorKind::Corrupt, message }));
+    }
+    Ok(None)
 }
 
 /// Fails if the chosen checkpoint is not the newest, because only a rollback may go back.
