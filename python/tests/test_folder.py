@@ -94,6 +94,7 @@ def test_fewer_files_count_once_the_next_step_or_done_confirms_them(run, out, fl
     job.expect(f"saved step-{saved}")
     end(job)
     assert saved_steps(run) == [1, saved]
+    assert ("step-2 was saved with 2 files" in job.log) == bool(flags)
 
 
 @pytest.mark.parametrize(
@@ -218,20 +219,86 @@ def test_steps_of_another_layout_than_the_run_are_reported(run, out):
     write(out, step(1))
     (job,) = start(run, [out], "--done=DONE", resumes="step-1")
     write(out, {"checkpoint-5/DONE": ""})
-    end(job)
+    end(job, is_saved=False)
     assert "checkpoint-5 and others like it are NOT saved" in job.log
     assert "found no new step" in job.log
 
 
-def test_a_start_does_not_replace_last_ckpt_by_a_file_that_lightning_would_not_find(run, out):
-    def save(name, number):
-        write(out, {f"{name}/meta.pt": pickle.dumps({"global_step": number}).decode("latin-1")})
+def write_lightning_step(out, name, number):
+    write(out, {f"{name}/meta.pt": pickle.dumps({"global_step": number}).decode("latin-1")})
 
-    save("last.ckpt", 1)
+
+def test_a_start_does_not_replace_last_ckpt_by_a_file_that_lightning_would_not_find(run, out):
+    write_lightning_step(out, "last.ckpt", 1)
     end(*start(run, [out], resumes="last.ckpt"))
-    save("epoch=1-step=2.ckpt", 2)
+    write_lightning_step(out, "epoch=1-step=2.ckpt", 2)
     end(*start(run, [out], resumes="last.ckpt"))
     assert saved_steps(run) == [1] and aside(out) == {}
+
+
+@pytest.mark.parametrize("is_updated", [True, False])
+def test_a_last_step_that_is_newer_than_last_ckpt_fails_the_job(run, out, is_updated):
+    write_lightning_step(out, "last.ckpt", 1)
+    (job,) = start(run, [out], resumes="last.ckpt")
+    write_lightning_step(out, "epoch=1-step=2.ckpt", 2)
+    if is_updated:
+        write_lightning_step(out, "last.ckpt", 2)
+    end(job, is_saved=is_updated)
+
+
+def test_two_lightning_checkpoints_of_one_step_are_each_saved_once(run, out):
+    (job,) = start(run, [out])
+    for time, name in enumerate(["epoch=0-step=5.ckpt", "epoch=0-step=5-v1.ckpt"]):
+        write_lightning_step(out, "new", 5)
+        os.utime(out / "new/meta.pt", (time, time))
+        (out / "new").rename(out / name)
+        job.expect(f"saved {name}")
+    end(job)
+    assert job.log.count("as step 5") == 2
+
+
+def test_a_second_file_with_the_number_of_a_saved_step_fails_the_job(run, out):
+    (job,) = start(run, [out], "--steps=*-{step}.json")
+    write(out, {"model-5.json": "[]"})
+    job.expect("saved model-5.json")
+    write(out, {"optimizer-5.json": "[]"})
+    job.expect("model-5.json has the same number")
+    end(job, is_saved=False)
+
+
+@pytest.mark.parametrize("how", ["link", "renamed"])
+def test_a_last_step_that_is_a_link_or_is_renamed_at_once_fails_the_job(run, out, tmp_path, how):
+    write(out, step(1))
+    (job,) = start(run, [out], *DONE, resumes="step-1")
+    if how == "link":
+        write(tmp_path, step(2))
+        (out / "step-2").symlink_to(tmp_path / "step-2")
+    else:
+        write(out, {"step-2/weights": "w"})
+        (out / "step-2").rename(out / "final")
+    end(job, is_saved=False)
+    assert how in job.log.partition("step-2 is NOT saved")[2]
+
+
+def test_a_latest_link_with_an_absolute_path_follows_the_step_to_another_folder(run, out, tmp_path):
+    write(out, step(1))
+    (out / "latest").symlink_to(out / "step-1")
+    (out / "last_checkpoint").write_text(f"{out}/step-1\n")
+    tierkeep("put", run, 1, out / "step-1")
+    tierkeep("restore", run, "--to", copy := tmp_path / "copy")
+    assert (copy / "latest").readlink() == copy / "step-1"
+    assert (copy / "last_checkpoint").read_text() == f"{copy}/step-1\n"
+
+
+def test_a_run_does_not_take_the_steps_of_another_run_in_its_folder(run, out, tmp_path):
+    write(out, step(1))
+    end(*start(run, [out], *DONE, resumes="step-1"))
+    (job,) = start(tmp_path / "other", [out], *DONE, resumes="step-1")
+    write(out, step(9))
+    end(job)
+    assert "under another RUN" in tierkeep("run", run, "--folder", out, *DONE, "--", "true", code=1)
+    tierkeep("put", run, 9, out / "step-9")
+    end(*start(run, [out], *DONE, resumes="step-9"))
 
 
 def test_only_a_first_step_that_was_begun_under_tierkeep_is_moved_aside(run, out):

@@ -104,6 +104,8 @@ pub(super) struct Candidate {
     /// Of the file, or of the marker inside the folder.
     pub(super) modified_ns: i64,
     pub(super) is_file: bool,
+    /// A link to something that is no step. It never counts as finished.
+    pub(super) is_link: bool,
     /// When the marker was written.
     pub(super) marked_ns: Option<i64>,
 }
@@ -133,6 +135,23 @@ impl Pointer {
         is_small.then(|| fs::read_to_string(path).ok().map(Self::Text))?
     }
 
+    /// The same, but an absolute path of `step` in another folder becomes that in `folder`.
+    pub(super) fn relocated(&self, folder: &Path, step: &str) -> Self {
+        let (Self::Text(text) | Self::Link(text)) = self;
+        let (old, new) = (text.trim(), folder.canonicalize().ok());
+        let is_path = old.starts_with('/') && !old.contains('\n') && self.target() == step;
+        let has_moved = Path::new(old).parent().and_then(|dir| dir.canonicalize().ok()) != new;
+        let new = new.filter(|_| is_path && has_moved).map(|folder| folder.join(step));
+        match new.as_ref().and_then(|path| path.to_str()) {
+            Some(new) => self.with_text(text.replacen(old, new, 1)),
+            None => self.clone(),
+        }
+    }
+
+    fn with_text(&self, text: String) -> Self {
+        if let Self::Text(_) = self { Self::Text(text) } else { Self::Link(text) }
+    }
+
     /// The name or the number of the step.
     fn target(&self) -> &str {
         let (Self::Text(text) | Self::Link(text)) = self;
@@ -152,14 +171,17 @@ pub(super) struct Folder {
     events: Option<OwnedFd>,
     /// Entries that were renamed into place, and not written to since.
     renamed: HashSet<String>,
+    /// The old names of renamed entries, which no scan may have seen.
+    pub(super) former_names: Vec<String>,
     /// The versions of the entries at the command's start. None of them marks a step beside it.
     pub(super) outdated: HashSet<u64>,
 }
 
 impl Folder {
     pub(super) fn new(path: PathBuf) -> Self {
-        let (layouts, (names, renamed, outdated)) = (known_layouts(), Default::default());
-        Self { path, layouts, is_described: false, names, events: None, renamed, outdated }
+        let (names, renamed, former_names, outdated) = Default::default();
+        let (layouts, is_described) = (known_layouts(), false);
+        Self { path, layouts, is_described, names, events: None, renamed, former_names, outdated }
     }
 
     /// Checks the flags, and creates the folder.
@@ -260,17 +282,23 @@ impl Folder {
                 Some(name) if event.events().contains(ReadFlags::MOVED_TO) => {
                     self.renamed.insert(name);
                 }
-                Some(name) => drop(self.renamed.remove(&name)),
+                Some(name) => {
+                    self.renamed.remove(&name);
+                    if event.events().contains(ReadFlags::MOVED_FROM) {
+                        self.former_names.push(name);
+                    }
+                }
                 None => self.renamed.clear(), // Events were lost.
             }
         }
     }
 
-    /// The first pattern of the known layout that `name` belongs to, whichever layout the run has.
-    pub(super) fn known_pattern(&self, name: &str) -> Option<String> {
+    /// The first pattern of the known layout that `name` belongs to, whichever layout the run has, and its
+    /// number there.
+    pub(super) fn known_pattern(&self, name: &str) -> Option<(String, Option<u64>)> {
         let all = Self::new(self.path.clone());
         let (layout, _) = all.find(name).filter(|_| !self.is_described)?;
-        all.candidate(name).map(|_| layout.patterns[0].clone())
+        all.candidate(name).map(|step| (layout.patterns[0].clone(), step.number))
     }
 
     /// Whether the folder `name` has got all its files at once.
@@ -288,9 +316,11 @@ impl Folder {
     pub(super) fn candidate(&self, name: &str) -> Option<Candidate> {
         let (path, (layout, digits)) = (self.path.join(name), self.find(name)?);
         let metadata = path.symlink_metadata().ok()?;
-        let is_file = metadata.is_file();
+        let (is_file, is_link) = (metadata.is_file(), metadata.is_symlink());
         let may_be_file = self.is_described || name.contains('.');
-        if !(metadata.is_dir() || is_file && may_be_file) {
+        let is_alias = |link: Pointer| link.target() != name && self.find(link.target()).is_some();
+        let is_foreign_link = is_link && !Pointer::read(&path).is_some_and(is_alias);
+        if !(metadata.is_dir() || is_file && may_be_file || is_foreign_link) {
             return None;
         }
         let (modified, marked) = (std::cell::Cell::new(0), std::cell::Cell::new(None));
@@ -308,6 +338,7 @@ impl Folder {
         };
         let mut number = digits.parse().ok();
         let marker = layout.markers.iter().find_map(|marker| match marker {
+            _ if is_link => None,
             Marker::Files(files) => files.iter().try_fold(0, |sum, file| {
                 let dir = if file.contains(STEP) { &self.path } else { &path };
                 Some(sum ^ version(&dir.join(file.replace(STEP, digits)))?)
@@ -333,7 +364,8 @@ impl Folder {
         }
         let modified_ns = if is_file { modified_ns(&metadata) } else { modified.get() };
         let marked_ns = marker.and(marked.get());
-        Some(Candidate { name: name.into(), number, marker, modified_ns, is_file, marked_ns })
+        let name = name.into();
+        Some(Candidate { name, number, marker, modified_ns, is_file, is_link, marked_ns })
     }
 
     /// Why the step `name` does not count as marked.
@@ -380,13 +412,8 @@ impl Folder {
                 _ => return is_marker.then_some(found),
             };
             let (Pointer::Text(text) | Pointer::Link(text)) = &found;
-            let text =
-                text.rsplit_once(old).map(|(before, after)| [before, &new, after].concat())?;
-            Some(if let Pointer::Text(_) = found {
-                Pointer::Text(text)
-            } else {
-                Pointer::Link(text)
-            })
+            let (before, after) = text.rsplit_once(old)?;
+            Some(found.with_text([before, &new, after].concat()))
         };
         self.names.keys().filter_map(|file| Some((file.clone(), pointer(file)?))).collect()
     }

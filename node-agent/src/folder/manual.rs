@@ -24,7 +24,7 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
     let config = rank::configure(cli, &args.job)?;
     let path = args.path.canonicalize().at("open", &args.path)?;
     let (dir, name) = (path.parent().zip(path.file_name().and_then(|name| name.to_str())))
-        .filter(|_| !config.home().starts_with(&path))
+        .filter(|_| !rank::real_home(&config).starts_with(&path))
         .ok_or_else(|| failure("PATH must have a name in UTF-8, and must not contain RUN"))?;
     let mut folder = Folder::new(dir.into());
     if let Some(number) = folder.number_in(name).filter(|number| *number != step) {

@@ -18,6 +18,7 @@ mod supervise;
 mod manual;
 mod prepare;
 mod watch;
+mod unsaved;
 mod child;
 
 mod rank;

@@ -5,6 +5,7 @@
 //! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
 //! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
 //!   come from different starts, or it has no number and was not written under tierkeep.
+//! - A run that has a checkpoint takes no step that was written under another run.
 
 use std::{
     fs,
@@ -36,6 +37,8 @@ use crate::exit::Failure;
 
 /// This file in the folder names the start and the rank that have last used it.
 const LAST_START: &str = "start";
+/// This file has the id of the run that has last used the folder.
+const LAST_RUN: &str = "run";
 const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
@@ -150,6 +153,7 @@ impl Watcher<'_> {
         if is_foreign {
             newer.clear();
         }
+        group.all_succeed(self.check_same_run(&newer))?;
         self.borrowed.clear();
         let start = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
         let starts = group.gather(start)?;
@@ -181,6 +185,19 @@ impl Watcher<'_> {
             (None, _) => info("the run has no checkpoint yet"),
         }
         Ok(true)
+    }
+
+    fn check_same_run(&self, newer: &[Sighting]) -> Result<()> {
+        let last = fs::read_to_string(self.folder.path.join(OWN).join(LAST_RUN));
+        let is_other = self.newest.is_some() && last.is_ok_and(|id| id != self.rank.run_id());
+        match newer.first().filter(|_| is_other) {
+            Some(it) => Err(failure(format!(
+                "{} was written under another RUN, and is newer than this run's checkpoint: give \
+                 each run its own --folder, or save it with `tierkeep put` to continue from it",
+                self.folder.path.join(&it.step.name).display()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// The restored files that belong to a node with another folder.
@@ -260,7 +277,7 @@ impl Watcher<'_> {
     /// `is_ours`, because it was begun under tierkeep, is known to be the remains of a crash.
     fn check_understood(&self, steps: &[Sighting], is_ours: bool) -> Result<()> {
         let Some(name) = steps.first().map(|it| &it.step.name) else { return Ok(()) };
-        let why = self.pending.get(name).map_or(OTHER_STARTS, |pending| &pending.why);
+        let why = self.unsaved.pending.get(name).map_or(OTHER_STARTS, |pending| &pending.why);
         if is_ours && steps.len() == 1 && why != UNPROVEN {
             return Ok(());
         }
@@ -302,7 +319,7 @@ impl Watcher<'_> {
         for sighting in steps.iter().filter(|it| newest.is_none_or(|new| new.name != it.step.name))
         {
             let (name, number) = (&sighting.step.name, sighting.step.number);
-            let why = if let Some(pending) = self.pending.get(name) {
+            let why = if let Some(pending) = self.unsaved.pending.get(name) {
                 pending.why.clone()
             } else if number > newest.map(|newest| newest.number) {
                 OTHER_STARTS.into()
@@ -349,6 +366,7 @@ impl Watcher<'_> {
             }
             fs::create_dir_all(&own).at("create", &own)?;
             write_note(&own.join(UNFINISHED), b"")?;
+            write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;
             write_note(
                 &own.join(LAST_START),
                 self.start_text(id, self.rank.group.rank).as_bytes(),

@@ -1,6 +1,11 @@
 //! This node as one rank of an ordinary run.
 
-use std::{path::Path, sync::mpsc, thread::JoinHandle, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::mpsc,
+    thread::JoinHandle,
+    time::Duration,
+};
 
 use tierkeep::{
     Checkpointer, Config, Hint, Level, Save, StartOptions,
@@ -55,6 +60,13 @@ pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     config.never_skips = true;
     config.check()?;
     Ok(config)
+}
+
+/// The run's directory, which may not exist yet, without links and `..`.
+pub(super) fn real_home(config: &Config) -> PathBuf {
+    let home = config.home();
+    let real = |dir: &Path| Some(dir.canonicalize().ok()?.join(home.strip_prefix(dir).ok()?));
+    home.ancestors().find_map(real).unwrap_or_else(|| home.clone())
 }
 
 pub(super) struct Rank {
@@ -117,6 +129,11 @@ impl Rank {
 
     pub(super) fn has_one_folder(&self) -> bool {
         self.owners.iter().all(|owner| *owner == 0)
+    }
+
+    /// Empty before the first attempt.
+    pub(super) fn run_id(&self) -> String {
+        self.handle.attempt().map(|record| record.run_id.to_string()).unwrap_or_default()
     }
 
     /// Begins an attempt. Returns this node's shard of the newest checkpoint.

@@ -37,11 +37,7 @@ pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
     let position = launcher::position(&args.job, &args.command)?;
     let config = rank::configure(cli, &args.job)?;
     let folder = Folder::described_by(args)?;
-    let home = config.home();
-    let real = home
-        .ancestors()
-        .find_map(|dir| Some(dir.canonicalize().ok()?.join(home.strip_prefix(dir).ok()?)));
-    if real.is_some_and(|run| folder.path.starts_with(run)) {
+    if folder.path.starts_with(rank::real_home(&config)) {
         let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
         return Err(Failure::own(USAGE, "--folder is inside RUN", hint));
     }
@@ -100,7 +96,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
             }
         };
         if !matches!(watched, Ok(true)) {
-            return Ok((code, watched.is_ok() && !watcher.has_unsaved()));
+            return Ok((code, watched.is_ok() && !watcher.unsaved.has_last_step()));
         }
         watcher.rank.group.all_succeed(end_remains(&tag))?;
         restarts += 1;
@@ -150,10 +146,10 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
                 has_saved = true;
             }
             let _ = is_recorded || watcher.record_start(id).is_ok();
-            for (name, step) in &watcher.pending {
+            for (name, step) in &watcher.unsaved.pending {
                 error(format_args!("{name} is NOT saved: {}", step.why));
             }
-            if !has_saved && (watcher.newest.is_none() || watcher.stranger.is_some()) {
+            if !has_saved && (watcher.newest.is_none() || watcher.unsaved.stranger.is_some()) {
                 warn_of_no_step(watcher);
             }
             return have_ended
@@ -172,7 +168,7 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
         if !is_saved {
             // At most 0.2 % of a core while nothing happens, and 10 % while a step is about to be finished.
             let idle = (watcher.survey_cost * 500).max(PAUSE_IDLE);
-            let pause = if watcher.expects_step() { PAUSE_MIN } else { idle };
+            let pause = if watcher.unsaved.expects_step() { PAUSE_MIN } else { idle };
             let pause = pause.max(cpu_time().saturating_sub(begun) * 10).min(PAUSE_MAX);
             match code {
                 Some(_) => SystemClock.pause(PAUSE_MIN),
@@ -183,9 +179,9 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
 }
 
 fn warn_of_no_step(watcher: &Watcher<'_>) {
-    if watcher.pending.is_empty() && watcher.rank.group.rank == 0 {
+    if watcher.unsaved.pending.is_empty() && watcher.rank.group.rank == 0 {
         let others = watcher.folder.names().iter().filter(|(it, is_step)| !**is_step && *it != OWN);
-        let example = watcher.stranger.as_ref().or(others.map(|(name, _)| name).max());
+        let example = watcher.unsaved.stranger.as_ref().or(others.map(|(name, _)| name).max());
         let example = example.map(|name| format!(" (it has {name})"));
         warn(format_args!(
             "found no new step in {}{}, so nothing was saved: check --folder, or describe the \

@@ -114,6 +114,7 @@ impl<'a> Merged<'a> {
     /// Writes the trainer's "latest" files. Call this last.
     pub(super) fn write_pointers(&self, folder: &Path) -> Result<()> {
         for (name, pointer) in &self.index.pointers {
+            let pointer = &pointer.relocated(folder, &self.index.name);
             if Pointer::read(&folder.join(name)).as_ref() == Some(pointer) {
                 continue;
             }

@@ -7,7 +7,7 @@
 //! - No decision that a step is finished depends on how much time has passed.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    layout::{Candidate, Folder, OWN, RankFiles, check_rank_files, is_last, rank_files},
+    layout::{Candidate, Folder, RankFiles, check_rank_files, is_last, rank_files},
     listing::{
         Entry, FirstUse, Listing, check_closed, check_formats, count_files, digest, is_contained,
         list,
@@ -23,11 +23,10 @@ use super::{
     messages::{Result, error, failure, warn},
     rank::Rank,
     shard::Index,
+    unsaved::{RETRY, Unsaved},
 };
 use crate::cli::Run;
 
-/// How long a step waits after its save has failed.
-const RETRY: Duration = Duration::from_secs(60);
 /// If more steps than this are waiting, the newest is saved and the others are skipped.
 const BACKLOG_MAX: usize = 8;
 pub(super) const UNPROVEN: &str = "it is written in place, and its format does not show whether it \
@@ -49,6 +48,8 @@ pub(super) struct Sighting {
     markers: Vec<Option<u64>>,
     /// The trainer has begun a later step. So it has left this one, but may be deleting it.
     has_successor: bool,
+    /// Another entry with the same number, unless that is a version of this one.
+    twin: Option<String>,
 }
 
 impl Sighting {
@@ -88,15 +89,6 @@ pub(super) struct Newest {
     pub(super) files: usize,
 }
 
-/// A step that is not saved yet.
-pub(super) struct Pending {
-    pub(super) why: String,
-    since: Duration,
-    /// When tierkeep has failed to save it.
-    failed_at: Option<Duration>,
-    is_reported: bool,
-}
-
 /// A step as it was when it was last read or restored.
 struct Baseline {
     index: Index,
@@ -110,18 +102,12 @@ pub(super) struct Watcher<'a> {
     pub(super) folder: Folder,
     pub(super) rank: Rank,
     pub(super) newest: Option<Newest>,
-    pub(super) pending: BTreeMap<String, Pending>,
+    pub(super) unsaved: Unsaved,
     baselines: HashMap<String, Baseline>,
     /// The other nodes' files that the last restore has put here. Until they are rewritten they are not this
     /// node's to save, or a folder that is overwritten would keep old versions of them.
     pub(super) borrowed: Listing,
     short: Option<Short>,
-    /// Names and errors that need no further message.
-    known_names: HashSet<String>,
-    /// An entry that is no step, and has appeared after the last save or the start.
-    pub(super) stranger: Option<String>,
-    /// Since the last save, the trainer has written a step below the newest checkpoint.
-    has_refused: bool,
     first_use: Option<FirstUse>,
     /// The command may not have resumed from the newest checkpoint, which has no number of its own.
     pub(super) is_unread: bool,
@@ -144,13 +130,10 @@ impl<'a> Watcher<'a> {
             folder,
             rank,
             newest: None,
-            pending: BTreeMap::new(),
+            unsaved: Unsaved::default(),
             baselines: HashMap::new(),
             borrowed: Listing::new(),
             short: None,
-            known_names: HashSet::new(),
-            stranger: None,
-            has_refused: false,
             first_use: None,
             is_unread: false,
             recheck_at: Duration::ZERO,
@@ -174,7 +157,7 @@ impl<'a> Watcher<'a> {
         let begun = cpu_time();
         let own = if self.rank.owns_folder() { self.folder.scan(first) } else { Ok(Vec::new()) };
         let own = own.unwrap_or_else(|e| {
-            if self.known_names.insert(e.why()) {
+            if self.unsaved.known_names.insert(e.why()) {
                 error(format_args!("{}; no step is saved until that works again", e.why()));
             }
             Vec::new()
@@ -186,7 +169,8 @@ impl<'a> Watcher<'a> {
             {
                 let marker = step.marker.filter(|_| node == 0 || !self.has_one_writer(&step));
                 let entry = steps.entry(step.name.clone());
-                let new = Sighting { step, markers: vec![None; nodes], has_successor: false };
+                let markers = vec![None; nodes];
+                let new = Sighting { step, markers, has_successor: false, twin: None };
                 entry.or_insert(new).markers[node] = marker;
             }
         }
@@ -206,18 +190,28 @@ impl<'a> Watcher<'a> {
         for it in steps.iter_mut().filter(|it| it.step.number.is_some()) {
             it.has_successor = it.step.number < highest;
         }
+        for same in
+            steps.chunk_by_mut(|a, b| a.step.number.is_some() && a.step.number == b.step.number)
+        {
+            // Each of Lightning's callbacks writes a whole checkpoint.
+            if same.len() > 1 && !same[0].step.name.ends_with(".ckpt") {
+                for at in 0..same.len() {
+                    same[at].twin = Some(same[(at + 1) % same.len()].step.name.clone());
+                }
+            }
+        }
         self.survey_cost = cpu_time().saturating_sub(begun);
         Ok(steps)
     }
 
     /// Takes the folder as it is now for the state from which the command starts.
     pub(super) fn reset(&mut self) -> Result<()> {
-        (self.pending, self.baselines, self.short, self.stranger, self.has_refused) =
-            Default::default();
+        (self.unsaved, self.baselines, self.short) = Default::default();
         let steps = self.survey(0)?;
         (self.first_use, self.is_unread) = (None, false);
         self.folder.outdate_markers();
-        self.known_names = self.folder.names().keys().cloned().collect();
+        self.folder.former_names.clear();
+        self.unsaved.known_names = self.folder.names().keys().cloned().collect();
         for Sighting { step, markers, .. } in steps {
             if step.number.is_none() || step.number == self.newest.as_ref().map(|it| it.number) {
                 let (index, marked_ns) = (self.index(&step.name)?, self.marked_ns(&step.name));
@@ -247,14 +241,23 @@ impl<'a> Watcher<'a> {
     pub(super) fn save_next(&mut self, phase: Phase, hurries: bool) -> Result<bool> {
         let first = self.newest.as_ref().map_or(0, |newest| newest.number);
         let mut steps = self.survey(first)?;
-        self.report_new_names(first);
+        let saved = self.newest.as_ref().map(|newest| (newest.number, &*newest.name));
+        self.unsaved.note_new_names(&mut self.folder, saved, steps.last().map(|it| &it.step));
         if let Some(newest) = &self.newest
             && !steps.iter().any(|it| it.step.name == newest.name)
         {
-            self.pending.remove(&newest.name); // Its changes were a deletion.
+            self.unsaved.pending.remove(&newest.name); // Its changes were a deletion.
         }
         match steps.last().and_then(|it| it.step.number) {
-            Some(_) => steps.retain(|it| it.step.number >= Some(first)),
+            Some(_) => {
+                // Versions of the saved step that are older than it would replace it, and it them.
+                let is_saved = |it: &Sighting| {
+                    let is_newest = |newest: &Newest| newest.name == it.step.name;
+                    it.step.number == Some(first) && self.newest.as_ref().is_some_and(is_newest)
+                };
+                steps.drain(..steps.iter().position(is_saved).unwrap_or(0));
+                steps.retain(|it| it.step.number >= Some(first));
+            }
             None => drop(steps.drain(..steps.len().saturating_sub(1))),
         }
         let is_changed = self.has_newest_changed(&steps, phase);
@@ -262,13 +265,15 @@ impl<'a> Watcher<'a> {
         steps.retain(|it| {
             let is_current =
                 |old: &Baseline| old.is_saved && (old.markers == it.markers || !it.is_marked());
-            is_changed || !self.baselines.get(&it.step.name).is_some_and(is_current)
+            is_changed
+                || it.step.is_link
+                || !self.baselines.get(&it.step.name).is_some_and(is_current)
         });
         if hurries || self.is_behind || steps.len() > BACKLOG_MAX {
             steps.reverse();
         }
         let is_saved = self.save_first(&steps, phase)?;
-        self.report_pending(self.args.warn_after);
+        self.unsaved.report(self.args.warn_after);
         Ok(is_saved)
     }
 
@@ -288,35 +293,29 @@ impl<'a> Watcher<'a> {
     /// Saves the first of `steps` that is finished. Notes why those before it are not.
     pub(super) fn save_first(&mut self, steps: &[Sighting], phase: Phase) -> Result<bool> {
         for sighting in steps {
-            let Candidate { name, number, .. } = &sighting.step;
-            let twin = steps.iter().map(|it| &it.step).find(|other| {
-                let has_wildcard = self.args.steps.is_some() && !name.ends_with(".ckpt");
-                has_wildcard && number.is_some() && other.number == *number && other.name != *name
-            });
-            if let Some(twin) = twin {
-                let why =
-                    format!("--steps also matches {}, but a step is one file or folder", twin.name);
-                self.note(name).why = why;
+            let name = &sighting.step.name;
+            if let Some(twin) = &sighting.twin {
+                self.unsaved.note(name).why = format!(
+                    "{twin} has the same number, but a step is one file or folder (see --steps)"
+                );
+            } else if sighting.step.is_link {
+                self.unsaved.note(name).why =
+                    "it is a link, and links are not followed (give its target's folder as --folder)".into();
             } else if sighting.is_marked() {
                 if self.save(sighting, phase)? {
                     return Ok(true);
                 }
-            } else if !self.pending.contains_key(name) && !self.baselines.contains_key(name) {
-                self.note(name).why = self.folder.missing_marker(name) + " (see --done)";
+            } else if !self.unsaved.pending.contains_key(name) && !self.baselines.contains_key(name)
+            {
+                self.unsaved.note(name).why = self.folder.missing_marker(name) + " (see --done)";
             }
         }
         Ok(false)
     }
 
-    fn note(&mut self, name: &str) -> &mut Pending {
-        let (why, since) = (String::new(), SystemClock.monotonic());
-        let new = Pending { why, since, failed_at: None, is_reported: false };
-        self.pending.entry(name.into()).or_insert(new)
-    }
-
     fn examine(&mut self, sighting: &Sighting, phase: Phase) -> Result<(Index, Part)> {
         let (name, now) = (&sighting.step.name, SystemClock.monotonic());
-        let pending = self.note(name);
+        let pending = self.unsaved.note(name);
         if phase == Phase::Running && pending.failed_at.is_some_and(|at| now < at + RETRY) {
             return Err(failure(&pending.why));
         }
@@ -381,7 +380,7 @@ impl<'a> Watcher<'a> {
 
     /// The number of files of a finished step, or why the step is not finished. The same on all nodes.
     fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
-        let (Sighting { step, markers, has_successor }, args) = (sighting, self.args);
+        let (Sighting { step, markers, has_successor, .. }, args) = (sighting, self.args);
         let old = self.baselines.get(&step.name);
         let is_new = |node: usize| {
             markers[node].is_some() && old.is_none_or(|old| old.markers[node] != markers[node])
@@ -477,13 +476,13 @@ impl<'a> Watcher<'a> {
             && !parts.iter().any(|part| part.is_changed)
         {
             (old.markers, old.marked_ns) = (markers.clone(), marked_ns);
-            self.pending.remove(name);
+            self.unsaved.pending.remove(name);
             return Ok(false);
         }
         let files = match self.judge(sighting, &parts, phase) {
             Ok(files) => files,
             Err(why) => {
-                let pending = self.note(name);
+                let pending = self.unsaved.note(name);
                 if pending.failed_at.is_none() && pending.why != why.why() {
                     (pending.why, pending.is_reported) = (why.why(), false);
                 }
@@ -499,17 +498,28 @@ impl<'a> Watcher<'a> {
         });
         let is_saved = matches!(saved, Ok(true));
         self.is_behind = !is_saved;
+        if let Some(last) = self.newest.as_ref().filter(|last| is_saved && files < last.files)
+            && self.has_given_marker()
+            && own == 0
+        {
+            warn(format_args!(
+                "{name} was saved with {files} files, and {} had {}: if more follow its marker, name \
+                 the last one with --done",
+                last.name, last.files
+            ));
+        }
         match saved {
             Ok(true) => self.advance(Newest { number, name: name.clone(), files }),
             Ok(false) => {
-                let (pending, why) = (self.note(name), "it changed while it was being read");
+                let (pending, why) =
+                    (self.unsaved.note(name), "it changed while it was being read");
                 pending.is_reported &= pending.why == why;
                 pending.why = why.into();
             }
             Err(e) if matches!(phase, Phase::NotStarted) => return Err(e),
             Err(e) => {
                 error(format_args!("{name} is NOT saved: {}", e.why()));
-                let pending = self.note(name);
+                let pending = self.unsaved.note(name);
                 (pending.why, pending.is_reported) = (e.why(), true);
                 pending.failed_at = Some(SystemClock.monotonic());
             }
@@ -520,64 +530,16 @@ impl<'a> Watcher<'a> {
     }
 
     fn advance(&mut self, newest: Newest) {
-        self.pending.remove(&newest.name);
+        self.unsaved.pending.remove(&newest.name);
         self.folder.keep_layout_of(&newest.name);
         let is_newer = |name: &String| self.folder.number_in(name) > Some(newest.number);
-        for (name, skipped) in self.pending.extract_if(.., |name, _| !is_newer(name)) {
+        for (name, skipped) in self.unsaved.pending.extract_if(.., |name, _| !is_newer(name)) {
             if !skipped.is_reported && self.rank.group.rank == 0 {
                 warn(format_args!("skipped {name}: {}", skipped.why));
             }
         }
         self.baselines.retain(|name, _| is_newer(name));
-        (self.newest, self.short, self.stranger) = (Some(newest), None, None);
-        self.has_refused = false;
-    }
-
-    /// Whether the step that the trainer has written last is no checkpoint.
-    pub(super) fn has_unsaved(&self) -> bool {
-        self.has_refused || !self.pending.is_empty()
-    }
-
-    /// Whether a step has appeared recently, and is not saved yet.
-    pub(super) fn expects_step(&self) -> bool {
-        self.pending.values().any(|step| SystemClock.monotonic() < step.since + RETRY)
-    }
-
-    fn report_pending(&mut self, after: Duration) {
-        for (name, step) in self.pending.iter_mut().filter(|(_, step)| !step.is_reported) {
-            if SystemClock.monotonic().saturating_sub(step.since) >= after {
-                step.is_reported = true;
-                warn(format_args!("{name} is not saved yet: {}", step.why));
-            }
-        }
-    }
-
-    /// Logs new entries that look like steps, but will never be saved.
-    fn report_new_names(&mut self, newest: u64) {
-        for (name, is_step) in self.folder.names() {
-            if self.known_names.contains(name) || name.starts_with(OWN) {
-                continue;
-            }
-            self.known_names.insert(name.clone());
-            if *is_step && self.folder.number_in(name).is_some_and(|number| number < newest) {
-                self.has_refused = true;
-                error(format_args!(
-                    "{name} is NOT saved, because the run is already at step {newest}: make the \
-                     command resume from $TIERKEEP_RESUME_FROM, or give another RUN"
-                ));
-            } else if !is_step {
-                self.stranger = Some(name.clone());
-                if let Some(last) = &self.newest
-                    && let Some(pattern) = self.folder.known_pattern(name)
-                    && self.known_names.insert(format!("/{pattern}"))
-                {
-                    warn(format_args!(
-                        "{name} and others like it are NOT saved, because this run's steps are \
-                         named like {}: if that is wrong, pass --steps and give another RUN",
-                        last.name
-                    ));
-                }
-            }
-        }
+        (self.unsaved.stranger, self.unsaved.has_refused) = (None, false);
+        (self.newest, self.short) = (Some(newest), None);
     }
 }
