@@ -71,6 +71,13 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
         long(("state = {", "state = {'a': 1} or {"), "unproven", "no compared value"),
         long(("ones(4), np.zeros(4)", "full(4, np.nan), np.full(4, np.nan)"), "unproven", "floats"),
         long(("every=1000", "every='auto', disk_bytes_per_day_max=1"), "exact", "from step 3"),
+        (("state = {", "n = 0; state = {", SAVE, f"n += 1; {SAVE}"), "unproven", "--ignore n"),
+        long(
+            ("state = {", "best = 0; state = {", SAVE, f"best = best or step; {SAVE}"),
+            "unproven",
+            "--ignore best",
+        ),
+        long((SAVE, f"{SAVE}; step == 23 + bool(found) and sys.exit()"), "incomplete", "goes on"),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),
         long((SAVE, "input()"), "unproven", "stdin"),
@@ -199,6 +206,11 @@ def test_omission_is_the_only_cause_named(omitted: str, tmp_path: Path, ram: Pat
             "optimizer `optimizer`",
         ),
         (("state = {", "d = torch.optim.Adam(model.parameters()); state = {"), "unproven", "`d`"),
+        (
+            ("state = {", "mean = torch.optim.swa_utils.AveragedModel(model); state = {"),
+            "unproven",
+            "`mean`",
+        ),
     ],
 )
 def test_steps_without_an_update_hide_nothing(

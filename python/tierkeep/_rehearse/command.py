@@ -121,7 +121,10 @@ class _Rehearsal:
         runs: dict[str, list[str]] = {}
         for run, rank in {key[1:] for key in keys}:
             runs.setdefault(str(rank), []).append(run)
-        plan = first.plan._replace(at=checkpoint, last=keys[-1][0], runs=runs)
+        # If training has ended, the resumes get the chance to go beyond its last step.
+        end = first.steps[-1] if first.code == 0 else None
+        last = keys[-1][0] if end is None else end + 1
+        plan = first.plan._replace(at=checkpoint, last=last, runs=runs)
         caches = [place for place in scratch.registered(self._folder) if place["is_cache"]]
         is_bucket = any(event["is_bucket"] for event in first.events("opened"))
         sources = ["ram", *["disk"] * bool(caches or not is_bucket), *["bucket"] * is_bucket]
@@ -139,6 +142,10 @@ class _Rehearsal:
             step = next(key[0] for key in keys if key not in common)
             why = "the script counts steps differently after a resume, or saves by the clock"
             raise _Ended("unproven", f"the resumed script did not save step {step}", why)
+        if end and result.verdict != "incomplete" and any(one.steps[-1] > end for one in starts):
+            summary = f"training ends at step {end}, but goes on after a resume"
+            why = "the loop's end depends on a value that is not restored, or ignores found.step"
+            return Verdict("incomplete", summary, [why, *result.causes])
         epoch = first.events("window")[0]["epoch"]
         if (
             result.verdict == "exact"
@@ -167,7 +174,9 @@ class _Rehearsal:
 
         def is_done() -> bool:
             is_past = any(step > max(wanted)[0] for step in start.steps[-1:]) and not start.states
-            return started_over() or is_past or wanted <= start.states.keys() or start.is_waiting()
+            is_over = first.code != 0 or start.code is not None
+            has_all = is_over and wanted <= start.states.keys()
+            return started_over() or is_past or has_all or start.is_waiting()
 
         removed = {"ram": "", "disk": ", without RAM", "bucket": ", without RAM and disk"}[source]
         self._run(start, f"resuming from step {checkpoint}{removed}", is_done)

@@ -176,6 +176,12 @@ def first_epochs() -> dict[str, str]:
     return {name: str(value) for name, value in named if type(value) is int and value in (0, 1)}
 
 
+def numbers() -> dict[str, Digest]:
+    """The digests of the script's variables that are plain numbers."""
+    found = variables().items()
+    return {name: of(value) for name, value in found if isinstance(value, int | float)}
+
+
 def _is_of_script(value: Any) -> bool:
     name = str(type(value).__module__)
     if name in ("__main__", "types", "argparse"):

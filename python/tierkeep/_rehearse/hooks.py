@@ -196,6 +196,7 @@ class _Process:
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
         counters = digest.first_epochs()
         self._counters = {} if epoch else counters
+        report("numbers", values=digest.numbers())
         report("window", early=early, epoch=epoch, counters=counters)
         return scratch.agree("window", {**window, "unit": unit})
 
@@ -271,6 +272,11 @@ def install() -> None:
         if found is not None:
             report("restored", step=found.step, names=list(digest.variables()))
         return restored
+
+    @wrap(Checkpointer, "restore")
+    def note_numbers(original: Any, *args: Any, **kwargs: Any) -> Any:
+        report("numbers", values=digest.numbers())
+        return original(*args, **kwargs)
 
     @wrap(Found, "read")  # Frameworks that load for themselves.
     def read(original: Any, found: Found, *args: Any, **kwargs: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import shlex
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -170,10 +171,23 @@ class Comparison:
         )
         count = sum(not self._ignores(path) for path in paths)
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
-        result = Verdict("exact", f"{summary}are identical up to step {last}")
-        if others := [one for one in self._suspects if one.has_moved and one.repeats]:
-            result.notes.append(f"not restored, without effect in these steps: {_names(others)}")
-        return result
+        summary += f"are identical up to step {last}"
+        others = [one for one in self._suspects if one.repeats and self._has_changed(one)]
+        if not others:
+            return Verdict("exact", summary)
+        flags = " ".join(f"--ignore {shlex.quote(one.name)}" for one in others)
+        cause = (
+            f"not restored, without effect in these steps: {_names(others)}. Add those to the state "
+            f"that training depends on later, such as a best loss. For the others, pass {flags}"
+        )
+        return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
+
+    def _has_changed(self, suspect: _Suspect) -> bool:
+        """Whether the first start has changed it, unlike the step at which a start begins."""
+        row = suspect.rows[0]
+        early = (event["values"] for event in self._starts[0].events("numbers"))
+        olds = (values[suspect.name] for values in early if suspect.name in values)
+        return suspect.has_moved or any(old.get(row.path) != row.values[0] for old in olds)
 
     def _doubt(self) -> str | None:
         """Why equal states prove nothing."""
@@ -205,10 +219,16 @@ class Comparison:
                         f"the {kind} `{name}` is not in the state, and has not stepped yet. Add it "
                         "to the state, or pass --at with a later step"
                     )
+        inside = [path for _, one in pairs for path in one["inside"]]
+        for name, (_, values) in pairs[-1][1]["outside"].items():
+            is_idle = values.get("n_averaged") == "0" and not self._ignores(name)
+            if is_idle and not any(path.endswith("n_averaged") for path in inside):
+                return (
+                    f"the weight average `{name}` is not in the state, and has not been updated "
+                    "yet. Add it to the state, or pass --at with a later step"
+                )
         # In the first epoch, a counter that starts over is right too.
-        if not any(
-            re.search(r"(?<!last_)epoch", path) for _, one in pairs for path in one["inside"]
-        ):
+        if not any(re.search(r"(?<!last_)epoch", path) for path in inside):
             outside = pairs[0][0]["outside"]
             for name, first in self._starts[0].events("window")[0]["counters"].items():
                 is_first = name in outside and first in outside[name][1].values()
