@@ -162,8 +162,12 @@ impl Timeline {
     pub fn split(&self) -> Vec<StartTimes> {
         let mut launch = self.earlier.map_or(0.0, |sums| sums.next_launch);
         let (mut all, mut reached) = (Vec::new(), None::<u64>);
+        // Starts of a finished job, which only restore and close, come after the last step.
+        let is_idle = |it: &Start| it.end == Some(End::Closed) && it.step <= it.first_step();
+        let last = self.starts.iter().rposition(|it| !is_idle(it)).unwrap_or(0);
         for (index, (start, kept)) in self.starts.iter().zip(self.kept_steps()).enumerate() {
-            let (mut times, next) = (start.times(kept, launch), self.starts.get(index + 1));
+            let mut times = if index > last { Times::default() } else { start.times(kept, launch) };
+            let next = self.starts.get(index + 1);
             let gap =
                 next.map_or(0.0, |it| (it.began_unix_ms as f64 - start.last_unix_ms as f64) / 1e3);
             let is_known = start.measured && next.is_none_or(|it| it.attempt - start.attempt == 1);
@@ -172,7 +176,7 @@ impl Timeline {
             let mean =
                 start.step_seconds().or((unrecorded == 0.0).then_some(0.0)).filter(|_| is_known);
             let trained = (mean.unwrap_or(0.0) * unrecorded).min(gap.max(0.0));
-            let idle = gap.max(0.0) - trained;
+            let idle = if index < last { gap.max(0.0) - trained } else { 0.0 };
             launch = next.map_or(0.0, |it| seconds(it.launch_us)).min(idle);
             times.training += trained;
             match mean {

@@ -56,6 +56,15 @@ fn steps_after_the_last_record_of_a_lost_node_count_as_training() {
 }
 
 #[test]
+fn start_of_a_finished_job_adds_no_time_unless_training_goes_on() {
+    let first = start(1, None, 0, 25);
+    let idle = Start { end: Some(End::Closed), points: vec![], ..start(2, Some((1, 25)), 900, 0) };
+    let finished = timeline([first.clone(), idle.clone()]);
+    assert_eq!(categories(&finished), categories(&timeline([first.clone()])));
+    assert!(timeline([first, idle, start(3, Some((2, 25)), 1000, 5)]).total().downtime > 900.0);
+}
+
+#[test]
 fn clock_that_jumps_changes_no_time_within_a_start() {
     let jumped = Start { last_unix_ms: 86_400_000, ..start(1, None, 0, 25) };
     let all = timeline([jumped, start(2, Some((1, 20)), 100, 30)]);
