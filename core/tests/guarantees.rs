@@ -208,6 +208,23 @@ fn committed_step_without_its_seal_and_a_manifest_does_not_start_at_step_0() {
 }
 
 #[test]
+fn start_at_step_0_is_logged_if_the_last_start_had_a_checkpoint() {
+    let places = Places::new();
+    let is_logged = |ckpt: &_| common::events(ckpt).iter().any(|it| it.contains("no tier has it"));
+    let ckpt = Checkpointer::open(places.alone()).unwrap();
+    resume(&ckpt, &SMALL).unwrap();
+    wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
+    close(&ckpt);
+    assert!(!is_logged(&ckpt));
+    drop(ckpt);
+    let payload = payload_of(&places.destination(), 1);
+    std::fs::remove_dir_all(payload.ancestors().nth(2).unwrap()).unwrap();
+    let ckpt = Checkpointer::open(places.alone()).unwrap();
+    assert_eq!(resume(&ckpt, &SMALL).unwrap(), 0);
+    assert!(is_logged(&ckpt));
+}
+
+#[test]
 fn close_keeps_the_memory_if_the_last_step_was_deleted_from_disk() {
     let places = Places::new();
     let ckpt = places.open();

@@ -244,3 +244,15 @@ fn node_that_has_a_checkpoint_refuses_to_join_a_job_that_started_over_without_it
     assert_eq!(job.resume(), 2);
     job.train([3], Level::Disk);
 }
+
+#[test]
+fn start_at_step_0_warns_if_most_nodes_are_lost() {
+    let Some(_time) = crate::common::time::simulated_time() else { return };
+    let world = World::new(&["a", "b", "c"]);
+    world.lose("a");
+    world.lose("b");
+    let ckpt = world.open("c", 0);
+    assert!(ckpt.begin(&Default::default()).unwrap().is_none());
+    let skipped = ckpt.attempt().unwrap().passed_over;
+    assert!(skipped.iter().any(|why| why.contains("b (lost)")), "{skipped:?}");
+}

@@ -139,6 +139,17 @@ pub(super) fn choose<'a>(
         choice.numbers_used = choice.numbers_used.max(highest_set_aside);
         let identity = identity::check(&around, options, &choice.attempts, choice.decided.parent)?;
         choice.refusal.take().map_or(Ok(()), Err)?;
+        if choice.takes_newest
+            && choice.decided.parent.is_none()
+            && had_checkpoint(&choice.attempts)
+        {
+            let text = format!(
+                "the last start of {} had a checkpoint, but no tier has it now, so training starts at \
+                 step 0. It was deleted, or it was only in RAM when its nodes lost power",
+                storage.config.destination.display()
+            );
+            storage.event_log.warn("no_checkpoint_left", None, text);
+        }
         return Ok((around, Choice { is_deleted, identity, ..choice }));
     }
 }
@@ -183,15 +194,10 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
         ))
         .with_hint(Hint::RestoreFirst));
     }
-    let had_checkpoint = || {
-        attempts.newest().is_some_and(|last| {
-            last.parent.is_some() || attempts.joined().contains(&last.attempt.number)
-        })
-    };
     if let Some(bucket) = around.skipped.first()
         && decided.parent.is_none()
         && !(options.fresh || replaces)
-        && had_checkpoint()
+        && had_checkpoint(&attempts)
     {
         let message = format!(
             "this run had checkpoints, and they can only be in {bucket}. accept_older=True does \
@@ -257,6 +263,13 @@ fn round(around: &LeaderView<'_>, options: &StartOptions, decision: u32) -> Resu
         refusal,
     };
     Ok(Round::Chosen(choice.into(), doubt))
+}
+
+/// Whether the last start has resumed from a checkpoint, or has completed one.
+fn had_checkpoint(attempts: &Attempts) -> bool {
+    attempts.newest().is_some_and(|last| {
+        last.parent.is_some() || attempts.joined().contains(&last.attempt.number)
+    })
 }
 
 /// For a start that has chosen no checkpoint: its error, if it has skipped one that was committed.

@@ -148,7 +148,11 @@ impl Situation<'_> {
             let older = chosen.cloned();
             return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
         }
-        if !exceeds && nodes.silent.is_empty() {
+        // A run that has not reached a disk has no pointers, so only its own nodes know of it.
+        let may_be_on_lost =
+            chosen.is_none() && roster.is_none() && nodes.lost.len() > nodes.answering.len();
+        let may_come = exceeds || !nodes.silent.is_empty();
+        if !may_come && !may_be_on_lost {
             return None;
         }
         let outcome = match (chosen, newer) {
@@ -162,7 +166,7 @@ impl Situation<'_> {
             ),
         };
         let why = format!("nodes that do not answer ({who}): {outcome}");
-        Some(Doubt::Minor { why, waits: !is_proven })
+        Some(Doubt::Minor { why, waits: may_come && !is_proven })
     }
 
     /// The checkpoints that were complete, or may have been, and that the start would leave behind.
