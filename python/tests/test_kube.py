@@ -112,6 +112,14 @@ def test_restricted_pods_resume_from_ram_even_as_another_user(
     assert "fresh=True" not in job.log()
 
 
+@pytest.mark.parametrize("tier", ["ram", "disk"])
+def test_chart_upgrade_refuses_another_directory(
+    cluster: Cluster, release: Release, tier: str
+) -> None:
+    with pytest.raises(AssertionError, match=f"{tier}.hostPath: the installed release uses"):
+        release.apply(VALUES | {tier: {"hostPath": "/mnt/other"}})
+
+
 def test_chart_upgrade_fails_no_save_and_no_starting_pod(
     cluster: Cluster, release: Release
 ) -> None:

@@ -1,5 +1,13 @@
 {{- /* What a schema cannot say: values that are right alone and wrong together. */}}
 {{- define "tierkeep.check" -}}
+{{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace (include "tierkeep.fullname" .)).data | default dict }}
+{{- range $name, $key := dict "ram" "ram_dir" "disk" "disk_dir" }}
+{{- $old := regexFind (printf "(?m)^%s = .*$" $key) (get $installed "agent.toml") | trimPrefix (printf "%s = " $key) }}
+{{- $new := (get $.Values $name).hostPath | toJson }}
+{{- if and $old (ne $old $new) }}
+{{- fail (printf "%s.hostPath: the installed release uses %s. With %s, jobs would not find their checkpoints and would start at step 0. Keep the old value, or see \"Change the directories\" in the chart's README" $name $old $new) }}
+{{- end }}
+{{- end }}
 {{- with .Values }}
 {{- $own := list "/etc/tierkeep" "/run/tierkeep-control" }}
 {{- $paths := list .ram.hostPath .disk.hostPath .socket.hostPath }}

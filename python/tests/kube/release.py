@@ -74,6 +74,8 @@ class Release:
     def install(self, values: Values) -> None:
         """Also starts the nodes that are off."""
         self.cluster.start_nodes()
+        if self.values is not None and values.get("disk") != self.values.get("disk"):
+            self.uninstall()  # An upgrade refuses another directory.
         if values != self.values:
             self.apply(values)
         self.wait()
