@@ -28,7 +28,8 @@ def export(arguments: list[str]) -> int:
     """Runs the command with these arguments, and returns its exit code."""
     # Python's own handler would act on Ctrl-C only after the command has ended.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    with tempfile.TemporaryFile() as file:  # It has no name, because options may be secrets.
+    # It has no name, because options may be secrets, and a pod may have no temporary directory.
+    with open(os.memfd_create("tierkeep-task"), "w+b") as file:
         flag = f"--python-task=/proc/self/fd/{file.fileno()}"
         code = _tierkeep.command(["tierkeep", *_with(arguments, flag)])
         text = file.read()
