@@ -519,4 +519,7 @@ pub(crate) struct Rm {
     /// Only show which nodes have the run
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// Remove the run even if no node of its last job answers
+    #[arg(long)]
+    pub(crate) force: bool,
 }

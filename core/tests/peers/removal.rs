@@ -27,7 +27,7 @@ fn trained() -> Arc<World> {
 }
 
 fn remove(world: &World) -> Result<()> {
-    access(world, "a").remove(&world.machine("a").destination(), false).map(drop)
+    access(world, "a").remove(&world.machine("a").destination(), false, false).map(drop)
 }
 
 fn has_run(world: &World) -> [bool; 4] {
@@ -49,6 +49,21 @@ fn node_that_was_unreachable_during_rm_deletes_its_copy_instead_of_reviving_the_
     world.hanging.lock().unwrap().clear();
     std::thread::sleep(Duration::from_secs(30));
     assert_eq!((has_run(&world), world.holders(10)), ([false; 4], vec![]));
+}
+
+#[test]
+fn rm_must_be_forced_if_no_node_of_the_last_job_answers() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&NODES);
+    let job = start(&world, &["b"], "copies");
+    assert_eq!(resume(&job), 0);
+    train(&job, [10], Level::Disk);
+    settle();
+    disconnect(&world, &["b"]);
+    let (had_run, error) = (has_run(&world), remove(&world).unwrap_err().chain());
+    assert!(error.contains("no answer from b") && has_run(&world) == had_run, "{error}");
+    access(&world, "a").remove(&world.machine("a").destination(), false, true).unwrap();
+    assert_eq!(has_run(&world), [false, true, false, false]);
 }
 
 #[test]
@@ -89,7 +104,7 @@ fn rm_is_refused_if_an_agent_is_too_old_or_the_path_is_a_ram_directory() {
     let Some(_time) = simulated_time() else { return };
     let world = trained();
     let ram_dir = world.config("a", 0, 3, 1).ram_dir();
-    let error = access(&world, "a").remove(&ram_dir, false).unwrap_err().chain();
+    let error = access(&world, "a").remove(&ram_dir, false, false).unwrap_err().chain();
     assert!(error.contains("is in the RAM tier"), "{error}");
     world.older.lock().unwrap().insert("b".into());
     let error = remove(&world).unwrap_err().chain();

@@ -60,7 +60,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     if !(args.force || args.dry_run || plan.victims.is_empty() || plan.live)
         && policy.keep_last == 1
     {
-        check_last(&reader)?;
+        check_last(&reader, &plan)?;
     }
     let (collected, uploads) = if args.dry_run {
         (Collected::All, 0)
@@ -108,12 +108,16 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     Ok(OK)
 }
 
-/// Refuses to leave only a checkpoint whose bytes are damaged.
-fn check_last(reader: &Reader) -> Result<(), Failure> {
+/// Refuses to leave only a checkpoint that has a damaged copy. Its good ones may all be in RAM.
+fn check_last(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
     let (newest, reader) = (reader.overview()?.resume, reader.node_by_node()?);
-    for found in survey(&reader.tiers())?.iter().filter(|it| Some(&it.key) == newest.as_ref()) {
+    let mut left = survey(&reader.tiers())?;
+    left.retain(|it| plan.victims.iter().all(|(victim, _)| victim.key != it.key));
+    left.retain(|it| Some(&it.key) <= newest.as_ref());
+    let sealed = left.iter().rposition(|it| it.sealed());
+    for found in &left[sealed.unwrap_or(0)..] {
         let verdict = verify(&reader, found, None, Depth::Told, &|_| {});
-        if !verdict.restorable && verdict.findings.iter().any(|it| it.gravity == Severity::Damage) {
+        if verdict.findings.iter().any(|it| it.gravity == Severity::Damage) {
             return Err(Failure::own(
                 DAMAGE,
                 format!("nothing was deleted: the newest checkpoint, {}, is damaged", found.key),

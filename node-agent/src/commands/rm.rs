@@ -8,13 +8,14 @@ use crate::{
 };
 
 pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> {
-    let removed = context.access().remove(context.dest, args.dry_run)?;
+    let removed = context.access().remove(context.dest, args.dry_run, args.force)?;
     if context.json {
         text::json(context.out, &removed)?;
     } else {
         let word = if args.dry_run { "would remove" } else { "removed" };
         let nodes = Vec::from_iter(removed.nodes).join(", ");
-        writeln!(context.out, "{word} {} from {}", context.dest.display(), text::safe(&nodes))?;
+        let run = removed.destination.to_string_lossy();
+        writeln!(context.out, "{word} {} from {}", text::safe(&run), text::safe(&nodes))?;
     }
     if !removed.absent.is_empty() {
         let nodes = Vec::from_iter(removed.absent).join(", ");

@@ -78,7 +78,7 @@ fn remove(args: &SelfTest) -> tierkeep::Result<()> {
     let access = Access::new(Some(args.socket.clone().into()), None);
     let end = SystemClock.monotonic() + WAIT;
     loop {
-        match access.remove(&args.run, false) {
+        match access.remove(&args.run, false, false) {
             Err(_) if SystemClock.monotonic() < end => {
                 SystemClock.pause(Duration::from_millis(500))
             }

@@ -61,6 +61,19 @@ impl Preview {
         Ok(absent)
     }
 
+    /// The nodes of the last start, if none of them answers. Then its job may still be running.
+    pub(crate) fn unreachable_job(&self) -> Result<Option<Vec<String>>> {
+        let nodes = match &self.nodes.roster {
+            Some(roster) => roster.nodes().cloned().collect(),
+            None => {
+                let pointers = Pointer::newest(&[&PeersTier::both(&self.inventory)[1]], |_| true)?;
+                Vec::from_iter(pointers.into_iter().flat_map(|pointer| pointer.nodes))
+            }
+        };
+        let answers = |node: &String| self.nodes.answering.contains(node);
+        Ok((!nodes.is_empty() && !nodes.iter().any(answers)).then_some(nodes))
+    }
+
     pub(crate) fn objection(
         &self,
         attempts: &Attempts,

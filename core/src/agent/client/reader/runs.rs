@@ -4,7 +4,7 @@
 //!
 //! - A name that fits the runs of several tenants or users is an error that names them.
 //! - Nothing is removed if any node reports that the run is in use, has it under an older agent, or has
-//!   another run under its path.
+//!   another run under its path. If no node of its last job answers, a removal must be forced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,6 +56,8 @@ pub struct ClusterRun {
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Removed {
+    /// The run's path on the nodes, which shows its tenant.
+    pub destination: PathBuf,
     /// The nodes that had a part of the run.
     pub nodes: BTreeSet<String>,
     /// The nodes that did not answer. They delete their part when they are back.
@@ -90,12 +92,20 @@ impl Access {
     }
 
     /// Removes a run from the RAM and the disks of all nodes.
-    pub fn remove(&self, destination: &Path, dry_run: bool) -> Result<Removed> {
+    pub fn remove(&self, destination: &Path, dry_run: bool, force: bool) -> Result<Removed> {
         let destination = &config::absolute(destination)?;
         let (tunnel, path) = (self.agent(Some(destination))?, destination.display());
         let peers = locate(&tunnel, destination)?;
         let (inventory, mut silent) = Inventory::take(&peers, &tunnel.names());
         refusal(&inventory, &mut silent).map_or(Ok(()), Err)?;
+        let away = names(silent.iter().map(|(node, _)| node).chain(&tunnel.members.lost));
+        if peers.location.destination != *destination && !away.is_empty() {
+            return Err(Error::invalid(format!(
+                "nothing was removed, because another tenant may have a run named {path} on {away}, \
+                 which did not answer: if you mean {}, give that path",
+                peers.location.destination.display()
+            )));
+        }
         let details = details_of(&inventory)?;
         let users = names(details.iter().filter(|(_, node)| node.is_in_use).map(|(name, _)| name));
         if !users.is_empty() {
@@ -127,7 +137,16 @@ impl Access {
         if attempts.is_empty() && inventory.newest_attempt().is_none() {
             return Err(Error::NotFound { what: format!("run {path} (no node has it)") });
         }
-        let absent = Preview::new(peers.clone(), (inventory.clone(), silent), None)?.absent()?;
+        let preview = Preview::new(peers.clone(), (inventory.clone(), silent), None)?;
+        if let Some(nodes) = preview.unreachable_job()?.filter(|_| !force) {
+            let message = format!(
+                "a job may still use {path}, because there is no answer from {}, where it last \
+                 ran: try again later, or pass --force if the job has ended",
+                names(&nodes)
+            );
+            return Err(Error::Shared { kind: ErrorKind::Fenced, message });
+        }
+        let absent = preview.absent()?;
         let removal = Removal { attempts, unix_ms: SystemClock.unix_ms() };
         let query = Query::Remove { removal, is_late: false };
         // All nodes get it, because any of them may be asked to store a copy.
@@ -142,7 +161,8 @@ impl Access {
             SystemClock.pause(Duration::from_millis(500));
         }
         check_all(&format!("remove {path}"), &failures)?;
-        Ok(Removed { nodes: details.into_keys().collect(), absent })
+        let destination = peers.location.destination;
+        Ok(Removed { destination, nodes: details.into_keys().collect(), absent })
     }
 }
 
