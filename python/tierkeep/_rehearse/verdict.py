@@ -177,8 +177,8 @@ class Comparison:
             return Verdict("exact", summary)
         flags = " ".join(f"--ignore {shlex.quote(one.name)}" for one in others)
         cause = (
-            f"not restored, without effect in these steps: {_names(others)}. Add those to the state "
-            f"that training depends on later, such as a best loss. For the others, pass {flags}"
+            f"not restored, without effect in these steps: {_names(others)}. If training depends "
+            f"on one later, as on a best loss, add it to the state. For the others, pass {flags}"
         )
         return Verdict("unproven", f"{summary}, but the script loses other values", [cause])
 
