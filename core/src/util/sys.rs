@@ -102,7 +102,12 @@ pub(crate) fn nobody_else_has_it_open(file: &File) -> bool {
 /// it. Kernels before 5.14 return `EINVAL`. Then this function touches every page with an atomic add of
 /// zero, which changes no byte.
 pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io::Result<()> {
-    match map.advise_range(memmap2::Advice::PopulateWrite, offset, len) {
+    // Each call holds the lock of the address space, so other threads cannot allocate memory meanwhile.
+    const CALL_BYTES: usize = 2 << 20;
+    let advise = |at: usize| {
+        map.advise_range(memmap2::Advice::PopulateWrite, at, CALL_BYTES.min(offset + len - at))
+    };
+    match (offset..offset + len).step_by(CALL_BYTES).try_for_each(advise) {
         Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
             assert!(offset + len <= map.len(), "{offset}+{len} of {}", map.len());
             for at in (offset..offset + len).step_by(4096) {
