@@ -138,6 +138,25 @@ def test_a_rewritten_step_needs_a_new_marker(run, out, agent, tmp_path):
     assert read(tmp_path / "copy") == step(5, a="new", b="new")
 
 
+@pytest.mark.parametrize(("marker", "flags"), [("DONE", DONE), (".metadata", ())])
+def test_a_step_that_was_half_rewritten_before_the_start_is_not_saved(run, out, marker, flags):
+    write(out, {"step-1/a": "new", "step-1/b": "old", f"step-1/{marker}": ""})
+    later = (out / "step-1" / marker).stat().st_mtime + 60
+    os.utime(out / "step-1/a", (later, later))
+    refusal = tierkeep("run", run, "--folder", out, *flags, "--", "true", code=1)
+    assert "step-1/a has changed since" in refusal and saved_steps(run) == []
+
+
+def test_a_new_file_with_the_size_and_time_of_the_last_one_is_saved(run, out):
+    (job,) = start(run, [out], "--steps=state.json")
+    for number in (1, 2):
+        write(out, {"new": f"[{number}]"})
+        os.utime(out / "new", (1, 1))
+        (out / "new").rename(out / "state.json")
+        job.expect(f"as step {number}")
+    end(job)
+
+
 def test_a_marker_of_an_earlier_start_does_not_finish_a_new_step(run, out):
     write(out, {TRACKER: "7"})
     (job,) = start(run, [out])

@@ -370,7 +370,11 @@ impl Folder {
 
     /// Why the step `name` does not count as marked.
     pub(super) fn missing_marker(&self, name: &str) -> String {
-        match self.find(name).and_then(|(layout, _)| layout.markers.first()) {
+        let markers = self.find(name).map_or(&[][..], |(layout, _)| &layout.markers);
+        match markers.first() {
+            _ if self.is_described && markers.contains(&Marker::Itself) => {
+                "it has no known marker, and was not renamed into place under tierkeep".into()
+            }
             Some(Marker::Files(files)) => format!("it has no {}", files.join(" or no ")),
             Some(Marker::Latest(file)) => format!("{file} does not name it"),
             _ => "it was not renamed into place".into(),

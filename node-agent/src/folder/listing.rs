@@ -8,6 +8,7 @@ use std::{
     mem::MaybeUninit,
     os::{fd::OwnedFd, unix::fs::MetadataExt},
     path::{Component, Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -89,6 +90,23 @@ pub(super) fn count_files(listing: &Listing) -> usize {
 
 pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
     listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
+}
+
+/// A file of `listing` that existed at `marked_ns`, and was modified more than `slack_ns` later. Finds none
+/// on a file system that does not record when files were created.
+pub(super) fn modified_after<'a>(
+    folder: &Path,
+    listing: &'a Listing,
+    marked_ns: i64,
+    slack_ns: i64,
+) -> Option<&'a String> {
+    let existed = |name: &str| {
+        let created = folder.join(name).symlink_metadata().and_then(|file| file.created()).ok();
+        let since = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        since.is_some_and(|it| it.as_nanos() <= u128::from(marked_ns.unsigned_abs()))
+    };
+    let is_late = |entry: &Entry| entry.modified_ns() > Some(marked_ns.saturating_add(slack_ns));
+    listing.iter().find(|(name, entry)| is_late(entry) && existed(name)).map(|(name, _)| name)
 }
 
 /// Whether `name` is a relative path that cannot leave its folder.

@@ -18,7 +18,7 @@ use super::{
     layout::{Candidate, Folder, RankFiles, check_rank_files, is_last, rank_files},
     listing::{
         Entry, FirstUse, Listing, check_closed, check_formats, count_files, digest, is_contained,
-        list,
+        list, modified_after,
     },
     messages::{Result, error, failure, warn},
     rank::Rank,
@@ -331,10 +331,19 @@ impl<'a> Watcher<'a> {
         if !self.is_one_version(&sighting.step, &index, phase) {
             return Err(failure("its files are of two versions, judging by their times"));
         }
+        if let Some(file) = self.rewritten_file(name, &index, phase) {
+            return Err(failure(format!(
+                "{file} has changed since the step was marked as finished"
+            )));
+        }
         let is_unproven = self.rank.owns_folder()
             && !check_formats(&folder, &index.entries)?
             && !self.folder.is_vouched_for(name);
-        let old = self.baselines.get(name).map(|old| &old.index);
+        // The marker of a single file tells a new file from the old one, even with the same size and time.
+        let is_own_marker = sighting.step.is_file && !self.has_given_marker();
+        let old = self.baselines.get(name);
+        let is_replaced = is_own_marker && old.is_some_and(|old| old.markers != sighting.markers);
+        let old = old.map(|old| &old.index);
         let mut old_entries = old.iter().flat_map(|old| &old.entries);
         let mut own = index.entries.clone();
         own.retain(|name, entry| self.borrowed.get(name) != Some(entry));
@@ -347,13 +356,25 @@ impl<'a> Watcher<'a> {
             rank_files: rank_files(&folder, &own, !self.has_given_marker()),
             is_unproven,
             is_atomic: self.folder.is_atomic(name),
-            is_changed: old != Some(&index),
+            is_changed: old != Some(&index) || is_replaced && marker.is_some(),
             // A new file is visible, and empty, a moment before its descriptor is.
             is_rewritten: old_entries.any(|(name, old)| {
                 index.entries.get(name).is_none_or(|now| now != old && old.bytes() > 0)
             }),
         };
         Ok((index, part))
+    }
+
+    /// For a step that was never read: a file that shows that the trainer has begun to rewrite it. A
+    /// library's marker may come a moment before other ranks have finished their files.
+    fn rewritten_file<'i>(&self, name: &str, index: &'i Index, phase: Phase) -> Option<&'i String> {
+        let slack_ns = match phase {
+            _ if self.baselines.contains_key(name) => return None,
+            _ if self.has_given_marker() => 0,
+            Phase::NotStarted => 1_000_000_000,
+            _ => return None,
+        };
+        modified_after(&self.folder.path, &index.entries, self.marked_ns(name)?, slack_ns)
     }
 
     /// A folder that is overwritten keeps its old marker meanwhile. So after a new marker, the files that
