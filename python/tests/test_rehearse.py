@@ -77,6 +77,17 @@ def test_exact_script_passes_beside_its_real_run(tmp_path: Path, ram: Path, hub:
             "unproven",
             "--ignore best",
         ),
+        *(
+            long(
+                ("state = {", f"x = {first}; state = {{", SAVE, f"{use}; {SAVE}"), "unproven", "`x`"
+            )
+            for first, use in [
+                ("np.zeros(4)", "x += step == 2"),
+                ("set()", "x.add(step)"),
+                ("itertools.count()", "next(x)"),
+                ("(n for n in range(999))", "next(x)"),
+            ]
+        ),
         long((SAVE, f"{SAVE}; step == 23 + bool(found) and sys.exit()"), "incomplete", "goes on"),
         long((SAVE, "break"), "unproven", "never saved"),
         long((SAVE, f"{SAVE}; break"), "unproven", "nothing to compare"),

@@ -11,8 +11,10 @@ import enum
 import gc
 import hashlib
 import io
+import itertools
 import re
 import sys
+import types
 from collections.abc import Iterator
 from typing import Any
 
@@ -83,7 +85,7 @@ class _Walk:
             is_long = not self._is_variable and not isinstance(below, dict) and len(below) > 64
             return _text(below) if is_long and _tree.are_scalars(below) else below
         if self._is_variable:
-            return _text(live) if type(live).__module__ == "numpy" else ()
+            return _other_variable(live)
         if _tree.is_object(live):
             return {...: live.state_dict()}
         if (encoded := _encoded.encode(live, in_node=True)) is not None:
@@ -121,6 +123,17 @@ class _Walk:
         if not live.shape:
             return _text(flat.item())
         return (form.startswith("uint8") and _torch_file(data)) or f"<{form} {_checksum(data)}>"
+
+
+def _other_variable(live: Any) -> str | _tree.Children:
+    """The digest of a variable that is no container or tensor, as far as it has one."""
+    if type(live).__module__ == "numpy" or type(live) is itertools.count:
+        return _text(live)
+    if isinstance(live, set):
+        return f"<set of {len(live)}>"
+    if isinstance(live, types.GeneratorType) and live.gi_frame is not None:
+        return {key: value for key, value in live.gi_frame.f_locals.items() if type(value) is int}
+    return ()
 
 
 def _parts(parts: list[Any]) -> _tree.Children:
@@ -176,12 +189,6 @@ def first_epochs() -> dict[str, str]:
     return {name: str(value) for name, value in named if type(value) is int and value in (0, 1)}
 
 
-def numbers() -> dict[str, Digest]:
-    """The digests of the script's variables that are plain numbers."""
-    found = variables().items()
-    return {name: of(value) for name, value in found if isinstance(value, int | float)}
-
-
 def _is_of_script(value: Any) -> bool:
     name = str(type(value).__module__)
     if name in ("__main__", "types", "argparse"):
@@ -191,13 +198,20 @@ def _is_of_script(value: Any) -> bool:
     return not (is_library or is_standard or _variables.is_ours(value))
 
 
-def outside() -> dict[str, tuple[str, Digest]]:
-    """The kind and the digest of the script's objects, variables and generators, by name."""
-    found = {f"{k} (global)": ("random state", of(v)) for k, v in imported_states().items()}
+def of_variables() -> dict[str, Digest]:
+    """The digests of the script's variables that have one."""
+    found = {}
     for name, value in variables().items():
         with contextlib.suppress(Exception):
             if digest := _Walk(value, is_variable=True).digest:
-                found[name] = "variable", digest
+                found[name] = digest
+    return found
+
+
+def outside() -> dict[str, tuple[str, Digest]]:
+    """The kind and the digest of the script's objects, variables and generators, by name."""
+    found = {f"{k} (global)": ("random state", of(v)) for k, v in imported_states().items()}
+    found.update((name, ("variable", digest)) for name, digest in of_variables().items())
     for name, kind, value in _variables.training_objects():
         with contextlib.suppress(Exception):
             found[name] = kind, of(_progress(kind, value))

@@ -196,7 +196,7 @@ class _Process:
         window = {"at": plan().at or at, "steps": plan().steps or max(_STEPS, short + 1)}
         counters = digest.first_epochs()
         self._counters = {} if epoch else counters
-        report("numbers", values=digest.numbers())
+        report("variables", values=digest.of_variables())
         report("window", early=early, epoch=epoch, counters=counters)
         return scratch.agree("window", {**window, "unit": unit})
 
@@ -274,8 +274,8 @@ def install() -> None:
         return restored
 
     @wrap(Checkpointer, "restore")
-    def note_numbers(original: Any, *args: Any, **kwargs: Any) -> Any:
-        report("numbers", values=digest.numbers())
+    def note_variables(original: Any, *args: Any, **kwargs: Any) -> Any:
+        report("variables", values=digest.of_variables())
         return original(*args, **kwargs)
 
     @wrap(Found, "read")  # Frameworks that load for themselves.

@@ -172,7 +172,9 @@ class Comparison:
         count = sum(not self._ignores(path) for path in paths)
         summary = f"after a resume from step {self._checkpoint}, all {count} values of the state "
         summary += f"are identical up to step {last}"
-        others = [one for one in self._suspects if one.repeats and self._has_changed(one)]
+        # A loader that counts differently has given the same batches, so a framework has moved it.
+        others = [one for one in self._suspects if one.kind != "position" and one.repeats]
+        others = [one for one in others if self._has_changed(one)]
         if not others:
             return Verdict("exact", summary)
         flags = " ".join(f"--ignore {shlex.quote(one.name)}" for one in others)
@@ -185,7 +187,7 @@ class Comparison:
     def _has_changed(self, suspect: _Suspect) -> bool:
         """Whether the first start has changed it, unlike the step at which a start begins."""
         row = suspect.rows[0]
-        early = (event["values"] for event in self._starts[0].events("numbers"))
+        early = (event["values"] for event in self._starts[0].events("variables"))
         olds = (values[suspect.name] for values in early if suspect.name in values)
         return suspect.has_moved or any(old.get(row.path) != row.values[0] for old in olds)
 
