@@ -75,7 +75,7 @@ pub(crate) fn run(
     let ram_root = ram_dir.map_or_else(config::default_ram_root, Into::into);
     let host = Host::here();
     let need = args.need.map(|need| need.as_u64());
-    let mut findings = tiers::memory(&ram_root, config::ram_bytes_max()?, need);
+    let mut findings = tiers::memory(&ram_root, config::ram_bytes_max()?, need, args.for_agent);
     findings.extend(host.memory(&ram_root));
     findings.extend(host.limits());
     findings.extend(host.confinement());

@@ -25,7 +25,12 @@ const LARGER_TMPFS: &str = "docker: --shm-size; Kubernetes: an emptyDir with med
      a host: `mount -o remount,size=... /dev/shm`; or TIERKEEP_RAM_DIR on a larger tmpfs";
 
 /// Checks the ram tier. `bytes_max` is its limit, and `need` the bytes of all slots of the job on this host.
-pub(super) fn memory(root: &Path, bytes_max: Option<u64>, need: Option<u64>) -> Vec<Finding> {
+pub(super) fn memory(
+    root: &Path,
+    bytes_max: Option<u64>,
+    need: Option<u64>,
+    for_agent: bool,
+) -> Vec<Finding> {
     let topic = "memory";
     let place = root.display();
     let found = match probe::ram(root, bytes_max) {
@@ -52,7 +57,10 @@ pub(super) fn memory(root: &Path, bytes_max: Option<u64>, need: Option<u64>) -> 
         all.push(Finding::new(Level::Warning, topic, text).fix(fix));
     }
     if let Err(e) = &found.pages {
-        all.push(Finding::new(Level::Error, topic, e.chain()).fix(LARGER_TMPFS));
+        // Only a running agent can serve or free the checkpoints that fill its budget.
+        let is_full = for_agent && matches!(e, Error::Budget { .. }) && found.used > 0;
+        let level = if is_full { Level::Warning } else { Level::Error };
+        all.push(Finding::new(level, topic, e.chain()).fix(LARGER_TMPFS));
     }
     let left = found.limit.saturating_sub(found.used);
     match need {
@@ -246,21 +254,21 @@ mod tests {
     #[test]
     fn doctor_reports_too_little_memory_with_the_required_size() {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-        let good = memory(dir.path(), None, Some(1 << 20));
+        let good = memory(dir.path(), None, Some(1 << 20), false);
         assert!(good.iter().all(|f| f.level == Level::Ok), "{good:?}");
-        let bad = memory(dir.path(), None, Some(1 << 50));
+        let bad = memory(dir.path(), None, Some(1 << 50), false);
         assert_eq!(bad[0].level, Level::Error);
         assert!(bad[0].found.starts_with("slots of 1.0 PiB do not fit: "), "{bad:?}");
         assert!(bad[0].fix.as_deref().unwrap().contains("--shm-size"));
         let file = dir.path().join("file");
         File::create(&file).unwrap();
-        assert_eq!(memory(&file.join("x"), None, None)[0].level, Level::Error);
+        assert_eq!(memory(&file.join("x"), None, None, false)[0].level, Level::Error);
     }
 
     #[test]
     fn doctor_detects_a_ram_directory_on_disk_and_a_disk_directory_in_ram() {
         let disk_dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let found = memory(disk_dir.path(), None, None);
+        let found = memory(disk_dir.path(), None, None, false);
         assert_eq!(found[0].level, Level::Warning, "{:?}", messages(&found));
         assert!(found[0].found.contains("not memory"));
         let ram = tempfile::tempdir_in("/dev/shm").unwrap();
@@ -271,6 +279,17 @@ mod tests {
             "{:?}",
             messages(&found)
         );
+    }
+
+    #[test]
+    fn full_budget_does_not_keep_an_agent_from_starting() {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        tempfile::NamedTempFile::new_in(&dir).unwrap().keep().unwrap().0.set_len(1 << 20).unwrap();
+        let has_error = |for_agent| {
+            let found = memory(dir.path(), Some(1 << 20), None, for_agent);
+            found.iter().any(|finding| finding.level == Level::Error)
+        };
+        assert!(has_error(false) && !has_error(true));
     }
 
     #[test]
