@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from chart import Object, Values
+from chart import CHART, Object, Values
 from kube import cgroups
 from kube.cluster import Cluster, run, until
 from kube.fixtures import release, shared_release
@@ -112,12 +112,12 @@ def test_restricted_pods_resume_from_ram_even_as_another_user(
     assert "fresh=True" not in job.log()
 
 
-@pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_chart_upgrade_refuses_another_directory(
-    cluster: Cluster, release: Release, tier: str
+def test_chart_upgrade_refuses_values_that_would_hide_the_runs(
+    cluster: Cluster, release: Release
 ) -> None:
-    with pytest.raises(AssertionError, match=f"{tier}.hostPath: the installed release uses"):
-        release.apply(VALUES | {tier: {"hostPath": "/mnt/other"}})
+    for value in ("ram.hostPath=/mnt/other", "disk.hostPath=/mnt/other", "agent.identity=kernel"):
+        with pytest.raises(AssertionError, match=": the installed release uses"):
+            release.helm("upgrade", str(CHART), "--reuse-values", f"--set={value}")
 
 
 def test_chart_upgrade_fails_no_save_and_no_starting_pod(

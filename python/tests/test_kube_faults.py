@@ -203,6 +203,7 @@ def test_second_helm_release_is_refused_without_harming_the_first(release: Relea
     "values", [{"agent": {"identity": "kernel"}}, {"peers": {"enabled": False}}], ids=str
 )
 def test_helm_test_passes_with_non_default_chart_values(release: Release, values: Values) -> None:
+    release.uninstall()  # An upgrade refuses another identity.
     release.apply(AT_ONCE | values)
     until("the rollout", release.is_rolled_out)
     release.helm("test")

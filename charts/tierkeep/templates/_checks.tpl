@@ -1,11 +1,11 @@
 {{- /* What a schema cannot say: values that are right alone and wrong together. */}}
 {{- define "tierkeep.check" -}}
 {{- $installed := (lookup "v1" "ConfigMap" .Release.Namespace (include "tierkeep.fullname" .)).data | default dict }}
-{{- range $name, $key := dict "ram" "ram_dir" "disk" "disk_dir" }}
-{{- $old := regexFind (printf "(?m)^%s = .*$" $key) (get $installed "agent.toml") | trimPrefix (printf "%s = " $key) }}
-{{- $new := (get $.Values $name).hostPath | toJson }}
-{{- if and $old (ne $old $new) }}
-{{- fail (printf "%s.hostPath: the installed release uses %s. With %s, jobs would not find their checkpoints and would start at step 0. Keep the old value, or see \"Change the directories\" in the chart's README" $name $old $new) }}
+{{- range list (list "ram.hostPath" "ram_dir" .Values.ram.hostPath) (list "disk.hostPath" "disk_dir" .Values.disk.hostPath) (list "agent.identity" "identity" .Values.agent.identity) }}
+{{- $prefix := printf "%s = " (index . 1) }}
+{{- $old := regexFind (printf "(?m)^%s.*$" $prefix) (get $installed "agent.toml") | trimPrefix $prefix }}
+{{- if and $old (ne $old (last . | toJson)) }}
+{{- fail (printf "%s: the installed release uses %s. With %q, jobs would not find their checkpoints and would start at step 0. Keep the old value, or see \"Change the directories\" in the chart's README" (first .) $old (last .)) }}
 {{- end }}
 {{- end }}
 {{- with .Values }}
