@@ -151,15 +151,17 @@ def test_gc_needs_force_if_half_of_the_nodes_are_down() -> None:
 
 def test_gc_keeps_an_older_good_checkpoint_if_the_newest_is_damaged(lab: Lab) -> None:
     run, owner, node = f"{lab.here}/disk/last", User(lab, OWNER), lab.nodes[3]
-    stop(owner.train(lab.nodes[:2], run, [1, 2], keep_last=9))
+    stop(owner.train(lab.nodes[:2], run, [1, 2, 3], keep_last=9))
     until(lambda: not owner.json(node, "gc", run, "--dry-run")["live"])
-    copies = files(lab, "last*/0*2/*/rank-000000*.safetensors")
+    copies = files(lab, "last*/0*3/*/rank-000000*.safetensors")
     assert len(copies) > 1
     for copy in copies:
         with copy.open("r+b") as file:
             file.write(b"rot")
         assert "is damaged" in owner.tierkeep(node, "gc", run, "--keep-last", "1", code=4)
     assert owner.python(node, f"print(tierkeep.load({run!r}, step=1)['small0'][0])") == "10"
+    owner.tierkeep(node, "pin", run, "1")
+    assert "deleted step 2" in owner.tierkeep(node, "gc", run, "--keep-last", "1")
 
 
 def test_one_intact_copy_is_enough_to_restore_and_verify_lists_the_damaged_ones(lab: Lab) -> None:
@@ -250,5 +252,11 @@ print(found.step, tierkeep.load({run!r})["small1"][0])
         assert real in operator.tierkeep(node, "rm", run, code=1)
         operator.tierkeep(node, "rm", real)
         assert operator.json(node, "ls", run)["resume"]["step"] == 7
+
+        stop(teams[1].train([node], f"{run}2", [1], replicas=0))
+        ranks = teams[0].train(lab.nodes[1:], f"{run}2", [1], replicas=0)
+        until(lambda: list(node.root.glob("disk/team-a/**/gpt2/_roster/sealed-*")))
+        stop(ranks)
         power_off(lab.nodes[1])
         assert "another tenant may have" in operator.tierkeep(node, "rm", run, code=1)
+        assert "several runs are named" in operator.tierkeep(node, "ls", f"{run}2", code=1)

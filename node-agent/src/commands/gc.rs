@@ -58,9 +58,9 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
         ));
     }
     if !(args.force || args.dry_run || plan.victims.is_empty() || plan.live)
-        && policy.keep_last == 1
+        && args.keep_last.is_some()
     {
-        check_last(&reader, &plan)?;
+        check_kept(&reader, &plan)?;
     }
     let (collected, uploads) = if args.dry_run {
         (Collected::All, 0)
@@ -108,24 +108,27 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     Ok(OK)
 }
 
-/// Refuses to leave only a checkpoint that has a damaged copy. Its good ones may all be in RAM.
-fn check_last(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
+/// Refuses to leave only checkpoints that have a damaged copy. Their good copies may all be in RAM.
+fn check_kept(reader: &Reader, plan: &Plan) -> Result<(), Failure> {
     let (newest, reader) = (reader.overview()?.resume, reader.node_by_node()?);
-    let mut left = survey(&reader.tiers())?;
-    left.retain(|it| plan.victims.iter().all(|(victim, _)| victim.key != it.key));
-    left.retain(|it| Some(&it.key) <= newest.as_ref());
-    let sealed = left.iter().rposition(|it| it.sealed());
-    for found in &left[sealed.unwrap_or(0)..] {
+    let mut kept = survey(&reader.tiers())?;
+    kept.retain(|it| it.sealed() && Some(&it.key) <= newest.as_ref());
+    kept.retain(|it| plan.victims.iter().all(|(victim, _)| victim.key != it.key));
+    let is_damaged = |found| {
         let verdict = verify(&reader, found, None, Depth::Told, &|_| {});
-        if verdict.findings.iter().any(|it| it.gravity == Severity::Damage) {
-            return Err(Failure::own(
-                DAMAGE,
-                format!("nothing was deleted: the newest checkpoint, {}, is damaged", found.key),
-                "find a good step with `tierkeep verify`, pin it, and then pass --force",
-            ));
-        }
+        verdict.findings.iter().any(|it| it.gravity == Severity::Damage)
+    };
+    match kept.last() {
+        Some(last) if kept.iter().rev().all(is_damaged) => Err(Failure::own(
+            DAMAGE,
+            format!(
+                "nothing was deleted: {} is damaged, and no good checkpoint would stay",
+                last.key
+            ),
+            "find a good step with `tierkeep verify` and pin it, or pass --force",
+        )),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 fn data(plan: &Plan, dry_run: bool, superseded: bool) -> Data {

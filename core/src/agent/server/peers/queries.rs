@@ -7,6 +7,7 @@
 
 use std::{
     collections::BTreeMap,
+    ffi::OsStr,
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -190,16 +191,22 @@ impl PeerService {
     }
 
     fn run_in(&self, folder: &Path) -> Option<RunLocation> {
-        let meta = fs::symlink_metadata(folder.join(ATTEMPTS)).ok()?;
+        let part = |name| fs::symlink_metadata(folder.join(name)).ok();
+        let meta = part(ATTEMPTS).or_else(|| part(ROSTER))?;
         let uid = if self.users.are_many() { meta.uid() } else { UserIds::own().uid };
         RunLocation::new(folder.into(), uid, meta.gid(), Vec::new()).ok()
     }
 
     fn runs_in(&self, scope: &Scope, named: Option<&Path>) -> Vec<RunOnNode> {
-        let on_disk =
-            named.filter(|_| self.settings.tenancy.is_none()).and_then(|it| self.run_in(it));
+        // A folder with only a pointer counts too, or a name would mean another tenant's run while the nodes
+        // of the intended one are away.
+        let folders = named.map(|name| match &self.settings.tenancy {
+            Some(tenancy) => in_each_tenant(&tenancy.disk_dir, name),
+            None => Vec::from_iter(name.join(ATTEMPTS).exists().then(|| name.into())),
+        });
+        let on_disk = folders.iter().flatten().filter_map(|folder| self.run_in(folder));
         // The later ones know the user's groups, and replace the earlier ones.
-        let all = on_disk.into_iter().chain(self.ram.locations()).chain(self.known_locations());
+        let all = on_disk.chain(self.ram.locations()).chain(self.known_locations());
         let all: BTreeMap<_, _> =
             all.map(|location| ((location.destination.clone(), location.uid), location)).collect();
         let describe = |location: RunLocation| {
@@ -216,10 +223,11 @@ impl PeerService {
             is_wanted
                 .then(|| self.as_owner(&location, || Ok(self.describe(&location, tenant))).ok())?
         };
-        all.into_values()
-            .filter_map(describe)
-            .filter(|run| run.ram_bytes + run.disk_bytes > 0)
-            .collect()
+        let has_pointer = |run: &RunOnNode| {
+            named.is_some() && run.tenant.is_some() && run.destination.join(ROSTER).exists()
+        };
+        let runs = all.into_values().filter_map(describe);
+        runs.filter(|run| run.ram_bytes + run.disk_bytes > 0 || has_pointer(run)).collect()
     }
 
     fn describe(&self, location: &RunLocation, tenant: Option<(String, PathBuf)>) -> RunOnNode {
@@ -249,6 +257,15 @@ fn start_locks(folder: &Path) -> BTreeMap<String, Holder> {
         Some((name, holder(&lock.path()).ok()??))
     };
     fs::read_dir(folder.join("_locks")).into_iter().flatten().flatten().filter_map(held).collect()
+}
+
+/// Where the run `name` would be for each namespace and service account.
+fn in_each_tenant(disk_dir: &Path, name: &Path) -> Vec<PathBuf> {
+    let below =
+        |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path());
+    let name =
+        PathBuf::from_iter(name.iter().filter(|part| !["/", ".."].map(OsStr::new).contains(part)));
+    below(disk_dir.into()).flat_map(below).map(|tenant| tenant.join(&name)).collect()
 }
 
 fn find_runs(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
