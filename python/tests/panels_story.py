@@ -160,6 +160,8 @@ def played(place: Path) -> Iterator[Story]:
         until("there are samples", lambda: time.time() - story.began > HEALTHY)
         until("nothing is wrong", lambda: not server.alerts())
         story.healthy = time.time()
+        # A sample has the time at which its scrape began, even if the kill then fails that scrape.
+        until("later scrapes have ended", lambda: has("min(timestamp(up))", story.healthy + 0.01))
 
         agents[2].stop(signal.SIGKILL)
         bucket.close()
