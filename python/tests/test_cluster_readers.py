@@ -258,5 +258,6 @@ print(found.step, tierkeep.load({run!r})["small1"][0])
         until(lambda: list(node.root.glob("disk/team-a/**/gpt2/_roster/sealed-*")))
         stop(ranks)
         power_off(lab.nodes[1])
-        assert "another tenant may have" in operator.tierkeep(node, "rm", run, code=1)
+        for words in (["rm", run], ["pin", run, "7"], ["gc", run, "--keep-last=1"]):
+            assert "another tenant may have" in operator.tierkeep(node, *words, code=1)
         assert "several runs are named" in operator.tierkeep(node, "ls", f"{run}2", code=1)

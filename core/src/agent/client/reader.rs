@@ -194,6 +194,7 @@ impl Cluster for Run {
         let is_other = |id: Option<FolderId>| {
             id.map_or_else(|| !disk.is_shared(), |id| Some(id) != own_folder)
         };
+        let doubt = runs::doubt_about(&tunnel, destination, &peers, &silent);
         let preview = Preview::new(peers, (inventory.clone(), silent), bucket)?;
         let mut view = ClusterView {
             tiers: PeersTier::both(&inventory)
@@ -206,6 +207,7 @@ impl Cluster for Run {
             sizes: BTreeMap::new(),
             nodes: Box::new(Answers {
                 preview,
+                doubt,
                 folders: folders.into_iter().map(|it| it.0).collect(),
             }),
         };
@@ -255,6 +257,8 @@ fn failures_of(query: &Query, peers: &Peers, nodes: &[String]) -> Result<Vec<(St
 
 #[derive(Debug)]
 struct Answers {
+    /// Why this may be the run of another tenant than the intended one.
+    doubt: Option<String>,
     preview: Preview,
     /// One node for each folder of the run.
     folders: Vec<String>,
@@ -297,6 +301,9 @@ impl Nodes for Answers {
     }
 
     fn change(&self, change: Change) -> Result<()> {
+        if let Some(why) = &self.doubt {
+            return Err(Error::invalid(format!("nothing was changed, because {why}")));
+        }
         check_all(
             "change the run",
             &failures_of(&Query::Change(change), &self.preview.peers, &self.folders)?,

@@ -98,13 +98,8 @@ impl Access {
         let peers = locate(&tunnel, destination)?;
         let (inventory, mut silent) = Inventory::take(&peers, &tunnel.names());
         refusal(&inventory, &mut silent).map_or(Ok(()), Err)?;
-        let away = names(silent.iter().map(|(node, _)| node).chain(&tunnel.members.lost));
-        if peers.location.destination != *destination && !away.is_empty() {
-            return Err(Error::invalid(format!(
-                "nothing was removed, because another tenant may have a run named {path} on {away}, \
-                 which did not answer: if you mean {}, give that path",
-                peers.location.destination.display()
-            )));
+        if let Some(why) = doubt_about(&tunnel, destination, &peers, &silent) {
+            return Err(Error::invalid(format!("nothing was removed, because {why}")));
         }
         let details = details_of(&inventory)?;
         let users = names(details.iter().filter(|(_, node)| node.is_in_use).map(|(name, _)| name));
@@ -171,6 +166,25 @@ fn own(tunnel: &Arc<Tunnel>, destination: &Path) -> Peers {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let location = RunLocation { destination: destination.into(), uid, gid, groups: Vec::new() };
     Peers { network: tunnel.clone(), location, cluster: Arc::default() }
+}
+
+/// Why the run that [`locate`] has found for `name` may be the wrong one.
+pub(super) fn doubt_about(
+    tunnel: &Tunnel,
+    name: &Path,
+    found: &Peers,
+    silent: &[(String, Error)],
+) -> Option<String> {
+    let away = names(silent.iter().map(|(node, _)| node).chain(&tunnel.members.lost));
+    let path = &found.location.destination;
+    (path != name && !away.is_empty()).then(|| {
+        format!(
+            "another tenant may have a run named {} on {away}, which did not answer: if you mean {}, \
+             give that path",
+            name.display(),
+            path.display()
+        )
+    })
 }
 
 /// The run that trainers call `name`. An operator gets that of any user or tenant.
