@@ -141,9 +141,12 @@ impl BucketLane {
             self.context.read_marks()?; // Another rank may have pinned the step.
         }
         let chosen = self.choose()?;
+        // Skipped steps are decided first, so that nobody waits for them as long as the upload takes. An
+        // error here does not delay the upload.
+        let settled = self.settle_older();
         let sent = self.send_own()?;
         let watched = self.watch()?;
-        Ok(self.settle_older()? || watched || chosen || sent)
+        Ok(settled? || watched || chosen || sent)
     }
 
     /// Marks in `save` whether the step is due for the bucket.
