@@ -107,6 +107,8 @@ struct Run {
     promised: Promised,
     /// What the next start resumes from.
     newest: u64,
+    /// A wipe of the RAM has taken the run's only checkpoints.
+    has_lost_all: bool,
     agents: Option<Agents>,
     /// The settings of all starts so far.
     settings: Vec<Settings>,
@@ -118,12 +120,27 @@ impl Run {
         let place = places.destination().parent().expect("parent").to_path_buf();
         let promised = Promised::default();
         let (trials, trial, settings) = (0, None, Vec::new());
-        Self { seed, random, places, place, trials, trial, promised, newest: 0, agents, settings }
+        let (newest, has_lost_all) = (0, false);
+        Self {
+            seed,
+            random,
+            places,
+            place,
+            trials,
+            trial,
+            promised,
+            newest,
+            has_lost_all,
+            agents,
+            settings,
+        }
     }
 
     /// Whether `event` is a warning that the earlier starts of this run can explain.
     fn follows_from_earlier_starts(&self, event: &str) -> bool {
-        is_no_progress_from(event, self.newest) || self.is_kept_too_late(event)
+        is_no_progress_from(event, self.newest)
+            || self.is_kept_too_late(event)
+            || (self.has_lost_all && self.newest == 0 && event.contains("no_checkpoint_left"))
     }
 
     /// Whether `event` warns that a step cannot stay which an earlier start did not have to keep.
@@ -161,6 +178,7 @@ impl Run {
             let before = self.newest;
             self.newest = checks::resumes_from(&self.places, self.promised);
             sum.lost_with_ram += before - self.newest;
+            self.has_lost_all |= before > 0 && self.newest == 0;
         }
         if let Some(settings) = &trial.restart {
             self.restart(settings);

@@ -156,6 +156,8 @@ impl Run {
         reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
         let newest = if back > 0 { back } else { self.newest };
         reports.strange.retain(|logged| !is_no_progress_from(logged, newest));
+        // An earlier trial may have lost the only tiers that had a step.
+        reports.strange.retain(|logged| newest > 0 || !logged.contains("no_checkpoint_left"));
         assert!(
             reports.strange.is_empty(),
             "a kill does not explain these events: {:#?}",
