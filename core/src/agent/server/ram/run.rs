@@ -153,12 +153,16 @@ impl RunMemory {
         });
         let mut parity = parity::stems(&self.ram(), &self.ram_dir)?;
         parity.retain(|(key, _)| live.is_empty() || key.attempt.number < number);
+        let was_deleted = live.is_empty() && Origin::was_deleted(&self.ram_dir);
         if gone.is_empty() && stores.is_empty() && parity.is_empty() {
+            if was_deleted && requester.is_none() {
+                // This deletes the run's pointers on other nodes, and nothing checks the run again.
+                Evidence::gather(self, history, (Scope::All, false), &[], &[])?;
+            }
             self.note_if_empty()?;
             return Ok(Assessment::default());
         }
-        let scope =
-            if live.is_empty() && Origin::was_deleted(&self.ram_dir) { Scope::All } else { scope };
+        let scope = if was_deleted { Scope::All } else { scope };
         let evidence =
             Evidence::gather(self, history, (scope, requester.is_some()), &stores, &parity)?;
         if evidence.is_deleted && !gone.is_empty() {
