@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 use tierkeep::{Config, Hint, StartOptions, persist::save::Level};
 
 use crate::{
-    common::time::simulated_time,
+    common::{self, time::simulated_time},
     peers::{
         eviction::{resume_and_train, start},
+        expiry::until,
         late_nodes::{ALL, accept_older, begin, cut_power},
         world::{Job, World},
     },
@@ -30,6 +31,23 @@ fn without_agent(world: &World, node: &str) -> (Config, Arc<tempfile::TempDir>) 
     let (config, disk) = (world.config(node, 0, 1, 0), world.machine(node).disk.clone());
     world.lose(node);
     (Config { agent: None, ram_root: disk.path().join("ram"), ..config }, disk)
+}
+
+#[test]
+fn job_on_several_nodes_says_why_it_cannot_use_an_agent_that_returns_without_gossip() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&["a", "b"]);
+    let job = Job::start(&world, &["a", "b"], 2, 1);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Disk);
+    world.alone.lock().unwrap().insert("b".into());
+    world.restart("b", |_| {});
+    until("the rank logs the cause", || {
+        common::events(&job.ckpts[1].1).iter().any(|text| text.contains("restart it with gossip"))
+    });
+    world.alone.lock().unwrap().clear();
+    world.restart("b", |_| {});
+    job.train([2], Level::Disk);
 }
 
 #[test]

@@ -87,6 +87,8 @@ pub(crate) struct World {
     pub(crate) older: Mutex<BTreeSet<String>>,
     /// All agents refuse disk replicas, as those of the last release do. So each shard is on one disk.
     pub(crate) no_disk_replicas: AtomicBool,
+    /// These agents start without gossip.
+    pub(crate) alone: Mutex<BTreeSet<String>>,
     /// These cannot read the manifests that they are to check, as if a newer release had written them.
     pub(crate) cannot_check: Mutex<BTreeSet<String>>,
     /// The bucket that all of them reach, and how fast each rank.
@@ -134,7 +136,9 @@ impl World {
         // along.
         let (host, listener) =
             (0..7).find_map(|_| open().ok()).expect("the agent before has ended");
-        host.meet(Arc::new(Sim { me: name.into(), world: Arc::downgrade(self) }));
+        if !self.alone.lock().unwrap().contains(name) {
+            host.meet(Arc::new(Sim { me: name.into(), world: Arc::downgrade(self) }));
+        }
         host.list_runs_in(disk.path().join("state")).unwrap();
         let serving = host.clone();
         std::thread::spawn(move || serving.serve(&listener).unwrap());

@@ -10,7 +10,7 @@ use super::{LocalSession, ResumeState};
 use crate::{
     catalog::{
         attempt,
-        nodes::marked_on_peers,
+        nodes::{Roster, marked_on_peers},
         survey::{CheckpointListing, survey},
     },
     cluster::shared::ask_who_leads,
@@ -26,7 +26,8 @@ impl LocalSession {
     /// Continues `attempt`. `decisions` is the number of resume decisions that the trainer has seen.
     ///
     /// # Errors
-    /// The record is missing or was replaced, or another writer has the claim.
+    /// The record is missing or was replaced, another writer has the claim, or the job needs other nodes and
+    /// this agent has none.
     pub(crate) fn go_on(&self, attempt: &attempt::AttemptRecord, decisions: u32) -> Result<()> {
         let storage = &self.storage;
         let tiers = [&*storage.disk, &*storage.ram];
@@ -38,6 +39,13 @@ impl LocalSession {
                     attempt.attempt, record.attempt
                 ),
             });
+        }
+        let is_spread = |all: Roster| all.is_of(record.attempt.number) && all.nodes().count() > 1;
+        if storage.peers.is_none() && Roster::newest(&tiers)?.is_some_and(is_spread) {
+            return Err(Error::invalid(
+                "the job runs on several nodes, but this node's agent is no longer connected to other \
+                 agents: restart it with gossip (peers.enabled in the chart)",
+            ));
         }
         let rank = Rank(storage.config.rank);
         attempt::claim(&*storage.disk, &record.attempt, rank, &storage.nonce)?;
