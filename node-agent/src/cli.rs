@@ -502,8 +502,8 @@ pub(crate) struct Gc {
     /// Also delete steps that the run abandoned by a rollback or `fresh=True`
     #[arg(long)]
     pub(crate) abandoned: bool,
-    /// Delete even if half of the run's nodes or more do not answer. With --keep-last 1, also skip
-    /// reading the newest checkpoint to check that it is intact
+    /// Delete even if half of the run's nodes or more do not answer. With --keep-last, also skip
+    /// reading the steps that stay to check that one of them is intact
     #[arg(long)]
     pub(crate) force: bool,
     /// Show what would be deleted, and delete nothing

@@ -33,7 +33,11 @@ impl Context<'_> {
 
     /// The run, as all nodes have it now.
     pub(crate) fn open(&self) -> Result<Reader, Failure> {
-        Ok(self.access().open(self.dest, self.options)?.refreshed()?)
+        let reader = self.access().open(self.dest, self.options)?.refreshed()?;
+        if let Some(why) = reader.doubt_about_tenant() {
+            print_line(&format!("warning: {why}"));
+        }
+        Ok(reader)
     }
 
     /// For a command that changes the run.

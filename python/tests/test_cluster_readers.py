@@ -257,7 +257,11 @@ print(found.step, tierkeep.load({run!r})["small1"][0])
         ranks = teams[0].train(lab.nodes[1:], f"{run}2", [1], replicas=0)
         until(lambda: list(node.root.glob("disk/team-a/**/gpt2/_roster/sealed-*")))
         stop(ranks)
+        assert "holds another run" in operator.tierkeep(
+            node, "restore", run, "--to", f"{real}2", code=1
+        )
         power_off(lab.nodes[1])
+        assert "warning: another tenant may have" in operator.tierkeep(node, "ls", run)
         for words in (["rm", run], ["pin", run, "7"], ["gc", run, "--keep-last=1"]):
             assert "another tenant may have" in operator.tierkeep(node, *words, code=1)
         assert "several runs are named" in operator.tierkeep(node, "ls", f"{run}2", code=1)

@@ -93,6 +93,12 @@ impl Reader {
         self.view.as_ref().is_some_and(|view| view.is_live)
     }
 
+    /// Why this may be the run of another tenant than the intended one.
+    #[must_use]
+    pub fn doubt_about_tenant(&self) -> Option<&str> {
+        self.view.as_ref()?.nodes.doubt()
+    }
+
     /// Calls `read` with a view of the cluster, and returns that too. The nodes of a running job do not
     /// answer at the same moment, so a result that is not `good` is tried again.
     pub fn settled<T>(

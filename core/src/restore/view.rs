@@ -52,6 +52,8 @@ pub(crate) trait Nodes: Send + Sync + fmt::Debug {
     fn holders(&self, key: &CheckpointKey, rank: Rank) -> Vec<Arc<dyn Tier>>;
     /// A tier for each directory of the run that is not among `local`, and one for rebuilt shards.
     fn directories(&self, local: &[Arc<dyn Tier>]) -> Result<Vec<Arc<dyn Tier>>>;
+    /// Why this may be the run of another tenant than the intended one.
+    fn doubt(&self) -> Option<&str>;
     /// Makes a change in each folder of the run.
     fn change(&self, change: Change) -> Result<()>;
 }

@@ -53,6 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         let readers = folders.map(|folder| Reader::open_with(folder, ram_dir, options));
         Reader::join(&readers.collect::<CoreResult<Vec<_>>>()?)?
     };
+    context.access().check_target(&reader, &args.to)?;
     let wants_run = args.as_run
         || args.to == args.dest
         || args.to.to_string_lossy().contains("://")

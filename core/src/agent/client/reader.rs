@@ -32,7 +32,7 @@ use crate::{
         operator_socket,
         query::{DETAILS, Details, FolderId, Query, decode, folder_id},
     },
-    catalog::{attempt::Attempts, last_start::LastStart, nodes::names},
+    catalog::{attempt::Attempts, last_start::LastStart, nodes::names, pointer::Pointer},
     cluster::{
         Peers,
         inventory::{Inventory, PeersTier},
@@ -99,6 +99,29 @@ impl Access {
     pub fn attach(&self, local: Reader, destination: &Path) -> Reader {
         let run = Run { access: self.clone(), destination: destination.into() };
         Reader { cluster: Some(Arc::new(run)), ..local }
+    }
+
+    /// Checks that no node has another run than that of `from` under the path `to`, which is about to get a
+    /// copy. A job there would find two histories.
+    pub fn check_target(&self, from: &Reader, to: &Path) -> Result<()> {
+        let to = config::absolute(to)?;
+        if !to.is_absolute() || !self.is_served() {
+            return Ok(());
+        }
+        let there =
+            self.attach(Reader::of(vec![Arc::new(DiskTier::reader(&to))]), &to).refreshed()?;
+        let other = match there.attempts()?.newest() {
+            Some(record) => Some(record.run_id),
+            None => Pointer::newest(&there.tiers(), |_| true)?.pop().map(|it| it.run_id),
+        };
+        if other.is_none() || other == from.attempts()?.newest().map(|record| record.run_id) {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "{} holds another run on a node of this cluster: give a new directory, or remove that run \
+             with `tierkeep rm`",
+            to.display()
+        )))
     }
 
     /// Whether an agent serves readers now.
@@ -298,6 +321,10 @@ impl Nodes for Answers {
         Ok(found
             .chain([Arc::new(PeersTier::of_parity(inventory).for_reader()) as Arc<dyn Tier>])
             .collect())
+    }
+
+    fn doubt(&self) -> Option<&str> {
+        self.doubt.as_deref()
     }
 
     fn change(&self, change: Change) -> Result<()> {
