@@ -1,13 +1,15 @@
 //! Pointers: small files on nodes outside a job that name its newest sealed checkpoint and its nodes.
 //!
 //! If all nodes of a job are away, a start on other nodes finds nothing of the run. A pointer is what tells
-//! that start apart from the first one of a new run.
+//! that start apart from the first one of a new run. Until a run has a step on disk, its pointers name its
+//! first step in RAM.
 //!
 //! # Invariants
 //!
 //! - A pointer is deleted only after a node has seen the deletion of its run. An empty disk proves nothing,
 //!   because it may not be mounted.
-//! - A node has one pointer for a path. A late one never replaces a newer one of the same run.
+//! - A node has one pointer for a path. A late one never replaces a newer one of the same run, and one to a
+//!   step in RAM never replaces one to a sealed step.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,29 +24,39 @@ use crate::{
     tier::{Tier, label, read_record},
 };
 
-/// Prefix of the file name. The rest is the checkpoint's step and attempt.
+/// Prefixes of the file name. The rest is the checkpoint's step and attempt.
 const SEALED: &str = "sealed-";
+const IN_RAM: &str = "in-ram-";
 
 /// How many nodes a pointer names. Any node of the job that answers has better evidence than the pointer.
 const NODES_MAX: usize = 16;
 
-/// A sealed checkpoint, and nodes whose disks have its shards.
+/// A complete checkpoint, and nodes that have its shards.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Pointer {
     format: u32,
     pub(crate) run_id: Id,
     pub(crate) checkpoint: Parent,
     pub(crate) nodes: Vec<String>,
+    /// The checkpoint is not on disk, and newer steps may have replaced it.
+    #[serde(default)]
+    pub(crate) is_in_ram: bool,
+    #[serde(default)]
+    pub(crate) has_bucket: bool,
 }
 
 impl Pointer {
     pub(crate) fn new(run_id: Id, checkpoint: Parent, nodes: impl Iterator<Item = String>) -> Self {
-        Self { format: record::FORMAT, run_id, checkpoint, nodes: nodes.take(NODES_MAX).collect() }
+        let (format, nodes) = (record::FORMAT, nodes.take(NODES_MAX).collect());
+        Self { format, run_id, checkpoint, nodes, is_in_ram: false, has_bucket: false }
     }
 
-    /// Whether this points to a later checkpoint of the same run.
+    /// Whether this points to a later checkpoint of the same run, or is the only one that points to disks.
     fn supersedes(&self, other: &Self) -> bool {
-        self.run_id == other.run_id && self.age() > other.age()
+        match self.is_in_ram == other.is_in_ram {
+            true => self.run_id == other.run_id && self.age() > other.age(),
+            false => other.is_in_ram,
+        }
     }
 
     /// Orders the pointers of one run, oldest first.
@@ -64,10 +76,13 @@ impl Pointer {
             return Ok(());
         }
         let body = serde_json::to_vec(self).map_err(|e| Error::Bug(format!("pointer: {e}")))?;
-        let name = format!("{SEALED}{:020}-{}.json", key.step.0, key.attempt);
+        let prefix = if self.is_in_ram { IN_RAM } else { SEALED };
+        let name = format!("{prefix}{:020}-{}.json", key.step.0, key.attempt);
         disk.create(&format!("{ROSTER}/{name}"), &record::seal(&body))?;
         let mut others = disk.list(ROSTER)?;
         others.retain(|entry| entry.name != name && key_of(&entry.name).is_some());
+        // A pointer to a sealed step may have arrived since the check above.
+        others.retain(|entry| !self.is_in_ram || entry.name.starts_with(IN_RAM));
         others.iter().try_for_each(|entry| disk.delete(&format!("{ROSTER}/{}", entry.name)))
     }
 
@@ -118,6 +133,7 @@ impl Pointer {
 }
 
 fn key_of(name: &str) -> Option<CheckpointKey> {
-    let (step, attempt) = name.strip_prefix(SEALED)?.strip_suffix(".json")?.split_once('-')?;
+    let rest = [SEALED, IN_RAM].iter().find_map(|prefix| name.strip_prefix(prefix))?;
+    let (step, attempt) = rest.strip_suffix(".json")?.split_once('-')?;
     Some(CheckpointKey { step: Step(step.parse().ok()?), attempt: AttemptDir::parse(attempt)? })
 }

@@ -2,11 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{StartOptions, persist::save::Level};
+use tierkeep::{
+    Config, StartOptions,
+    agent::server::health::{self, Scope},
+    checkpointer::Checkpointer,
+    persist::save::Level,
+};
 
 use crate::{
     common::{self, time::simulated_time},
     peers::{
+        expiry::until,
         identity::logged,
         late_nodes::{ALL, assert_needs_fresh, begin, cut_power, disconnect, leader},
         world::{Job, World},
@@ -14,8 +20,12 @@ use crate::{
 };
 
 fn count(world: &World) -> usize {
+    count_of(world, "sealed-")
+}
+
+fn count_of(world: &World, prefix: &str) -> usize {
     let files = ALL.iter().flat_map(|node| common::files(world.machine(node).disk.path()));
-    files.filter(|file| file.to_string_lossy().contains("sealed-")).count()
+    files.filter(|file| file.to_string_lossy().contains(prefix)).count()
 }
 
 fn train(world: &Arc<World>) {
@@ -23,6 +33,60 @@ fn train(world: &Arc<World>) {
     assert_eq!(job.resume(), 0);
     job.train([2], Level::Disk);
     assert_eq!(count(world), 3);
+}
+
+/// A job on node a has saved step 1 only to its RAM.
+fn train_in_ram(world: &Arc<World>) -> Job {
+    let config = Config { disk_every: 10, ..world.config("a", 0, 1, 0) };
+    let job = Job { ckpts: vec![("a".into(), Checkpointer::open(config).unwrap())] };
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Ram);
+    until("the other nodes know of the run", || count_of(world, "in-ram-") == 3);
+    job
+}
+
+#[test]
+fn run_that_is_only_in_ram_does_not_start_over_while_its_node_is_away() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    drop(train_in_ram(&world));
+    disconnect(&world, &["a"]);
+    let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();
+    assert!(error.contains("a (where the run had steps in RAM)"), "{error}");
+    assert!(error.contains("fresh=True"), "{error}");
+    world.cut.lock().unwrap().clear();
+    assert_eq!(Job::start(&world, &["b"], 1, 0).resume(), 1);
+}
+
+#[test]
+fn run_that_was_only_in_ram_starts_over_after_a_power_cut() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    let job = train_in_ram(&world);
+    cut_power(&world);
+    drop(job);
+    assert_eq!(begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap(), None);
+}
+
+#[test]
+fn pointer_to_a_step_on_disk_replaces_the_one_to_ram() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    train_in_ram(&world).train([10], Level::Disk);
+    assert_eq!((count(&world), count_of(&world, "in-ram-")), (3, 0));
+}
+
+#[test]
+fn status_reports_a_run_whose_only_node_is_lost() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    train(&world);
+    let runs = || world.machine("b").host.health(Scope::Node, false).runs;
+    assert_eq!(runs().len(), 0, "node b has no part of the run");
+    world.lose("a");
+    let run = runs().remove(0);
+    assert_eq!((run.level, &run.lost_nodes), (health::Level::Critical, &vec!["a".into()]));
+    assert!(run.findings[0].text.contains("step 2 cannot be restored without a"), "{run:?}");
 }
 
 #[test]

@@ -38,7 +38,7 @@ pub(crate) fn run(
 ) -> Result<i32, Failure> {
     let mut agent = ControlConnection::new(socket)?;
     let ranks = agent.drain(deadline)?.ranks;
-    let stranded = stranded(&agent);
+    let stranded = stranded(&agent, ranks.is_empty());
     let exposed = ranks.iter().filter(|rank| !rank.durable).count();
     if json {
         let ranks = ranks.into_iter().map(rank_data).collect();
@@ -61,12 +61,17 @@ pub(crate) fn run(
     ))
 }
 
-/// A drain writes only the shards of this node's ranks. Those of a lost node may still be only in RAM.
-fn stranded(agent: &ControlConnection) -> Option<Failure> {
+/// A drain writes only the shards of this node's ranks. Those of a lost node may still be only in RAM, which
+/// is a failure. If this node `is_spare`, so may those of live nodes, which is a warning.
+fn stranded(agent: &ControlConnection, is_spare: bool) -> Option<Failure> {
     let health = agent.health(false).ok()?;
-    health.runs.iter().filter(|run| !run.lost_nodes.is_empty()).find_map(|run| {
+    health.runs.iter().find_map(|run| {
         let finding = run.findings.iter().find(|finding| finding.kind == "power_loss")?;
-        Some(Failure::own(FAILED, format!("{}: {}", run.run, finding.text), finding.advice.clone()))
+        let (text, advice) = (format!("{}: {}", run.run, finding.text), finding.advice.clone());
+        if run.lost_nodes.is_empty() && is_spare && !run.is_running {
+            print_line(&format!("warning: {text}\nhint: {advice}"));
+        }
+        (!run.lost_nodes.is_empty()).then(|| Failure::own(FAILED, text, advice))
     })
 }
 

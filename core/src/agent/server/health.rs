@@ -33,8 +33,11 @@ pub use self::report::{Finding, Health, Level, RunHealth, ShardPlace, Survives, 
 use self::{findings::Situation, known_runs::KnownRuns, locate::Located, nodes::RunReport};
 use super::{AgentServer, peers::PeerService};
 use crate::{
-    catalog::nodes::Roster,
-    cluster::{Network, Peers, RunLocation, inventory::Inventory},
+    catalog::{nodes::Roster, pointer::Pointer},
+    cluster::{
+        Network, Peers, RunLocation,
+        inventory::{Inventory, PeersTier},
+    },
     error::Result,
     tier::{TierKind, disk::DiskTier, memory::MemoryTier},
     util::{clock::Clock, notify::locked, parallel::parallel_map},
@@ -224,6 +227,13 @@ impl Check<'_> {
         let is_empty = inventory.newest_attempt().is_none();
         if let Some(why) = silent.get(&self.network.me()).filter(|_| is_empty) {
             return Ok(Some(findings::unchecked(location, why)));
+        }
+        if !report.is_running && is_empty {
+            let pointers = Pointer::newest(&[&PeersTier::both(&inventory)[1]], |_| true)?;
+            let is_lost = |node: &String| self.alive.binary_search(node).is_err();
+            if let Some(pointer) = pointers.into_iter().find(|it| it.nodes.iter().all(is_lost)) {
+                return Ok(Some(findings::without_nodes(location, pointer)));
+            }
         }
         if !report.is_running && (is_empty || inventory.is_deleted()) {
             service.health.known.is_gone(location);

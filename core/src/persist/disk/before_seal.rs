@@ -82,6 +82,19 @@ impl DiskLane {
         state.sealed = state.sealed.max(Some(step));
     }
 
+    /// Leaves the evidence that a new run has a step in RAM, if it has none for disk yet.
+    pub(super) fn record_step_in_ram(&self) {
+        let is_new = self.context.record.parent.is_none() && self.chosen().is_none();
+        let Some(peers) = self.peers.as_ref().filter(|_| is_new && !self.context.is_bucket_only())
+        else {
+            return;
+        };
+        let first = self.shards.lock().complete_steps().min();
+        if let Some(step) = first.filter(|step| !self.context.is_due_for_disk(*step)) {
+            peers.point_to_ram(step);
+        }
+    }
+
     /// Leaves the evidence that all shards of `key` are on disk: on this node, and on nodes outside the job.
     pub(super) fn record_complete(&self, key: &CheckpointKey) -> Result<()> {
         if self.context.decisions.is_spread() {

@@ -1,4 +1,4 @@
-//! Sends pointers to sealed steps to a few nodes outside the job (`catalog::pointer`).
+//! Sends pointers to a run's steps to a few nodes outside the job (`catalog::pointer`).
 //!
 //! # Invariants
 //!
@@ -24,6 +24,7 @@ const COPIES: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     has_sent: bool,
+    has_step_in_ram: bool,
     is_sending: bool,
     next: Option<Pointer>,
 }
@@ -31,16 +32,11 @@ pub(super) struct Outbox {
 impl PeerLane {
     /// For the leader: reports to nodes outside the job that all shards of `step` are on disk.
     pub(in crate::persist) fn point_to(&self, step: u64) {
-        let record = &self.context.record;
         if self.context.is_earlier(step) {
             return; // Its shards may be on the nodes of an earlier attempt.
         }
-        let me = self.peers.network.me();
-        let others = self.node.nodes.get().into_iter().flat_map(|all| all.keys());
-        let nodes = std::iter::once(&me).chain(others.filter(|node| **node != me)).cloned();
-        let pointer = Pointer::new(record.run_id, Parent { attempt: record.attempt, step }, nodes);
         let mut outbox = locked(&self.pointers);
-        outbox.next = Some(pointer);
+        outbox.next = Some(self.pointer(step));
         if std::mem::replace(&mut outbox.is_sending, true) {
             return;
         }
@@ -55,6 +51,29 @@ impl PeerLane {
         if thread.spawn(move || send_all(&peers, &chosen, &outbox)).is_err() {
             locked(&self.pointers).is_sending = false; // The next seal tries again.
         }
+    }
+
+    /// Leaves evidence of a run that has `step` in RAM and none on disk. Only the first call has an effect.
+    pub(in crate::persist) fn point_to_ram(&self, step: u64) {
+        if std::mem::replace(&mut locked(&self.pointers).has_step_in_ram, true) {
+            return;
+        }
+        self.keep_roster();
+        if self.context.config.leads() {
+            let mut pointer = self.pointer(step);
+            pointer.is_in_ram = true;
+            Notice::Sealed(pointer).send(&self.peers, &outside(&self.peers, &self.node));
+        }
+    }
+
+    fn pointer(&self, step: u64) -> Pointer {
+        let (record, me) = (&self.context.record, self.peers.network.me());
+        let others = self.node.nodes.get().into_iter().flat_map(|all| all.keys());
+        let nodes = std::iter::once(&me).chain(others.filter(|node| **node != me)).cloned();
+        let checkpoint = Parent { attempt: record.attempt, step };
+        let mut pointer = Pointer::new(record.run_id, checkpoint, nodes);
+        pointer.has_bucket = self.bucket.is_some();
+        pointer
     }
 }
 

@@ -148,7 +148,7 @@ impl Situation<'_> {
             let older = chosen.cloned();
             return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
         }
-        // A run that has not reached a disk has no pointers, so only its own nodes know of it.
+        // The nodes with the run's pointers may be lost too.
         let may_be_on_lost =
             chosen.is_none() && roster.is_none() && nodes.lost.len() > nodes.answering.len();
         let may_come = exceeds || !nodes.silent.is_empty();
@@ -275,11 +275,15 @@ impl Situation<'_> {
             // Its disk replicas may be on a node that is late.
             return Some(self.risk(&key, why, self.nodes.may_grow()));
         }
-        let risk = self.needs(&key, &away);
-        Some(match self.nodes.answering.is_empty() {
-            true => self.risk(&key, not_asked(&risk.who), false),
-            false => risk,
-        })
+        let mut risk = self.needs(&key, &away);
+        if pointer.is_in_ram {
+            (risk.who, risk.key) =
+                (format!("{} (where the run had steps in RAM)", names(&away)), None);
+        }
+        if self.nodes.answering.is_empty() {
+            (risk.who, risk.may_appear) = (not_asked(&risk.who), false);
+        }
+        Some(risk)
     }
 
     /// The nodes of a pointer that do not answer.

@@ -87,9 +87,14 @@ impl Evidence {
         };
         all.pointers =
             Pointer::newest(&disks, |key| age(key) > known || is_unnamed(key.attempt.number))?;
-        all.pointers.retain(|pointer| {
-            !all.sealed.contains(&pointer.checkpoint.key())
-                || !pointer.nodes.iter().all(|at| nodes.answering.contains(at))
+        let answers = |node: &String| nodes.answering.contains(node);
+        all.pointers.retain(|pointer| match pointer.is_in_ram {
+            // Any of its nodes knows better what became of a step in RAM.
+            true => !pointer.nodes.iter().any(answers),
+            false => {
+                !all.sealed.contains(&pointer.checkpoint.key())
+                    || !pointer.nodes.iter().all(answers)
+            }
         });
         if around.remotes.is_some() {
             all.sealed.extend(marked_on_disks(&disks)?);

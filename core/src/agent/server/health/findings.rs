@@ -19,7 +19,10 @@ use super::{
     nodes::{Failure, RunReport},
     survival::Exposure,
 };
-use crate::{cluster::RunLocation, format::paths::ranks, util::failed_saves::Stage};
+use crate::{
+    catalog::pointer::Pointer, cluster::RunLocation, format::paths::ranks,
+    util::failed_saves::Stage,
+};
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -65,6 +68,24 @@ pub(super) fn unchecked(location: &RunLocation, why: &str) -> RunHealth {
     let findings = finding(Warning, "unchecked", text, "run `tierkeep verify RUN` for details");
     let findings = findings.into_iter().collect();
     RunHealth { level: Warning, is_checked: false, findings, ..RunHealth::of(location) }
+}
+
+/// For a run of which the live nodes have only a pointer.
+pub(super) fn without_nodes(location: &RunLocation, pointer: Pointer) -> RunHealth {
+    let what = match pointer.is_in_ram {
+        true => "its steps in RAM".into(),
+        false => format!("step {}", pointer.checkpoint.step),
+    };
+    let nodes = list(&pointer.nodes);
+    let text = format!(
+        "no reachable node has a part of the run: {what} cannot be restored without {nodes}"
+    );
+    let advice = format!(
+        "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, restore a \
+         backup, start over with fresh=True, or run `tierkeep rm --force RUN`"
+    );
+    let findings = finding(Critical, "unrestorable", text, advice).into_iter().collect();
+    RunHealth { level: Critical, lost_nodes: pointer.nodes, findings, ..RunHealth::of(location) }
 }
 
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {
@@ -286,7 +307,9 @@ impl Situation<'_> {
         let advice = match (is_degraded, self.run.is_running) {
             (true, _) => format!("do not reboot any node. Restart the job, or {COPY_OUT}"),
             (false, false) => {
-                "run `tierkeep agent drain` on a node of the job before any reboot".into()
+                let mut nodes = self.located.roster.iter().flat_map(|roster| roster.nodes());
+                let node = nodes.next().map_or("a node of the job", String::as_str);
+                format!("run `tierkeep agent drain` on {node} before any reboot")
             }
             (false, true) => {
                 "lower disk_every, or write the step now with `tierkeep agent drain`".into()

@@ -1,5 +1,6 @@
 //! The runs that have had ranks on this node, in the agent's state directory. After a reboot nothing else
 //! says where they are, or what was uploaded: the agent has no credentials for a bucket without a job.
+//! A run of which this node has only a pointer is there too, to be reported if all its nodes are lost.
 //!
 //! # Invariants
 //!
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::{RunId, run_id};
 use crate::{
     agent::server::rank::HostedRank,
+    catalog::pointer::Pointer,
     cluster::RunLocation,
     error::{Context, Error, Result},
     format::paths::CheckpointKey,
@@ -68,6 +70,9 @@ pub(super) struct KnownRun {
     pub(super) bucket: Option<String>,
     /// The last checkpoint that was seen sealed in `bucket`, and when it was saved.
     pub(super) upload: Option<(CheckpointKey, Option<u64>)>,
+    /// The nodes that a pointer names, if the run has had no rank here.
+    #[serde(default)]
+    elsewhere: Vec<String>,
     #[serde(skip)]
     gone_since: Option<Duration>,
 }
@@ -134,19 +139,39 @@ impl KnownRuns {
             started_unix_ms: record.created_unix_ms,
             bucket: hosted.session.storage.config.bucket.as_ref().map(|it| it.url.clone()),
             upload: persister.key_in_bucket().map(|key| (key.clone(), hosted.saved_at(&key))),
+            elsewhere: Vec::new(),
             gone_since: None,
         };
         locked(&self.state).merge(run);
+    }
+
+    /// Records the run of a pointer, as older than any that has had a rank here. Touches no disk.
+    pub(in crate::agent::server) fn note_pointer(&self, location: &RunLocation, pointer: &Pointer) {
+        // A run with a bucket may be meant to outlive its nodes.
+        if !pointer.has_bucket {
+            locked(&self.state).merge(KnownRun {
+                location: RawLocation::of(location.clone()),
+                started_unix_ms: 0,
+                bucket: None,
+                upload: None,
+                elsewhere: pointer.nodes.clone(),
+                gone_since: None,
+            });
+        }
     }
 
     pub(super) fn get(&self, location: &RunLocation) -> Option<KnownRun> {
         locked(&self.state).runs.get(&run_id(location)).cloned()
     }
 
-    /// The calling thread acts as the agent's own user.
-    pub(super) fn locations(&self) -> Vec<RunLocation> {
+    /// The runs, except those that are left to one of the `alive` nodes, whose names are sorted. The calling
+    /// thread acts as the agent's own user.
+    pub(super) fn locations(&self, alive: &[String]) -> Vec<RunLocation> {
         self.load();
-        locked(&self.state).runs.values().filter_map(|run| run.location.location()).collect()
+        let is_alive = |node: &String| alive.binary_search(node).is_ok();
+        let state = locked(&self.state);
+        let runs = state.runs.values().filter(|run| !run.elsewhere.iter().any(is_alive));
+        runs.filter_map(|run| run.location.location()).collect()
     }
 
     /// No node has anything of the run.

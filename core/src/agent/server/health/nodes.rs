@@ -132,9 +132,10 @@ impl PeerService {
 
     /// The runs that this node has or had a part of.
     pub(in crate::agent::server) fn known_locations(&self) -> Vec<RunLocation> {
+        let alive = self.network.get().map(|it| super::alive(&**it)).unwrap_or_default();
         let mut locations = [
             self.locations(),
-            self.health.known.locations(),
+            self.health.known.locations(&alive),
             self.disk_replicas.locations(),
             self.runs_of_tenants(),
         ]

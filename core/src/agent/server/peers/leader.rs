@@ -50,6 +50,9 @@ impl PeerService {
                 location,
                 (&self.ram_dir(location), &self.home(location)),
             )?;
+            if let Notice::Sealed(pointer) = &notice {
+                self.health.known.note_pointer(location, pointer);
+            }
             if let Notice::Pin { key, is_pinned } = notice {
                 for hosted in self.ranks_of(location).iter().filter(|at| at.who.uid == location.uid)
                 {
