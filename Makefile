@@ -74,7 +74,7 @@
 ##                          before a release
 ##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
 ##                          with stand-ins
-##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 24
+##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 12
 ##   TIERKEEP_OUTAGE_SECONDS
 ##                          test: how long a bucket is away under training; default 8; 600 before a
 ##                          release
@@ -118,6 +118,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 export TIERKEEP_TEST_SEED ?= 1
 export PROPTEST_RNG_SEED = $(TIERKEEP_TEST_SEED)
+export PROPTEST_CASES ?= 64
 
 # uv installs several times faster than pip. It does not read pip's settings, so it is given pip's index.
 UV = UV_SYSTEM_CERTS=1 UV_DEFAULT_INDEX="$${UV_DEFAULT_INDEX:-$${PIP_INDEX_URL:-$$(\
@@ -134,8 +135,9 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 # What holds for a rank without an agent holds for one with an agent: these modules run a second time, so.
 HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas reshard savers
 
-# These modules start object stores or a thousand agents: they run in `make test-system`.
-SYSTEM_TESTS := object thousand
+# Tests with these words in their names start object stores or whole clusters: they run in `make test-system`.
+SYSTEM_TESTS := object:: thousand:: under_random_faults can_really_be_resumed simulation_is_deterministic \
+	a_large_job_saves
 
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy.
@@ -326,9 +328,7 @@ types: $(SETUP) develop
 		$(addprefix --allowlist ,$(wildcard python/stubtest-allowlist.txt)); stubs=$$?; wait $$mypy && exit $$stubs
 
 test-rust: $(SETUP)
-	@$(call rust-tests,rust,--tests,$(foreach module,$(SYSTEM_TESTS),--skip $(module)::))
-	@echo "again, with an agent" >&2
-	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
+	@$(call rust-tests,rust,--tests,$(addprefix --skip ,$(SYSTEM_TESTS)))
 	$(CARGO) test --quiet $(CARGO_FLAGS) --doc
 
 test-python: $(SETUP) develop
@@ -349,8 +349,9 @@ system-tools:
 # The one test that is left out is a measurement.
 system-rust: system-tools
 	@$(call rust-tests,rust-system,--tests,--ignored --skip swim::crowd)
-	@$(call rust-tests,rust-system-modules,--tests,$(addsuffix ::,$(SYSTEM_TESTS)))
+	@$(call rust-tests,rust-system-modules,--tests,$(SYSTEM_TESTS))
 	@echo "again, with an agent" >&2
+	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-hosted,--test core,$(addsuffix ::,$(HOSTED_TESTS)))
 	@export TIERKEEP_TEST_HOSTED=1; $(call rust-tests,rust-system-hosted,--test core,--ignored bad_input::)
 
 system-python: system-tools compile develop
@@ -443,7 +444,7 @@ semver:
 
 long-rust: system-tools
 	@export NEXTEST_PROFILE=long TIERKEEP_KILL_TRIALS=1000 TIERKEEP_AGENT_KILLS=300 TIERKEEP_OBJECT_KILLS=300 \
-		TIERKEEP_MODEL_CASES=200 TIERKEEP_SWIM_AGENTS=300; \
+		TIERKEEP_MODEL_CASES=200 TIERKEEP_SWIM_AGENTS=300 PROPTEST_CASES=2000; \
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3

@@ -188,7 +188,7 @@ const CUTS: [(Cut, u32); 7] = [
 
 #[test]
 fn tensors_restore_with_a_different_sharding() {
-    for (first, world) in CUTS {
+    for (index, (first, world)) in CUTS.into_iter().enumerate() {
         let places = Places::new();
         let ckpts = open(&places, world);
         begin(&ckpts);
@@ -199,7 +199,8 @@ fn tensors_restore_with_a_different_sharding() {
         drop(ckpts);
         places.settle();
         let (mut step, mut before) = (1, (first, world));
-        for (cut, world) in CUTS {
+        // Later steps do not depend on the first cut, so one round of them is enough.
+        for (cut, world) in CUTS.into_iter().take(if index == 0 { CUTS.len() } else { 2 }) {
             // Sometimes from disk alone.
             if step % 2 == 0 && !places.is_hosted() {
                 places.wipe_ram();

@@ -1,6 +1,6 @@
 //! Every promise in `GUARANTEES.md` names its tests, and says truly of which kinds they are.
 
-use std::path::PathBuf;
+use std::{collections::HashMap, path::PathBuf};
 
 use crate::{read, root, sources};
 
@@ -27,10 +27,15 @@ fn every_documented_guarantee_names_an_existing_test() {
             .flat_map(|folder| sources(&root().join(folder), &["rs", "py"]))
             .map(|path| (path.clone(), read(&path)))
             .collect();
+    let mut functions = HashMap::new();
+    for (path, text) in &files {
+        let heads = ["fn ", "def ", "def test_"].iter().flat_map(|head| text.split(head).skip(1));
+        for (name, _) in heads.filter_map(|rest| rest.split_once('(')) {
+            functions.entry(name).or_insert(path);
+        }
+    }
     let kind_of = |name: &str| {
-        let heads = [format!("fn {name}("), format!("def {name}("), format!("def test_{name}(")];
-        let (path, _) =
-            files.iter().find(|(_, text)| heads.iter().any(|head| text.contains(head)))?;
+        let path = functions.get(name)?;
         let is_there = |place: &&str| path.starts_with(root().join(place));
         Some(KINDS.iter().find(|(_, places)| places.iter().any(is_there)).unwrap_or(&KINDS[0]).0)
     };

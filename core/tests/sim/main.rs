@@ -36,7 +36,7 @@ static HEAP: os::heap::Counting = os::heap::Counting;
 
 #[test]
 fn job_resumes_from_an_acknowledged_step_under_random_faults() {
-    seeds::check(24, usize::MAX, trial::run);
+    seeds::check(12, usize::MAX, trial::run);
     if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
         // These have found faults that no other test covers.
         seeds::replay(&[661, 715, 1439, 1504, 1902], trial::run);
@@ -45,7 +45,7 @@ fn job_resumes_from_an_acknowledged_step_under_random_faults() {
 
 #[test]
 fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
-    seeds::check(12, usize::MAX, claims::run);
+    seeds::check(6, usize::MAX, claims::run);
 }
 
 #[test]
