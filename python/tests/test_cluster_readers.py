@@ -135,6 +135,7 @@ def test_rm_deletes_nothing_while_a_job_without_an_agent_uses_the_run(lab: Lab) 
     assert not files(lab, "used/*")
 
 
+@pytest.mark.long
 def test_gc_needs_force_if_half_of_the_nodes_are_down() -> None:
     needs_lab()
     with Lab(2) as lab:

@@ -105,7 +105,7 @@ def test_file_system_writer_arguments_are_accepted(run: Path) -> None:
         StorageWriter(run, _extensions=[object()])
 
 
-@pytest.mark.parametrize("how", ["thread", "process"])
+@pytest.mark.parametrize("how", ["thread", pytest.param("process", marks=pytest.mark.long)])
 def test_async_save_captures_the_state_at_call_time(
     run: Path, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +345,7 @@ def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
             assert "this rank cannot" in json.loads(out)
 
 
+@pytest.mark.system
 def test_dcp_checkpoint_loads_on_any_other_device_mesh(run: Path) -> None:
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)] + [JOBS[0]]
     results = [ended(rank) for rank in start(5, JOB, run, json.dumps(jobs), "dcp")]

@@ -140,6 +140,7 @@ def trained(ranks: int, *runs: tuple[Path, int]) -> list[list[Any]]:
     return reports[0]
 
 
+@pytest.mark.long
 def test_run_resumes_exactly_on_any_number_of_ranks(run: Path) -> None:
     parts = (run / "parts", 2)
     *found, _ = trained(2, parts)

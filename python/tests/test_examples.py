@@ -15,6 +15,9 @@ from processes import completed, python
 EXAMPLES = Path(__file__).parents[2] / "examples" / "adapters"
 SCRIPTS = sorted(path.name for path in EXAMPLES.glob("*.py") if path.name != "small.py")
 
+#: Each start of these compiles something.
+SLOW = {"deepspeed_zero.py", "jax_loop.py", "orbax_manager.py"}
+
 KILL_AT = 17
 
 
@@ -29,7 +32,9 @@ def printed(done: subprocess.CompletedProcess[str], word: str) -> str:
     return line.removeprefix(word).strip()
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize(
+    "script", [pytest.param(name, marks=[pytest.mark.long] * (name in SLOW)) for name in SCRIPTS]
+)
 def test_killed_example_resumes_and_ends_with_the_same_weights(
     script: str, ram: Path, tmp_path: Path
 ) -> None:

@@ -30,6 +30,7 @@ def sent_bytes(node: Node) -> dict[str, int]:
     return {link["ifname"]: link["stats64"]["tx"]["bytes"] for link in links}
 
 
+@pytest.mark.long
 def test_replicas_use_all_interfaces_and_survive_the_loss_of_one() -> None:
     needs_lab()
     with Lab(2) as lab:

@@ -77,6 +77,7 @@ def test_the_agents_of_a_dead_job_upload_its_last_step_and_end(lab):
         job.kill()
 
 
+@pytest.mark.long
 def test_restart_during_an_upload_resumes_and_later_jobs_need_no_old_node(lab):
     run, disk = f"file://{lab.root}/gpt", f"{lab.here}/disk"
     job = Job(lab.nodes[:3], NUMBERS="1000000")
@@ -212,6 +213,7 @@ def test_job_that_exits_normally_has_uploaded_its_last_step(lab, ranks, disk_eve
     assert_nothing_is_left(lab.nodes)
 
 
+@pytest.mark.long
 def test_replicas_in_a_shared_folder_follow_ranks_that_change_nodes(lab):
     a, b, c, d = lab.nodes
     for step, nodes in enumerate(([a, b], [b, a], [c, d])):

@@ -120,6 +120,7 @@ def test_chart_upgrade_refuses_values_that_would_hide_the_runs(
             release.helm("upgrade", str(CHART), "--reuse-values", f"--set={value}")
 
 
+@pytest.mark.long
 def test_chart_upgrade_fails_no_save_and_no_starting_pod(
     cluster: Cluster, release: Release
 ) -> None:

@@ -206,6 +206,7 @@ def test_partition_during_saves_loses_no_acknowledged_step(four: Lab) -> None:
         truth.holds(job.resumed)
 
 
+@pytest.mark.long
 def test_prefetch_brings_shards_to_a_new_node_before_its_ranks_start() -> None:
     truth = Truth(6, SMALL)
     with lab(3) as made, Job(made, 6, numbers=SMALL) as job:
@@ -232,6 +233,7 @@ def test_prefetch_brings_shards_to_a_new_node_before_its_ranks_start() -> None:
         assert ": fetched " not in new.log.read_text(), "it was fetched again"
 
 
+@pytest.mark.long
 def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> None:
     with lab(3) as made, Job(made, 3, numbers=SMALL, cut=True, disk_every=1000) as job:
         job.start(made.nodes, 400)
@@ -257,7 +259,7 @@ def test_tensors_are_resharded_from_other_nodes_onto_fewer_or_more_ranks() -> No
         job.until(lambda: job.on_peers >= safe + 2, 60, "steps on peers")
 
 
-@pytest.mark.parametrize("has_disk", [True, False])
+@pytest.mark.parametrize("has_disk", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
     tmp_path: Path, has_disk: bool
 ) -> None:
@@ -303,7 +305,7 @@ def test_job_resumes_from_the_bucket_on_fewer_nodes_after_cluster_loss(
 
 
 @pytest.mark.parametrize(
-    "nodes", [2, 5, *(pytest.param(count, marks=pytest.mark.long) for count in (3, 7))]
+    "nodes", [2, *(pytest.param(count, marks=pytest.mark.long) for count in (3, 5, 7))]
 )
 def test_node_loss_recovery_works_for_other_cluster_sizes(nodes: int) -> None:
     with lab(nodes) as made:

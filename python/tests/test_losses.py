@@ -105,7 +105,9 @@ def strike(made, loss):
     return [dead if dead in back else spare, *others]
 
 
-@pytest.mark.parametrize("loss", table())
+@pytest.mark.parametrize(
+    "loss", [pytest.param(loss, marks=[pytest.mark.long] * (" and " in loss)) for loss in table()]
+)
 def test_each_setup_survives_the_failures_that_the_docs_promise(loss):
     needs_lab()
     cells, launcher = table()[loss], Launcher()

@@ -177,6 +177,7 @@ def test_doctor_checks_a_bucket_and_leaves_no_objects(url: str, options: dict[st
 RANKS = 64
 
 
+@pytest.mark.long
 def test_one_process_restores_all_or_part_of_a_64_rank_checkpoint(
     url: str, options: dict[str, str], ram: Path, tmp_path: Path
 ) -> None:
@@ -231,7 +232,7 @@ def _rss(pid: int) -> int:
     return int(text.split("VmRSS:")[1].split()[0]) << 10
 
 
-@pytest.mark.parametrize("has_disk", [True, False])
+@pytest.mark.parametrize("has_disk", [pytest.param(True, marks=pytest.mark.long), False])
 def test_bucket_outage_is_reported_and_does_not_block_training(
     tmp_path: Path, agent: Agent, has_disk: bool
 ) -> None:

@@ -100,6 +100,7 @@ def form(value: Any) -> Any:
     return [form(part) for part in value[:1]] if isinstance(value, list) else None
 
 
+@pytest.mark.long
 def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
     browser: Browser, ram: Path, run: Path
 ) -> None:

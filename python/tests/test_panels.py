@@ -55,6 +55,7 @@ def has_numbers(series: list[Series]) -> bool:
     return any(math.isfinite(value) for _, points in series for _, value in points)
 
 
+@pytest.mark.long
 def test_every_dashboard_query_returns_data(story: Story, dashboard: dict[str, Any]) -> None:
     values = panels.variables(dashboard, story.server)
     assert values["job"] == f"({NAMESPACE}/tierkeep)"
@@ -73,6 +74,7 @@ def test_every_dashboard_query_returns_data(story: Story, dashboard: dict[str, A
     assert empty == set()
 
 
+@pytest.mark.long
 def test_failures_are_visible_in_the_dashboard_metrics(
     story: Story, dashboard: dict[str, Any]
 ) -> None:
@@ -99,6 +101,7 @@ def test_failures_are_visible_in_the_dashboard_metrics(
     }
 
 
+@pytest.mark.long
 def test_alerts_fire_only_for_an_unhealthy_cluster(story: Story) -> None:
     firing = 'ALERTS{alertstate="firing"}'
     assert story.server.range(firing, story.began, story.ended) == []
@@ -116,6 +119,7 @@ def test_alerts_fire_only_for_an_unhealthy_cluster(story: Story) -> None:
     assert sum("fewer copies on other nodes" in summary for summary in summaries) >= 2
 
 
+@pytest.mark.long
 def test_dashboard_panels_render_legibly(story: Story, dashboard: dict[str, Any]) -> None:
     values = panels.variables(dashboard, story.server)
     with chromium() as browser:

@@ -31,6 +31,7 @@ JOB = (Path(__file__).parent / "sharded_job.py").read_text()
 JOBS = [("plain", 4), ("fsdp-tp", 4), ("hsdp", 4), ("fsdp", 3), ("plain", 1), ("fsdp", 5)]
 
 
+@pytest.mark.system
 def test_sharded_state_restores_bit_for_bit_on_any_other_mesh(run: Path) -> None:
     """Every one after every other one."""
     jobs = [job for a, b in itertools.combinations(JOBS, 2) for job in (a, b)]

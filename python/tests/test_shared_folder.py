@@ -147,7 +147,8 @@ def test_a_job_on_two_nodes_is_killed_and_ends_with_the_same_loss(
     assert [lines[-1] for lines in resumed] == [lines[-1] for lines in expected]
 
 
-@pytest.mark.parametrize("framework", [pytest.param("torch", marks=pytest.mark.long), "jax"])
+@pytest.mark.long
+@pytest.mark.parametrize("framework", ["torch", "jax"])
 def test_a_job_on_four_nodes_loses_one_and_resumes_from_ram_with_the_same_loss(framework):
     with cluster(5) as lab:
         (*nodes, spare), disk = lab.nodes, lab.here / "disk"

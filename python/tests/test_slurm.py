@@ -89,7 +89,7 @@ def documented() -> str:
     return re.sub(r"^ {4}", "", found[1], flags=re.M)
 
 
-@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize("is_released", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_preempted_job_saves_its_last_step_and_resumes_from_it(
     slurm: Slurm, tmp_path: Path, is_released: bool
 ) -> None:

@@ -87,7 +87,12 @@ def run_suite(suite: Path, *arguments: str) -> tuple[int, str, list[str]]:
         (["--tier=system"], "bd", ["test_lab", "test_plain"]),
         (["--tier=long"], "ef", ["test_gameday", "test_lab"]),
         (["test_lab.py", "test_plain.py::test_b"], "bde", ["test_lab", "test_plain"]),
-        (["-n2", "--dist=loadfile"], "ac", ["test_jax", "test_plain", "test_plain"]),
+        pytest.param(
+            ["-n2", "--dist=loadfile"],
+            "ac",
+            ["test_jax", "test_plain", "test_plain"],
+            marks=pytest.mark.system,
+        ),
     ],
     ids=["default", "system", "long", "named", "workers"],
 )
