@@ -34,7 +34,7 @@ fn without_agent(world: &World, node: &str) -> (Config, Arc<tempfile::TempDir>) 
 }
 
 #[test]
-fn job_on_several_nodes_says_why_it_cannot_use_an_agent_that_returns_without_gossip() {
+fn job_on_several_nodes_logs_why_it_cannot_use_an_agent_that_returns_without_gossip() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
