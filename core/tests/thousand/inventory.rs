@@ -1,13 +1,14 @@
-//! What the leader of a job over many nodes does alone: it looks at what all of them hold, and decides. Its
-//! agent is a whole one; the others are answers in memory, with manifests of the size that real ones have.
+//! A resume and `tierkeep ls` on many nodes. One agent is real. The others are answers in memory, with
+//! manifests of the size that real ones have.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
@@ -15,7 +16,7 @@ use prost::Message as _;
 use rustix::time::{ClockId, clock_gettime};
 use tierkeep::{
     Result, StartOptions,
-    agent::server::AgentServer,
+    agent::{client::reader::Access, server::AgentServer},
     catalog::attempt::{AttemptRecord, Attempts},
     checkpointer::Checkpointer,
     cluster::{
@@ -48,6 +49,8 @@ struct FakeCluster {
     count: usize,
     ranks: u32,
     record: Option<(AttemptRecord, Vec<u8>)>,
+    /// The inventories have the sizes of the shards, as those for a reader do.
+    is_for_reader: bool,
 }
 
 impl std::fmt::Debug for FakeCluster {
@@ -161,11 +164,22 @@ impl FakeCluster {
                 tier,
                 records: "1".into(),
                 joined: "1".into(),
-                files: Vec::new(),
+                files: Vec::from_iter(
+                    (self.is_for_reader && tier == 1).then(|| self.details(index)),
+                ),
                 checkpoints: steps.map(checkpoint).into(),
             }
         };
         wire::Inventory { tiers: vec![tier(1), tier(2)] }
+    }
+
+    fn details(&self, index: usize) -> String {
+        let mut sizes = BTreeMap::new();
+        for (steps, ranks) in [1, 2].map(|tier| self.shards(index, tier)) {
+            let of_ranks: BTreeMap<_, _> = ranks.into_iter().map(|rank| (rank, CHUNK)).collect();
+            sizes.extend(steps.map(|step| (self.key(step), of_ranks.clone())));
+        }
+        format!("_details/{}", serde_json::json!({ "folder": [index, 0, 0], "sizes": sizes }))
     }
 
     fn check(&self, index: usize, check: &wire::CheckShards) -> wire::CheckedShards {
@@ -301,13 +315,32 @@ pub fn cpu() -> f64 {
     ticks as f64 / 100.0 // USER_HZ, the same everywhere.
 }
 
-/// An agent of the leader's node, and the leader.
-fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
-    let (ranks, elsewhere) = (answers.far.ranks, answers.elsewhere.clone());
+fn start_agent(ram: &Path, answers: Answers) -> (Arc<AgentServer>, JoinHandle<()>) {
     let (host, listener) = AgentServer::open(common::settings(ram)).unwrap();
     host.meet(Arc::new(answers));
     let serving = host.clone();
-    let served = std::thread::spawn(move || serving.serve(&listener).unwrap());
+    (host, std::thread::spawn(move || serving.serve(&listener).unwrap()))
+}
+
+/// The newest step and the number of its shards, as `tierkeep ls` finds them on a node without any.
+fn list(answers: Answers) -> (u64, usize) {
+    let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
+    let (host, served) = start_agent(ram.path(), answers);
+    let access = Access::new(Some(ram.path().join("agent.sock").into()), Some(ram.path()));
+    let begun = Instant::now();
+    let reader = access.open(&disk.path().join("run"), &Default::default()).unwrap();
+    let mut view = reader.refreshed().unwrap().overview().unwrap();
+    println!("`ls`: {:.3} s", begun.elapsed().as_secs_f64());
+    host.end();
+    served.join().unwrap();
+    let shards = view.steps.pop().unwrap().shards;
+    (view.resume.unwrap().step.0, shards.iter().filter(|shard| shard.bytes > 0).count())
+}
+
+/// An agent of the leader's node, and the leader.
+fn lead(disk: &Path, ram: &Path, answers: Answers) -> (Option<u64>, String) {
+    let (ranks, elsewhere) = (answers.far.ranks, answers.elsewhere.clone());
+    let (host, served) = start_agent(ram, answers);
     let mut config = common::config(&disk.join("run"), ram, 0, ranks);
     config.agent = Some(ram.join("agent.sock"));
     config.replicas = Some(0);
@@ -336,14 +369,18 @@ fn rank_0_chooses_the_resume_step_from_the_shards_on_all_nodes() {
     let ranks = u32::try_from(count * crate::thousand::ranks_a_node()).unwrap();
     let (disk, ram) = (tempfile::tempdir().unwrap(), common::ram());
     // Nothing is anywhere: the record that this makes is the one of the nodes' shards.
-    let nothing = FakeCluster { count, ranks, record: None };
+    let nothing = FakeCluster { count, ranks, ..FakeCluster::default() };
     let (found, took) = lead(disk.path(), ram.path(), Answers::of(nothing));
     assert_eq!(found, None);
     println!("a start from nothing, {count} nodes: {took}");
     let tier = DiskTier::reader(disk.path().join("run").as_path());
     let record = Attempts::load(&[&tier]).unwrap().newest().unwrap().clone();
     let bytes = std::fs::read(disk.path().join("run/attempts/00000001.json")).unwrap();
-    let answers = Answers::of(FakeCluster { count, ranks, record: Some((record, bytes)) });
+    let record = Some((record, bytes));
+    let cluster =
+        |is_for_reader| FakeCluster { count, ranks, record: record.clone(), is_for_reader };
+    assert_eq!(list(Answers::of(cluster(true))), (IN_RAM[1], ranks as usize));
+    let answers = Answers::of(cluster(false));
     let manifest = answers.far.files(count / 2, 1).into_iter().filter_map(|file| file.bytes);
     println!("manifests of {} bytes", manifest.map(|bytes| bytes.len()).max().unwrap());
     // Another node in the leader's place: it has nothing.

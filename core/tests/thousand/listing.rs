@@ -1,6 +1,5 @@
 //! `tierkeep ls` of a run on many nodes. All agents are real, and share this machine's cores.
-//!
-//! `TIERKEEP_SIM_NODES=1000 cargo test --release --test core thousand::listing -- --nocapture` measures it.
+//! `inventory` measures it on a thousand nodes.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! proportion to N, and they are counted.
 //!
 //! `TIERKEEP_SIM_NODES=1000 cargo test --release --test core thousand -- --nocapture` is the large one.
-//! `the_leader_decides` alone takes 10,000 nodes, of 8 ranks each.
+//! `thousand::inventory` alone takes 10,000 nodes, of 8 ranks each.
 
 mod inventory;
 mod joins;
