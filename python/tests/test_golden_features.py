@@ -35,7 +35,9 @@ pytestmark = pytest.mark.usefixtures("ram")
 def unpack(name: str, folder: Path) -> Path:
     """Returns the run's directory."""
     with tarfile.open(Path(__file__).parent / "golden" / "68616a9" / f"{name}.tar.xz") as archive:
-        archive.extractall(folder, filter="tar")
+        # Debian 12's Python has no filters.
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+        archive.extractall(folder)
     return folder / "run"
 
 
