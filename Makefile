@@ -116,6 +116,9 @@ RELEASED := 68616a9
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
 
+# A panic names its file and line without debug information, and the build is faster.
+export CARGO_PROFILE_DEV_DEBUG ?= false
+
 export TIERKEEP_TEST_SEED ?= 1
 export PROPTEST_RNG_SEED = $(TIERKEEP_TEST_SEED)
 export PROPTEST_CASES ?= 64
