@@ -1,15 +1,15 @@
 //! Pointers: small files on nodes outside a job that name its newest sealed checkpoint and its nodes.
 //!
 //! If all nodes of a job are away, a start on other nodes finds nothing of the run. A pointer is what tells
-//! that start apart from the first one of a new run. Until a run has a step on disk, its pointers name its
-//! first step in RAM.
+//! that start apart from the first one of a new run. Until an attempt has a step on disk, a second pointer
+//! names its first step in RAM.
 //!
 //! # Invariants
 //!
 //! - A pointer is deleted only after a node has seen the deletion of its run. An empty disk proves nothing,
 //!   because it may not be mounted.
-//! - A node has one pointer for a path. A late one never replaces a newer one of the same run, and one to a
-//!   step in RAM never replaces one to a sealed step.
+//! - A node has one pointer of each kind for a path. A late one never replaces a newer one of the same run,
+//!   and one to a step in RAM never replaces one to a sealed step.
 
 use serde::{Deserialize, Serialize};
 
@@ -51,12 +51,12 @@ impl Pointer {
         Self { format, run_id, checkpoint, nodes, is_in_ram: false, has_bucket: false }
     }
 
-    /// Whether this points to a later checkpoint of the same run, or is the only one that points to disks.
+    /// Whether `other` adds nothing to this pointer.
     fn supersedes(&self, other: &Self) -> bool {
-        match self.is_in_ram == other.is_in_ram {
-            true => self.run_id == other.run_id && self.age() > other.age(),
-            false => other.is_in_ram,
-        }
+        let order = |it: &Self| (it.age(), !it.is_in_ram);
+        self.run_id == other.run_id
+            && order(self) > order(other)
+            && (other.is_in_ram || !self.is_in_ram)
     }
 
     /// Orders the pointers of one run, oldest first.
@@ -81,8 +81,11 @@ impl Pointer {
         disk.create(&format!("{ROSTER}/{name}"), &record::seal(&body))?;
         let mut others = disk.list(ROSTER)?;
         others.retain(|entry| entry.name != name && key_of(&entry.name).is_some());
-        // A pointer to a sealed step may have arrived since the check above.
-        others.retain(|entry| !self.is_in_ram || entry.name.starts_with(IN_RAM));
+        let is_ahead = |key: CheckpointKey| (key.attempt.number, key.step.0) > self.age();
+        others.retain(|entry| match entry.name.starts_with(IN_RAM) {
+            true => self.is_in_ram || !key_of(&entry.name).is_some_and(is_ahead),
+            false => !self.is_in_ram,
+        });
         others.iter().try_for_each(|entry| disk.delete(&format!("{ROSTER}/{}", entry.name)))
     }
 
@@ -104,7 +107,7 @@ impl Pointer {
         void.try_for_each(|name| disk.delete(&format!("{ROSTER}/{name}")))
     }
 
-    /// The newest pointer of each run among those whose checkpoint is `wanted`. Damaged ones are skipped.
+    /// The newest pointers of each run among those whose checkpoint is `wanted`. Damaged ones are skipped.
     ///
     /// # Errors
     /// A tier did not answer.

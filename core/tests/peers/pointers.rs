@@ -14,7 +14,7 @@ use crate::{
     peers::{
         expiry::until,
         identity::logged,
-        late_nodes::{ALL, assert_needs_fresh, begin, cut_power, disconnect, leader},
+        late_nodes::{ALL, accept_older, assert_needs_fresh, begin, cut_power, disconnect, leader},
         world::{Job, World},
     },
 };
@@ -87,6 +87,38 @@ fn status_reports_a_run_whose_only_node_is_lost() {
     let run = runs().remove(0);
     assert_eq!((run.level, &run.lost_nodes), (health::Level::Critical, &vec!["a".into()]));
     assert!(run.findings[0].text.contains("step 2 cannot be restored without a"), "{run:?}");
+}
+
+/// The job of [`train`] moves to node b, saves step 3, and that node is lost.
+fn lose_moved_job(disk_every: u64, level: Level, prefix: &str) -> Arc<World> {
+    let world = World::new(&ALL);
+    train(&world);
+    let config = Config { disk_every, ..world.config("b", 0, 1, 0) };
+    let job = Job { ckpts: vec![("b".into(), Checkpointer::open(config).unwrap())] };
+    assert_eq!(job.resume(), 2);
+    job.train([3], level);
+    until("the other nodes know of it", || count_of(&world, &format!("{prefix}{:020}", 3)) == 3);
+    world.lose("b");
+    world
+}
+
+#[test]
+fn steps_on_the_lost_nodes_of_a_moved_job_are_reported_by_the_status_and_the_next_start() {
+    let Some(_time) = simulated_time() else { return };
+    for (disk_every, level, prefix) in [(10, Level::Ram, "in-ram-"), (1, Level::Disk, "sealed-")] {
+        let world = lose_moved_job(disk_every, level, prefix);
+        let findings =
+            || world.machine("a").host.health(Scope::Node, false).runs.remove(0).findings;
+        let first = findings().remove(0);
+        assert!(first.text.ends_with("cannot be restored without b"), "{first:?}");
+        assert!(first.advice.contains("step 2 with accept_older"), "{first:?}");
+        let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err();
+        assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
+        for options in [accept_older(), StartOptions::default()] {
+            assert_eq!(begin(leader(&world, "a", 1, 0), &options).unwrap(), Some(2));
+        }
+        assert!(findings().iter().all(|it| it.kind != "unrestorable"), "{:?}", findings());
+    }
 }
 
 #[test]

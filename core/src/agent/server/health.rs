@@ -33,12 +33,15 @@ pub use self::report::{Finding, Health, Level, RunHealth, ShardPlace, Survives, 
 use self::{findings::Situation, known_runs::KnownRuns, locate::Located, nodes::RunReport};
 use super::{AgentServer, peers::PeerService};
 use crate::{
-    catalog::{nodes::Roster, pointer::Pointer},
+    catalog::{attempt::Attempts, nodes::Roster, pointer::Pointer},
     cluster::{
         Network, Peers, RunLocation,
         inventory::{Inventory, PeersTier},
     },
     error::Result,
+    format::paths::CheckpointKey,
+    restore::view::Objection,
+    session::start::preview::Preview,
     tier::{TierKind, disk::DiskTier, memory::MemoryTier},
     util::{clock::Clock, notify::locked, parallel::parallel_map},
 };
@@ -211,6 +214,25 @@ impl Check<'_> {
             || self.service.hosted_of(location).any(|hosted| hosted.session.storage.config.leads())
     }
 
+    /// The pointer to steps after `newest`, if all its nodes are lost and a resume would wait for them.
+    fn lost_ahead(
+        &self,
+        peers: &Peers,
+        inventory: &Arc<Inventory>,
+        newest: Option<&CheckpointKey>,
+    ) -> Result<Option<Pointer>> {
+        let [rams, disks] = PeersTier::both(inventory);
+        let age = |key: &CheckpointKey| (key.attempt.number, key.step);
+        let mut pointers = Pointer::newest(&[&disks], |key| Some(age(key)) > newest.map(age))?;
+        pointers.retain(|it| it.nodes.iter().all(|node| self.alive.binary_search(node).is_err()));
+        let Some(pointer) = pointers.into_iter().min_by_key(|it| it.is_in_ram) else {
+            return Ok(None);
+        };
+        let preview = Preview::new(peers.clone(), (inventory.clone(), Vec::new()), None)?;
+        let objection = preview.objection(&Attempts::load(&[&rams, &disks])?, newest)?;
+        Ok(matches!(objection, Some(Objection::Absent { .. })).then_some(pointer))
+    }
+
     fn assess(&self, location: &RunLocation) -> Result<Option<RunHealth>> {
         let (service, network) = (self.service, self.network.clone());
         let peers = Peers { network, location: location.clone(), cluster: service.cluster.clone() };
@@ -228,12 +250,11 @@ impl Check<'_> {
         if let Some(why) = silent.get(&self.network.me()).filter(|_| is_empty) {
             return Ok(Some(findings::unchecked(location, why)));
         }
-        if !report.is_running && is_empty {
-            let pointers = Pointer::newest(&[&PeersTier::both(&inventory)[1]], |_| true)?;
-            let is_lost = |node: &String| self.alive.binary_search(node).is_err();
-            if let Some(pointer) = pointers.into_iter().find(|it| it.nodes.iter().all(is_lost)) {
-                return Ok(Some(findings::without_nodes(location, pointer)));
-            }
+        if !report.is_running
+            && is_empty
+            && let Some(pointer) = self.lost_ahead(&peers, &inventory, None)?
+        {
+            return Ok(Some(findings::without_nodes(location, pointer)));
         }
         if !report.is_running && (is_empty || inventory.is_deleted()) {
             service.health.known.is_gone(location);
@@ -268,6 +289,15 @@ impl Check<'_> {
             shards: shard_places(&inventory),
             ..RunHealth::of(location)
         };
+        let ahead = match report.is_running {
+            true => None,
+            false => self.lost_ahead(&peers, &inventory, claims.process.as_ref())?,
+        };
+        if let Some(pointer) = &ahead {
+            run.lost_nodes.extend(pointer.nodes.clone());
+            run.lost_nodes.sort();
+            run.lost_nodes.dedup();
+        }
         // A node outside the job may hold replicas, but that matters only if some are missing.
         if claims.node.is_some() && claims.node == claims.process {
             silent.retain(|node, _| job_nodes().any(|own| own == node));
@@ -282,6 +312,12 @@ impl Check<'_> {
             now: service.clock.unix_ms(),
         };
         run.findings = situation.findings();
+        if let Some(finding) =
+            ahead.and_then(|it| findings::needs_lost_nodes(&it, run.survives.process))
+        {
+            run.findings.retain(|other| other.kind != finding.kind);
+            run.findings.insert(0, finding);
+        }
         run.level = run.findings.first().map_or(Level::Ok, |worst| worst.level);
         Ok(Some(run))
     }

@@ -82,14 +82,15 @@ impl DiskLane {
         state.sealed = state.sealed.max(Some(step));
     }
 
-    /// Leaves the evidence that a new run has a step in RAM, if it has none for disk yet.
+    /// Leaves the evidence that this attempt has a step in RAM, if it has none for disk yet.
     pub(super) fn record_step_in_ram(&self) {
-        let is_new = self.context.record.parent.is_none() && self.chosen().is_none();
+        let is_own = |step: &u64| !self.context.is_earlier(*step);
+        let is_new = self.chosen().filter(is_own).is_none();
         let Some(peers) = self.peers.as_ref().filter(|_| is_new && !self.context.is_bucket_only())
         else {
             return;
         };
-        let first = self.shards.lock().complete_steps().min();
+        let first = self.shards.lock().complete_steps().find(is_own);
         if let Some(step) = first.filter(|step| !self.context.is_due_for_disk(*step)) {
             peers.point_to_ram(step);
         }

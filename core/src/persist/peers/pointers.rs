@@ -53,7 +53,7 @@ impl PeerLane {
         }
     }
 
-    /// Leaves evidence of a run that has `step` in RAM and none on disk. Only the first call has an effect.
+    /// Leaves evidence that this attempt has `step` in RAM. Only the first call has an effect.
     pub(in crate::persist) fn point_to_ram(&self, step: u64) {
         if std::mem::replace(&mut locked(&self.pointers).has_step_in_ram, true) {
             return;

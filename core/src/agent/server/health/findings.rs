@@ -72,20 +72,27 @@ pub(super) fn unchecked(location: &RunLocation, why: &str) -> RunHealth {
 
 /// For a run of which the live nodes have only a pointer.
 pub(super) fn without_nodes(location: &RunLocation, pointer: Pointer) -> RunHealth {
+    let findings = needs_lost_nodes(&pointer, None).into_iter().collect();
+    RunHealth { level: Critical, lost_nodes: pointer.nodes, findings, ..RunHealth::of(location) }
+}
+
+/// For a run whose newest steps are on the nodes of `pointer`, which are all lost.
+pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Option<Finding> {
     let what = match pointer.is_in_ram {
-        true => "its steps in RAM".into(),
+        true => "the newest steps, which were in RAM,".into(),
         false => format!("step {}", pointer.checkpoint.step),
     };
     let nodes = list(&pointer.nodes);
-    let text = format!(
-        "no reachable node has a part of the run: {what} cannot be restored without {nodes}"
-    );
+    let otherwise = match older {
+        Some(older) => format!("resume from step {} with accept_older=True", older.step),
+        None => {
+            "restore a backup, start over with fresh=True, or run `tierkeep rm --force RUN`".into()
+        }
+    };
     let advice = format!(
-        "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, restore a \
-         backup, start over with fresh=True, or run `tierkeep rm --force RUN`"
+        "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, {otherwise}"
     );
-    let findings = finding(Critical, "unrestorable", text, advice).into_iter().collect();
-    RunHealth { level: Critical, lost_nodes: pointer.nodes, findings, ..RunHealth::of(location) }
+    finding(Critical, "unrestorable", format!("{what} cannot be restored without {nodes}"), advice)
 }
 
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {
