@@ -122,6 +122,23 @@ fn steps_on_the_lost_nodes_of_a_moved_job_are_reported_by_the_status_and_the_nex
 }
 
 #[test]
+fn drain_does_not_wait_for_a_rank_that_has_moved_to_another_node() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    drop(train_in_ram(&world));
+    let job = Job::start(&world, &["b"], 1, 0);
+    assert_eq!(job.resume(), 1);
+    job.train([2], Level::Disk);
+    let (begun, deadline) = (std::time::Instant::now(), Duration::from_secs(60));
+    let drained = world.machine("a").host.drain(deadline);
+    assert!(begun.elapsed() < deadline, "{drained:?}");
+    assert!(
+        drained[0].trouble.as_ref().is_some_and(|why| why.contains("restarted")),
+        "{drained:?}"
+    );
+}
+
+#[test]
 fn new_job_removes_the_metadata_that_a_deleted_run_left_on_other_nodes() {
     let Some(_time) = simulated_time() else { return };
     let world = World::new(&ALL);

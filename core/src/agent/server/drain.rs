@@ -85,7 +85,7 @@ impl AgentServer {
                 deadline.left(&self.clock).unwrap_or_default() / u32::try_from(left).unwrap_or(1);
             let turn = Deadline::after(&self.clock, share);
             left -= 1;
-            while !hosted_ranks.iter().all(|hosted| hosted.drained().durable)
+            while !hosted_ranks.iter().all(|hosted| hosted.is_drained())
                 && turn.left(&self.clock).is_some()
             {
                 self.clock.pause(LOOK);
@@ -94,7 +94,7 @@ impl AgentServer {
             }
         }
         // Use the rest of the time for runs that were not finished in their own share.
-        while !runs.iter().flatten().all(|hosted| hosted.drained().durable)
+        while !runs.iter().flatten().all(|hosted| hosted.is_drained())
             && deadline.left(&self.clock).is_some()
         {
             self.clock.pause(LOOK);
@@ -163,7 +163,17 @@ impl HostedRank {
         }
     }
 
+    fn is_replaced(&self) -> bool {
+        self.session.running().is_some_and(|(_, persister)| persister.is_fenced())
+    }
+
+    /// Whether a drain has nothing to wait for. A rank of an earlier start writes nothing.
+    fn is_drained(&self) -> bool {
+        self.is_durable() || self.is_replaced()
+    }
+
     fn drained(&self) -> Drained {
+        let replaced = "the job was restarted since: see `tierkeep status` for what it still needs";
         let config = &self.session.storage.config;
         let running = self.session.running();
         let persister = running.as_ref().map(|(_, persister)| persister);
@@ -177,7 +187,8 @@ impl HostedRank {
                 .failed_saves()
                 .remove(&Stage::Disk)
                 .filter(|it| it.is_current)
-                .map(|it| it.reason),
+                .map(|it| it.reason)
+                .or_else(|| (self.is_replaced() && !self.is_durable()).then(|| replaced.into())),
         }
     }
 }
