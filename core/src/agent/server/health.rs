@@ -315,8 +315,9 @@ impl Check<'_> {
         if let Some(finding) =
             ahead.and_then(|it| findings::needs_lost_nodes(&it, run.survives.process))
         {
-            run.findings.retain(|other| other.kind != finding.kind);
+            run.findings.retain(|other| other.kind != finding.kind || other.level > finding.level);
             run.findings.insert(0, finding);
+            run.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
         }
         run.level = run.findings.first().map_or(Level::Ok, |worst| worst.level);
         Ok(Some(run))

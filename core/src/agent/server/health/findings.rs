@@ -72,8 +72,9 @@ pub(super) fn unchecked(location: &RunLocation, why: &str) -> RunHealth {
 
 /// For a run of which the live nodes have only a pointer.
 pub(super) fn without_nodes(location: &RunLocation, pointer: Pointer) -> RunHealth {
-    let findings = needs_lost_nodes(&pointer, None).into_iter().collect();
-    RunHealth { level: Critical, lost_nodes: pointer.nodes, findings, ..RunHealth::of(location) }
+    let findings = Vec::from_iter(needs_lost_nodes(&pointer, None));
+    let level = findings.first().map_or(Critical, |worst| worst.level);
+    RunHealth { level, lost_nodes: pointer.nodes, findings, ..RunHealth::of(location) }
 }
 
 /// For a run whose newest steps are on the nodes of `pointer`, which are all lost.
@@ -92,7 +93,12 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
     let advice = format!(
         "bring {nodes} back, and do not wipe any disk. If the shards are gone for good, {otherwise}"
     );
-    finding(Critical, "unrestorable", format!("{what} cannot be restored without {nodes}"), advice)
+    let (level, except) = match pointer.has_bucket {
+        true => (Warning, ", except for what the bucket has"),
+        false => (Critical, ""),
+    };
+    let text = format!("{what} cannot be restored without {nodes}{except}");
+    finding(level, "unrestorable", text, advice)
 }
 
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {
