@@ -45,7 +45,8 @@ pub(crate) enum Notice {
     /// The start with this id has failed. `failure` is the encoded error.
     Failed { start: Id, failure: Vec<u8> },
     /// The receiver is to store this pointer on its disk.
-    Sealed(Pointer),
+    #[serde(rename = "sealed")]
+    Pointer(Pointer),
     /// The run was deleted. The receiver is to delete the pointers with these names.
     Deleted(Vec<String>),
     /// The run goes on with this history. The receiver is to set aside the records of others.
@@ -79,14 +80,19 @@ impl Notice {
 
     /// The same, but returns each node that has not accepted the notice, with the reason.
     pub(crate) fn failures_at(self, peers: &Peers, nodes: &[String]) -> Vec<String> {
+        self.answers_of(peers, nodes).into_iter().filter_map(Result::err).collect()
+    }
+
+    /// The same, with the answer of each node. A failure has the node's name and the reason.
+    pub(crate) fn answers_of(self, peers: &Peers, nodes: &[String]) -> Vec<Result<(), String>> {
         let Ok(body) = serde_json::to_vec(&Envelope { format: record::FORMAT, notice: self })
         else {
-            return nodes.to_vec();
+            return nodes.iter().cloned().map(Err).collect();
         };
         let lead = Ask::Lead(wire::Lead { record: record::seal(&body), relay: None });
         let answers = nodes.iter().zip(peers.ask_each(nodes, &lead, NOTICE_WITHIN));
         answers
-            .filter_map(|(node, answer)| Some(format!("{node} ({})", answer.err()?.chain())))
+            .map(|(node, answer)| answer.map(drop).map_err(|e| format!("{node} ({})", e.chain())))
             .collect()
     }
 
@@ -102,7 +108,7 @@ impl Notice {
     ) -> Result<()> {
         let now = SystemClock.monotonic();
         let news = match self {
-            Self::Sealed(pointer) => return pointer.keep(&DiskTier::reader(disk)),
+            Self::Pointer(pointer) => return pointer.keep(&DiskTier::reader(disk)),
             Self::Pin { key, is_pinned } => {
                 let change = if is_pinned { retention::pin } else { retention::unpin };
                 return change(&DiskTier::reader(disk), &key);

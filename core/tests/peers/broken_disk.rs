@@ -16,7 +16,7 @@ use crate::{
 const NODES: [&str; 3] = ["a", "b", "c"];
 
 /// Returns the number of the disk, for [`disk::set_health`].
-fn break_disk(world: &World, node: &str, health: Health) -> usize {
+pub(super) fn break_disk(world: &World, node: &str, health: Health) -> usize {
     let number = disk::add_common(world.machine(node).disk.path());
     disk::set_health(number, health);
     number

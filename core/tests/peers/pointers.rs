@@ -6,12 +6,15 @@ use tierkeep::{
     Config, StartOptions,
     agent::server::health::{self, Scope},
     checkpointer::Checkpointer,
+    config::bucket::Bucket,
     persist::save::Level,
 };
+use tierkeep_test_os::disk::Health;
 
 use crate::{
-    common::{self, time::simulated_time},
+    common::{self, Model, SIZES, time::simulated_time},
     peers::{
+        broken_disk::break_disk,
         expiry::until,
         identity::logged,
         late_nodes::{ALL, accept_older, assert_needs_fresh, begin, cut_power, disconnect, leader},
@@ -56,6 +59,70 @@ fn run_that_is_only_in_ram_does_not_start_over_while_its_node_is_away() {
     assert!(error.contains("fresh=True"), "{error}");
     world.cut.lock().unwrap().clear();
     assert_eq!(Job::start(&world, &["b"], 1, 0).resume(), 1);
+}
+
+#[test]
+fn run_whose_first_write_to_disk_failed_does_not_start_over_while_its_node_is_away() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    let job = Job::start(&world, &["a"], 1, 0);
+    assert_eq!(job.resume(), 0);
+    break_disk(&world, "a", Health::ReadOnly);
+    let save = Model::at(0, &SIZES, 1).save(&job.ckpts[0].1, 1).unwrap();
+    save.poll(Level::Disk, false, Duration::from_secs(60)).unwrap_err();
+    disconnect(&world, &["a"]);
+    let error = begin(leader(&world, "b", 1, 0), &StartOptions::default()).unwrap_err().chain();
+    assert!(error.contains("a (where the run had steps in RAM)"), "{error}");
+}
+
+#[test]
+fn pointer_that_no_node_accepted_is_reported_and_sent_again() {
+    let Some(_time) = simulated_time() else { return };
+    for (disk_every, level, prefix) in [(10, Level::Ram, "in-ram-"), (1, Level::Disk, "sealed-")] {
+        let world = World::new(&ALL);
+        let config = Config { disk_every, ..world.config("a", 0, 1, 0) };
+        let job = Job { ckpts: vec![("a".into(), Checkpointer::open(config).unwrap())] };
+        assert_eq!(job.resume(), 0);
+        world.hanging.lock().unwrap().extend(ALL.map(String::from));
+        job.train([1], level);
+        std::thread::sleep(Duration::from_secs(60));
+        let warnings = logged(&job.ckpts[0].1, "run_not_recorded");
+        assert!(warnings.len() == 1 && warnings[0].contains("at step 0"), "{warnings:?}");
+        world.hanging.lock().unwrap().clear();
+        until("the other nodes know of the run", || count_of(&world, prefix) == 3);
+    }
+}
+
+#[test]
+fn pointer_goes_to_new_nodes_if_its_nodes_are_lost() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::new(&ALL);
+    let job = train_in_ram(&world);
+    ALL[1..].iter().for_each(|node| world.lose(node));
+    std::thread::sleep(Duration::from_secs(30));
+    ALL[1..].iter().for_each(|node| world.begin(node));
+    until("the new nodes know of the run", || count_of(&world, "in-ram-") == 3);
+    assert_eq!(logged(&job.ckpts[0].1, "run_not_recorded"), [""; 0]);
+}
+
+#[test]
+fn run_without_a_disk_warns_if_it_starts_over_while_a_node_is_lost() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let url = format!("file://{}/run", bucket.path().display());
+    let open = |node| {
+        let (destination, bucket) = (url.clone().into(), Some(Bucket::new(&url, 10).unwrap()));
+        let config = Config { disk_every: 10, slots: 3, ..world.config(node, 0, 1, 0) };
+        Checkpointer::open(Config { destination, bucket, ..config }).unwrap()
+    };
+    let job = Job { ckpts: vec![("a".into(), open("a"))] };
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Ram);
+    world.lose("a");
+    let ckpt = open("b");
+    assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
+    let skipped = ckpt.attempt().unwrap().passed_over;
+    assert!(skipped.iter().any(|why| why.contains("a (lost)")), "{skipped:?}");
 }
 
 #[test]

@@ -82,18 +82,18 @@ impl DiskLane {
         state.sealed = state.sealed.max(Some(step));
     }
 
-    /// Leaves the evidence that this attempt has a step in RAM, if it has none for disk yet.
-    pub(super) fn record_step_in_ram(&self) {
-        let is_own = |step: &u64| !self.context.is_earlier(*step);
-        let is_new = self.chosen().filter(is_own).is_none();
-        let Some(peers) = self.peers.as_ref().filter(|_| is_new && !self.context.is_bucket_only())
-        else {
+    /// Keeps evidence on other nodes that this attempt has steps. A run without a disk has its records in
+    /// the bucket, where every node finds them.
+    pub(super) fn record_steps(&self) {
+        let Some(peers) = self.peers.as_ref().filter(|_| !self.context.is_bucket_only()) else {
             return;
         };
+        let is_own = |step: &u64| !self.context.is_earlier(*step);
         let first = self.shards.lock().complete_steps().find(is_own);
-        if let Some(step) = first.filter(|step| !self.context.is_due_for_disk(*step)) {
+        if let Some(step) = first.filter(|_| self.sealed().filter(is_own).is_none()) {
             peers.point_to_ram(step);
         }
+        peers.repair_pointer();
     }
 
     /// Leaves the evidence that all shards of `key` are on disk: on this node, and on nodes outside the job.

@@ -70,10 +70,9 @@ impl DiskLane {
     /// changed.
     pub(in crate::persist) fn choose(&self) -> Result<bool> {
         let (leads, decisions) = (self.context.config.leads(), &self.context.decisions);
-        let Some(step) = self.next()? else {
-            self.record_step_in_ram();
-            return Ok(false);
-        };
+        let next = self.next()?;
+        self.record_steps();
+        let Some(step) = next else { return Ok(false) };
         self.check_fence()?;
         if self.context.lifecycle.is_fenced() {
             return Ok(false);

@@ -148,9 +148,9 @@ impl Situation<'_> {
             let older = chosen.cloned();
             return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
         }
-        // The nodes with the run's pointers may be lost too.
-        let may_be_on_lost =
-            chosen.is_none() && roster.is_none() && nodes.lost.len() > nodes.answering.len();
+        // The nodes with the run's pointers may be lost too. A run without a disk has only its records.
+        let lost_max = if attempts.newest().is_some() { 0 } else { nodes.answering.len() };
+        let may_be_on_lost = chosen.is_none() && roster.is_none() && nodes.lost.len() > lost_max;
         let may_come = exceeds || !nodes.silent.is_empty();
         if !may_come && !may_be_on_lost {
             return None;

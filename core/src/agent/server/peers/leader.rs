@@ -50,7 +50,7 @@ impl PeerService {
                 location,
                 (&self.ram_dir(location), &self.home(location)),
             )?;
-            if let Notice::Sealed(pointer) = &notice {
+            if let Notice::Pointer(pointer) = &notice {
                 self.health.known.note_pointer(location, pointer);
             }
             if let Notice::Pin { key, is_pinned } = notice {
