@@ -333,7 +333,8 @@ def test_agent_upgrade_keeps_checkpoints_and_pinned_buffers(
                 pinned = {view.data_ptr() for view in views}
         assert pinned == {view.data_ptr() for view in views}
         ckpt.wait_all("disk")
-        steps = [info.step for info in ckpt.steps()]
+        # A step that a newer one overtook is only in RAM, which the close frees.
+        steps = [info.step for info in ckpt.steps() if info.sealed]
     assert steps[-1] == 6
     for step in steps:
         assert bool((tierkeep.load(run, step)["big"] == step).all()), step
