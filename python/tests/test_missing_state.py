@@ -97,6 +97,18 @@ def test_complete_state_has_no_warning(select: Any, run: Path, caplog: Log) -> N
     assert not warnings(caplog)
 
 
+def test_scheduler_inside_a_saved_scheduler_is_not_missed(run: Path, caplog: Log) -> None:
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    warmup = torch.optim.lr_scheduler.LinearLR(optimizer)
+    vars(warmup)["after"] = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    state = {"model": model, "optimizer": optimizer, "warmup": warmup}
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.restore(state)
+        ckpt.save(1, state)
+    assert not warnings(caplog)
+
+
 def test_objects_without_progress_are_not_missed(run: Path, caplog: Log) -> None:
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())

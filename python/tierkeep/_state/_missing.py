@@ -228,9 +228,11 @@ class _Saved:
                 self._note_random_copy()
             elif type(value) in _types.plain_tensor_types() and value.layout == torch.strided:
                 self._addresses.add(value.data_ptr())
-        elif kind == "scheduler":
-            for part in attributes(value).get("_schedulers", ()):
-                self._note(part)
+        elif kind == "scheduler":  # It saves the schedulers in its attributes.
+            members = attributes(value)
+            for part in (*members.get("_schedulers", ()), *members.values()):
+                if kind_of(part) == kind and id(part) not in self._ids:
+                    self._note(part)
         elif kind == "module" and hasattr(type(value), "named_parameters"):
             self.modules.append(weakref.ref(value))
         elif kind == "object":  # Its `state_dict` may read global variables.
