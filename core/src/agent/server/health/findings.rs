@@ -198,7 +198,11 @@ impl Situation<'_> {
                 "restore a backup, start over with fresh=True, or run `tierkeep rm RUN`".into()
             }
         };
-        let first = if away.is_empty() {
+        let first = if away.is_empty() && known.is_none() {
+            "if its steps were only in RAM, a reboot has lost them. Otherwise check that the disks of \
+             all nodes are mounted"
+                .into()
+        } else if away.is_empty() {
             "check that the disks of all nodes are mounted".into()
         } else {
             text += &format!(" (missing: {})", list(&away));
