@@ -23,10 +23,12 @@ class Sdist(NamedTuple):
         link = re.search(rf'href="([^"]*-{re.escape(version)}\.tar\.gz)', links)[1]
         source = urllib.request.urlopen(urllib.parse.urljoin(index, link)).read()
         with tarfile.open(fileobj=io.BytesIO(source)) as archive:
+            # Debian 12's Python has no filters.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
             for member in archive:
-                name = member.name.partition("/")[2]
-                if name.startswith(f"{self.folder}/"):
-                    archive.extract(member.replace(name=name), to, filter="data")
+                member.name = member.name.partition("/")[2]
+                if member.name.startswith(f"{self.folder}/") and ".." not in member.name.split("/"):
+                    archive.extract(member, to)
         return version
 
 
