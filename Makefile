@@ -144,9 +144,10 @@ SYSTEM_TESTS := object:: thousand:: under_random_faults can_really_be_resumed si
 
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy.
+RUST_TESTS_A_CORE ?= 3
 ifneq ($(shell cargo nextest --version 2>/dev/null),)
 rust-tests = $(CARGO) nextest run $(CARGO_FLAGS) $(subst --profile,--cargo-profile,$(2)) \
-	--test-threads $$((3 * $$(nproc))) $(CARGO_TEST_ARGS) -- $(3); code=$$?; mkdir -p $(REPORTS); \
+	--test-threads $$(($(RUST_TESTS_A_CORE) * $$(nproc))) $(CARGO_TEST_ARGS) -- $(3); code=$$?; mkdir -p $(REPORTS); \
 	mv target/nextest/$${NEXTEST_PROFILE:-default}/junit.xml $(REPORTS)/$(1).xml; exit $$code
 else
 rust-tests = $(CARGO) test $(CARGO_FLAGS) $(2) $(CARGO_TEST_ARGS) -- $(3)
@@ -304,8 +305,9 @@ demo: wheel
 
 # -- make test -------------------------------------------------------------------------------------------
 
+# No stage keeps all cores busy by itself, so several run at once.
 test: $(TOOLS)
-	@$(BIN)/python scripts/stages.py lint docs build types test-rust test-python
+	@RUST_TESTS_A_CORE=2 $(BIN)/python scripts/stages.py lint compile+setup+docs develop test-python+test-rust+types
 
 check: lint build types
 
@@ -316,10 +318,7 @@ lint: $(TOOLS)
 	$(BIN)/ruff format --quiet --check --config python/pyproject.toml $(PYTHON_PATHS)
 	$(BIN)/ruff check --quiet --config python/pyproject.toml $(PYTHON_PATHS)
 
-# Fetching waits for the network, so the compiler works meanwhile.
-build: $(TOOLS)
-	@$(MAKE) setup & fetching=$$!; $(MAKE) compile; compiled=$$?; wait $$fetching && exit $$compiled
-	@$(MAKE) develop
+build: compile setup develop
 
 compile:
 	$(CARGO) build $(CARGO_FLAGS) --lib --bins --tests

@@ -1,26 +1,51 @@
 """Runs targets of the Makefile in order, then prints their times and the slowest tests.
 
-It stops at the first target that fails. The tests' times come from the JUnit reports that the
-targets leave in build/reports.
+Targets that are joined by `+` run at the same time. The first one prints as it runs, and the
+others' output follows. No target is made twice, and nothing starts after a failure. The tests'
+times come from the JUnit reports that the targets leave in build/reports.
 
-    python scripts/stages.py lint build test-rust
+    python scripts/stages.py lint build+docs test-rust
 """
 
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree
 
 REPORTS = Path("build/reports")
 SLOWEST = 10
 
 
-def cpu_seconds() -> float:
-    times = os.times()
-    return times.children_user + times.children_system
+class Stage(NamedTuple):
+    target: str
+    seconds: float
+    cpu_seconds: float
+    code: int
+    #: What it printed, unless that went straight to the terminal.
+    output: str
+
+    def __str__(self) -> str:
+        failed = " FAILED" if self.code else ""
+        return f"{self.seconds:7.0f} {self.cpu_seconds:7.0f}  {self.target}{failed}"
+
+
+def make(target: str, *, first: str, done: list[str]) -> Stage:
+    command = ["make", "--no-print-directory", *(f"--old-file={old}" for old in done), target]
+    with tempfile.TemporaryFile("w+", errors="replace") as held:
+        output, start = None if target == first else held, time.monotonic()
+        process = subprocess.Popen(command, stdout=output, stderr=output)
+        _, status, usage = os.wait4(process.pid, 0)
+        process.returncode = os.waitstatus_to_exitcode(status)
+        seconds, cpu_seconds = time.monotonic() - start, usage.ru_utime + usage.ru_stime
+        held.seek(0)
+        return Stage(target, seconds, cpu_seconds, process.returncode, held.read())
 
 
 def slowest_tests() -> list[tuple[float, str]]:
@@ -32,23 +57,26 @@ def slowest_tests() -> list[tuple[float, str]]:
     return sorted(tests, reverse=True)[:SLOWEST]
 
 
-def main(stages: list[str]) -> int:
+def main(groups: list[str]) -> int:
     shutil.rmtree(REPORTS, ignore_errors=True)
     REPORTS.mkdir(parents=True)
-    lines, total, code = [], 0.0, 0
-    for stage in stages:
-        print(f"== {stage}", flush=True)
-        start, cpu_start = time.monotonic(), cpu_seconds()
-        code = subprocess.run(["make", "--no-print-directory", stage]).returncode
-        seconds, cpu = time.monotonic() - start, cpu_seconds() - cpu_start
-        total += seconds
-        lines.append(f"{seconds:7.0f} {cpu:7.0f}  {stage}{' FAILED' if code else ''}")
-        if code:
+    stages: list[Stage] = []
+    start, code = time.monotonic(), 0
+    for group in groups:
+        print(f"== {group}", flush=True)
+        targets, done = group.split("+"), [stage.target for stage in stages]
+        with ThreadPoolExecutor(len(targets)) as pool:
+            made = list(pool.map(partial(make, first=targets[0], done=done), targets))
+        for stage in sorted(made[1:], key=lambda stage: bool(stage.code)):
+            print(f"== {stage.target}", stage.output, sep="\n", end="", flush=True)
+        stages += made
+        if code := max(abs(stage.code) for stage in made):
             break
     print("\nseconds  slowest tests")
     for seconds, name in slowest_tests():
         print(f"{seconds:7.1f}  {name}")
-    print("\nseconds     CPU  stage", *lines, f"{total:7.0f} {'':7}  total", sep="\n")
+    total = f"{time.monotonic() - start:7.0f} {'':7}  total"
+    print("\nseconds     CPU  stage", *stages, total, sep="\n")
     return code
 
 
