@@ -107,6 +107,21 @@ def test_export_needs_merge_if_weights_outside_the_adapter_were_trained(
     assert_same_logits(AutoModelForCausalLM.from_pretrained(exported(run, "--merge")), model)
 
 
+@pytest.mark.parametrize("how", ["from_config", "merged", "cast"])
+def test_adapter_export_is_refused_if_the_base_differs_from_its_folder(run, base, capfd, how):
+    if how == "from_config":
+        model = AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(base))
+    elif how == "merged":
+        model = lora(base).merge_and_unload()
+    else:
+        model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16).float()
+    model = train(peft.get_peft_model(model, CONFIGS["lora"]()))
+    save(run, {"model": model})
+    assert export_here(run, f"{run.parent}/out/") == (0 if how == "cast" else 2)
+    assert ("but the job had other values for model." in capfd.readouterr().err) == (how != "cast")
+    assert_same_logits(AutoModelForCausalLM.from_pretrained(exported(run, "--merge")), model)
+
+
 def test_exported_peft_adapter_includes_resized_embeddings(run, base):
     def resized():
         model = AutoModelForCausalLM.from_pretrained(base)

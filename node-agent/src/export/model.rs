@@ -211,6 +211,16 @@ fn write_adapters(
             "--merge exports the complete model; for an adapter, list these modules in modules_to_save",
         ));
     }
+    // The Trainer loads into the script's own base model.
+    if let Some(name) = model.base["differs"].as_str().filter(|_| !export.args.state) {
+        let base = model.base["name"].as_str().unwrap_or_default();
+        return Err(refused(
+            &format!(
+                "the adapter would be loaded onto {base}, but the job had other values for {name}"
+            ),
+            &format!("--merge exports the complete model; or {RESTORE}"),
+        ));
+    }
     // The adapter in use is in the folder itself. The Trainer looks for each under its name.
     let main =
         model.active.first().filter(|_| !export.args.state).map_or("default", String::as_str);

@@ -30,7 +30,7 @@ pub(super) struct Model {
     pub(super) trained: Vec<String>,
     /// One for each adapter; without adapters, one for the model.
     pub(super) layouts: Vec<Layout>,
-    /// For `--merge`, which the Python package does.
+    /// Mostly for `--merge`, which the Python package does.
     pub(super) base: serde_json::Value,
 }
 

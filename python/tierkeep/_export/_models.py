@@ -3,13 +3,15 @@ carry it for `tierkeep export` (core/FORMAT.md, "Models").
 
 # Invariants
 
-- The description is made during the restore. A save only checks that it is still current.
+- The description is made during the restore. A save only checks that it is still current. The
+  first one also compares the base of a PEFT model with its files, because a restore may change it.
 - A model that cannot be described is saved as usual. Its export fails, with the reason.
 - Nothing here keeps a model alive.
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import re
 import sys
@@ -105,7 +107,7 @@ class Models:
         is_stale = not all(model.is_current(state) for model in self._found.values())
         if is_stale:
             self.find(state)
-        changes = [model.note_training() for model in self._found.values()]
+        changes = [model.note_training() | model.check_base() for model in self._found.values()]
         return is_stale or any(changes)
 
     def sources(self) -> dict[str, str]:
@@ -143,6 +145,7 @@ class _Model:
         self._outside: list[tuple[str, weakref.ref[Any], str]] = []
         self._trained: list[str] = []
         self._adapted_layer: weakref.ref[Any] | None = None
+        self._is_base_checked = False
 
     def is_current(self, state: Any) -> bool:
         is_there = self.model() is not None and _tree.at(state, self._keys) is self.holder()
@@ -162,9 +165,24 @@ class _Model:
             self._outside = [row for row in self._outside if row[0] not in new]
         return bool(new)
 
+    def check_base(self) -> bool:
+        """Notes if the adapters would name files with other weights. Returns whether they would."""
+        if self._is_base_checked:
+            return False
+        self._is_base_checked, model, base = True, self.model(), self.record.get("base")
+        if base is None or not adapters_of(model) or source_of(model):
+            return False
+        from tierkeep._export._base_files import first_difference  # It imports torch.
+
+        with contextlib.suppress(Exception):  # Files that cannot be read are no evidence.
+            if name := first_difference(base_of(model), adapters_of(model), base["is_merged"]):
+                base["differs"] = name
+        return "differs" in base
+
     def describe(self) -> None:
         if self._settings == self._live_settings():
             return
+        self._is_base_checked = False
         self.record = {"path": join_path(self._keys), "inner": self._inner}
         try:
             with warnings.catch_warnings():
