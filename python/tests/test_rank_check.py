@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import random
 import shutil
 import uuid
 
@@ -51,6 +52,12 @@ def job(run, caplog):
 def test_unsaved_per_rank_data_stream_is_reported_before_the_first_save(job):
     [warning] = job([{"data": Stream(rank)} for rank in range(2)], every=100)
     assert "rank 1 does not save, but at step 1 it differs from rank 0 in data/file" in warning
+
+
+@pytest.mark.parametrize("make", [np.random.default_rng, random.Random, np.random.RandomState])
+def test_unsaved_per_rank_generator_is_reported(job, make):
+    [warning] = job([{"noise": make(rank)} for rank in range(2)])
+    assert "it differs from rank 0 in noise" in warning
 
 
 def test_resume_reports_a_data_stream_that_differs_by_rank_at_startup(job, run):

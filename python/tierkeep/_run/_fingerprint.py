@@ -17,7 +17,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._rng import Rng
-from tierkeep._state import _tree, _types
+from tierkeep._state import _encoded, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _tensors
 from tierkeep._torch._trained import Trained
@@ -60,7 +60,7 @@ class Fingerprint:
             return
         below = _tree.children(live)
         if below is None:
-            if _tree.is_object(live) or hasattr(live, "get_state"):
+            if _tree.is_object(live) or _encoded.accessors(live):
                 self._visit(self._state_of(live), keys, True)
             elif (data := self._bytes_of(live, in_object)) is not None:
                 self.paths[zlib.crc32(data, zlib.crc32(ascii(place(keys)).encode()))] = keys
@@ -84,7 +84,8 @@ class Fingerprint:
             }
         # ZeroRedundancyOptimizer raises on all ranks but the one that has gathered its state.
         with contextlib.suppress(Exception):
-            return live.state_dict() if hasattr(live, "state_dict") else live.get_state()
+            accessors = None if _tree.is_object(live) else _encoded.accessors(live)
+            return (accessors or live).state_dict()
         return None
 
     def _bytes_of(self, live: Any, in_object: bool) -> bytes | None:
