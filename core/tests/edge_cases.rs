@@ -227,7 +227,7 @@ fn replaced_checkpointer_stops_before_its_buffers_are_reused() {
     cfg.disk_every = 1000;
     let b = Checkpointer::open(cfg).unwrap();
     println!("second resumes {:?}", resume(&b, &SMALL));
-    let taken_over = s2.poll(Level::Disk, false, Duration::ZERO).unwrap_err();
+    let taken_over = s2.poll(Level::Disk, false, Duration::from_secs(20)).unwrap_err();
     assert_eq!(taken_over.kind(), ErrorKind::Fenced, "{taken_over}");
     let s3 = Model::at(0, &SMALL, 3).save(&b, 3).unwrap();
     wait(&s3, Level::Ram);
@@ -523,6 +523,6 @@ fn step_that_one_rank_never_saved_does_not_block_later_saves_with_a_short_timeou
     [save(0, 1), save(1, 1)].iter().for_each(|save| wait(save, Level::Disk));
     let lone = save(0, 2);
     [save(0, 3), save(1, 3)].iter().for_each(|save| wait(save, Level::Disk));
-    let error = lone.poll(Level::Disk, false, Duration::ZERO).unwrap_err().chain();
+    let error = lone.poll(Level::Disk, false, Duration::from_secs(20)).unwrap_err().chain();
     assert!(error.starts_with("step 2 was not saved: rank 1 did not save the step"), "{error}");
 }

@@ -20,12 +20,14 @@
 //! - As long as a live trainer may copy into a slot, nobody else gets that slot.
 
 mod connection;
+mod damaged_chunks;
 mod drain;
 mod extension;
 #[doc(hidden)]
 pub mod health;
 mod job;
 mod maintenance;
+mod news;
 mod notify;
 mod other_ranks;
 mod peers;

@@ -209,7 +209,7 @@ fn wait_for_replicas_times_out_with_too_few_nodes_and_fails_at_once_if_disabled(
     let ckpt = world.open("b", 0);
     ckpt.begin(&StartOptions::default()).unwrap();
     let save = train(&ckpt, &mut model, 4);
-    let error = save.poll(Level::Peer, false, Duration::ZERO).unwrap_err().chain();
+    let error = save.poll(Level::Peer, false, PATIENCE).unwrap_err().chain();
     assert!(error.contains("replicas = 0"), "{error}");
     assert_eq!(save.progress().error, None, "what was not asked for has not failed");
 }

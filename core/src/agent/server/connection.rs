@@ -21,6 +21,7 @@ use tierkeep_proto::trainer::{
 
 use super::{
     AgentServer,
+    news::LastSent,
     process::{ClientEvent, Peer, UserIds, wait},
     rank::HostedRank,
     tenants::Tenant,
@@ -61,6 +62,7 @@ pub(super) struct Connection {
     /// The process has connected at the socket that only the agent's operators can open.
     pub(super) is_private: bool,
     writing: Mutex<()>,
+    pub(super) last_sent: Mutex<LastSent>,
     hosted: Mutex<Option<Arc<HostedRank>>>,
     pub(super) over: AtomicBool,
     /// Requests that are being answered. True: the client process has cancelled its wait.
@@ -99,6 +101,7 @@ impl Connection {
             numa_node: OnceLock::new(),
             socket,
             writing: Mutex::default(),
+            last_sent: Mutex::default(),
             hosted: Mutex::default(),
             over: AtomicBool::new(false),
             open: Mutex::default(),

@@ -1,24 +1,14 @@
 //! Sends a trainer what it needs without a request: the progress of its saves, events, and slots that
 //! are gone.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use tierkeep_proto::trainer::{self as wire, reply::Answer};
+use tierkeep_proto::trainer::reply::Answer;
 
-use super::{
-    connection::Connection,
-    rank::{HostedRank, is_busy},
-    reported::SaveProgress,
-};
+use super::{connection::Connection, news::LastSent, rank::HostedRank};
 use crate::{
-    agent::protocol::convert,
-    each_counter,
-    error::{Context, Error, Result},
-    util::{events::Counters, notify::locked},
+    error::{Context, Result},
+    util::notify::locked,
 };
 
 /// How often to check for changes: with a save under way, because its bytes grow without a
@@ -26,11 +16,9 @@ use crate::{
 const BUSY: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(1);
 
-/// How many events one message has at most.
-const EVENTS_MAX: usize = 64;
-
 /// Starts the thread that sends these messages through this connection.
 pub(super) fn begin(connection: &Arc<Connection>, hosted: &Arc<HostedRank>) -> Result<()> {
+    *locked(&connection.last_sent) = LastSent::default();
     let (connection, hosted) = (connection.clone(), hosted.clone());
     let thread = std::thread::Builder::new().name("tierkeep-tell".into());
     let spawned = thread.spawn(move || send_news(&connection, &hosted));
@@ -39,100 +27,24 @@ pub(super) fn begin(connection: &Arc<Connection>, hosted: &Arc<HostedRank>) -> R
 
 fn send_news(connection: &Connection, hosted: &HostedRank) {
     let notifier = &hosted.session.storage.notifier;
-    let mut reported = LastSent::default();
     while !connection.is_over() {
         let seen = notifier.seen();
-        reported.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
-        let progress = hosted.progress();
-        if hosted.trainer().is_none() {
-            // The trainer is closing. It must not learn that the agent has made its last step due for disk.
-            return;
-        }
-        if let Some(news) = reported.news(hosted, &progress)
-            && !connection.answer(0, Answer::Told(news), &[])
-        {
-            return;
-        }
-        hosted.mark_reported(&progress);
-        notifier.wait(seen, if reported.busy { BUSY } else { IDLE });
+        let Some(is_busy) = send_now(connection, hosted) else { return };
+        notifier.wait(seen, if is_busy { BUSY } else { IDLE });
     }
 }
 
-/// What was last sent through this connection.
-#[derive(Default)]
-struct LastSent {
-    /// The number of the attempt that `saves` belong to.
-    attempt: Option<u32>,
-    saves: BTreeMap<u64, wire::SaveState>,
-    busy: bool,
-    fenced: bool,
-    /// Set after the first message, which is sent in any case.
-    begun: bool,
-    /// The last progress of a copy. Any message without events tells the trainer of it.
-    progress_at: Option<Duration>,
-}
-
-impl LastSent {
-    /// A new attempt may save a step again, and reach the state that was last sent for the old save.
-    fn follow_attempt(&mut self, hosted: &HostedRank) {
-        let attempt = hosted.session.running().map(|(record, _)| record.attempt.number);
-        if attempt.is_some() && std::mem::replace(&mut self.attempt, attempt) != attempt {
-            self.saves.clear();
-        }
+/// Sends what has changed since the last message. Returns whether a save is under way, or `None` if the
+/// trainer has left.
+pub(super) fn send_now(connection: &Connection, hosted: &HostedRank) -> Option<bool> {
+    let mut reported = locked(&connection.last_sent);
+    reported.follow_attempt(hosted); // First, so that the progress is not of an older attempt.
+    let progress = hosted.progress();
+    // A trainer that is closing must not learn that the agent has made its last step due for disk.
+    hosted.trainer()?;
+    if let Some(news) = reported.news(hosted, &progress) {
+        connection.answer(0, Answer::Told(news), &[]).then_some(())?;
     }
-
-    fn news(
-        &mut self,
-        hosted: &HostedRank,
-        progress: &BTreeMap<u64, SaveProgress>,
-    ) -> Option<wire::Told> {
-        let mut news =
-            wire::Told { busy: is_busy(hosted), gone: hosted.gone(), ..Default::default() };
-        let saves: BTreeMap<u64, _> =
-            progress.iter().map(|(step, seen)| (*step, seen.state.clone())).collect();
-        let changed = saves.iter().filter(|(step, state)| self.saves.get(step) != Some(state));
-        news.saves = changed.map(|(_, state)| state.clone()).collect();
-        let event_log = &hosted.session.storage.event_log;
-        while news.events.len() < EVENTS_MAX
-            && let Ok(Some(event)) = event_log.next(Duration::ZERO)
-        {
-            news.events.push(convert::event(&event));
-        }
-        if !self.fenced
-            && let Err(e @ Error::Fenced { .. }) = hosted.session.check_open(true)
-        {
-            news.fenced = e.chain();
-            self.fenced = true;
-        }
-        news.counts = new_counts(&event_log.counters, &mut locked(&hosted.reported_counts));
-        let before = std::mem::replace(&mut self.progress_at, event_log.progress_at());
-        let any = !self.begun
-            || before != self.progress_at
-            || news.busy != self.busy
-            || !news.saves.is_empty()
-            || !news.events.is_empty()
-            || !news.gone.is_empty()
-            || !news.fenced.is_empty()
-            || news.counts.is_some();
-        (self.saves, self.busy, self.begun) = (saves, news.busy, true);
-        any.then_some(news)
-    }
-}
-
-/// How much the counters have grown since the last message.
-fn new_counts(counters: &Counters, reported: &mut wire::Counts) -> Option<wire::Counts> {
-    macro_rules! now {
-        ($($name:ident)*) => {
-            wire::Counts { $($name: counters.$name.load(Ordering::Relaxed)),* }
-        };
-    }
-    let now = each_counter!(now);
-    let before = std::mem::replace(reported, now);
-    macro_rules! difference {
-        ($($name:ident)*) => {
-            wire::Counts { $($name: now.$name - before.$name),* }
-        };
-    }
-    let new = each_counter!(difference);
-    (new != wire::Counts::default()).then_some(new)
+    hosted.mark_reported(&progress);
+    Some(reported.busy)
 }

@@ -24,7 +24,10 @@ use crate::{
     ids::Step,
     persist::{Persister, save::Save},
     restore::shard::ShardReader,
-    session::{CloseMode, local::LocalSession},
+    session::{
+        CloseMode,
+        local::{LocalAttempt, LocalSession},
+    },
     tier::memory::slots::SlotGuard,
     util::{clock::Clock, notify::locked},
 };
@@ -150,6 +153,14 @@ impl HostedRank {
             Trainer::Alive { peer, .. } => Some(peer.pid),
             Trainer::Gone { .. } => None,
         }
+    }
+
+    /// The attempt that a trainer's request belongs to.
+    pub(super) fn attempt(&self) -> Result<LocalAttempt> {
+        self.session.check_open(true)?;
+        self.session.attempt().ok_or_else(|| {
+            Error::invalid("the client must start or resume the run before this request")
+        })
     }
 
     /// For how long there has been no trainer.

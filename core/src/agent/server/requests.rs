@@ -5,12 +5,13 @@
 //! - Lengths, slots and names from a trainer are checked before they are used.
 //! - A request that is repeated, because its answer was lost, has its effect only once.
 
-use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::{os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
     connection::{AnswerResult, Connection},
+    damaged_chunks::repair_shard,
     extension::answer,
     notify, other_ranks,
     rank::{HostedRank, LeasedSlot, is_busy},
@@ -25,13 +26,9 @@ use crate::{
         manifest::{Identity, SlotDescription, replicated::TOO_MUCH},
         paths::CheckpointKey,
     },
-    ids::{Rank, Step},
+    ids::Step,
     persist::save::Save,
-    session::{
-        CloseMode, FilledSlot, RunningAttempt, Session, extension,
-        local::LocalAttempt,
-        start::{fetch::with_remotes, locate::with_bucket, other_ranks::shard_here},
-    },
+    session::{CloseMode, FilledSlot, RunningAttempt, Session, extension, local::LocalAttempt},
     tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
         clock::{Clock, Deadline},
@@ -115,7 +112,11 @@ impl Connection {
             *crate::util::notify::locked(&self.last_fetch) = None;
         }
         match call {
-            Call::Begin(how) => self.begin(hosted, &how),
+            Call::Begin(how) => {
+                let begun = self.begin(hosted, &how);
+                notify::send_now(self, hosted); // The warnings of a start come before its result.
+                begun
+            }
             Call::Prepare(prepare) => session.prepare(prepare.bytes).and_then(|()| done()),
             Call::Slots(_) => self.slots(hosted),
             Call::Lease(lease) => {
@@ -130,43 +131,43 @@ impl Connection {
                 done()
             }
             Call::Follow(follow) => {
-                attempt(hosted)?.follow(&hosted.follow_save(follow.step));
+                hosted.attempt()?.follow(&hosted.follow_save(follow.step));
                 done()
             }
             Call::Stop(stop) => {
-                let step = attempt(hosted)?.stop(stop.wish)?;
+                let step = hosted.attempt()?.stop(stop.wish)?;
                 Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
             }
             Call::Due(due) => {
-                let saves = attempt(hosted)?.is_due(due.step, due.wish)?;
+                let saves = hosted.attempt()?.is_due(due.step, due.wish)?;
                 let step = saves.then_some(due.step);
                 Ok((Answer::Stopping(wire::Stopping { step }), Vec::new()))
             }
             Call::StopAfter(stop) => {
-                attempt(hosted)?.stop_after(stop.step);
+                hosted.attempt()?.stop_after(stop.step);
                 published(hosted.save(stop.step).as_ref()) // It may be due for the bucket now.
             }
             Call::GiveUp(give_up) => {
-                attempt(hosted)?.give_up(&give_up.steps);
+                hosted.attempt()?.give_up(&give_up.steps);
                 hosted.failed_in_trainer(&give_up.steps);
                 done()
             }
             Call::Init(init) => {
-                let text = attempt(hosted)?.init(&init.wish)?;
+                let text = hosted.attempt()?.init(&init.wish)?;
                 Ok((Answer::Text(wire::Text { text }), Vec::new()))
             }
             Call::Restored(_) => {
-                attempt(hosted)?.persister.was_read();
+                hosted.attempt()?.persister.was_read();
                 done()
             }
             Call::Shards(shards) => {
-                other_ranks::shards(hosted, &attempt(hosted)?.record, &shards.ranks)
+                other_ranks::shards(hosted, &hosted.attempt()?.record, &shards.ranks)
             }
             Call::Read(read) if convert::tier_kind(read.tier)? == TierKind::Peer => {
-                other_ranks::read(self, hosted, &attempt(hosted)?.record, &read.name)
+                other_ranks::read(self, hosted, &hosted.attempt()?.record, &read.name)
             }
             Call::List(list) if list.tier == extension::TIER => {
-                answer(hosted, &attempt(hosted)?, &list.dir)
+                answer(hosted, &hosted.attempt()?, &list.dir)
             }
             Call::List(list) => {
                 let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();
@@ -184,13 +185,13 @@ impl Connection {
                     .with_context(|| format!("pass {} to the training process", read.name))?;
                 Ok((Answer::Found(wire::Found { len: source.len() }), vec![fd.into()]))
             }
-            Call::Mend(repair) => repair_shard(hosted, &repair),
+            Call::Mend(repair) => repair_shard(hosted, &repair).and_then(|()| done()),
             Call::Pin(pin) => {
                 session.pin(pin.step, pin.pinned)?;
                 done()
             }
             Call::Note(note) => {
-                let record = attempt(hosted)?.record;
+                let record = hosted.attempt()?.record;
                 let parent = record.parent.filter(|parent| parent.step == note.step);
                 let own = || CheckpointKey::new(Step(note.step), &record.attempt);
                 let key = parent.map_or_else(own, |parent| parent.key());
@@ -302,7 +303,7 @@ impl Connection {
         let found = hosted
             .session
             .begin(&convert::start_options_of(how), &quiet, &|| hosted.forget_saves())?;
-        let record = attempt(hosted)?.record;
+        let record = hosted.attempt()?.record;
         // Not earlier, because the slots belong to the earlier attempt until this one has started.
         self.remember(hosted);
         self.host.node.changed.notify(); // The next round records the run for the status.
@@ -343,7 +344,7 @@ impl Connection {
 
     fn lease(&self, hosted: &HostedRank, id: u64, lease: &wire::Lease) -> AnswerResult {
         let since = self.host.clock.monotonic();
-        let persister = attempt(hosted)?.persister;
+        let persister = hosted.attempt()?.persister;
         // Fails also if this rank has tried to start a newer attempt without success, because then
         // nothing would copy the shard to other tiers.
         hosted.session.check_open(false)?;
@@ -372,7 +373,7 @@ impl Connection {
 
     fn publish(&self, hosted: &HostedRank, publish: wire::Publish) -> AnswerResult {
         let (slot, step) = (publish.slot, publish.step);
-        let LocalAttempt { record, persister, .. } = attempt(hosted)?;
+        let LocalAttempt { record, persister, .. } = hosted.attempt()?;
         let Some(in_hand) = hosted.take_filled(slot, step) else {
             self.wait_for_publish(hosted, slot);
             let key = CheckpointKey::new(Step(step), &record.attempt);
@@ -487,13 +488,6 @@ impl Connection {
     }
 }
 
-fn attempt(hosted: &HostedRank) -> Result<LocalAttempt> {
-    hosted.session.check_open(true)?;
-    hosted.session.attempt().ok_or_else(|| {
-        Error::invalid("the client must start or resume the run before this request")
-    })
-}
-
 fn tier(hosted: &HostedRank, code: i32) -> Result<Arc<dyn Tier>> {
     let kind = convert::tier_kind(code)?;
     let tier = hosted.session.tiers().into_iter().find(|tier| tier.kind() == kind);
@@ -537,63 +531,4 @@ fn reconnect(
         hosted.session.resume_waiting(&save, &persister)?;
     }
     Ok(lost)
-}
-
-/// Repairs chunks that the trainer found damaged. The trainer only names the chunks. The good bytes
-/// come from copies that the agent reads.
-fn repair_shard(hosted: &HostedRank, repair: &wire::Mend) -> AnswerResult {
-    let shard = hosted.shard().ok_or_else(|| {
-        Error::invalid("the client reported damaged checkpoint data before it began a restore")
-    })?;
-    let rank = Rank(repair.rank);
-    let all = std::iter::once(&shard).chain(&shard.others);
-    let storage = &hosted.session.storage;
-    let found = &match all.into_iter().find(|shard| shard.rank == rank) {
-        Some(found) => found.clone(),
-        // The trainer reads parts of it, because its tensors are cut in another way now.
-        None if repair.from_peers => {
-            shard_here(storage, &attempt(hosted)?.record, &shard.key, rank)?
-        }
-        None => {
-            return Err(Error::invalid(format!(
-                "the client reported damaged data of {rank}, but has not restored that rank"
-            )));
-        }
-    };
-    if repair.lost {
-        found.mark_lost();
-        return done();
-    }
-    // A rank repairs another rank's shard only if it cannot go on otherwise.
-    if !found.repairs && !repair.from_peers {
-        return done();
-    }
-    let mut damaged = vec![BTreeSet::new(); found.copies.len()];
-    for wire::Damage { copy, chunks } in &repair.damage {
-        let index = usize::try_from(*copy).unwrap_or(usize::MAX);
-        let Some(bad) = damaged.get_mut(index) else { continue };
-        let count = found.copies[index].manifest.payload.chunks.len();
-        let chunks = chunks.iter().filter_map(|chunk| usize::try_from(*chunk).ok());
-        bad.extend(chunks.filter(|chunk| *chunk < count));
-    }
-    if !repair.from_peers {
-        found.repair(&damaged);
-        return done();
-    }
-    let from_peers = storage
-        .peers
-        .as_ref()
-        .map(|peers| with_remotes(storage, peers, found)?.repair_all(&damaged));
-    if matches!(from_peers, Some(Ok(()))) {
-        return done();
-    }
-    let from_bucket =
-        storage.bucket.as_ref().map(|it| with_bucket(it, found)?.repair_all(&damaged));
-    let nowhere = || {
-        Err(Error::NotFound {
-            what: format!("another node or a bucket from which to repair {}", found.key),
-        })
-    };
-    from_bucket.or(from_peers).unwrap_or_else(nowhere)?;
-    done()
 }
