@@ -49,7 +49,7 @@ fn restart_as_idle(world: &Arc<World>, nodes: &[&str]) {
     nodes.iter().for_each(|node| world.restart(node, |_| ()));
 }
 
-fn start(world: &World, nodes: &[&str], change: impl Fn(&mut Config)) -> Job {
+pub(super) fn start(world: &World, nodes: &[&str], change: impl Fn(&mut Config)) -> Job {
     let (attempt_id, ranks) = (Some(Id::random().unwrap()), u32::try_from(nodes.len()).unwrap());
     let open = |(rank, node): (u32, &&str)| {
         let config = world.config(node, rank, ranks, 1);

@@ -15,7 +15,7 @@ use crate::{
     common::{self, Model, SIZES, time::simulated_time},
     peers::{
         broken_disk::break_disk,
-        expiry::until,
+        expiry::{start, until},
         identity::logged,
         late_nodes::{ALL, accept_older, assert_needs_fresh, begin, cut_power, disconnect, leader},
         world::{Job, World},
@@ -106,23 +106,76 @@ fn pointer_goes_to_new_nodes_if_its_nodes_are_lost() {
 }
 
 #[test]
-fn run_without_a_disk_warns_if_it_starts_over_while_a_node_is_lost() {
+fn run_without_a_disk_warns_if_its_newest_steps_may_be_on_a_lost_node() {
     let Some(_time) = simulated_time() else { return };
-    let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
-    let url = format!("file://{}/run", bucket.path().display());
-    let open = |node| {
-        let (destination, bucket) = (url.clone().into(), Some(Bucket::new(&url, 10).unwrap()));
-        let config = Config { disk_every: 10, slots: 3, ..world.config(node, 0, 1, 0) };
-        Checkpointer::open(Config { destination, bucket, ..config }).unwrap()
-    };
-    let job = Job { ckpts: vec![("a".into(), open("a"))] };
-    assert_eq!(job.resume(), 0);
-    job.train([1], Level::Ram);
-    world.lose("a");
-    let ckpt = open("b");
-    assert!(ckpt.begin(&StartOptions::default()).unwrap().is_none());
-    let skipped = ckpt.attempt().unwrap().passed_over;
-    assert!(skipped.iter().any(|why| why.contains("a (lost)")), "{skipped:?}");
+    for uploaded in [None, Some(10)] {
+        let (world, bucket) = (World::new(&ALL), tempfile::tempdir().unwrap());
+        let url = format!("file://{}/run", bucket.path().display());
+        let open = |node: &str| {
+            let (destination, bucket) = (url.clone().into(), Some(Bucket::new(&url, 10).unwrap()));
+            let config = Config { disk_every: 10, slots: 3, ..world.config(node, 0, 1, 0) };
+            let ckpt = Checkpointer::open(Config { destination, bucket, ..config }).unwrap();
+            Job { ckpts: vec![(node.into(), ckpt)] }
+        };
+        let job = open("a");
+        assert_eq!(job.resume(), 0);
+        job.train(uploaded, Level::Object);
+        job.train([11], Level::Ram);
+        world.lose("a");
+        let job = open("b");
+        assert_eq!(job.resume(), uploaded.unwrap_or(0));
+        let skipped = job.ckpts[0].1.attempt().unwrap().passed_over;
+        assert!(skipped.iter().any(|why| why.contains("a (lost)")), "{skipped:?}");
+    }
+}
+
+#[test]
+fn node_that_was_away_learns_that_the_run_has_gone_on_elsewhere() {
+    let Some(_time) = simulated_time() else { return };
+    for level in [Level::Ram, Level::Disk] {
+        let world = World::new(&["a", "b"]);
+        let job = Job::start(&world, &["a"], 1, 1);
+        assert_eq!(job.resume(), 0);
+        job.train([2], Level::Disk);
+        job.train([3], Level::Peer);
+        job.train([4], Level::Disk);
+        drop(job);
+        disconnect(&world, &["a"]);
+        let disk_every = if level == Level::Ram { 10 } else { 1 };
+        let config = Config { disk_every, ..leader(&world, "b", 1, 0) };
+        let job = Job { ckpts: vec![("b".into(), Checkpointer::open(config).unwrap())] };
+        assert_eq!(job.resume(), 4);
+        job.train([5], level);
+        drop(job);
+        world.restart("b", |_| ());
+        std::thread::sleep(Duration::from_secs(5));
+        world.cut.lock().unwrap().clear();
+        std::thread::sleep(Duration::from_secs(5));
+        world.lose("b");
+        let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err();
+        assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
+    }
+}
+
+#[test]
+fn rollback_or_fresh_start_on_other_nodes_holds_after_those_are_lost() {
+    let Some(_time) = simulated_time() else { return };
+    let mut rollback = StartOptions { rollback: true, ..StartOptions::default() };
+    rollback.wish.step = Some(tierkeep::ids::Step(2));
+    let fresh = StartOptions { fresh: true, ..StartOptions::default() };
+    for (options, step) in [(rollback, Some(2)), (fresh, None)] {
+        let world = World::without_disk_replicas(&ALL);
+        let job = Job::start(&world, &["a"], 1, 0);
+        assert_eq!(job.resume(), 0);
+        job.train([2, 3], Level::Disk);
+        drop(job);
+        world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        std::thread::sleep(Duration::from_secs(5));
+        assert_eq!(begin(leader(&world, "b", 1, 0), &options).unwrap(), step);
+        std::thread::sleep(Duration::from_millis(100));
+        world.lose("b");
+        assert_eq!(begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap(), step);
+    }
 }
 
 #[test]
@@ -154,6 +207,72 @@ fn status_reports_a_run_whose_only_node_is_lost() {
     let run = runs().remove(0);
     assert_eq!((run.level, &run.lost_nodes), (health::Level::Critical, &vec!["a".into()]));
     assert!(run.findings[0].text.contains("step 2 cannot be restored without a"), "{run:?}");
+}
+
+#[test]
+fn status_reports_that_a_run_in_a_shared_folder_would_wait_for_its_lost_nodes() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, folder) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let shared = |config: &mut Config| config.destination = folder.path().join("run");
+    // Node b knows the run from an earlier start.
+    for (nodes, step) in [(["b", "spare"], 0), (["a", "c"], 2)] {
+        let job = start(&world, &nodes, shared);
+        assert_eq!(job.resume(), step);
+        job.train([step + 2], Level::Disk);
+        drop(job);
+        std::thread::sleep(Duration::from_secs(5));
+    }
+    cut_power(&world);
+    world.lose("a");
+    world.lose("c");
+    let run = world.machine("b").host.health(Scope::Node, false).runs.remove(0);
+    assert!(
+        run.findings.iter().any(|it| it.text.starts_with("a restart waits for a, c")),
+        "{run:?}"
+    );
+    let mut config = leader(&world, "b", 1, 0);
+    shared(&mut config);
+    let error = begin(config, &StartOptions::default()).unwrap_err();
+    assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
+}
+
+#[test]
+fn node_that_was_away_learns_of_a_fresh_start() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&ALL);
+    train(&world);
+    disconnect(&world, &["a"]);
+    let job =
+        Job { ckpts: vec![("b".into(), Checkpointer::open(leader(&world, "b", 1, 0)).unwrap())] };
+    job.ckpts[0].1.begin(&StartOptions { fresh: true, ..StartOptions::default() }).unwrap();
+    job.train([1], Level::Disk);
+    drop(job);
+    std::thread::sleep(Duration::from_secs(5));
+    world.cut.lock().unwrap().clear();
+    std::thread::sleep(Duration::from_secs(5));
+    world.lose("b");
+    let error = begin(leader(&world, "a", 1, 0), &accept_older()).unwrap_err().chain();
+    assert!(error.contains("b (needed for step 1 ") && error.contains("fresh=True"), "{error}");
+}
+
+#[test]
+fn start_without_replicas_warns_of_the_steps_that_a_lost_node_took_along() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, folder) = (World::new(&ALL), tempfile::tempdir().unwrap());
+    let settings = |config: &mut Config| {
+        config.destination = folder.path().join("run");
+        (config.replicas, config.disk_every) = (Some(0), 2);
+    };
+    let job = start(&world, &["a", "b"], settings);
+    assert_eq!(job.resume(), 0);
+    job.train([2], Level::Disk);
+    job.train([3], Level::Ram);
+    world.lose("b");
+    drop(job);
+    let job = start(&world, &["a", "c"], settings);
+    assert_eq!(job.resume(), 2);
+    let skipped = job.ckpts[0].1.attempt().unwrap().passed_over;
+    assert!(skipped.iter().any(|why| why.contains("from step 3 on")), "{skipped:?}");
 }
 
 /// The job of [`train`] moves to node b, saves step 3, and that node is lost.

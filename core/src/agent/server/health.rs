@@ -140,6 +140,20 @@ impl AgentServer {
     }
 }
 
+impl PeerService {
+    /// True on the leader's node and on the job's first live nodes. Others take over if few are left.
+    pub(super) fn is_monitor(&self, location: &RunLocation, alive: &[String]) -> bool {
+        let ram = MemoryTier::reader(&self.ram_dir(location));
+        let disk = DiskTier::reader(&self.home(location));
+        let Ok(Some(roster)) = Roster::newest(&[&ram, &disk]) else { return true };
+        let live = roster.nodes().filter(|node| alive.binary_search(node).is_ok());
+        let first: Vec<&String> = live.take(MONITORS).collect();
+        first.len() < MONITORS
+            || self.network.get().is_some_and(|network| first.contains(&&network.me()))
+            || self.hosted_of(location).any(|hosted| hosted.session.storage.config.leads())
+    }
+}
+
 fn run_id(location: &RunLocation) -> RunId {
     (location.destination.clone(), location.uid)
 }
@@ -175,7 +189,7 @@ impl Check<'_> {
     fn run(&self, location: &RunLocation, scope: Scope) -> Option<RunHealth> {
         let resting = &self.service.health.resting;
         let checked = self.service.act_as(location).and_then(|()| {
-            if scope == Scope::Monitored && !self.is_monitor(location) {
+            if scope == Scope::Monitored && !self.service.is_monitor(location, self.alive) {
                 return Ok(None);
             }
             if let Some((_, run)) = locked(resting).results.get(&run_id(location)) {
@@ -202,18 +216,6 @@ impl Check<'_> {
         checked.unwrap_or_else(|e| Some(findings::unchecked(location, &e.chain())))
     }
 
-    /// True on the leader's node and on the job's first live nodes. Others take over if few are left.
-    fn is_monitor(&self, location: &RunLocation) -> bool {
-        let ram = MemoryTier::reader(&self.service.ram_dir(location));
-        let disk = DiskTier::reader(&self.service.home(location));
-        let Ok(Some(roster)) = Roster::newest(&[&ram, &disk]) else { return true };
-        let live = roster.nodes().filter(|node| self.alive.binary_search(node).is_ok());
-        let first: Vec<&String> = live.take(MONITORS).collect();
-        first.len() < MONITORS
-            || first.contains(&&self.network.me())
-            || self.service.hosted_of(location).any(|hosted| hosted.session.storage.config.leads())
-    }
-
     /// The pointer to steps after `newest`, if all its nodes are lost and a resume would wait for them.
     fn lost_ahead(
         &self,
@@ -221,16 +223,14 @@ impl Check<'_> {
         inventory: &Arc<Inventory>,
         newest: Option<&CheckpointKey>,
     ) -> Result<Option<Pointer>> {
-        let [rams, disks] = PeersTier::both(inventory);
+        let [_, disks] = PeersTier::both(inventory);
         let age = |key: &CheckpointKey| (key.attempt.number, key.step);
         let mut pointers = Pointer::newest(&[&disks], |key| Some(age(key)) > newest.map(age))?;
         pointers.retain(|it| it.nodes.iter().all(|node| self.alive.binary_search(node).is_err()));
         let Some(pointer) = pointers.into_iter().min_by_key(|it| it.is_in_ram) else {
             return Ok(None);
         };
-        let preview = Preview::new(peers.clone(), (inventory.clone(), Vec::new()), None)?;
-        let objection = preview.objection(&Attempts::load(&[&rams, &disks])?, newest)?;
-        Ok(matches!(objection, Some(Objection::Absent { .. })).then_some(pointer))
+        Ok(would_wait(peers, inventory, newest)?.then_some(pointer))
     }
 
     fn assess(&self, location: &RunLocation) -> Result<Option<RunHealth>> {
@@ -317,11 +317,29 @@ impl Check<'_> {
         {
             run.findings.retain(|other| other.kind != finding.kind || other.level > finding.level);
             run.findings.insert(0, finding);
-            run.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
         }
+        let is_reported = run.findings.iter().any(|finding| finding.kind == "unrestorable");
+        if !(is_reported || run.is_running || run.lost_nodes.is_empty())
+            && would_wait(&peers, &inventory, claims.process.as_ref())?
+        {
+            run.findings.extend(findings::start_waits(&run));
+        }
+        run.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
         run.level = run.findings.first().map_or(Level::Ok, |worst| worst.level);
         Ok(Some(run))
     }
+}
+
+/// Whether a start that can restore `newest` would wait for nodes, and then fail.
+fn would_wait(
+    peers: &Peers,
+    inventory: &Arc<Inventory>,
+    newest: Option<&CheckpointKey>,
+) -> Result<bool> {
+    let [rams, disks] = PeersTier::both(inventory);
+    let preview = Preview::new(peers.clone(), (inventory.clone(), Vec::new()), None)?;
+    let objection = preview.objection(&Attempts::load(&[&rams, &disks])?, newest)?;
+    Ok(matches!(objection, Some(Objection::Absent { .. })))
 }
 
 /// The newest step of each rank in each tier of each node, with the ranks of one place together.

@@ -41,6 +41,7 @@ impl AgentServer {
             self.peer_service.end_transfers();
             self.peer_service.pass_on_removals();
             self.peer_service.repair_ranks();
+            self.peer_service.ask_new_nodes();
             self.node.check_disk_replicas();
             self.take_leave();
             self.node.hosted_ranks().iter().for_each(|hosted| self.node.health.known.note(hosted));

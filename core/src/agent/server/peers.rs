@@ -10,6 +10,7 @@
 mod disk_replicas;
 mod inventory;
 mod joins;
+mod later_attempts;
 pub(crate) mod leader;
 pub(crate) mod overview;
 pub(crate) mod prefetch;
@@ -160,6 +161,7 @@ pub(super) struct PeerService {
     prefetching: Mutex<HashSet<(PathBuf, u32)>>,
     /// The thread that repairs replicas holds a clone, so that there is only one such thread.
     repair_token: Arc<()>,
+    asked: later_attempts::AskedNodes,
     /// Bytes that went to and from other agents.
     pub(super) transfer_counters: Arc<TransferCounters>,
 }
@@ -180,6 +182,7 @@ impl PeerService {
             repairs: Mutex::default(),
             prefetching: Mutex::default(),
             repair_token: Arc::default(),
+            asked: Default::default(),
             transfer_counters: Arc::default(),
         }
     }

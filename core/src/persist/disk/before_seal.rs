@@ -82,12 +82,9 @@ impl DiskLane {
         state.sealed = state.sealed.max(Some(step));
     }
 
-    /// Keeps evidence on other nodes that this attempt has steps. A run without a disk has its records in
-    /// the bucket, where every node finds them.
+    /// Keeps evidence on other nodes that this attempt has steps.
     pub(super) fn record_steps(&self) {
-        let Some(peers) = self.peers.as_ref().filter(|_| !self.context.is_bucket_only()) else {
-            return;
-        };
+        let Some(peers) = &self.peers else { return };
         let is_own = |step: &u64| !self.context.is_earlier(*step);
         let first = self.shards.lock().complete_steps().find(is_own);
         if let Some(step) = first.filter(|_| self.sealed().filter(is_own).is_none()) {

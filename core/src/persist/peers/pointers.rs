@@ -63,7 +63,8 @@ impl PeerLane {
             return;
         }
         self.keep_roster();
-        if self.context.config.leads() {
+        // A run without a disk has its records in the bucket, where every node finds them.
+        if self.context.config.leads() && !self.context.is_bucket_only() {
             let mut pointer = self.pointer(step);
             pointer.is_in_ram = true;
             locked(&self.pointers).newest = Some(pointer);

@@ -145,7 +145,7 @@ pub(super) fn choose<'a>(
         {
             let text = format!(
                 "the last start of {} had a checkpoint, but no tier has it now, so training starts at \
-                 step 0. It was deleted, or it was only in RAM when its nodes lost power",
+                 step 0. It was deleted, or it was only in the RAM of nodes that have lost power or are away",
                 storage.config.destination.display()
             );
             storage.event_log.warn("no_checkpoint_left", None, text);

@@ -20,7 +20,12 @@ use super::{
     evidence::{Evidence, has_shards},
 };
 use crate::{
-    catalog::{attempt::Attempts, nodes::Roster, pointer::Pointer, survey::InBucket},
+    catalog::{
+        attempt::Attempts,
+        nodes::Roster,
+        pointer::Pointer,
+        survey::{CheckpointListing, InBucket},
+    },
     error::{Error, Hint},
     format::paths::{CheckpointKey, ranks},
 };
@@ -148,11 +153,14 @@ impl Situation<'_> {
             let older = chosen.cloned();
             return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
         }
-        // The nodes with the run's pointers may be lost too. A run without a disk has only its records.
-        let lost_max = if attempts.newest().is_some() { 0 } else { nodes.answering.len() };
-        let may_be_on_lost = chosen.is_none() && roster.is_none() && nodes.lost.len() > lost_max;
-        let may_come = exceeds || !nodes.silent.is_empty();
-        if !may_come && !may_be_on_lost {
+        // The nodes with the run's pointers may be lost too.
+        let may_be_on_lost =
+            chosen.is_none() && roster.is_none() && nodes.lost.len() > nodes.answering.len();
+        let may_come =
+            exceeds || !nodes.silent.is_empty() || (!is_of_last && self.is_only_recorded());
+        let has_lost_steps =
+            newer.is_some() && roster.is_some_and(|roster| !roster.may_lose(nodes.missing.len()));
+        if !may_come && !may_be_on_lost && !has_lost_steps {
             return None;
         }
         let outcome = match (chosen, newer) {
@@ -167,6 +175,18 @@ impl Situation<'_> {
         };
         let why = format!("nodes that do not answer ({who}): {outcome}");
         Some(Doubt::Minor { why, waits: may_come && !is_proven })
+    }
+
+    /// Whether nodes are lost, and the others know the last attempt only by its record. It may have had
+    /// newer steps in RAM. If it had saved one after a step on these nodes' disks, they would know.
+    fn is_only_recorded(&self) -> bool {
+        let Some(last) = self.attempts.newest() else { return false };
+        let has_saved = self.attempts.joined().contains(&last.attempt.number);
+        let is_known = |found: &CheckpointListing| {
+            let is_newest = !has_saved && self.chosen == Some(&found.key) && found.sealed();
+            has_shards(found) && (found.key.attempt.is(&last.attempt) || is_newest)
+        };
+        !self.nodes.lost.is_empty() && !self.evidence.found.iter().any(is_known)
     }
 
     /// The checkpoints that were complete, or may have been, and that the start would leave behind.

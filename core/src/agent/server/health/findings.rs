@@ -101,6 +101,14 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
     finding(level, "unrestorable", text, advice)
 }
 
+/// For a run whose lost nodes may have newer steps than the others know of.
+pub(super) fn start_waits(run: &RunHealth) -> Option<Finding> {
+    let (nodes, step) = (list(&run.lost_nodes), run.survives.process?.step);
+    let text = format!("a restart waits for {nodes}, which may have newer steps, and then fails");
+    let advice = format!("bring {nodes} back, or resume from step {step} with accept_older=True");
+    finding(Warning, "unrestorable", text, advice)
+}
+
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {
     let first = *expiry.values().min().filter(|at| **at < now + CERTIFICATE_NOTICE_MS)?;
     let days_left = |at: u64| at.saturating_sub(now).div_ceil(DAY_MS);

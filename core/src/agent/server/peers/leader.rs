@@ -81,6 +81,7 @@ impl PeerService {
             }
             hosted.session.storage.notifier.notify();
         }
+        self.keep_rollback(location, &record, &bytes)?;
         Ok(Answer::Done(wire::Done {}))
     }
 
@@ -106,7 +107,7 @@ impl PeerService {
     }
 
     /// Those of them whose trainers are alive.
-    fn live_ranks_of(&self, location: &RunLocation) -> Vec<Arc<HostedRank>> {
+    pub(super) fn live_ranks_of(&self, location: &RunLocation) -> Vec<Arc<HostedRank>> {
         let mut ranks = self.ranks_of(location);
         ranks.retain(|hosted| hosted.has_live_trainer() && hosted.who.uid == location.uid);
         ranks
