@@ -178,7 +178,7 @@ impl Situation<'_> {
     }
 
     /// Whether nodes are lost, and the others know the last attempt only by its record. It may have had
-    /// newer steps in RAM. If it had saved one after a step on these nodes' disks, they would know.
+    /// newer steps in RAM. A start from these nodes' disks would have found a pointer or a mark of those.
     fn is_only_recorded(&self) -> bool {
         let Some(last) = self.attempts.newest() else { return false };
         let has_saved = self.attempts.joined().contains(&last.attempt.number);

@@ -132,7 +132,10 @@ impl PeerService {
             for record in attempts.records() {
                 let number = record.attempt.number;
                 // A fresh start is no rollback if the nodes with the run's steps were away.
-                let starts_over = record.parent.is_none() && attempts.joined().contains(&number);
+                let is_meant =
+                    attempts.start_info(&record.attempt).is_some_and(|it| !it.took_newest);
+                let starts_over =
+                    is_meant && record.parent.is_none() && attempts.joined().contains(&number);
                 if number > own.attempt.number && (starts_over || is_rollback(record)) {
                     let (_, bytes) = attempt::read(&[&disks, &rams], number)?;
                     if keep_later(&disk, record, &bytes)? && starts_over {
