@@ -9,8 +9,8 @@ use crate::peers::{
     world::{Job, World},
 };
 
-/// Node a saves step 2. Then b starts once for each of `starts` and saves those steps. Then c starts once,
-/// and saves steps 4 and 5.
+/// Node a saves step 2. Then c starts once, saves steps 4 and 5, and stays cut off so that no node learns
+/// of them. Then b starts once for each of `starts` and saves those steps.
 pub(super) fn forked(starts: &[&[u64]]) -> Arc<World> {
     let world = World::without_disk_replicas(&ALL);
     let job = Job::start(&world, &["a"], 1, 0);
@@ -18,17 +18,18 @@ pub(super) fn forked(starts: &[&[u64]]) -> Arc<World> {
     job.train([2], Level::Disk);
     drop(job);
     cut_power(&world);
-    for (node, other, starts) in [("b", "c", starts), ("c", "b", &[&[4, 5][..]][..])] {
+    disconnect(&world, &["b", "c", "spare"]);
+    for (node, starts) in [("c", &[&[4, 5][..]][..]), ("b", starts)] {
         for steps in starts {
-            disconnect(&world, &[other, "spare"]);
+            let links = [("a".into(), node.into()), (node.into(), "a".into())];
+            world.cut.lock().unwrap().retain(|link| !links.contains(link));
             let job = Job::start(&world, &[node], 1, 0);
             job.resume();
             disconnect(&world, &[node]);
             job.train(steps.iter().copied(), Level::Disk);
-            drop(job);
-            world.cut.lock().unwrap().clear();
         }
     }
+    world.cut.lock().unwrap().clear();
     world
 }
 
