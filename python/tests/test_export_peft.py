@@ -122,6 +122,19 @@ def test_adapter_export_is_refused_if_the_base_differs_from_its_folder(run, base
     assert_same_logits(AutoModelForCausalLM.from_pretrained(exported(run, "--merge")), model)
 
 
+def test_base_with_a_hub_name_is_compared_with_its_cached_files(run, base, tmp_path, monkeypatch):
+    model, cached = lora(base).merge_and_unload(), tmp_path / "hub" / "models--org--model"
+    (cached / "refs").mkdir(parents=True)
+    (cached / "refs" / "main").write_text("0" * 40)
+    (cached / "snapshots").mkdir()
+    base.rename(cached / "snapshots" / ("0" * 40))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cached.parent))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    model.name_or_path = "org/model"
+    save(run, {"model": peft.get_peft_model(model, CONFIGS["lora"]())})
+    assert export_here(run, f"{run.parent}/out/") == 2
+
+
 def test_exported_peft_adapter_includes_resized_embeddings(run, base):
     def resized():
         model = AutoModelForCausalLM.from_pretrained(base)

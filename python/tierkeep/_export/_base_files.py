@@ -64,7 +64,7 @@ def _differs(live: Any, stored: Any) -> bool:
 
 def _files(base: Any) -> list[Path]:
     folder, revision = Path(base.name_or_path), getattr(base.config, "_commit_hash", None)
-    if revision:
+    if base.name_or_path and not folder.is_dir():
         cached = importlib.import_module("huggingface_hub").try_to_load_from_cache
         config = cached(base.name_or_path, "config.json", revision=revision)
         folder = Path(config).parent if isinstance(config, str) else folder
