@@ -80,3 +80,28 @@ def test_process_with_several_devices_gets_each_generator_back(
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"rng": tierkeep.Rng()})
     assert generators.states == saved.states
+
+
+@pytest.mark.parametrize(
+    ("seed", "draws", "warns"), [(7, 4, False), (7, 8, True), (8, 8, False)], ids=str
+)
+def test_rank_that_does_not_save_warns_if_it_draws_more_from_the_same_seed(
+    run: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    seed: int,
+    draws: int,
+    warns: bool,
+) -> None:
+    generators, state = Generators(monkeypatch, 0), {"rng": tierkeep.Rng()}
+    common = {"world_size": 2, "ranks": [0], "attempt_id": "a" * 32}
+    with tierkeep.Checkpointer(run, rank=0, **common) as first:
+        first.restore(state)
+        with tierkeep.Checkpointer(run, rank=1, **common) as second:
+            second.restore(state)
+            for step in (1, 2):
+                generators.states = [[7, 4 * step], [7, 0]]
+                first.step(step, state)
+                generators.states = [[7, 0], [seed, draws * step]]
+                second.step(step, state)
+    assert ("it differs from rank 0 in rng/cuda." in caplog.text) == warns

@@ -148,6 +148,52 @@ DDP = """
 """
 
 
+DRAWS = """
+    import json, logging, random, sys
+    import numpy, torch
+    import torch.distributed as dist
+    import tierkeep
+
+    dist.init_process_group("gloo")
+    rank, warnings = dist.get_rank(), []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: warnings.append(record.getMessage())
+    logging.getLogger("tierkeep").addHandler(handler)
+    draws = {"torch": lambda: torch.rand(1), "numpy": numpy.random.rand, "python": random.random}
+
+    def train(name, seed, counts):
+        warnings.clear()
+        torch.manual_seed(seed), numpy.random.seed(seed), random.seed(seed)
+        state = {"rng": tierkeep.Rng()}
+        with tierkeep.Checkpointer(f"{sys.argv[1]}/{name}", ranks=[0]) as ckpt:
+            first = found.step + 1 if (found := ckpt.restore(state)) else 1
+            for step in (first, first + 1):
+                for generator, draw in draws.items():
+                    for _ in range(counts.get(generator, 1)):
+                        draw()
+                ckpt.step(step, state)
+        dist.barrier()
+        return list(warnings)
+
+    cases = {name: (0, {name: 1 + rank}) for name in draws}
+    cases["equal"] = (0, {})
+    cases["own seed"] = (rank, {})
+    cases["only rank 0 draws"] = (0, dict.fromkeys(draws, 1 - rank))
+    print(json.dumps({name: train(name, *how) + train(name, *how) for name, how in cases.items()}))
+"""
+
+
+def test_global_generator_is_reported_if_a_resume_would_move_it_to_the_position_of_rank_0(run):
+    results = [ended(rank) for rank in start(2, DRAWS, run)]
+    assert [code for code, *_ in results] == [0, 0], results
+    warnings = json.loads(results[1][1])
+    for name in ("torch", "numpy", "python"):
+        at_save, at_resume = warnings.pop(name)
+        assert f"at step 2 it differs from rank 0 in rng/{name}." in at_save
+        assert f"rank 1 resumes with rank 0's values of rng/{name}," in at_resume
+    assert warnings == {"equal": [], "own seed": [], "only rank 0 draws": []}
+
+
 def test_unsaved_state_that_differs_by_rank_warns_but_identical_ddp_state_does_not(run):
     results = [ended(rank) for rank in start(2, DDP, run)]
     assert [code for code, *_ in results] == [0, 0], results

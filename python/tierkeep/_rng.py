@@ -180,6 +180,28 @@ def checksums() -> dict[str, int]:
     return found
 
 
+def positions(seeds: dict[str, int]) -> dict[str, tuple[int, int]]:
+    """Checksums of the seed and of the present state of each global generator. `seeds` are the
+    `checksums` from before the training.
+    """
+    states = imported_states()
+    found = {}
+    if "random" in seeds:
+        found["python"] = (seeds["random"], zlib.crc32(states["python"]["words"]))
+    if "numpy.random" in seeds and "numpy" in states:
+        numbers = states["numpy"]["state"].values()
+        data = repr([one.tolist() if hasattr(one, "tolist") else one for one in numbers])
+        found["numpy"] = (seeds["numpy.random"], zlib.crc32(data.encode()))
+    if "torch" in states:
+        seed = sys.modules["torch"].initial_seed()
+        found["torch"] = (seed, zlib.crc32(bytes(states["torch"].tolist())))
+    if cuda := [bytes(_as_bytes(one).tolist()) for one in states.get("cuda", [])]:
+        # Ranks use different devices, so the generator that has advanced most stands for all.
+        used = max(cuda, key=lambda one: int.from_bytes(one[-_OFFSET_BYTES:], "little"))
+        found["cuda"] = (zlib.crc32(used[:-_OFFSET_BYTES]), zlib.crc32(used))
+    return found
+
+
 def separate(rank: int, own: dict[str, int], saved: dict[str, int]) -> None:
     """Called after a restore of another rank's state. Gives new seeds to the generators that began
     differently on the two ranks. `own` and `saved` are their `checksums` from before the training.

@@ -1,7 +1,8 @@
 """Checksums of the values in a live state that replicas must have in common (`_rank_check`).
 
-Values that differ in any data-parallel job are skipped: `Rng`, buffers of modules, the seeds that
-loaders draw for their workers, and single floats outside objects, such as a loss or a time.
+Values that differ in any data-parallel job are skipped: buffers of modules, the seeds that loaders
+draw for their workers, and single floats outside objects, such as a loss or a time. The generators
+of an `Rng` are compared only between ranks with the same seed, because the others get a new one.
 """
 
 from __future__ import annotations
@@ -42,6 +43,10 @@ class Fingerprint:
     def __init__(self, state: Any, tensors: bool, skips: Callable[[Keys], bool] | None) -> None:
         #: Maps the checksum of a path and its value to the path.
         self.paths: dict[int, Keys] = {}
+        #: Maps the checksum of a generator in `paths` to the checksum of its seed.
+        self.seeds: dict[int, int] = {}
+        #: Where the state has an `Rng`.
+        self.rng: Keys | None = None
         self._tensors, self._skips, self._visits = tensors, skips, 0
         self._torch = torch = _types.torch_if_imported()
         # A loader that has not started draws a random number in `state_dict`.
@@ -52,11 +57,32 @@ class Fingerprint:
             if torch:
                 torch.set_rng_state(generator)
 
+    def add_generators(self, positions: dict[str, tuple[int, int]]) -> None:
+        """Adds `_rng.positions`, if the state has an `Rng`."""
+        if self.rng is None:
+            return
+        for name, (seed, position) in positions.items():
+            checksum = zlib.crc32(f"{name} {seed} {position}".encode())
+            self.paths[checksum] = (*self.rng, name)
+            self.seeds[checksum] = zlib.crc32(f"{name} {seed}".encode())
+
+    def words(self) -> list[int]:
+        """What another rank needs for `differences`."""
+        return [*self.paths, *self.seeds.values()]
+
+    def differences(self, theirs: set[int]) -> list[Keys]:
+        """The paths that have other values on the rank whose `words` these are."""
+        differing = (checksum for checksum in self.paths if checksum not in theirs)
+        return [self.paths[c] for c in differing if c not in self.seeds or self.seeds[c] in theirs]
+
     def _visit(self, live: Any, keys: Keys, in_object: bool) -> None:
         self._visits += 1
         if self._visits > _VISITS_MAX or len(keys) > _tree.DEPTH_MAX:
             raise OverflowError("the state has too many values or levels")
-        if isinstance(live, Rng) or (self._skips and self._skips(keys)):
+        if self._skips and self._skips(keys):
+            return
+        if isinstance(live, Rng):
+            self.rng = keys
             return
         below = _tree.children(live)
         if below is None:

@@ -29,10 +29,12 @@ from typing import Any
 
 from tierkeep._nodes.group import listed, store_of, until
 from tierkeep._nodes.place import read, replace
+from tierkeep._rng import positions
 from tierkeep._run._fingerprint import Fingerprint
 from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state._paths import Exclude, Include, Keys, place
+from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
 
 logger = logging.getLogger("tierkeep")
@@ -51,7 +53,9 @@ _ADVICE = (
 class RankCheck:
     """One rank's part in the comparison."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, script: Script) -> None:
+        self._script = script
+        self._positions: dict[str, tuple[int, int]] = {}
         self._session, savers = session, session.settings["savers"]
         self._is_on, self._saves = len(savers) < session.world_size, session.rank in savers
         self._save_count, self._has_stepped = 0, False
@@ -106,9 +110,16 @@ class RankCheck:
             if is_saved:
                 self._record(paths)
 
-        self._start(
-            f"save-{self._save_count}", step, lambda: Fingerprint(state, True, None), report
-        )
+        self._start(f"save-{self._save_count}", step, lambda: self._fingerprint(state), report)
+
+    def _fingerprint(self, state: Any) -> Fingerprint:
+        taken = Fingerprint(state, True, None)
+        before, now = self._positions, positions(self._script.seeds)
+        # A generator that only the saving rank uses, as for an evaluation, is no loss.
+        used = {name: at for name, at in now.items() if self._saves or before.get(name, at) != at}
+        taken.add_generators(used)
+        self._positions = now
+        return taken
 
     def close(self) -> None:
         """Gives comparisons in progress a moment to finish."""
@@ -130,10 +141,10 @@ class RankCheck:
         name, label = f"{session.shard_rank}-{name}", f"{attempt}-{step}"
         key = f"tierkeep/{session.shared_id or session.run}/{name}-{label}"
 
-        def exchange(own: dict[int, Keys], store: Any) -> None:
+        def exchange(own: Fingerprint, store: Any) -> None:
             try:
                 if self._saves:
-                    text = " ".join([label, *map(str, own)])
+                    text = " ".join([label, *map(str, own.words())])
                     if store:
                         store.put(key, text)
                     else:
@@ -142,12 +153,12 @@ class RankCheck:
                 theirs = self._wait(
                     lambda: store.get(key) if store else read(self._file(name)), label
                 )
-                report([keys for checksum, keys in own.items() if checksum not in theirs])
+                report(own.differences(theirs))
             except Exception as error:
                 _log_failure(error)
 
         try:
-            arguments = (take().paths, store_of(session.rank, session.world_size))
+            arguments = (take(), store_of(session.rank, session.world_size))
             thread = threading.Thread(None, exchange, "tierkeep-ranks", arguments, daemon=True)
             thread.start()
             self._threads.append(thread)

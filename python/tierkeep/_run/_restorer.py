@@ -128,7 +128,7 @@ class Restorer:
         self.script = Script(session.rank, session.world_size)
         self.left_out = LeftOut()
         self.missing = MissingState()
-        self.rank_check = RankCheck(session)
+        self.rank_check = RankCheck(session, self.script)
 
     # -- filling a state ---------------------------------------------------------------------
 

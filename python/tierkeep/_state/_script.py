@@ -164,7 +164,8 @@ class Script:
         self._rank, self._world_size = rank, world_size
         self._before: Values | None = None
         self._values: Values = {}
-        self._seeds: dict[str, int] = {}
+        #: `_rng.checksums` from before the first restore.
+        self.seeds: dict[str, int] = {}
         self._forms: int | None = None
         self._params, self._models = _Params(), Models()
         self._stored: _Stored | _WithModels | None = None
@@ -176,7 +177,7 @@ class Script:
         """
         if not self._has_begun:
             self._before = self._values = plain_values(state)
-            self._seeds, self._forms = checksums(), loose_tensors(state)[0]
+            self.seeds, self._forms = checksums(), loose_tensors(state)[0]
             self._models.find(state)
 
     def beside(self, state: Any) -> Any:
@@ -196,7 +197,7 @@ class Script:
                 "params": self._params.names,
                 "world_size": self._world_size,
                 "rank": self._rank,
-                "seeds": self._seeds,
+                "seeds": self.seeds,
                 "forms": self._forms,
                 "sources": self._models.sources(),
             }
@@ -227,7 +228,7 @@ class Script:
             self._models.find(state)
             self._models.restore_sources(record.sources)
         if record is not None and record.seeds and record.rank != self._rank:
-            separate(self._rank, self._seeds, record.seeds)
+            separate(self._rank, self.seeds, record.seeds)
         if self._before is None or self._has_begun:
             return
         before, after = self._before, plain_values(state)
