@@ -122,6 +122,26 @@ def test_adapter_export_is_refused_if_the_base_differs_from_its_folder(run, base
     assert_same_logits(AutoModelForCausalLM.from_pretrained(exported(run, "--merge")), model)
 
 
+def test_base_files_that_cannot_be_compared_are_reported(run, base, caplog):
+    model = lora(base)
+    (base / "model.safetensors").unlink()  # The model may have mapped this file.
+    (base / "model.safetensors").write_bytes(b"damaged")
+    save(run, {"model": model})
+    assert f"could not compare the base model with the files of {base}" in caplog.text
+
+
+@pytest.mark.parametrize("source", ["folder", "run", "config"])
+def test_adapter_export_warns_if_from_pretrained_cannot_load_its_base(run, base, capfd, source):
+    save(run.with_name("first"), {"model": AutoModelForCausalLM.from_pretrained(base)})
+    origin = {"folder": base, "run": run.with_name("first"), "config": None}[source]
+    state = {"model": peft.get_peft_model(llama(tie_word_embeddings=True), CONFIGS["lora"]())}
+    with tierkeep.Checkpointer(run, init_from=origin) as ckpt:
+        ckpt.restore(state, strict=False)
+        ckpt.save(1, state)
+    assert export_here(run, f"{run.parent}/out/") == 0
+    assert ("build the job's base model yourself" in capfd.readouterr().err) == (source != "folder")
+
+
 def test_base_with_a_hub_name_is_compared_with_its_cached_files(run, base, tmp_path, monkeypatch):
     model, cached = lora(base).merge_and_unload(), tmp_path / "hub" / "models--org--model"
     (cached / "refs").mkdir(parents=True)

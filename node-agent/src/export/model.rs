@@ -1,7 +1,10 @@
 //! Writes a model or its adapters as their library does, and refuses a folder that would not open as the
 //! model that was trained.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    path::Path,
+};
 
 use tierkeep::state::dtype::Dtype;
 
@@ -271,11 +274,26 @@ fn write_adapters(
         ));
     }
     if !export.args.state {
+        if let Some(why) = model.base["name"].as_str().and_then(unloadable_base) {
+            print_line(&format!(
+                "warning: {why}, so you must build the job's base model yourself to load the adapter"
+            ));
+        }
         print_line(
             "note: this is an adapter for PeftModel.from_pretrained; --merge exports a complete model",
         );
     }
     Ok(())
+}
+
+/// Why `from_pretrained` cannot load this base. A name that is not on this machine may be on the Hub.
+fn unloadable_base(name: &str) -> Option<String> {
+    let path = Path::new(name);
+    if name.is_empty() {
+        return Some("the base model was not loaded with from_pretrained".into());
+    }
+    (name.contains("://") || (path.exists() && !path.join(CONFIG).exists()))
+        .then(|| format!("the base model came from {name}, which is not a model folder"))
 }
 
 pub(super) fn refused(why: &str, hint: &str) -> Failure {

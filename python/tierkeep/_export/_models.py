@@ -11,8 +11,8 @@ carry it for `tierkeep export` (core/FORMAT.md, "Models").
 
 from __future__ import annotations
 
-import contextlib
 import enum
+import logging
 import re
 import sys
 import warnings
@@ -25,6 +25,8 @@ from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _wrappers
 from tierkeep._torch._trained import Trained
+
+logger = logging.getLogger("tierkeep")
 
 _TRANSFORMERS, _DIFFUSERS = "transformers.modeling_utils", "diffusers.models.modeling_utils"
 # Deeper values of a config are not compared.
@@ -174,9 +176,15 @@ class _Model:
             return False
         from tierkeep._export._base_files import first_difference  # It imports torch.
 
-        with contextlib.suppress(Exception):  # Files that cannot be read are no evidence.
+        try:
             if name := first_difference(base_of(model), adapters_of(model), base["is_merged"]):
                 base["differs"] = name
+        except Exception as error:  # The checkpoint does not need those files.
+            logger.warning(
+                "could not compare the base model with the files of %s (%s). If the script has "
+                "changed its weights, export with --merge",
+                *(base["name"], error),
+            )
         return "differs" in base
 
     def describe(self) -> None:
