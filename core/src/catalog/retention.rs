@@ -84,7 +84,7 @@ pub struct RetentionFacts<'a> {
     pub saved: &'a Saved,
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use RetentionFacts as Known;
 
 /// When checkpoints were saved, in ms since 1970.

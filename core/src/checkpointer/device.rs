@@ -57,7 +57,7 @@ pub trait DeviceCopier: Send {
     ) -> Result<Box<dyn PendingCopy>>;
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use DeviceCopier as Bring;
 
 /// Copies that are running.

@@ -126,7 +126,7 @@ pub trait IncomingChunk: Send {
     fn take(self: Box<Self>, from: &mut dyn Flow) -> Result<bool, Broken>;
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use IncomingChunk as Arriving;
 
 /// Bytes as they come over a network.

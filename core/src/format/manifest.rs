@@ -508,7 +508,7 @@ pub struct CompressionInfo {
     pub lengths: Vec<u64>,
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use CompressionInfo as Stored;
 
 impl CompressionInfo {

@@ -98,7 +98,7 @@ pub const TOMBSTONE: &str = "DELETED.json";
 /// The mark that replaces the seal on a node-local disk, which has only the shards of this node's ranks.
 /// When the mark was written, all ranks had their shards on their nodes' disks.
 pub const COMPLETE_MARK: &str = "_whole";
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use COMPLETE_MARK as WHOLE;
 /// The mark of a checkpoint that has NaN, or infinity where the attempt's first save had none. Names the
 /// tensors.

@@ -52,7 +52,7 @@ pub enum Severity {
     Damage,
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use Severity as Gravity;
 
 /// One problem or remark.

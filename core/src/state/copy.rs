@@ -152,7 +152,7 @@ pub fn combine_parts(mut parts: Vec<Part>, tags: usize) -> Vec<u32> {
     sums.into_iter().map(|(sum, _)| sum.finalize()).collect()
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use combine_parts as whole;
 
 /// Copies the whole state into the slot and returns the checksums.

@@ -172,7 +172,7 @@ pub struct GlobalTensor {
     pub shape: Vec<u64>,
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use GlobalTensor as Whole;
 
 /// The library that a tensor belongs to.

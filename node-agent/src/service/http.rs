@@ -86,7 +86,7 @@ pub struct PageSources {
     pub socket: PathBuf,
 }
 
-#[doc(hidden)] // The released name.
+/// The name in release 0.1.
 pub use PageSources as Seen;
 
 /// Binds `addr`. Requests are answered only after [`serve`] is called.
