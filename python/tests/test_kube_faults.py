@@ -214,10 +214,14 @@ def test_the_chart_of_the_first_release_is_upgraded(release: Release, tmp_path: 
     run("tar", "-xf", "old.tar", cwd=tmp_path)
     values = AT_ONCE | {"devicePlugin": {"enabled": True}, "priorityClass": {"create": True}}
     release.uninstall()
-    for chart in (tmp_path / "charts/tierkeep", CHART):
-        release.apply(values, chart)
-        release.wait()
-        assert release.cluster.get("/apis/scheduling.k8s.io/v1/priorityclasses/tierkeep-tierkeep")
+    # The nodes have no image of that release.
+    release.apply(values | {"image": {"tag": "next"}}, tmp_path / "charts/tierkeep")
+    release.wait()
+    with pytest.raises(AssertionError, match="the installed release uses"):
+        release.apply(values | {"disk": {"hostPath": "/var/lib/other"}})
+    release.apply(values)
+    release.wait()
+    assert release.cluster.get("/apis/scheduling.k8s.io/v1/priorityclasses/tierkeep-tierkeep")
     release.helm("test")
 
 
