@@ -128,7 +128,9 @@ impl Persister {
             self.context.why_kept(Lane::Disk, step).is_some() && self.context.holds_slot(step);
         // The leader may never choose a step that only this rank wants ahead of the schedule. It chooses the
         // step that this start resumed from at once, or never if it has restored that step from its disk.
-        let is_doubtful = !self.context.is_scheduled(step) || self.context.is_parent(step);
+        // Only a step of the backlog is certain to be chosen later, after the older ones.
+        let is_doubtful = !self.context.is_scheduled(step)
+            || (self.context.is_parent(step) && !self.context.backlog_for_disk().contains(&step));
         let is_own_proposal = !self.context.config.leads() && is_doubtful;
         let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_proposal {
             true => decisions.skip_step(Lane::Disk, step),

@@ -112,6 +112,46 @@ fn step_to_keep_long_term_still_reaches_disk_or_bucket_after_a_kill_and_restart(
 }
 
 #[test]
+fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
+    let Some(_time) = simulated_time() else { return };
+    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let hangs = hangs.clone();
+        Arc::new(Hooked::before(tier, move |call| {
+            let mut waits = call.kind == TierKind::Disk && call.op == Op::Put;
+            while waits {
+                std::thread::sleep(Duration::from_secs(1));
+                waits = hangs.load(Ordering::SeqCst);
+            }
+            Ok(())
+        }))
+    };
+    let run = |steps: std::ops::RangeInclusive<u64>, end: &(dyn Fn(&Checkpointer) + Sync)| {
+        let rank = |rank| {
+            let config = places.config_of(rank, 2);
+            let config = Config { agent: None, slots: 4, keep_every: Some(1), ..config };
+            let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
+            ckpt.begin(&StartOptions::default()).unwrap();
+            for step in steps.clone() {
+                Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap();
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            end(&ckpt);
+            ckpt
+        };
+        std::thread::scope(|scope| {
+            [0, 1].map(|r| scope.spawn(move || rank(r))).map(|rank| rank.join().unwrap())
+        })
+    };
+    let killed = run(1..=4, &|ckpt| assert!(ckpt.close(Duration::ZERO, true).unwrap()));
+    hangs.store(false, Ordering::SeqCst);
+    std::thread::sleep(Duration::from_secs(5)); // The threads that hung end.
+    drop(killed);
+    run(5..=7, &close);
+    assert_eq!(sealed(&places.destination(), Path::new("/nowhere")), [1, 2, 3, 4, 5, 6, 7]);
+}
+
+#[test]
 fn startup_does_not_wait_for_a_hanging_bucket_to_list_pinned_checkpoints() {
     let Some(_time) = simulated_time() else { return };
     let places = Places::new();
