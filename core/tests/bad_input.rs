@@ -320,7 +320,7 @@ fn full_disk_fails_the_disk_write_but_not_the_save_to_ram() {
     let ckpt = Checkpointer::open(config).unwrap();
     assert_eq!(resume(&ckpt, &sizes).unwrap(), 2);
     let step1 = destination.join(format!("{:020}", 1));
-    std::fs::remove_dir_all(step1).unwrap();
+    tierkeep::testing::folders::remove(step1).unwrap();
     train(&ckpt, &sizes, 3..=4);
 }
 

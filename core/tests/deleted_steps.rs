@@ -26,7 +26,9 @@ fn folder(places: &Places, step: u64) -> std::path::PathBuf {
 }
 
 fn delete(places: &Places, steps: &[u64]) {
-    steps.iter().for_each(|step| fs::remove_dir_all(folder(places, *step)).unwrap());
+    steps
+        .iter()
+        .for_each(|step| tierkeep::testing::folders::remove(folder(places, *step)).unwrap());
 }
 
 /// Checks the step of a restart and its one warning. Without `words` there must be none.

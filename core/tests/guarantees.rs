@@ -218,7 +218,7 @@ fn start_at_step_0_is_logged_if_the_last_start_had_a_checkpoint() {
     assert!(!is_logged(&ckpt));
     drop(ckpt);
     let payload = payload_of(&places.destination(), 1);
-    std::fs::remove_dir_all(payload.ancestors().nth(2).unwrap()).unwrap();
+    tierkeep::testing::folders::remove(payload.ancestors().nth(2).unwrap()).unwrap();
     let ckpt = Checkpointer::open(places.alone()).unwrap();
     assert_eq!(resume(&ckpt, &SMALL).unwrap(), 0);
     assert!(is_logged(&ckpt));
@@ -231,7 +231,7 @@ fn close_keeps_the_memory_if_the_last_step_was_deleted_from_disk() {
     resume(&ckpt, &SMALL).unwrap();
     wait(&Model::at(0, &SMALL, 1).save(&ckpt, 1).unwrap(), Level::Disk);
     let payload = payload_of(&places.destination(), 1);
-    std::fs::remove_dir_all(payload.ancestors().nth(2).unwrap()).unwrap();
+    tierkeep::testing::folders::remove(payload.ancestors().nth(2).unwrap()).unwrap();
     close(&ckpt);
     // An agent checks after its trainer has left, and writes to its own log.
     let is_logged = common::events(&ckpt).iter().any(|event| event.contains("no longer in"));

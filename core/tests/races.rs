@@ -577,6 +577,6 @@ fn shard_moving_from_ram_to_disk_during_a_listing_counts_as_complete() {
     let is_complete =
         |found| matches!(look(&tiers, found, None).unwrap().reach, Availability::Whole(_));
     assert!(is_complete(&found));
-    std::fs::remove_dir_all(places.destination().join(found.key.dir())).unwrap();
+    tierkeep::testing::folders::remove(places.destination().join(found.key.dir())).unwrap();
     assert!(!is_complete(&found), "it is nowhere");
 }

@@ -69,7 +69,7 @@ fn concurrently_deleted_checkpoint_is_reported_as_missing_instead_of_corrupt() {
     let step = places.destination().join(format!("{:020}", 1));
     std::fs::remove_file(places.destination().join(key.manifest(Rank(0)))).unwrap();
     assert_eq!(reader.shard(&key, Rank(0)).unwrap_err().kind(), ErrorKind::Corrupt);
-    std::fs::remove_dir_all(step).unwrap();
+    tierkeep::testing::folders::remove(step).unwrap();
     assert_eq!(reader.shard(&key, Rank(0)).unwrap_err().kind(), ErrorKind::NotFound);
 }
 

@@ -66,7 +66,7 @@ impl Cluster {
     }
 
     fn wipe(&self, node: usize) {
-        std::fs::remove_dir_all(self.rams[node].path()).unwrap();
+        tierkeep::testing::folders::remove(self.rams[node].path()).unwrap();
         std::fs::create_dir(self.rams[node].path()).unwrap();
     }
 
@@ -415,7 +415,7 @@ fn step_that_was_deleted_from_a_shared_folder_stays_deleted() {
     for (last, resumed) in [(6, 3), (7, 7)] {
         let cluster = Cluster::new();
         cluster.kill_after(&[0, 1], last);
-        std::fs::remove_dir_all(cluster.run().join(format!("{:020}", 6))).unwrap();
+        tierkeep::testing::folders::remove(cluster.run().join(format!("{:020}", 6))).unwrap();
         let ranks = cluster.open(&[0, 1]);
         assert_eq!(resume_all(&ranks), resumed);
         assert!(events(&ranks[0]).concat().contains("deleted_step: step 6"));

@@ -269,7 +269,7 @@ fn namespace_disk_quota_is_enforced_without_affecting_others() {
     let other = open("team-b/trainer", "/runs/gpt");
     assert_eq!(save(&other), Ok(true));
     // The room is there again when its owner deletes what is old.
-    std::fs::remove_dir_all(agent.disk.path().join("team-a/trainer/runs/gpt")).unwrap();
+    tierkeep::testing::folders::remove(agent.disk.path().join("team-a/trainer/runs/gpt")).unwrap();
     let again = Model::at(0, &SMALL, 2).save(&second, 2).unwrap();
     wait(&again, Level::Disk);
     [second, other].iter().for_each(close);

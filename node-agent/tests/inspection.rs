@@ -49,7 +49,7 @@ fn commands_accept_a_ram_directory_without_a_disk() {
     assert_eq!(json["tiers"].as_array().unwrap().len(), 1);
     assert_eq!(json["tiers"][0]["tier"], "ram");
     // The disk is gone: the destination still names the run.
-    std::fs::remove_dir_all(place.run()).unwrap();
+    tierkeep::testing::folders::remove(place.run()).unwrap();
     assert_eq!(place.on("ls", &["--json"]).ok().json()["resume"]["step"], 30);
 }
 

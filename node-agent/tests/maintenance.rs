@@ -261,7 +261,7 @@ fn restore_uses_the_good_copy_and_refuses_a_destination_with_other_data() {
 #[test]
 fn restore_into_the_same_run_writes_the_ram_checkpoint_to_disk() {
     let place = two_ranks();
-    std::fs::remove_dir_all(place.run().join("00000000000000000030")).unwrap();
+    tierkeep::testing::folders::remove(place.run().join("00000000000000000030")).unwrap();
     let run = place.run();
     place.on("restore", &["--to", run.to_str().unwrap()]).ok();
     place.wipe_ram();

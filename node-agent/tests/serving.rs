@@ -309,7 +309,7 @@ fn agent_serves_health_probes_and_prometheus_metrics() {
     assert!(number("tierkeep_captured_seconds_total{") > 0.0);
     // The ram tier is none any more: it lives, and cannot serve.
     drop(trainer);
-    std::fs::remove_dir_all(serving.place.ram()).unwrap();
+    tierkeep::testing::folders::remove(serving.place.ram()).unwrap();
     std::fs::File::create(serving.place.ram()).unwrap();
     assert_eq!(serving.get("/healthz").0, 200);
     let (code, why) = serving.get("/readyz");
@@ -472,7 +472,7 @@ fn drain_reports_which_steps_were_written() {
 
     // The disk is no disk any more.
     saved(&trainer, 8, Level::Ram);
-    std::fs::remove_dir_all(&run).unwrap();
+    tierkeep::testing::folders::remove(&run).unwrap();
     std::fs::File::create(&run).unwrap();
     let ran = serving.tierkeep(&["agent", "drain", "--deadline", "1s"]);
     let ran =

@@ -3,6 +3,8 @@
 
 pub mod contract;
 pub mod faulty;
+#[doc(hidden)]
+pub mod folders;
 pub mod hooked;
 #[doc(hidden)]
 pub mod parsers;

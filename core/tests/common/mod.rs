@@ -141,7 +141,7 @@ impl Places {
         for entry in std::fs::read_dir(self.ram.path()).expect("list") {
             let path = entry.expect("entry").path();
             if path.is_dir() {
-                std::fs::remove_dir_all(path).expect("wipe");
+                tierkeep::testing::folders::remove(path).expect("wipe");
             }
         }
     }

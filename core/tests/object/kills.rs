@@ -174,7 +174,7 @@ impl Run {
             Lost::Ram => self.places.wipe_ram(),
             Lost::RamAndDisk => {
                 self.places.wipe_ram();
-                let _ = std::fs::remove_dir_all(self.places.destination());
+                let _ = tierkeep::testing::folders::remove(self.places.destination());
                 sum.wiped += 1;
             }
         }

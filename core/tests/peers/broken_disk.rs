@@ -145,7 +145,7 @@ fn recovered_disk_gets_the_run_metadata_before_the_next_checkpoint() {
     job.train([2], Level::Disk);
     drop(job);
     ["b", "c"].into_iter().for_each(|node| world.lose(node));
-    world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    world.restart("a", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
     assert_eq!(common::resume(&world.open("a", 1), &SIZES).unwrap(), 2);
 }
 

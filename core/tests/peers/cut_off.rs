@@ -90,7 +90,7 @@ fn run_that_diverged_in_a_partition_refuses_to_resume_even_if_some_metadata_is_l
     assert_eq!(Job::start(&world, &["a"], 1, 1).resume(), 2);
     drop(train(&world, "a", 2, 4));
     world.restart("a", |machine| {
-        std::fs::remove_dir_all(machine.ram.path()).unwrap();
+        tierkeep::testing::folders::remove(machine.ram.path()).unwrap();
         for name in ["attempts/00000002.json", "attempts/00000002.copy"] {
             std::fs::remove_file(machine.destination().join(name)).unwrap();
         }

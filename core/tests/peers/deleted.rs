@@ -26,7 +26,8 @@ fn train(world: &World, nodes: &[&str], step: u64) {
 
 fn delete(world: &World, nodes: &[&str]) {
     for node in nodes {
-        let _ = std::fs::remove_dir_all(world.machine(node).destination()); // Not all nodes have it.
+        // Not all nodes have it.
+        let _ = tierkeep::testing::folders::remove(world.machine(node).destination());
     }
 }
 
@@ -105,7 +106,7 @@ fn step_counts_as_deleted_only_if_no_node_has_it_on_disk() {
         std::thread::sleep(std::time::Duration::from_secs(2));
         for node in nodes {
             let folder = world.machine(node).destination().join(format!("{:020}", 2));
-            let _ = std::fs::remove_dir_all(folder); // Not all nodes have it.
+            let _ = tierkeep::testing::folders::remove(folder); // Not all nodes have it.
         }
         if step == 1 {
             std::thread::sleep(std::time::Duration::from_secs(120)); // No repair brings it back.

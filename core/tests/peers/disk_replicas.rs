@@ -90,7 +90,9 @@ fn cut_power(world: &Arc<World>, job: Option<Job>, dead: &[&str]) {
     alive(world).iter().for_each(|node| world.machine(node).host.end());
     drop(job);
     for node in alive(world) {
-        world.restart(&node, |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        world.restart(&node, |machine| {
+            tierkeep::testing::folders::remove(machine.ram.path()).unwrap()
+        });
     }
     world.cut.lock().unwrap().clear();
 }

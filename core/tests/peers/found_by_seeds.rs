@@ -86,7 +86,7 @@ fn shard_restored_from_disk_after_a_reboot_is_replicated_again() {
     assert_eq!(job.resume(), 0);
     job.train([1], Level::Disk);
     wait_for_replicas(&world, &job, 1);
-    world.restart("b", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    world.restart("b", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
     drop(job); // Only now, because an agent soon frees the slots of an ended job whose step is on disk.
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 1);
@@ -179,7 +179,9 @@ fn job_keeps_saving_after_rank_0_reboots_and_restores_from_disk() {
         job.train([3], Level::Disk);
         wait_for_replicas(&world, &job, 3);
         drop(job);
-        world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        world.restart("a", |machine| {
+            tierkeep::testing::folders::remove(machine.ram.path()).unwrap()
+        });
         let job = start();
         assert_eq!(job.resume(), 3);
         job.train([4, 5], Level::Peer); // Step 5 needs the slot of step 3, and no step is due for disk.

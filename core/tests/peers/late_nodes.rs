@@ -34,7 +34,9 @@ pub(super) fn trained(replicas: u32) -> Arc<World> {
 pub(super) fn cut_power(world: &Arc<World>) {
     disconnect(world, &ALL); // No replica is repaired in between.
     for node in ALL {
-        world.restart(node, |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        world.restart(node, |machine| {
+            tierkeep::testing::folders::remove(machine.ram.path()).unwrap()
+        });
     }
     world.cut.lock().unwrap().clear();
 }
@@ -154,7 +156,8 @@ fn resume_error_names_the_missing_ranks_if_their_nodes_are_unknown() {
     cut_power(&world);
     for node in ALL {
         // Earlier releases stored none with replicas = 0, and no pointers.
-        let _ = std::fs::remove_dir_all(world.machine(node).destination().join("_roster"));
+        let _ =
+            tierkeep::testing::folders::remove(world.machine(node).destination().join("_roster"));
     }
     world.lose("c");
     assert_needs_fresh(&leader(&world, "a", 3, 0), "the nodes that saved rank 2 (");

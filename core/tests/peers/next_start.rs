@@ -32,7 +32,7 @@ fn lose_memory(world: &Arc<World>, node: &str) {
     world.restart(node, |machine| {
         for entry in std::fs::read_dir(machine.ram.path()).unwrap().flatten() {
             if entry.path().is_dir() {
-                std::fs::remove_dir_all(entry.path()).unwrap();
+                tierkeep::testing::folders::remove(entry.path()).unwrap();
             }
         }
     });

@@ -169,7 +169,9 @@ fn rollback_or_fresh_start_on_other_nodes_holds_after_those_are_lost() {
         assert_eq!(job.resume(), 0);
         job.train([2, 3], Level::Disk);
         drop(job);
-        world.restart("a", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+        world.restart("a", |machine| {
+            tierkeep::testing::folders::remove(machine.ram.path()).unwrap()
+        });
         std::thread::sleep(Duration::from_secs(5));
         assert_eq!(begin(leader(&world, "b", 1, 0), &options).unwrap(), step);
         std::thread::sleep(Duration::from_millis(100));

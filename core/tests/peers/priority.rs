@@ -37,7 +37,7 @@ fn an_agent_replicates_the_resumed_step_after_the_trainer_has_read_it() {
     let job = start_with(&world, &["a"], 1, |config| config.redundancy = Redundancy::Copies);
     assert_eq!(job.resume(), 0);
     job.train([1], Level::Peer);
-    world.restart("b", |machine| std::fs::remove_dir_all(machine.ram.path()).unwrap());
+    world.restart("b", |machine| tierkeep::testing::folders::remove(machine.ram.path()).unwrap());
     is_sent_only_after_the_read(&job, || world.holders(1).contains(&"b".into()));
 }
 

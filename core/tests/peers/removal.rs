@@ -124,7 +124,7 @@ fn rm_does_not_delete_user_files_or_a_different_run_at_the_same_path() {
     drop(alone);
     let error = remove(&world).unwrap_err().chain();
     assert!(error.contains("on e is a different run"), "{error}");
-    std::fs::remove_dir_all(&other).unwrap();
+    tierkeep::testing::folders::remove(&other).unwrap();
 
     let own = world.machine("a").destination();
     let files =

@@ -56,7 +56,7 @@ fn cut_power(world: &Arc<World>, nodes: &[&str]) {
         world.restart(node, |machine| {
             let entries = std::fs::read_dir(machine.ram.path()).unwrap().flatten();
             let dirs = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
-            dirs.for_each(|dir| std::fs::remove_dir_all(dir).unwrap());
+            dirs.for_each(|dir| tierkeep::testing::folders::remove(dir).unwrap());
         });
     }
 }

@@ -37,8 +37,7 @@ impl Machine {
 
     /// Deletes the run's folder. The agent may be writing a last record into it.
     pub(crate) fn delete_run(&self) {
-        let is_gone = || std::fs::remove_dir_all(self.destination()).is_ok();
-        super::expiry::until("the run's folder is deleted", is_gone);
+        tierkeep::testing::folders::remove(self.destination()).unwrap();
     }
 }
 

@@ -103,7 +103,7 @@ impl Place {
         for entry in std::fs::read_dir(self.ram.path()).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                std::fs::remove_dir_all(path).unwrap();
+                tierkeep::testing::folders::remove(path).unwrap();
             }
         }
     }

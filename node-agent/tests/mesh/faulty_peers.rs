@@ -49,7 +49,7 @@ fn goes_elsewhere(manner: Manner) {
     assert!(came.load(Ordering::Relaxed) > 0, "nothing went to b");
     // It is on `c`: that is enough.
     drop((ckpt, a, b));
-    std::fs::remove_dir_all(&run).unwrap();
+    tierkeep::testing::folders::remove(&run).unwrap();
     let d = Agent::start("d", &[c.at], None);
     d.sees(&["c", "d"]);
     comes_back(&d, &run, 1, &data);

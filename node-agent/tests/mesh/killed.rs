@@ -79,7 +79,7 @@ fn receiver_killed_mid_transfer_is_replaced_and_keeps_no_partial_replica() {
     // And what half came is in nobody's way: it goes on there.
     a.kill();
     drop(ckpt);
-    std::fs::remove_dir_all(&run).unwrap();
+    tierkeep::testing::folders::remove(&run).unwrap();
     b.sees(&["b", "c"]);
     resumes(&b.open(&run), 1, &data);
 }
@@ -104,7 +104,7 @@ fn sender_killed_mid_transfer_resends_and_no_partial_replica_is_restored() {
     a.kill();
     has_nothing_of(&b, 2);
     drop(ckpt);
-    std::fs::remove_dir_all(&run).unwrap();
+    tierkeep::testing::folders::remove(&run).unwrap();
     c.sees(&["b", "c"]);
     let ckpt = c.open(&run);
     resumes(&ckpt, 1, &first);

@@ -72,7 +72,7 @@ fn shard_round_trips_between_agents_over_tls() {
     assert!(saved.poll(Level::Peer, false, PATIENCE).unwrap(), "{:?}", saved.progress());
     drop(ckpt);
     drop(a);
-    std::fs::remove_dir_all(run_in(&disk)).unwrap();
+    tierkeep::testing::folders::remove(run_in(&disk)).unwrap();
     // On a third node: it comes from `b`.
     let c = Agent::start("c", &[b.at], tls("c"));
     c.sees(&["b", "c"]);
