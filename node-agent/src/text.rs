@@ -6,6 +6,11 @@ use std::{
     io::{self, Write},
 };
 
+/// Strict JSON of the same length, for JSON with a byte order mark or with Python's words for floats.
+pub(crate) fn strict_json(text: &str) -> String {
+    text.replace('\u{feff}', "   ").replace("Infinity", "1       ").replace("NaN", "1  ")
+}
+
 /// `412.0 MiB`
 pub(crate) fn bytes(n: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

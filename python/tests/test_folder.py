@@ -203,6 +203,18 @@ def test_pickles_and_arrays_that_are_written_in_place_count_when_complete(run, o
     end(job)
 
 
+def test_trainer_state_is_complete_if_python_can_read_it(run, out):
+    norms = [np.nan, np.inf, -np.inf, 10**400, "NaN \udc80"]
+    text = json.dumps({"log_history": [{"grad_norm": norm} for norm in norms]}, indent=2)
+    (job,) = start(run, [out])
+    write(out, {"checkpoint-1/weights": "w", "checkpoint-1/trainer_state.json": text})
+    end(job)
+    end(*start(run, [out], resumes="checkpoint-1"))
+    for cut in (text.index("aN"), text.index("finity"), -1):
+        write(out, {"checkpoint-2/trainer_state.json": text[:cut]})
+        assert "is truncated" in tierkeep("put", run, 2, out / "checkpoint-2", code=1)
+
+
 def test_an_interrupted_npz_file_is_refused(run, tmp_path, monkeypatch):
     def interrupt(file, array, **_):
         np.lib.format.write_array_header_1_0(file, np.lib.format.header_data_from_array_1_0(array))

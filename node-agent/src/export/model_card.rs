@@ -16,7 +16,10 @@ use super::{
     listed,
     record::Files,
 };
-use crate::exit::{FAILED, Failure, NOT_FOUND, print_line};
+use crate::{
+    exit::{FAILED, Failure, NOT_FOUND, print_line},
+    text::strict_json,
+};
 
 pub(super) const CONFIG: &str = "config.json";
 const TEMPLATES: &str = "additional_chat_templates";
@@ -77,7 +80,7 @@ fn no_config(why: &str) -> Failure {
 
 /// The Python modules that a config names for `trust_remote_code`, or that such a module imports.
 fn modules(text: &str) -> Vec<String> {
-    let named = match serde_json::from_str::<Value>(&strict(text)) {
+    let named = match serde_json::from_str::<Value>(&strict_json(text)) {
         Ok(config) => config["auto_map"].to_string(),
         Err(_) => text
             .lines()
@@ -149,8 +152,9 @@ pub(super) fn write(
 
 /// Accepts a file that is in the folder already, unless it contradicts the recorded one.
 fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
-    let parse =
-        |text| serde_json::from_str::<BTreeMap<String, Value>>(&strict(text)).unwrap_or_default();
+    let parse = |text| {
+        serde_json::from_str::<BTreeMap<String, Value>>(&strict_json(text)).unwrap_or_default()
+    };
     let (theirs, ours) = (parse(existing), parse(recorded));
     let is_setting = |key: &&String| {
         !key.ends_with("_version") && !key.ends_with("dtype") && *key != "use_cache"
@@ -173,16 +177,11 @@ fn keep(path: &Path, existing: &str, recorded: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Strict JSON of the same length, for JSON with a byte order mark or with Python's words for floats.
-fn strict(text: &str) -> String {
-    text.replace('\u{feff}', "   ").replace("Infinity", "1       ").replace("NaN", "1  ")
-}
-
 /// The config with another `dtype`, which older releases of transformers call `torch_dtype`. All else stays
 /// as it is written.
 fn with_dtype(config: &str, dtype: Option<Dtype>) -> serde_json::Result<String> {
     let mut config = config.trim_start_matches('\u{feff}').to_owned();
-    let text = strict(&config);
+    let text = strict_json(&config);
     let members: Members<'_> = serde_json::from_str(&text)?;
     let name = match dtype {
         _ if members.contains_key("_diffusers_version") => return Ok(config),
