@@ -233,12 +233,13 @@ impl BucketLane {
         locked(&self.state).view(self.context.clock.monotonic())
     }
 
-    /// The steps that retention must keep on disk, because they are being uploaded or wait for it.
+    /// The steps that retention must keep on disk, because they are being uploaded or wait for it. Those
+    /// that a stopping job has skipped wait for its next start.
     pub(super) fn needed(&self) -> Vec<CheckpointKey> {
         let state = locked(&self.state);
         let choosing = state.choosing.filter(|step| Some(*step) > state.chosen);
         let steps = state.now.iter().map(|now| now.step).chain(choosing).chain(state.waiting());
-        steps.map(|step| self.context.key_of(step)).collect()
+        steps.chain(state.postponed.iter().copied()).map(|step| self.context.key_of(step)).collect()
     }
 
     /// Whether this rank must keep its slot of `key`, because it is being uploaded from there.

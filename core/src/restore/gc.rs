@@ -18,7 +18,7 @@ use crate::{
     },
     config::best::KeepBest,
     error::{Error, Result},
-    format::paths::{AttemptDir, CheckpointKey, parse_step_dir},
+    format::paths::{CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
     restore::{
         reader::Reader,
@@ -40,11 +40,10 @@ use crate::{
 pub struct Plan {
     /// Checkpoints to delete, oldest first, each with the bytes of its payloads.
     pub victims: Vec<(Victim, u64)>,
-    /// True if a live process leads the newest attempt. The attempt's unsealed checkpoints then stay.
+    /// True if a live process leads the newest attempt. The lineage's unsealed checkpoints then stay.
     pub live: bool,
     newest: Option<AttemptRef>,
-    /// The newest sealed step of the lineage, and the newest sealed step of the newest attempt.
-    sealed: Option<Step>,
+    /// The newest sealed step of the newest attempt.
     sealed_own: Option<Step>,
     ranks: Vec<u32>,
     /// The victims whose disk replicas go too. One that is incomplete here may be sealed on other nodes.
@@ -66,11 +65,7 @@ impl Plan {
 
     /// Whether a running job may still be uploading this file to the bucket.
     fn is_left(&self, name: &str) -> bool {
-        let mut parts = name.split('/');
-        let step = parts.next().and_then(parse_step_dir);
-        let dir = parts.next().and_then(AttemptDir::parse);
-        let own = dir.zip(self.newest).is_some_and(|(dir, newest)| dir.is(&newest));
-        step.is_some() && (step > self.sealed || (own && step > self.sealed_own))
+        name.split('/').next().and_then(parse_step_dir) > self.sealed_own
     }
 }
 
@@ -115,16 +110,17 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
         }
         _ => false,
     };
-    let own = found.iter().filter(|f| newest.is_some_and(|r| f.key.attempt.is(&r.attempt)));
-    let sealed_own = own.clone().filter(|f| f.sealed()).map(|f| f.key.step).max();
+    let is_own = |f: &&CheckpointListing| newest.is_some_and(|r| f.key.attempt.is(&r.attempt));
+    let sealed_own = found.iter().filter(is_own).filter(|f| f.sealed()).map(|f| f.key.step).max();
     // In a bucket or a shared folder, no lock shows for certain whether the job runs. So treat unsealed
     // checkpoints that are newer than everything the newest attempt sealed as being written.
     let may_grow = |f: &&CheckpointListing| {
         live || ((disk.kind() == TierKind::Object || disk.is_shared())
             && Some(f.key.step) > sealed_own)
     };
-    let unsealed_of_live = own.filter(|f| !f.sealed()).filter(may_grow);
-    let mut in_flight: BTreeSet<_> = unsealed_of_live.map(|f| f.key.clone()).collect();
+    // A job also writes the kept steps of its earlier attempts.
+    let unsealed = found.iter().filter(|f| !f.sealed() && (is_own(f) || lineage.contains(&f.key)));
+    let mut in_flight: BTreeSet<_> = unsealed.filter(may_grow).map(|f| f.key.clone()).collect();
     if spread.is_some_and(|view| !view.absent.is_empty()) {
         // Their marks may be on the nodes that do not answer.
         in_flight.extend(found.iter().filter(|f| !f.sealed()).map(|f| f.key.clone()));
@@ -173,8 +169,6 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
         victims.push((victim, bytes));
     }
     let ranks = attempts.all_savers().into_iter().collect();
-    let on_line = found.iter().filter(|f| f.sealed() && lineage.contains(&f.key));
-    let sealed = on_line.map(|f| f.key.step).max();
     let is_sealed = |key: &CheckpointKey| found.iter().any(|f| f.key == *key && f.sealed());
     let keys = victims.iter().map(|(victim, _)| victim.key.clone());
     let everywhere = keys.filter(|key| is_sealed(key) || !lineage.contains(key)).collect();
@@ -184,7 +178,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
         let files = DiskTier::reader(Path::new(&reader.home().address())).retired()?;
         retired.extend(files.into_iter().map(|(_, bytes)| bytes));
     }
-    Ok(Plan { victims, live, newest, sealed, sealed_own, ranks, everywhere, retired })
+    Ok(Plan { victims, live, newest, sealed_own, ranks, everywhere, retired })
 }
 
 /// Deletes the checkpoints in `plan`. Returns how the collection ended, and how many unfinished uploads of

@@ -11,15 +11,18 @@ use std::{
 
 use tierkeep::{
     StartOptions,
+    catalog::retention::Policy,
     checkpointer::Checkpointer,
     config::{Config, best::Mode, bucket::Bucket},
+    persist::save::Level,
+    restore::{gc, reader::Reader},
     testing::hooked::{Hooked, Op},
     tier::{Tier, TierKind},
 };
 
 use crate::{
     best::{Weights, sealed},
-    common::{Places, close, time::simulated_time},
+    common::{Places, close, time::simulated_time, wait},
 };
 
 pub(super) fn bucket_dir(places: &Places) -> PathBuf {
@@ -149,6 +152,67 @@ fn resumed_step_to_keep_holds_its_slot_while_older_ones_are_written() {
     drop(killed);
     run(5..=7, &close);
     assert_eq!(sealed(&places.destination(), Path::new("/nowhere")), [1, 2, 3, 4, 5, 6, 7]);
+}
+
+/// The bucket takes nothing until the job stops at step 9, which then goes first. The next start uploads the
+/// rest. Each call to the tier `slow` takes `latency`, and `beside` runs before each seal in the bucket.
+fn steps_after_a_stop(slow: TierKind, latency: Duration, beside: fn(&Path)) -> Vec<u64> {
+    let (places, hangs) = (Places::new(), Arc::new(AtomicBool::new(true)));
+    let slowed = |tier: Arc<dyn Tier>| -> Arc<dyn Tier> {
+        let (hangs, dir) = (hangs.clone(), bucket_dir(&places));
+        Arc::new(Hooked::before(tier, move |call| {
+            let in_bucket = call.kind == TierKind::Object;
+            while in_bucket && call.op == Op::Put && hangs.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            if call.kind == slow {
+                // A collection begins with this listing, so it sees the next upload half done.
+                std::thread::sleep(if call.name.is_empty() { 15 * latency } else { latency });
+            }
+            if in_bucket && call.op == Op::Create && call.name.ends_with("CHECKPOINT.json") {
+                std::thread::sleep(if call.kind == slow { 20 * latency } else { Duration::ZERO });
+                beside(&dir);
+            }
+            Ok(())
+        }))
+    };
+    for steps in [1..=9, 10..=11] {
+        let bucket = Some(Bucket { keep_every: Some(2), ..bucket(&places) });
+        let config = Config { agent: None, keep_last: 1, bucket, ..places.config_of(0, 1) };
+        let ckpt = Checkpointer::open_wrapped(config, &slowed).unwrap();
+        ckpt.begin(&StartOptions::default()).unwrap();
+        for step in steps {
+            assert_eq!(ckpt.stop_requested(step, 1, step == 9), step == 9);
+            wait(&Weights::of(step as f32).save(&ckpt, step, &[], &[]).unwrap(), Level::Disk);
+        }
+        hangs.store(false, Ordering::SeqCst);
+        close(&ckpt);
+    }
+    sealed(&bucket_dir(&places), Path::new("/nowhere"))
+}
+
+#[test]
+fn kept_steps_that_a_stop_has_postponed_reach_the_bucket_at_any_latency() {
+    let Some(_time) = simulated_time() else { return };
+    for slow in [TierKind::Object, TierKind::Disk] {
+        for latency in [1, 20, 50].map(Duration::from_millis) {
+            let steps = steps_after_a_stop(slow, latency, |_| ());
+            assert_eq!(steps, [2, 4, 6, 8, 10, 11], "{slow}, {latency:?}");
+        }
+    }
+}
+
+#[test]
+fn gc_spares_the_uploads_of_an_earlier_start() {
+    let Some(_time) = simulated_time() else { return };
+    let steps = steps_after_a_stop(TierKind::Object, Duration::ZERO, |dir| {
+        let url = format!("file://{}", dir.display());
+        let reader = Reader::open(Path::new(&url), Some(Path::new("/nowhere"))).unwrap();
+        let policy =
+            Policy { keep_last: 9, every: 1, keep_every: None, keep_hours: None, abandoned: false };
+        gc::collect(&reader, &gc::plan(&reader, &policy).unwrap(), Duration::ZERO).unwrap();
+    });
+    assert_eq!(steps, [2, 4, 6, 8, 10, 11]);
 }
 
 #[test]

@@ -105,8 +105,10 @@ impl BucketLane {
 
     /// Deletes the checkpoints in the bucket that the policy does not keep. The uploads of all steps up to
     /// `ended` are over. Later steps stay untouched, because ranks may begin to upload them at any moment.
+    /// That includes the steps of earlier starts that this one uploads.
     pub(super) fn retain(&self, ended: u64) -> Result<()> {
-        let is_later = |key: &CheckpointKey| self.context.is_own(key) && key.step.0 > ended;
+        let is_later =
+            |key: &CheckpointKey| key.step.0 > ended && *key == self.context.key_of(key.step.0);
         let tier = &*self.tier;
         let mut survey = std::mem::take(&mut locked(&self.state).survey);
         let mut found = survey.take(tier, crate::ids::Step(ended))?;

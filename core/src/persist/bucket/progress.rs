@@ -74,6 +74,8 @@ pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
     /// Steps that are due for the bucket and sealed on disk or, without a disk tier, complete in RAM.
     pub(super) offered: BTreeSet<u64>,
+    /// Kept steps that the last step of a stopping job has gone ahead of.
+    pub(super) postponed: BTreeSet<u64>,
     /// Steps that were offered although their copy to disk has failed.
     pub(super) not_on_disk: BTreeSet<u64>,
     /// The newest step that was offered and does not wait for the clock.

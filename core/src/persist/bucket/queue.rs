@@ -68,6 +68,9 @@ impl BucketLane {
             return Some(kept.next().map_or(*newest, |(step, _)| step));
         }
         for (step, reason) in kept {
+            if stops {
+                locked(&self.state).postponed.insert(step);
+            }
             let what = format!(
                 "the bucket skips it, because the job or node is stopping and step {newest} is \
                  uploaded first"
