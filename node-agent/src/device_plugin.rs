@@ -49,7 +49,7 @@ use tonic::{Request, Response, Status, transport::Server};
 use crate::{
     cli,
     exit::{Failure, OK, USAGE},
-    service::{self, control},
+    service::control,
 };
 
 /// The version of the kubelet's interface.
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &cli::DevicePlugin) -> std::result::Result<i32, Failure>
         let why = "--socket must name a file, and --resource a domain and a name";
         return Err(Failure::own(USAGE, why, "as in tierkeep.dev/agent"));
     };
-    service::log();
+    crate::log::for_service();
     let failed = |e| Failure::from(failed("start", Path::new("an async runtime"), e));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;

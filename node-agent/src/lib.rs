@@ -22,6 +22,8 @@ pub mod service;
 mod exit;
 pub mod identity;
 mod kubernetes;
+#[doc(hidden)]
+pub mod log;
 pub mod mesh;
 #[doc(hidden)]
 pub mod parsers;
@@ -51,6 +53,7 @@ pub fn run(args: Vec<OsString>) -> i32 {
             return error.exit_code();
         }
     };
+    log::forward_warnings(|text| exit::print_line(&format!("tierkeep: warning: {text}")));
     let mut out = BufWriter::new(io::stdout().lock());
     let ended = commands::run(&cli, &mut out)
         .and_then(|code| out.flush().map(|()| code).map_err(Failure::from));

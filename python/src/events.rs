@@ -4,7 +4,7 @@
 use pyo3::{exceptions::PyStopIteration, prelude::*};
 use tierkeep::util::events::{EventLog, Severity};
 
-use crate::{save::check_pid, wait};
+use crate::{log::flush_log, save::check_pid, wait};
 
 /// Severity (`info`, `warning` or `error`), kind, a sentence for people, and the step.
 type Event = (&'static str, String, String, Option<u64>);
@@ -30,6 +30,7 @@ impl Events {
         check_pid(py, self.pid, "Checkpointer")?;
         let timeout = wait::seconds(py, "timeout_s", timeout_s)?;
         let next = py.detach(|| self.event_log.next(timeout));
+        flush_log(py)?;
         let event = next.map_err(|()| PyStopIteration::new_err(()))?;
         Ok(event.map(|event| {
             let severity = match event.severity {

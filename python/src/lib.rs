@@ -9,6 +9,7 @@
 //! - A dict of the user is copied, or iterated in a critical section.
 
 mod errors;
+mod log;
 mod wait;
 mod address;
 mod glance;
@@ -42,6 +43,7 @@ mod _tierkeep {
         found::Found,
         gathered::Gathered,
         handle::{Handle, no_counters},
+        log::flush_log,
         nodes::{
             agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
         },
@@ -54,4 +56,10 @@ mod _tierkeep {
         types::{ml_dtypes, numpy_dtypes, torch_dtypes},
         untree::decode_tree,
     };
+
+    #[pymodule_init]
+    fn init(_module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+        super::log::start();
+        Ok(())
+    }
 }

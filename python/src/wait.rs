@@ -15,7 +15,10 @@ use tierkeep::{
     util::clock::{Deadline, SystemClock},
 };
 
-use crate::errors::{Raise, exception};
+use crate::{
+    errors::{Raise, exception},
+    log::flush_log,
+};
 
 /// The time between two checks for signals. Ctrl-C must work within 0.2 s, and the other half of that is
 /// for delays of the machine.
@@ -60,6 +63,7 @@ pub(crate) fn apart<T: Send + 'static>(
     loop {
         let (received, back) = py.detach(move || (receiver.recv_timeout(SLICE), receiver));
         receiver = back;
+        flush_log(py)?;
         match received {
             Ok(result) => return result.raise(py),
             Err(RecvTimeoutError::Timeout) => py.check_signals()?,

@@ -5,10 +5,13 @@ from __future__ import annotations
 import inspect
 import logging
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from agents import COMMAND
+from processes import ended, python
 
 import tierkeep
 
@@ -73,6 +76,20 @@ def test_close_is_quiet_if_the_last_step_is_saved(run, caplog):
     with train(run, 25) as ckpt:
         ckpt.save(25, STATE)
     assert warnings(caplog) == []
+
+
+def test_core_warning_reaches_logging_and_the_command_once(run, caplog):
+    def errors_of_ls():
+        return subprocess.run([COMMAND, "ls", run], capture_output=True, text=True).stderr
+
+    with train(run, 10) as ckpt:
+        ckpt.save(10, STATE, metrics={"loss": 1.0})
+    assert warnings(caplog) == [] and "warning" not in errors_of_ls()
+    [note] = (path for path in run.glob("_notes/**/*") if path.is_file())
+    note.write_text("damaged")
+    script = "import sys, tierkeep; tierkeep.steps(sys.argv[1]); tierkeep.steps(sys.argv[1])"
+    assert ended(python(script, run))[2].count(note.name) == 1
+    assert errors_of_ls().count(note.name) == 1
 
 
 def test_stop_requested_in_a_thread_warns_once_and_its_advice_works(run, caplog):

@@ -6,15 +6,17 @@ nor the Checkpointer, so that both can be garbage-collected.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from tierkeep._tierkeep import Events
+from tierkeep._tierkeep import Events, flush_log
 
 logger = logging.getLogger("tierkeep")
+atexit.register(flush_log)
 
 _LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 

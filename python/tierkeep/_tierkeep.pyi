@@ -27,6 +27,7 @@ __all__ = [
     "describe",
     "differing_tensors",
     "encode_tree",
+    "flush_log",
     "is_local_folder",
     "job_certificate",
     "join_path",
@@ -431,6 +432,9 @@ def split_path(path: str) -> list[Any]:
     """The keys that lead to the place with this path; a key that is neither str nor int is a tuple
     of its typed JSON.
     """
+
+def flush_log() -> None:
+    """Logs the core's warnings that belong to no handle."""
 
 def torch_dtypes() -> dict[str, str]:
     """Element types by their names in manifests, as attributes of torch."""

@@ -81,7 +81,7 @@ impl Phase {
 /// Runs the agent.
 pub(crate) fn run(dir: &Path) -> Result<i32, Failure> {
     let settings = Settings::of_job(&dir.join("agent.toml"))?;
-    super::log();
+    crate::log::for_service();
     super::serve(&settings, Some(&Job::read(dir)?))
 }
 

@@ -47,7 +47,6 @@ use tokio::{
     sync::watch,
     task::{JoinHandle, JoinSet},
 };
-use tracing_subscriber::EnvFilter;
 
 use self::{
     job::Job, leaving::Leaving, node_drain::Departure, notices::Notices, settings::Settings,
@@ -71,18 +70,8 @@ pub(crate) fn run(
         settings.print(json, out)?;
         return Ok(OK);
     }
-    log();
+    crate::log::for_service();
     serve(&settings, None)
-}
-
-/// Starts the log: to stderr, filtered by `TIERKEEP_LOG`.
-pub(crate) fn log() {
-    let filter = EnvFilter::try_from_env("TIERKEEP_LOG");
-    let filter = filter.unwrap_or_else(|_| EnvFilter::new("info"));
-    // No colours, because the log usually goes to a journal.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
-    // An error means that the program which embeds this crate has set up a log already.
-    let _ = log.with_writer(io::stderr).try_init();
 }
 
 fn serve(settings: &Settings, job: Option<&Job>) -> Result<i32, Failure> {
