@@ -29,6 +29,7 @@ mod gathered;
 mod compare;
 mod places;
 mod nodes;
+mod process;
 mod command;
 
 use pyo3::prelude::*;
@@ -48,6 +49,7 @@ mod _tierkeep {
             agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
         },
         places::{remove_rehearsal, similar_runs, size_in_bytes},
+        process::ignore_signal_unless_from,
         reader::Reader,
         resumed_slot::ResumedSlot,
         save::{Progress, Save},

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from processes import ended, python
 
 import tierkeep
 
@@ -85,3 +86,52 @@ def test_final_save_is_not_taken_between_optimizer_steps(run: Path) -> None:
                 break
         ckpt.wait_all()
         assert (step, ckpt.latest_step()) == (20, 20)
+
+
+WITH_WORKERS = """
+import multiprocessing, os, subprocess, sys, time, torch, tierkeep
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+if __name__ == "__main__":
+    run, method, kind, name, asks = sys.argv[1:]
+    os.setpgid(0, 0)
+    context = multiprocessing.get_context(method)
+    make = StatefulDataLoader if kind == "stateful" else torch.utils.data.DataLoader
+    with tierkeep.Checkpointer(run, every=1000) as ckpt:
+        ckpt.restore({})
+        # A batch is larger than a pipe, and the workers are still there when the script ends.
+        rows = ["x" * 100_000] * 50
+        batches = iter(make(rows, num_workers=1, multiprocessing_context=context))
+        for step in range(1, 5):
+            if step == 2:
+                subprocess.run(["sh", "-c", f"kill -s {name} 0"])  # The whole process group.
+            for _ in range(10):
+                next(batches)
+            ckpt.step(step, {})
+            if asks == "True" and ckpt.stop_requested():
+                break
+    other = context.Process(target=subprocess.call, args=[["sh", "-c", "kill $PPID"]])
+    other.start()
+    other.join()
+    print(tierkeep.latest_step(run), other.exitcode)
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "kind", "name", "asks"),
+    [
+        ("fork", "plain", "TERM", True),
+        ("fork", "stateful", "TERM", True),
+        ("fork", "plain", "USR1", True),
+        ("fork", "plain", "TERM", False),
+        ("forkserver", "plain", "TERM", True),
+        pytest.param("forkserver", "plain", "TERM", False, marks=pytest.mark.long),
+        pytest.param("spawn", "stateful", "TERM", True, marks=pytest.mark.long),
+    ],
+)
+def test_loader_workers_live_as_long_as_their_trainer(run, tmp_path, method, kind, name, asks):
+    (script := tmp_path / "train.py").write_text(WITH_WORKERS)
+    # This also waits for the workers, which have the same output.
+    code, out, err = ended(python(script, run, method, kind, name, asks))
+    assert (code, out) == ((0, "2 -15\n") if asks else (-signal.SIGTERM, "")), err
+    assert "Traceback" not in err

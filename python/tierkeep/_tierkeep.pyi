@@ -28,6 +28,7 @@ __all__ = [
     "differing_tensors",
     "encode_tree",
     "flush_log",
+    "ignore_signal_unless_from",
     "is_local_folder",
     "job_certificate",
     "join_path",
@@ -435,6 +436,9 @@ def split_path(path: str) -> list[Any]:
 
 def flush_log() -> None:
     """Logs the core's warnings that belong to no handle."""
+
+def ignore_signal_unless_from(number: int, sender: int) -> None:
+    """Ignores a signal, unless the process `sender` sends it: then exits with 0."""
 
 def torch_dtypes() -> dict[str, str]:
     """Element types by their names in manifests, as attributes of torch."""

@@ -98,6 +98,7 @@ class Saver:
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
         self._last_step = _stop.LastStep(policy.stop_signals)
+        _stop.protect_workers(policy.stop_signals)
         self._saved_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0

@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -87,10 +88,8 @@ class _Stop:
                 )
             return
         self._pid = os.getpid()
-        for number in numbers - self._seen:
-            is_free = signal.getsignal(number) == signal.SIG_DFL and not _is_caught(number)
-            if is_free or wanted is not None or number not in _UNLESS_HANDLED:
-                self._before[number] = signal.signal(number, self._handle)
+        for number in _chosen(wanted) - self._seen:
+            self._before[number] = signal.signal(number, self._handle)
         self._seen |= numbers
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
@@ -115,6 +114,14 @@ class _Stop:
             _end(number)
 
 
+def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
+    """`wanted`, or the default signals without those that the script handles."""
+    if wanted is not None:
+        return wanted
+    unset = (number for number in _UNLESS_HANDLED if signal.getsignal(number) == signal.SIG_DFL)
+    return frozenset({signal.SIGTERM, *(number for number in unset if not _is_caught(number))})
+
+
 def _is_caught(number: int) -> bool:
     """Whether code outside Python handles the signal, as after `faulthandler.register`."""
     with contextlib.suppress(OSError, StopIteration, ValueError):
@@ -136,6 +143,14 @@ def requested(wanted: frozenset[int] | None) -> bool:
     """Whether this process has received one of the `wanted` signals."""
     _stop.install(wanted)
     return _stop.requested
+
+
+def protect_workers(wanted: frozenset[int] | None) -> None:
+    """Lets data loaders survive the signals. They start before the first call of `requested`."""
+    if "torch" in sys.modules:
+        from tierkeep._run import _loader_workers
+
+        _loader_workers.protect(_chosen(wanted))
 
 
 def forget() -> None:
