@@ -49,7 +49,7 @@ mod _tierkeep {
             agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
         },
         places::{remove_rehearsal, similar_runs, size_in_bytes},
-        process::ignore_signal_unless_from,
+        process::{ignore_signal_unless_from, replace_exit_code},
         reader::Reader,
         resumed_slot::ResumedSlot,
         save::{Progress, Save},

@@ -2,7 +2,7 @@
 
 use std::{
     ffi::{c_int, c_void},
-    sync::atomic::{AtomicI32, Ordering},
+    sync::atomic::{AtomicI32, AtomicU32, Ordering},
 };
 
 use pyo3::prelude::*;
@@ -30,5 +30,42 @@ pub(crate) fn ignore_signal_unless_from(number: c_int, sender: i32) -> PyResult<
     match unsafe { libc::sigaction(number, &raw const action, std::ptr::null_mut()) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error().into()),
+    }
+}
+
+/// Makes this process exit with `code` in place of 0, after Python has shut down as usual. 0 undoes that.
+#[pyfunction]
+pub(crate) fn replace_exit_code(code: c_int) {
+    /// With the process that has asked, because a forked child inherits the handler.
+    static WANTED: (AtomicU32, AtomicI32) = (AtomicU32::new(0), AtomicI32::new(0));
+    extern "C" fn replace(status: c_int, _: *mut c_void) {
+        let (pid, code) = (WANTED.0.load(Ordering::Relaxed), WANTED.1.load(Ordering::Relaxed));
+        if status == 0 && code != 0 && pid == std::process::id() {
+            // SAFETY: null stands for all streams.
+            unsafe { libc::fflush(std::ptr::null_mut()) };
+            // SAFETY: an exit handler may call it.
+            unsafe { libc::_exit(code) }
+        }
+    }
+    WANTED.1.store(code, Ordering::Relaxed);
+    if WANTED.0.swap(std::process::id(), Ordering::Relaxed) != 0 {
+        return;
+    }
+    #[cfg(target_env = "gnu")]
+    {
+        unsafe extern "C" {
+            fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+        }
+        // SAFETY: Python never unloads an extension.
+        unsafe { on_exit(replace, std::ptr::null_mut()) };
+    }
+    #[cfg(not(target_env = "gnu"))]
+    {
+        // Only glibc passes the status.
+        extern "C" fn replace_any() {
+            replace(0, std::ptr::null_mut());
+        }
+        // SAFETY: Python never unloads an extension.
+        unsafe { libc::atexit(replace_any) };
     }
 }

@@ -41,6 +41,7 @@ __all__ = [
     "ram_limit",
     "reader_for",
     "remove_rehearsal",
+    "replace_exit_code",
     "settings_for",
     "similar_runs",
     "size_in_bytes",
@@ -439,6 +440,9 @@ def flush_log() -> None:
 
 def ignore_signal_unless_from(number: int, sender: int) -> None:
     """Ignores a signal, unless the process `sender` sends it: then exits with 0."""
+
+def replace_exit_code(code: int) -> None:
+    """Makes this process exit with `code` in place of 0. 0 undoes that."""
 
 def torch_dtypes() -> dict[str, str]:
     """Element types by their names in manifests, as attributes of torch."""

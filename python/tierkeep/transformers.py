@@ -13,10 +13,9 @@ file, where the Trainer finds its epoch, step, log, best metric and callbacks as
 beginning of the training, each rank restores everything large from RAM, straight into its live
 tensors. (A directory in Hugging Face's layout would need one more write and read of the state, and
 a gather if it is sharded.) The Trainer must not look for weights in this directory, so its method
-`_load_from_checkpoint` is replaced for this one path. This is the only method that is replaced. If
-a later Trainer does not have it, the path causes an error, and the Trainer does not continue with
-wrong weights. (Callbacks with a state come back with
-`restore_callback_states_from_checkpoint=True`, as in any resume.)
+`_load_from_checkpoint` is replaced for this one path. If a later Trainer does not have it, the path
+causes an error, and the Trainer does not continue with wrong weights. (Callbacks with a state come
+back with `restore_callback_states_from_checkpoint=True`, as in any resume.)
 
 When a save is taken: at the beginning of the next step, not at the end of its own step. In between,
 the Trainer logs, evaluates, finds the best metric, and draws random numbers for this. A resumed run
@@ -35,6 +34,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import os
 import re
 import tempfile
@@ -49,7 +49,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts import _accelerate_common
+from tierkeep._hosts import _accelerate_common, _unfinished
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._rng import Rng
@@ -57,6 +57,8 @@ from tierkeep._run import _stop
 from tierkeep._settings import _ranks
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
 
 #: Sums since the Trainer has last logged. It keeps them in none of its files.
 _SINCE_LOGGED = ("_tr_loss", "_globalstep_last_logged", "current_flos")
@@ -70,9 +72,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     sums that are not logged yet. If all ranks have the same model (DistributedDataParallel), the
     first rank saves it, as in the Trainer. If it is sharded (FSDP2), every rank saves its part.
 
-    After SIGTERM all ranks save the same step and stop; `train` returns, and `stopped` is True. See
-    `Checkpointer.stop_requested`. If the script then trains again with this keeper, only another
-    signal stops it.
+    After SIGTERM all ranks save the same step and stop, and `train` returns. See
+    `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
+    the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
 
     With `capture="overlap"` the optimizer waits for the copy before it steps. So does the end of an
     epoch, because other weights may follow (`load_best_model_at_end`). A callback that writes to
@@ -95,8 +97,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         **options: Any,
     ) -> None:
         self.ckpt: Checkpointer | None = None
-        #: Whether a SIGTERM has ended the training.
-        self.stopped = False
+        self._stopped = False
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
@@ -115,6 +116,18 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._unsaved = False
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
+    @property
+    def stopped(self) -> bool:
+        """Whether a signal has ended the training. A script that reads this after `train` decides
+        itself whether to write the model, and with which code to exit.
+        """
+        _unfinished.acknowledge()
+        return self._stopped
+
+    @stopped.setter
+    def stopped(self, value: bool) -> None:
+        self._stopped = value
+
     def newest(self, trainer: Trainer, *, exclude: Iterable[str] | None = None) -> str | None:
         """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
         before `train`.
@@ -128,6 +141,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             InvalidError: the Trainer uses DeepSpeed, FSDP1 or `auto_find_batch_size`, which are not
                 supported.
         """
+        _unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)
         if trainer.args.auto_find_batch_size:
             raise InvalidError(
@@ -137,9 +151,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self.ckpt is not None:
             self.ckpt.close()
         self._trainer, self._held, self._exclude = trainer, None, exclude
-        if self.stopped:
+        if self._stopped:
             _stop.forget()
-        self._resumes = self._unsaved = self.stopped = False
+        self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
         self.ckpt = ckpt = Checkpointer(**self._open)
@@ -273,20 +287,21 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         step = driver(self.ckpt).note_step(state.global_step)
         driver(self.ckpt).is_scheduled(step, step - 1)  # Decides now; `on_step_begin` saves.
         if self.ckpt.stop_requested():
-            self.stopped = control.should_training_stop = True
+            self._stopped = control.should_training_stop = True
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
         """Saves the last step if the training ends here, because no next step begins. If the
         Trainer still logs or evaluates, this belongs to the step and may find the best model: then
-        `on_log` saves. This does not apply if a SIGTERM ends the training within an epoch, because
-        an uninterrupted training neither logs nor evaluates there.
+        `on_log` saves.
         """
         assert self.ckpt is not None
         self._unsaved = state.global_step > self._begun_at
-        is_all = not (control.should_log or control.should_evaluate)
-        if control.should_training_stop and (is_all or self._is_cut_short(state)):
+        if self._is_cut_short(state) and not _is_between_epochs(state):
+            # An undisturbed run does none of this here, and it could replace the best model.
+            control.should_log = control.should_evaluate = control.should_save = False
+        if control.should_training_stop and not (control.should_log or control.should_evaluate):
             self._save_last(state)
         # Other code may put other weights in place before the next optimizer step, so
         # wait for the copy here.
@@ -317,9 +332,19 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._folder is not None:
             self._folder.cleanup()
         ckpt.close()
+        if self._is_cut_short(state):
+            assert self._trainer is not None
+            if ckpt.rank == 0:
+                logger.warning(
+                    "a signal has stopped training at step %d of %d: start the same command again "
+                    "to resume",
+                    *(state.global_step, state.max_steps),
+                )
+            owners = [self._trainer, *self._trainer.model.modules()]
+            _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
     def _is_cut_short(self, state: TrainerState) -> bool:
-        return self.stopped and not _is_between_epochs(state)
+        return self._stopped and bool(state.global_step < state.max_steps)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
