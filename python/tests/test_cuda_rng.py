@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from processes import ended, python
 
 import tierkeep
 
@@ -105,3 +106,22 @@ def test_rank_that_does_not_save_warns_if_it_draws_more_from_the_same_seed(
                 generators.states = [[7, 0], [seed, draws * step]]
                 second.step(step, state)
     assert ("it differs from rank 0 in rng/cuda." in caplog.text) == warns
+
+
+def test_restore_before_the_first_use_of_cuda_outlasts_the_seed():
+    """With torch's own queue of calls, and a CPU generator in place of the device's."""
+    script = """
+        import torch, tierkeep
+        device = torch.Generator()
+        torch.cuda._queued_calls.clear()  # They check the hardware.
+        torch._C._cuda_init = lambda: setattr(torch.cuda, "default_generators", (device,))
+        torch.cuda.device_count = torch.cuda.random.device_count = lambda: 1
+        torch.cuda.is_available = lambda: True
+        saved = torch.Generator().manual_seed(7).get_state()
+        torch.manual_seed(1)
+        tierkeep.Rng().load_state_dict({**tierkeep.Rng().state_dict(), "cuda": [saved]})
+        torch.cuda.init()
+        print(device.initial_seed())
+    """
+    code, out, err = ended(python(script, fresh=True))
+    assert (code, out) == (0, "7\n"), err

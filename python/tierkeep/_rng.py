@@ -99,6 +99,9 @@ class Rng:
         by_device = dict(enumerate(states[:devices]))
         if saved_device is not None and (current := _current_device(torch)) is not None:
             by_device[current] = states[saved_device]
+        if not torch.cuda.is_initialized() and torch.cuda.is_available():
+            # Or torch would queue these states, and apply the script's earlier seed after them.
+            torch.cuda.init()
         for device, state in by_device.items():
             torch.cuda.set_rng_state(state.cpu(), device)
 
