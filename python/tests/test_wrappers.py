@@ -100,3 +100,22 @@ def test_quantization_aware_training_resumes(run):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.restore({"model": new})
     torch.testing.assert_close(new.state_dict(), trained.state_dict(), rtol=0, atol=0)
+
+
+def test_compiled_optimizer_step_compiles_no_hook_of_tierkeep(run, recwarn):
+    model, compiled = torch.nn.Linear(4, 1), []
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    update = torch.compile(lambda: optimizer.step(), backend="eager")
+    with (
+        torch._dynamo.convert_frame.register_bytecode_hook(lambda old, _: compiled.append(old)),
+        tierkeep.Checkpointer(run, capture="overlap") as ckpt,
+    ):
+        ckpt.guard(optimizer)
+        ckpt.restore(state := {"model": model, "optimizer": optimizer})
+        for step in (1, 2):
+            model(torch.ones(4)).backward()
+            update()
+            ckpt.step(step, state)
+    assert compiled
+    assert [code for code in compiled if code.co_filename.startswith(tierkeep.__path__[0])] == []
+    assert [warning for warning in recwarn if "trace" in str(warning.message)] == []

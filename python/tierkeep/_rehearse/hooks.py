@@ -28,6 +28,7 @@ from tierkeep._settings import _launchers
 from tierkeep._settings._address import places
 from tierkeep._settings._checks import setting
 from tierkeep._tierkeep import Found, Save
+from tierkeep._torch._hooks import uncompiled
 from tierkeep.errors import TierkeepError
 
 #: Optimizers and schedulers have a state of their own by then.
@@ -99,7 +100,9 @@ class _Updates:
         if step <= self._step:
             return
         if not self._step and digest.has_optimizer():
-            sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(self._hook)
+            sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(
+                uncompiled(self._hook)
+            )
             # The hook has missed the steps so far. If they are many, one of them was an update.
             self._is_watching, self._has_stepped = True, step >= _FIRST_STEP
         if self._has_stepped or not self._is_watching:

@@ -7,6 +7,7 @@ import weakref
 from typing import Any
 
 from tierkeep._run._session import Session
+from tierkeep._torch._hooks import uncompiled
 from tierkeep.errors import DeadlineError, InvalidError
 
 # No copy takes this long, so something hangs.
@@ -46,7 +47,7 @@ class Guarded:
             if guarded is not None:
                 guarded.wait()
 
-        optimizer.register_step_pre_hook(wait)
+        optimizer.register_step_pre_hook(uncompiled(wait))
         if hasattr(optimizer, "register_load_state_dict_pre_hook"):
             optimizer.register_load_state_dict_pre_hook(wait)
         self._optimizers.append(weakref.ref(optimizer))

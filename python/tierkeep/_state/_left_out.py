@@ -23,6 +23,7 @@ from tierkeep import _jax
 from tierkeep._state import _encoded, _nnx, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _data_position, _tensors
+from tierkeep._torch._hooks import uncompiled
 
 logger = logging.getLogger("tierkeep")
 
@@ -162,7 +163,7 @@ class _Gradients:
                 watch.note(optimizer)
 
         if hasattr(optimizer, "_optimizer_step_post_hooks"):
-            optimizer.register_step_post_hook(note)
+            optimizer.register_step_post_hook(uncompiled(note))
 
     def note(self, optimizer: Any) -> None:
         gradient = self._gradient()
