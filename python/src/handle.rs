@@ -38,7 +38,7 @@ use tierkeep::{
 };
 
 use crate::{
-    device::{DeviceTensors, InterruptSlot, Pins, version_of},
+    device::{DeviceTensors, InterruptSlot, Pins, sample_to_host, version_of},
     errors::{Raise, invalid},
     events::Events,
     found::Found,
@@ -309,12 +309,15 @@ impl Handle {
         } else {
             self.walk(py.None().bind(py), None, Purpose::Save)?
         };
-        // JAX makes new arrays also for equal values.
         if !walked.on_device.is_empty()
             && let Some(saved) = py.detach(|| self.core.saved_version(step))
-            && version_of(py, &walked.on_device) != Some(saved)
         {
-            walked = self.walk(state, owned.as_ref(), Purpose::Compare)?;
+            // JAX makes new arrays also for equal values.
+            if version_of(py, &walked.on_device) != Some(saved) {
+                walked = self.walk(state, owned.as_ref(), Purpose::Compare)?;
+            } else {
+                sample_to_host(py, &mut walked)?;
+            }
         }
         let Walked { tree, tensors, hold, keep, on_device, packed } = walked;
         let (metrics, tags) = meta;

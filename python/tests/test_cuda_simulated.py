@@ -454,3 +454,18 @@ def test_a_storage_that_is_freed_before_its_copy_fails_the_save(
         with pytest.raises(tierkeep.TierkeepError, match="before you free or offload"):
             save.wait("ram")
         ckpt.save(2, {"w": ramp(8)})
+
+
+@pytest.mark.parametrize("change", ["nothing", "fused step", "through data"])
+def test_second_save_reports_changes_that_torch_does_not_count(run, caplog, change):
+    model = torch.nn.Linear(8, 8, bias=False, device="cuda")
+    model.weight.grad = torch.ones_like(model.weight)
+    state = {"model": model, "transposed": ramp(3, 5).t()}
+    with tierkeep.Checkpointer(run, check_state=False) as ckpt:
+        ckpt.save(1, state)
+        if change == "fused step":
+            torch.optim.AdamW(model.parameters(), fused=True).step()
+        elif change == "through data":
+            model.weight.data.add_(1)
+        ckpt.save(1, state, metrics={"loss": 0.1})
+    assert ("saved already" in caplog.text) == (change != "nothing")
