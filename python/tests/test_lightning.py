@@ -402,6 +402,12 @@ def test_a_sigterm_ends_the_training_after_a_step_that_is_saved(run: Path, step:
     assert (again[0], seen + again[1]) == baseline
 
 
+def test_sigterm_without_stop_on_sigterm_does_not_exit_with_success(run):
+    with pytest.raises(SystemExit) as ending:
+        fit(run, (2, lambda: os.kill(os.getpid(), signal.SIGTERM)))
+    assert ending.value.code == 143
+
+
 def test_second_fit_after_sigterm_runs_to_completion(run):
     callback, ends = CheckpointCallback(run, every=1, stop_on_sigterm=True), []
     for stop in [(1, lambda: os.kill(os.getpid(), signal.SIGTERM)), None]:

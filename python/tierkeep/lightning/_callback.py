@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
+from tierkeep._hosts._unfinished import EXIT_CODE
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep.errors import InvalidError
@@ -54,7 +55,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         destination: the run, as in `tierkeep.Checkpointer`.
         every: the number of optimizer steps between saves, or `"auto"`.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
-            Without it, Lightning ends with an exception.
+            Without it, the process exits with 143.
         trainable_only: as in `tierkeep.torch.training_state`.
         options: passed to `tierkeep.Checkpointer`.
 
@@ -247,6 +248,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
+        if isinstance(exception, SystemExit) and trainer.received_sigterm and not exception.args:
+            exception.code = EXIT_CODE  # Lightning would exit with 0, as a finished job does.
         ckpt = self._forget()
         if ckpt is not None:
             driver(ckpt).abort()
