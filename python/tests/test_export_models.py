@@ -129,7 +129,6 @@ def test_export_reads_a_large_config_from_the_tensor_file(run):
     [
         ("lm_head", nn.Linear(16, 5, bias=False), "lm_head.weight is [5, 16] instead of [32, 16]"),
         ("lm_head", nn.Identity(), "lm_head.weight is missing"),
-        ("value_head", nn.Linear(16, 1), "value_head.bias would not be loaded"),
     ],
 )
 def test_export_refuses_a_model_that_does_not_match_its_config(run, capfd, name, layer, reason):
@@ -139,6 +138,18 @@ def test_export_refuses_a_model_that_does_not_match_its_config(run, capfd, name,
     assert reason in capfd.readouterr().err
     assert not (run.parent / "out").exists()
     assert_equal(weights(exported(run, "--raw")), dict(model.state_dict()))
+
+
+@pytest.mark.parametrize("create", [llama, mixtral])
+def test_added_head_and_selected_tensors_are_exported_with_a_warning(run, tmp_path, capfd, create):
+    (model := create()).value_head = nn.Linear(16, 1)
+    save(run, {"model": model})
+    model.save_pretrained(tmp_path / "theirs")
+    assert_equal(weights(exported(run)), weights(tmp_path / "theirs"))
+    assert "must load them: value_head.bias, value_head.weight" in capfd.readouterr().err
+    part = weights(exported(run, "--include=*value_head*", name="head"))
+    assert_equal(part, dict(model.value_head.state_dict(prefix="value_head.")))
+    assert "only a part of the model" in capfd.readouterr().err
 
 
 def test_export_finds_a_model_nested_inside_other_modules(run, tmp_path, capfd):

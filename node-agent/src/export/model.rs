@@ -73,9 +73,17 @@ pub(super) fn write(
         return write_adapters(export, model, plan, card, folder);
     }
     // The Trainer loads into the script's model, by the names that the tensors have there.
-    let layout =
+    let mut layout =
         model.filter(|_| !args.state).map(|model| layouts(model).map(|all| &all[0])).transpose()?;
     match (model, layout) {
+        (Some(_), Some(all)) if !args.include.is_empty() && lacks_tensors(all, &plan.outputs) => {
+            adapters::check(&plan.outputs.iter().collect::<Vec<_>>(), &plan.partial_models)?;
+            print_line(
+                "warning: --include selects only a part of the model, so from_pretrained would \
+                 initialize the rest at random",
+            );
+            layout = None;
+        }
         (Some(model), Some(layout)) => check(model, layout, plan)?,
         (Some(_), None) => {}
         (None, _) => {
@@ -108,9 +116,9 @@ fn layouts(model: &Model) -> Result<&[Layout], Failure> {
     }
 }
 
-/// Fails unless the tensors are exactly those of the model that the config describes.
+/// Fails unless the plan has all tensors of the model that the config describes. Warns of further ones.
 fn check(model: &Model, layout: &Layout, plan: &Plan) -> Result<(), Failure> {
-    let mut problems = mismatches(layout, &plan.outputs);
+    let problems = mismatches(layout, &plan.outputs);
     if !problems.is_empty() && plan.partial_models.contains(&model.path) {
         let why = format!(
             "{} was saved with trainable_only=True, without its frozen parameters",
@@ -118,12 +126,20 @@ fn check(model: &Model, layout: &Layout, plan: &Plan) -> Result<(), Failure> {
         );
         return Err(refused(&why, &format!("--merge adds them from the base model; or {RESTORE}")));
     }
-    let unknown = plan.outputs.iter().filter(|output| !layout.shapes.contains_key(&output.name));
-    problems.extend(unknown.map(|output| format!("{} would not be loaded", output.name)));
-    if problems.is_empty() {
+    let names = plan.outputs.iter().map(|output| &output.name);
+    let added: Vec<&String> = names.filter(|name| !layout.shapes.contains_key(*name)).collect();
+    if problems.is_empty() && added.is_empty() {
         return Ok(());
     }
     adapters::check(&plan.outputs.iter().collect::<Vec<_>>(), &[])?;
+    if problems.is_empty() {
+        print_line(&format!(
+            "warning: the folder has tensors that its {CONFIG} does not describe, so from_pretrained \
+             skips them and your own code must load them: {}",
+            listed(&added)
+        ));
+        return Ok(());
+    }
     Err(refused(
         &format!("the tensors do not fit the model's {CONFIG}: {}", listed(&problems)),
         &format!("if the script replaces layers, update model.config too, as in num_labels; {RAW}"),
@@ -132,6 +148,12 @@ fn check(model: &Model, layout: &Layout, plan: &Plan) -> Result<(), Failure> {
 
 fn by_name(outputs: &[Output]) -> BTreeMap<&str, &Output> {
     outputs.iter().map(|output| (output.name.as_str(), output)).collect()
+}
+
+fn lacks_tensors(layout: &Layout, outputs: &[Output]) -> bool {
+    let saved = by_name(outputs);
+    let mut needed = layout.shapes.keys().filter(|name| !layout.omitted.contains(*name));
+    needed.any(|name| !saved.contains_key(name.as_str()))
 }
 
 fn mismatches(layout: &Layout, outputs: &[Output]) -> Vec<String> {
