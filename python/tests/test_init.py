@@ -112,7 +112,7 @@ def test_loading_initial_weights_keeps_values_that_the_source_lacks(
     state["other"] = torch.ones(1)
     before = fingerprint([state["head"], state["ema"][2], state["other"]])
     order = list(state)
-    assert begin(run, state, source, {"strict": False}).startswith("11 of the state's 15 tensors")
+    assert begin(run, state, source).startswith("11 of the state's 15 tensors")
     assert list(state) == order
     assert len(state["ema"]) == 3
     assert fingerprint([state["head"], state["ema"][2], state["other"]]) == before
@@ -268,7 +268,7 @@ def test_init_from_a_safetensors_file_fills_matching_tensors(run: Path, tmp_path
     net = {name: torch.zeros_like(t) for name, t in made.items()}
     net["w"] = torch.zeros(4, 3).t()
     state = {"net": net, "rest": torch.ones(1), "array": numpy.ones(2)}
-    text = begin(run, state, file, {"strict": False})
+    text = begin(run, state, file)
     assert text == f"6 of the state's 8 tensors were taken from {file}"
     assert {name: raw(t) for name, t in net.items()} == {name: raw(t) for name, t in made.items()}
     assert state["rest"].item() == 1
@@ -280,13 +280,13 @@ def test_state_dict_file_of_a_module_needs_no_prefix(run: Path, tmp_path: Path) 
     file = tmp_path / "model.safetensors"
     base, state = trained(1)["model"], trained(2)
     safetensors.torch.save_file(base.state_dict(), file)
-    assert begin(run, state, file, {"strict": False}).startswith("9 of the state's 11 tensors")
+    assert begin(run, state, file).startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
     # With two modules it cannot be told which one is meant; a name says it.
     both = {"one": trained(3)["model"], "two": trained(2)["model"]}
     with pytest.raises(tierkeep.MismatchError, match="maps the names"):
         begin(run, both, file)
-    begin(run, both, file, {"rename": lambda name: f"two/{name}", "strict": False})
+    begin(run, both, file, {"rename": lambda name: f"two/{name}"})
     assert fingerprint(both["two"]) == fingerprint(base)
     # The module is the state.
     alone = trained(2)["model"]
@@ -303,7 +303,7 @@ def test_init_from_loads_all_files_of_a_model_folder(run: Path, tmp_path: Path) 
     index = {name: file for file, half in halves.items() for name in half}
     text = json.dumps({"metadata": {}, "weight_map": index})
     (tmp_path / "model.safetensors.index.json").write_text(text)
-    assert begin(run, state, tmp_path, {"strict": False}).startswith("9 of the state's 11 tensors")
+    assert begin(run, state, tmp_path).startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
 
 
@@ -318,7 +318,7 @@ def test_init_from_reads_torch_save_files(run: Path, tmp_path: Path, form: str) 
         "distributed": lambda: {f"module.{name}": tensor for name, tensor in tensors.items()},
     }[form]()
     torch.save(saved, tmp_path / "model.pt")
-    text = begin(run, state, tmp_path / "model.pt", {"strict": False})
+    text = begin(run, state, tmp_path / "model.pt")
     assert text.startswith("9 of the state's 11 tensors")
     assert fingerprint(state["model"]) == fingerprint(base)
 
@@ -501,7 +501,7 @@ KILLED = """
 
     run, source, stop = sys.argv[1], sys.argv[2], int(sys.argv[3])
     dist.init_process_group("gloo")
-    state = {"x": torch.zeros(1000)}
+    state = {"x": torch.zeros(1000), "rank": torch.zeros(1)}
     ckpt = tierkeep.Checkpointer(run, init_from=source, ranks=[0])
     found = ckpt.restore(state)
     begin = found.step if found else 0

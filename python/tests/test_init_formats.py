@@ -75,6 +75,23 @@ def test_weights_file_with_two_models_is_refused_unless_one_is_selected(run, tmp
     assert loaded(run, file, rename={"ema": "model"}) == fingerprint(net(1))
 
 
+@pytest.mark.parametrize(
+    "saved",
+    [
+        {"state_dict": WEIGHTS, "state_dict_ema": OTHERS},
+        {"params_ema": OTHERS, "params": WEIGHTS},
+        {"ema": OTHERS, "state": {"model": WEIGHTS}},
+        {"ema": OTHERS, **WEIGHTS},
+    ],
+)
+def test_suggested_rename_loads_the_model_and_not_its_average(run, tmp_path, saved):
+    torch.save(saved, file := tmp_path / "a.pt")
+    with pytest.raises(tierkeep.MismatchError) as caught:
+        loaded(run, file)
+    rename = eval(str(caught.value).partition("rename=")[2].removesuffix(")"))
+    assert loaded(run, file, rename=rename) == fingerprint(net(1))
+
+
 def test_model_nested_in_a_checkpoint_file_is_found(run, tmp_path):
     torch.save({"state": {"model": WEIGHTS}, "ema": OTHERS}, tmp_path / "a.pt")
     with pytest.raises(tierkeep.MismatchError, match="candidates fit: state/model, ema"):

@@ -163,3 +163,33 @@ def test_tied_weights_with_different_values_in_the_source_are_an_error(run):
     saved["head.weight"] = saved["body.weight"].clone()
     begin(run, {"model": model}, written(run, saved))
     assert torch.equal(model["head"].weight, saved["body.weight"])
+
+
+@pytest.mark.parametrize("kind", ["module", "hooked module", "dict"])
+def test_counters_and_new_modules_beside_a_complete_model_keep_their_values(run, caplog, kind):
+    save(source := run.with_name("base"), {"model": net(1)})
+    model = net(2, hooked=kind == "hooked module")
+    new = {"tokens": torch.tensor(0), "best": torch.tensor(float("inf")), "critic": net(3)}
+    new |= {"rng": torch.get_rng_state(), "losses": torch.zeros(9).numpy()}
+    before = fingerprint(new)
+    begin(run, {"model": dict(model.state_dict()) if kind == "dict" else model, **new}, source)
+    assert (fingerprint(model), fingerprint(new)) == (fingerprint(net(1)), before)
+    assert "critic/body.weight" in caplog.text
+
+
+INCOMPLETE = {
+    "only a counter fits": lambda: {"net": net(2), "tokens": torch.tensor(0)},
+    "a copy of the model": lambda: {"model": net(2), "ema": net(2)},
+    "other names in a module": lambda: {"model": net(2), "layer": net(3)},
+    "a part of a dict": lambda: {"model": dict(net(2, 1).state_dict())},
+    "a dict of layers": lambda: {name: {"w": torch.rand(2, 2)} for name in ("layer", "next")},
+    "a state_dict": lambda: {"fc.weight": torch.zeros(2, 2), "fc.bias": torch.zeros(2)},
+}
+
+
+@pytest.mark.parametrize("create", INCOMPLETE.values(), ids=INCOMPLETE)
+def test_missing_weights_that_are_not_new_are_an_error(run, create):
+    loose = {"tokens": torch.tensor(5), "layer": {"w": torch.eye(2)}, "fc.weight": torch.eye(2)}
+    save(source := run.with_name("base"), {"model": net(1), **loose})
+    with pytest.raises(tierkeep.MismatchError, match="not in the source"):
+        begin(run, create(), source)

@@ -334,9 +334,9 @@ class Checkpointer:
         on all ranks, before the first save: it also registers this start of the job.
 
         If the run has no checkpoint and `init_from` was given, `restore` loads weights from there:
-        torch modules as their library would, and the tensors and JAX arrays in `state`. A tensor
-        that the source lacks, and that is not tied to a loaded one, is an error. With
-        `strict=False` it keeps the script's values, and so does a tensor of another shape; a
+        torch modules as their library would, and the tensors and JAX arrays in `state`. A partly
+        filled model is an error, but a counter or a new module beside a complete one is not. With
+        `strict=False`, all tensors that are missing or of another shape keep the script's values; a
         warning names them. Use this for a new head or adapter. Optimizers, other objects and plain
         values stay unchanged, unless the source is a run and `include` names them. `include`
         applies to every restore, so remove it once this run has its own checkpoints.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 from tierkeep import _jax
@@ -34,6 +34,7 @@ from tierkeep._torch._trained import Trained
 from tierkeep._weights import _libraries, _live, _matching, _sources
 from tierkeep._weights._files import Weights, entry_of
 from tierkeep._weights._module_plans import LoaderPlan, has_own_loader, unloaded_frozen
+from tierkeep._weights._new_parts import new_tensors
 from tierkeep._weights._shards import Shards
 from tierkeep._weights._view import View
 from tierkeep.errors import MismatchError, TierkeepError
@@ -160,7 +161,7 @@ class _Filling:
         else:
             make = self._plan_tensors(paths, isinstance(source, Weights) and not modules)
         self._plan.check()
-        self._check()
+        self._check(paths)
         self._view.check({key: one[0] for key, one in copies.on_device.items()} | copies.targets)
         self._plan.fill(threads)
         try:
@@ -285,8 +286,8 @@ class _Filling:
         if is_other and self._frozen and not all(map(_libraries.is_pretrained, parts)):
             raise frozen_error(self._frozen)
 
-    def _check(self) -> None:
-        """Raises or warns if the plan leaves weights out."""
+    def _check(self, source: Collection[str]) -> None:
+        """Raises or warns if the plan leaves weights out. `source` has the source's paths."""
         copies, skipped = self.copies, self._skipped_objects()
         if self._frozen and self._request.strict:  # Also under a trainer.
             raise frozen_error(self._frozen)
@@ -303,6 +304,9 @@ class _Filling:
             if paths:
                 logger.warning("%s", error_for(paths))
         missing = self._unmatched()
+        if missing and self._is_strict:
+            new = new_tensors(self._state, self._weights, self.filled(), source)
+            self._optional = dict.fromkeys(new, True) | self._optional
         self._missing += [join_path(keys) for keys in missing if keys not in self._optional]
         if self._missing and self._is_strict:
             unused = self._source.tensors.keys() - self._view.inputs(self._matched.values())

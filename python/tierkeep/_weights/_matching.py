@@ -24,6 +24,7 @@ _WRAPPERS = re.compile(
     r"(?<![^.])(?:_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module"
     r"|base_layer|original_module|modules_to_save\.[^.]+)\."
 )
+_AVERAGE = re.compile(r"(?<![a-z])(ema|swa)|Ema|EMA|SWA|avg|averag|shadow|teacher")
 
 
 @dataclasses.dataclass(slots=True)
@@ -82,9 +83,20 @@ def for_module(
         if 2 * max(len(one.names), len(plain & endings(groups[one.group]))) >= len(best.names)
     ]
     if len(rivals) > 1:
-        how = f"rename={{{max(rivals)!r}: {path!r}}}"
+        how = suggested_rename(rivals, path)
         raise ambiguous(path, [group or "the top level" for group in rivals], how)
     return best
+
+
+def suggested_rename(candidates: Collection[str], path: str) -> str:
+    """The argument that chooses the likeliest of the source's dicts for the state's `path`. That is
+    an average of the weights only if the state has an average there.
+    """
+    is_average = bool(_AVERAGE.search(path))
+    best = min(candidates, key=lambda one: (bool(_AVERAGE.search(one)) != is_average, len(one)))
+    if not best:
+        return f"rename=lambda name: name if '/' in name else {path + '/'!r} + name"
+    return f"rename={{{best!r}: {path!r}}}"
 
 
 def endings(names: Collection[str]) -> set[str]:
