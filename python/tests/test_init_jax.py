@@ -83,10 +83,10 @@ def test_initial_weights_are_refused_if_the_optimizer_would_keep_a_stale_copy(ru
         begin(run, state, tmp_path / "base")
 
 
-def nnx_state(seed, steps=0):
+def nnx_state(seed, steps=0, tx=ADAM):
     rngs = nnx.Rngs(seed)
     model = nnx.Sequential(nnx.Linear(2, 2, rngs=rngs), nnx.Dropout(0.5, rngs=rngs))
-    optimizer = nnx.Optimizer(model, ADAM, wrt=nnx.Param)
+    optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
     for _ in range(steps):
         optimizer.update(model, nnx.state(model, nnx.Param))
     return {"model": model, "optimizer": optimizer}
@@ -124,3 +124,25 @@ def test_composite_orbax_checkpoint_restores_into_nnx_objects(run, tmp_path):
         found = ckpt.restore({**new, "data": {"row": 0}})
     assert (found.step, found.state["data"]) == (1, {"row": 8})
     assert are_equal(new, old)
+
+
+@pytest.mark.parametrize("chain", ["ca", "cac", "ccaca"])
+def test_orbax_checkpoint_of_an_nnx_optimizer_with_stateless_steps_resumes(run, tmp_path, chain):
+    tx = optax.chain(*({"a": ADAM, "c": optax.clip_by_global_norm(1.0)}[one] for one in chain))
+    old, new = nnx_state(1, 1, tx), nnx_state(0, 0, tx)
+    items = {key: ocp.args.StandardSave(nnx.state(value)) for key, value in old.items()}
+    orbax_save(tmp_path / "old", 1, ocp.args.Composite(**items))
+    with tierkeep.Checkpointer(run, resume_from=tmp_path / "old") as ckpt:
+        ckpt.restore(new)
+    for state in (old, new):
+        state["optimizer"].update(state["model"], nnx.state(state["model"], nnx.Param))
+    assert are_equal(new, old)
+
+
+def test_new_jax_model_beside_a_complete_one_is_accepted_unless_it_is_a_copy(run, tmp_path):
+    save(tmp_path / "base", {"train": created(5)})
+    with pytest.raises(tierkeep.MismatchError, match="ema/params"):
+        begin(run, {"train": created(0), "ema": created(0)}, tmp_path / "base")
+    state = {"train": created(0), "critic": created(1), "best": jnp.array(9.0)}
+    begin(run, state, tmp_path / "base")
+    assert are_equal(state, {"train": created(5), "critic": created(1), "best": jnp.array(9.0)})

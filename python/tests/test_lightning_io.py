@@ -11,6 +11,7 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import TorchCheckpointIO
+from omegaconf import OmegaConf
 from same import same
 from test_lightning import EPOCHS, STEPS, Net, Stop, died, loaders, trainer
 from test_lightning import closed as closed
@@ -211,3 +212,17 @@ def test_load_respects_map_location(run: Path) -> None:
         assert found["b"][1].is_meta
     found = io.load_checkpoint(run / "a.ckpt", map_location=lambda storage, place: storage)
     assert same(found, {"a": [torch.ones(2)], "b": (1, torch.zeros(1))})
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_hyperparameters_of_omegaconf_come_back_as_configs(run, caplog, is_nested):
+    cfg = OmegaConf.create({"width": 4, "model": {"layer": {"sizes": ["${width}", 2]}}}).model
+    saved = {"hyper_parameters": cfg, "hparams_type": type(cfg)}
+    if is_nested:
+        saved = {"hyper_parameters": {"layer": cfg.layer}}
+    io = CheckpointIO()
+    io.save_checkpoint(saved, run / "a.ckpt")
+    loaded = io.load_checkpoint(run / "a.ckpt")
+    assert loaded == saved
+    assert loaded["hyper_parameters"]["layer"].sizes == [4, 2]
+    assert "hyperparameter" not in caplog.text

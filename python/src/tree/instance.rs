@@ -8,7 +8,7 @@ use pyo3::{
 };
 use tierkeep::state::{path::Key, value::Value};
 
-use super::{leaf::name_of, walk::Walk};
+use super::{form_of, leaf::name_of, walk::Walk};
 use crate::types::imported;
 
 impl<'py> Walk<'_, 'py> {
@@ -174,12 +174,17 @@ impl<'py> Walk<'_, 'py> {
         Ok(())
     }
 
-    /// Pickles an object, if the user allowed its type by name.
+    /// Pickles an object, if the user allowed its type by name. An array is pickled only if it cannot be
+    /// stored as a tensor, because its type must also be allowed for the arrays inside other pickles.
     pub(super) fn pickle(&self, object: &Bound<'py, PyAny>) -> PyResult<Option<Value>> {
         let Some(allowed) = self.options.allow_pickle.filter(|names| !names.is_empty()) else {
             return Ok(None);
         };
         if !allowed.contains(&name_of(&object.get_type())?) {
+            return Ok(None);
+        }
+        let is_array = self.numpy.is_some_and(|numpy| object.get_type().is(&numpy.ndarray));
+        if is_array && matches!(form_of(object), Ok(Ok(_))) {
             return Ok(None);
         }
         let bytes = PyModule::import(self.py, "tierkeep._state._pickles")?

@@ -6,16 +6,18 @@ devices, shardings, strides, classes, and objects inside the state.
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable
 from typing import Any
 
 from tierkeep import _jax
+from tierkeep._restore import _nested
 from tierkeep._restore._builder import Make, key_of
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._loads import Load, Stage
-from tierkeep._state import _encoded, _markers, _tree
+from tierkeep._state import _encoded, _markers, _omegaconf, _tree
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._torch import _tensors
@@ -36,12 +38,15 @@ def planned(context: Context, saved: Any, like: Any, keys: Keys, *, in_place: bo
         return context.match(saved, like, keys, True)
     is_nested = isinstance(saved, _markers.Object) and _tree.is_object(like)
     if is_nested or (_encoded.kind_of(saved) is _encoded.State and _encoded.accessors(like)):
-        # `state_dict()` returns this object itself, so `load_state_dict` expects an object too.
+        # `state_dict()` returns this object itself, so `load_state_dict` gets it too (`_nested`).
         context.loads.nested += 1
         with context.copies.reading_first(False):
             return context.match(saved, like, keys, True)
     if like is MISSING:
         return builder.make(saved, keys)
+    if _omegaconf.is_config(like):
+        make = planned(context, saved, _omegaconf.plain(like), keys)
+        return lambda: _omegaconf.updated(copy.deepcopy(like), make())
     is_dict = isinstance(saved, _markers.Mapping) and isinstance(like, dict)
     if is_dict and (add_moments := context.held.get(id(like.get("state")))):
         like = {**like, "state": add_moments(saved, keys)}
@@ -99,6 +104,6 @@ def load_with_undo(
         stage = max(stage, Stage.HOLDER)
 
     def put(state: Any) -> Any:
-        return load(live, state, where)
+        return _nested.load(context.loads, live, state, lambda given: load(live, given, where))
 
     context.loads.add(Load(where, live, stage, lambda: put(adapt(make())), now, put))

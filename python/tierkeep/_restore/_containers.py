@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._restore import _arguments, _merge
+from tierkeep._restore import _arguments, _merge, _replaced
 from tierkeep._restore._builder import Make, own
 from tierkeep._restore._context import Context
 from tierkeep._restore._copy_plan import facts_of
 from tierkeep._restore._objects import Objects
-from tierkeep._state import _encoded, _markers, _nnx, _tree, _types
+from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._left_out import is_copy
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._tree import is_object, is_tensor
@@ -89,17 +89,12 @@ class Containers:
         if isinstance(saved, _markers.Tensor):
             return self._match_tensor(saved, live, keys) if included else lambda: live
         if is_tensor(live):
-            is_number = type(saved) in (bool, int, float) and _jax.is_array(live) and not live.shape
-            # `jax.eval_shape` turns a number into an abstract array.
-            is_open = keys in self._context.job.as_created or not hasattr(live, "devices")
-            is_cleared = saved is None and keys in self._context.job.as_created
-            if included and ((is_number and is_open) or is_cleared):
-                return lambda: saved
-            if included:
-                self._differences.add(
-                    keys, f"saved as {_markers.kind(saved)}, a tensor in the state"
-                )
-            return lambda: live
+            return _replaced.planned(self._context, saved, live, keys) if included else lambda: live
+        if _omegaconf.is_config(live):
+            undo = functools.partial(_omegaconf.updated, live, _omegaconf.plain(live))
+            self._context.loads.backup.add_undo(undo)
+            make = self.match(saved, _omegaconf.plain(live), keys, included)
+            return lambda: _omegaconf.updated(live, make())
         if isinstance(saved, _markers.Mapping):
             return self._match_mapping(saved, live, keys, included)
         if type(saved) is list or type(saved) is tuple or isinstance(saved, _markers.Deque):
@@ -227,6 +222,8 @@ class Containers:
         """
         if self._context.exclude(keys):
             return True
+        if getattr(saved, "lib", None) == "numpy" and "numpy:ndarray" in self._builder.allow_pickle:
+            return False  # Like any value of a type that may be pickled.
         is_encoded = _encoded.kind_of(saved) in (*_encoded.TENSORS, _encoded.State)
         if is_encoded or isinstance(saved, _markers.Tensor | _markers.Object):
             self._differences.only_in_checkpoint(keys)

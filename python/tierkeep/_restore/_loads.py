@@ -68,6 +68,7 @@ class Load:
     is_copied: bool = False
     #: The names to load, for a module: different paths may restore different parts of it.
     names: frozenset[str] = frozenset()
+    has_begun: bool = False
 
 
 class Loads:
@@ -91,6 +92,10 @@ class Loads:
         """Adds one object to the plan, unless the plan has it already."""
         live = load.live.optimizer if isinstance(load.live, NamedOptimizer) else load.live
         self._rows.setdefault((id(live), load.names), load)
+
+    def is_pending(self, live: Any) -> bool:
+        """Whether `live` has yet to load."""
+        return any(row.live is live and not row.has_begun for row in self._rows.values())
 
     def run_early(self) -> None:
         """Loads the objects of `Stage.EARLY`.
@@ -149,9 +154,10 @@ class Loads:
 
     def _copy_old(self, row: Load) -> None:
         if self._reserve(_bytes_of(row.old)):
-            row.old, row.is_copied = _copied(row.old), True
+            row.old, row.is_copied = copied(row.old), True
 
     def _load(self, row: Load) -> None:
+        row.has_begun = True
         if row.reload is None:
             row.load()
             return
@@ -186,7 +192,7 @@ def _put_back(row: Load) -> bool:
     if not row.is_copied or row.reload is None:
         return False
     try:
-        row.old = _copied(row.old, back=True)
+        row.old = copied(row.old, back=True)
         row.reload(row.old)
     except Exception as error:
         if _is_unchanged(row):
@@ -196,7 +202,7 @@ def _put_back(row: Load) -> bool:
     if row.stage in (Stage.MODULE, Stage.OPTIMIZER) or _data_position.is_loader(row.live):
         return True
     # An object that advances by the state it loads accepts its old one, but does not go back.
-    return bool(_numbers(_state_of(row.live)) == _numbers(row.old))
+    return bool(counters(state_of(row.live)) == counters(row.old))
 
 
 def _refused(row: Load, error: Exception, failed: list[str]) -> TierkeepError:
@@ -274,7 +280,7 @@ class _Offloaded:
     device: Any
 
 
-def _copied(tree: Any, back: bool = False) -> Any:
+def copied(tree: Any, back: bool = False) -> Any:
     """A copy with new containers and new tensors. Other values are shared. With `back`, returns the
     tensors of such a copy to their devices.
     """
@@ -289,30 +295,31 @@ def _copied(tree: Any, back: bool = False) -> Any:
     if isinstance(tree, dict):
         same = copy.copy(tree)
         for key, value in tree.items():
-            same[key] = _copied(value, back)
+            same[key] = copied(value, back)
         return same
     if type(tree) is list:
-        return tree.copy() if _tree.are_scalars(tree) else [_copied(one, back) for one in tree]
+        return tree.copy() if _tree.are_scalars(tree) else [copied(one, back) for one in tree]
     if type(tree) is tuple:
-        return tuple(_copied(one, back) for one in tree)
+        return tuple(copied(one, back) for one in tree)
     return tree
 
 
-def _state_of(live: Any) -> Any:
+def state_of(live: Any) -> Any:
+    """The current state of an object, also of one with `get_state`."""
     return (live if _tree.is_object(live) else _encoded.accessors(live) or live).state_dict()
 
 
-def _numbers(tree: Any) -> Any:
+def counters(tree: Any) -> Any:
     """Only the ints of a state, such as counters. Other values may not be comparable."""
     if isinstance(tree, dict):
-        return {key: _numbers(value) for key, value in tree.items()}
+        return {key: counters(value) for key, value in tree.items()}
     return tree if isinstance(tree, int) else None
 
 
 def _is_unchanged(row: Load) -> bool:
     """Whether an object that refuses even its old state still has it."""
     try:
-        return is_same(_state_of(row.live), row.old)
+        return is_same(state_of(row.live), row.old)
     except Exception:
         return False
 

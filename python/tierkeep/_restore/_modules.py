@@ -14,7 +14,7 @@ import functools
 from collections.abc import Collection
 from typing import Any
 
-from tierkeep._restore import _arguments
+from tierkeep._restore import _arguments, _nested
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
 from tierkeep._restore._differences import NOT_LIVE, NOT_SAVED
@@ -119,10 +119,8 @@ class ModulePlan:
         strict = context.differences.strict and included and not self._optional
         strict &= context.differences.strict_both or names <= current.keys()
 
-        def reload(old: Any) -> Any:
-            return _modules.load_module(live, old, current, False, where)
-
         if names:
+            reload = functools.partial(self._put, strict=False)
             load = functools.partial(self._load, strict)
             context.loads.add(Load(where, live, Stage.MODULE, load, current, reload, names=names))
 
@@ -157,10 +155,16 @@ class ModulePlan:
             return copies.sharded_like(saved, live, keys)
         return builder.make(saved, keys)
 
+    def _put(self, state: dict[str, Any], strict: bool) -> None:
+        def load(given: dict[str, Any]) -> None:
+            _modules.load_module(self._live, given, self._current, strict, place(self._keys))
+
+        _nested.load(self._context.loads, self._live, state, load)
+
     def _load(self, strict: bool) -> None:
         live, state = self._live, {key: make() for key, make in self._makes.items()}
         before = dict(live.named_parameters()) if self._code.loaders else {}
-        _modules.load_module(live, state, self._current, strict, place(self._keys))
+        self._put(state, strict)
         after = set(map(id, live.parameters()))
         for name, param in before.items():
             if id(param) not in after:

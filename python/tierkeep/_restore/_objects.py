@@ -41,7 +41,20 @@ class Objects:
         """Plans the object `live` at the path `keys`."""
         context, torch = self._context, _types.torch_if_imported()
         tree = saved.tree if isinstance(saved, _markers.Object) else saved
-        if torch is not None and isinstance(live, torch.nn.Module):
+        is_module = torch is not None and isinstance(live, torch.nn.Module)
+        if included and isinstance(tree, _markers.Pickle) and (is_module or tree is saved):
+            # `allow_pickle` names the type of this object, or that of its dict.
+            _arguments.load_with_undo(
+                context,
+                tree,
+                live,
+                keys,
+                load=_stateful.load,
+                stage=Stage.MODULE if is_module else stage_of(live),
+                now=live.state_dict(),
+                adapt=lambda value: value.state_dict() if tree is saved else value,
+            )
+        elif is_module:
             ModulePlan(context, live, keys).match(tree, included)
         elif isinstance(live, Trained):
             names = ModulePlan(context, live.model, keys, live.frozen).match(tree, included)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tierkeep import _jax
-from tierkeep._state import _markers, _types
+from tierkeep._state import _markers, _omegaconf, _types
 from tierkeep.errors import InvalidError
 
 
@@ -128,6 +128,8 @@ def encode(value: Any, in_node: bool = False) -> Any:
     """
     if _jax.is_key(value):
         return Key(_jax.key_impl(value), _jax.key_data(value))
+    if _omegaconf.is_config(value):
+        return _omegaconf.plain(value)
     if is_composite(value):
         return _of_tensor(value)
     if (found := accessors(value)) is not None:

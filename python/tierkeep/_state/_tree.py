@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from tierkeep import _jax
-from tierkeep._state import _types
+from tierkeep._state import _omegaconf, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep.errors import InvalidError
 
@@ -64,6 +64,8 @@ def children(live: Any) -> Children | None:
         return found
     if kind in SCALARS or live is _types.MISSING:
         return None
+    if _omegaconf.is_config(live):
+        return children(_omegaconf.plain(live))
     if isinstance(live, type) or is_tensor(live) or is_object(live):
         return None
     if isinstance(live, tuple) and len(names := getattr(live, "_fields", ())) == len(live):

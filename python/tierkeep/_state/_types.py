@@ -61,7 +61,7 @@ def plain_tensor_types() -> tuple[type, ...]:
 
 
 def library(name: str) -> Any:
-    """torch, numpy or ml_dtypes; imported if necessary, None if not installed.
+    """A library such as torch; imported if necessary, None if not installed.
 
     Only for reading, because a tensor that was saved from torch comes back as a torch tensor.
     """

@@ -24,7 +24,7 @@ from tierkeep._restore._merge import Gap
 from tierkeep._restore._plan import Plan, RestoreOptions
 from tierkeep._rng import Rng
 from tierkeep._settings._address import is_url
-from tierkeep._state import _encoded, _markers, _nnx, _tree, _types
+from tierkeep._state import _encoded, _markers, _nnx, _omegaconf, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._state._types import MISSING
 from tierkeep._tierkeep import Reader, join_path
@@ -288,7 +288,7 @@ class _Arranged:
         else:
             found = [keys for keys in found if len(keys) <= 2]
         if len(found) > 1:
-            how = f"rename={{{place(found[0])!r}: {join_path(at)!r}}}"
+            how = _matching.suggested_rename([place(one) for one in found if one], join_path(at))
             raise _matching.ambiguous(join_path(at), list(map(place, found)), how)
         return found[0] if found else None
 
@@ -350,6 +350,7 @@ class _Arranged:
         if live is not MISSING and (accessors := _encoded.accessors(live)) is not None:
             fields = {"type_name": "", "state": self._like(saved, accessors.state_dict(), keys)}
             return _markers.NamedTuple("tierkeep:State", fields)
+        live = _omegaconf.plain(live)
         below = _tree.children(live)
         if _nnx.is_variable(live) and not isinstance(saved, dict):
             saved = dict.fromkeys(_rows(below), saved)
@@ -362,8 +363,10 @@ class _Arranged:
         now = _rows(below)
         names = {str(key): key for key in now}
         rows = {names.get(str(key), key): value for key, value in _rows(saved).items()}
-        if isinstance(below, dict) or not _has_values(list(now.values())[len(rows) :]):
-            rows |= {key: MISSING for key in now if key not in rows}
+        absent = {key: value for key, value in now.items() if key not in rows}
+        is_shorter = rows.keys() == set(range(len(rows))) and _has_values(absent)
+        if isinstance(below, dict) or not is_shorter:
+            rows |= dict.fromkeys(absent, MISSING)
         rows = {k: self._like(v, now.get(k, MISSING), (*keys, k)) for k, v in rows.items()}
         return _container(saved if below is None else live, rows)
 

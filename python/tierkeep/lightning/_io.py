@@ -15,7 +15,7 @@ from tierkeep._notes import add_note
 from tierkeep._settings._address import is_url
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
-from tierkeep.lightning._state import without_code
+from tierkeep.lightning._state import with_configs, without_code
 from tierkeep.torch import _runs
 
 
@@ -145,8 +145,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
                 "the run, so move or copy both together)",
             )
             raise
-        moved: dict[str, Any] = _moved(checkpoint, map_location)
-        return moved
+        return with_configs(_moved(checkpoint, map_location))
 
     def remove_checkpoint(self, path: str | os.PathLike[str]) -> None:
         """Removes the file at `path`, and unpins its checkpoint, so that retention

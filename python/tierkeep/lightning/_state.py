@@ -13,12 +13,16 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
-from tierkeep._state import _tree
+from tierkeep._state import _omegaconf, _tree, _types
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host
 from tierkeep.torch._training import training_state, unwrapped
 
 logger = logging.getLogger("tierkeep")
+
+# The entry of a checkpoint that lists which hyperparameters were configs of OmegaConf. None stands
+# for all of them together.
+_CONFIGS = "tierkeep_configs"
 
 # Strategies that keep state outside the module's own tensors and the optimizers.
 _REFUSED = {
@@ -103,7 +107,11 @@ class LightningState:
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
-        connector._loaded_checkpoint = {**model, **tree, "optimizer_states": optimizers}
+        connector._loaded_checkpoint = {
+            **model,
+            **with_configs(tree),
+            "optimizer_states": optimizers,
+        }
         try:
             trainer.lightning_module.on_load_checkpoint(connector._loaded_checkpoint)
             connector.restore_datamodule()
@@ -157,15 +165,34 @@ def without_code(
     A resume does not need them, and a training must not fail at its first save because of one.
     """
     kept = dict(checkpoint)
+    configs: list[tuple[str, str | None]] = []
     for owner in ("", "datamodule_"):
         given = kept.pop(f"{owner}hyper_parameters", None)
         if isinstance(given, dict):
-            kept[f"{owner}hyper_parameters"] = _storable(given, owner, allow_pickle, warned)
-        elif given is not None:  # A tree of omegaconf, and the name of its type.
-            both = {name: kept.pop(f"{owner}{name}", None) for name in ("hparams_type",)}
-            both = _storable({"hyper_parameters": given, **both}, owner, allow_pickle, warned)
-            kept.update({f"{owner}{name}": value for name, value in both.items()})
-    return kept
+            kept[f"{owner}hyper_parameters"] = given = _storable(given, owner, allow_pickle, warned)
+            configs += [(owner, name) for name in given if _omegaconf.is_config(given[name])]
+        elif given is not None:  # A tree of omegaconf, and its class.
+            kept.pop(f"{owner}hparams_type", None)
+            if _storable({"hyper_parameters": given}, owner, allow_pickle, warned):
+                kept[f"{owner}hyper_parameters"] = given
+                configs += [(owner, None)] if _omegaconf.is_config(given) else []
+    return {**kept, _CONFIGS: configs} if configs else kept
+
+
+def with_configs(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Turns the hyperparameters that were configs of OmegaConf into configs again, in place."""
+    configs = checkpoint.pop(_CONFIGS, ())
+    if (library := _types.library("omegaconf") if configs else None) is None:
+        return checkpoint
+    for owner, name in configs:
+        parent, key = checkpoint, f"{owner}hyper_parameters"
+        if name is not None:
+            parent, key = checkpoint[key], name
+        if not _omegaconf.is_config(parent[key]):
+            parent[key] = library.OmegaConf.create(parent[key], flags={"allow_objects": True})
+        if name is None:
+            checkpoint[f"{owner}hparams_type"] = type(parent[key])
+    return checkpoint
 
 
 def _storable(
