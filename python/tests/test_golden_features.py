@@ -1,4 +1,4 @@
-"""Runs that commit 68616a9 wrote still open: ranges, a summary, late metrics and parity.
+"""Runs that earlier releases wrote still open, with each feature that came after format 1.
 
 Each test first checks that its run really has the feature. `golden/write_features.py` wrote them.
 """
@@ -14,18 +14,27 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import folder_jobs
 import numpy as np
 import pytest
 from golden.write_features import (
+    ARRAY_PICKLES,
     ATTEMPTS,
     COMMAND,
     MANY_RANKS,
     NODES,
     PARITY_RANKS,
     cluster,
+    folder_step,
+    large_values,
     parity_job,
+    save_folder_step,
     state,
 )
+from lab import lab
+from lab_jobs import needs_lab
+from same import same
+from test_disk_replicas import run_job
 
 import tierkeep
 
@@ -34,7 +43,8 @@ pytestmark = pytest.mark.usefixtures("ram")
 
 def unpack(name: str, folder: Path) -> Path:
     """Returns the run's directory."""
-    with tarfile.open(Path(__file__).parent / "golden" / "68616a9" / f"{name}.tar.xz") as archive:
+    (file,) = Path(__file__).parent.glob(f"golden/*/{name}.tar.xz")
+    with tarfile.open(file) as archive:
         # Debian 12's Python has no filters.
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)
         archive.extractall(folder)
@@ -124,3 +134,54 @@ def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: 
         job = parity_job(run, sockets, "6" * 32)
         with ThreadPoolExecutor(PARITY_RANKS) as pool:
             list(pool.map(resume, range(PARITY_RANKS)))
+
+
+def test_stored_packed_values_and_pickled_arrays_are_readable(tmp_path: Path) -> None:
+    run = unpack("packed", tmp_path)
+    (manifest,) = [file.read_text() for file in run.glob("0*/*/rank-*.json")]
+    assert (manifest.count('{"packed":'), manifest.count('{"pickle":')) == (4, 1)
+    for name in ("ls", "inspect", "verify"):
+        command(name, run)
+    assert same(tierkeep.load(run, allow_pickle=ARRAY_PICKLES), large_values())
+    live = dict.fromkeys(large_values()) | {"array": (array := np.zeros(3, np.int64))}
+    with tierkeep.Checkpointer(run, allow_pickle=ARRAY_PICKLES) as ckpt:
+        ckpt.restore(live)
+    assert same(live, large_values()) and live["array"] is array
+
+
+def test_stored_timeline_is_reported_and_continued(tmp_path: Path) -> None:
+    run = unpack("timeline", tmp_path)
+    assert records(run, "_timeline/*.json")
+    released = json.loads((tmp_path / "report.json").read_text())["seconds"]
+    seconds = json.loads(command("report", run, "--json"))["seconds"]
+    assert {key: seconds[key] for key in released} == pytest.approx(released)
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert_resumes(ckpt, 0, 40)
+        ckpt.save(41, state(0, 41))
+    starts = json.loads(command("report", run, "--json"))["starts"]
+    found = [(start["resumed_step"], start["steps_lost"], start["last_step"]) for start in starts]
+    assert found == [(None, None, 27), (20, 7, 40), (40, 0, 41)]
+
+
+@pytest.mark.parametrize("folder", ["out", "empty"])
+def test_stored_folder_run_is_restored_and_continued(tmp_path: Path, folder: str) -> None:
+    run = unpack("folder", tmp_path)
+    command("verify", run)
+    command("restore", run, "--step=1", "--to", tmp_path / "first")
+    assert folder_jobs.read(tmp_path / "first") == folder_step(1)
+    assert save_folder_step(run, tmp_path / folder, 3) == "step-2"
+    assert folder_jobs.read(tmp_path / folder).items() >= folder_step(2).items()
+    assert not folder_jobs.aside(tmp_path / folder)
+    assert folder_jobs.saved_steps(run) == [2, 3]
+
+
+@pytest.mark.system
+def test_stored_disk_replicas_replace_a_lost_node(tmp_path: Path) -> None:
+    needs_lab()
+    unpack("disk_replicas", tmp_path)
+    assert len(records(tmp_path, "n*/_replicas/record.json")) == 3
+    assert len(records(tmp_path, f"n*/{1:020}/*/rank-000000.json")) == 2
+    with lab(3) as made:
+        for node in made.nodes[1:]:
+            shutil.copytree(tmp_path / node.name, node.root / "disk/run", symlinks=True)
+        run_job(made.nodes, "roll back")

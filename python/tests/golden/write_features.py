@@ -1,14 +1,16 @@
 """Writes runs with the features that came after format 1, with the release that is installed.
 
-    python write_features.py FOLDER [RUN...]
+    PYTHONPATH=python/tests python -m golden.write_features FOLDER [RUN...]
 
-`68616a9/` has what that commit wrote. Never write it again: later releases must open it as it is.
+A folder has the name of the commit whose wheel wrote it. Never write it again: later releases must
+open it as it is.
 Each run is an archive, because git stores no empty folders or hard links, and one run has
 thousands of files.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import json
 import os
@@ -24,7 +26,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import folder_jobs
 import numpy as np
+from lab import lab
+from test_disk_replicas import run_job
 
 import tierkeep
 
@@ -37,6 +42,7 @@ ATTEMPTS = 70
 NODES = ("n0", "n1", "n2")
 #: Two on each node. With one small shard on each, a row of parity would be a plain copy.
 PARITY_RANKS = 6
+ARRAY_PICKLES = ("numpy:ndarray", "numpy:dtype", "numpy._core.multiarray:_reconstruct")
 
 
 def state(rank: int, step: int) -> dict[str, Any]:
@@ -166,6 +172,65 @@ def write_parity(out: Path, ram: Path) -> None:
         shutil.copytree(directory, out / node, symlinks=True, ignore=of_path)
 
 
+def large_values() -> dict[str, Any]:
+    """Four values that are too large for a manifest, with each type that can be packed."""
+    blob = bytes(range(256)) * 1200
+    items: list[Any] = [None, True, False, -1, 2**31, -(2**63), 7**99, -0.0, 1j, "é\udc80", (1,)]
+    items += [{3}, frozenset({4}), collections.OrderedDict(b=2, a=1), collections.Counter("aab")]
+    items += [collections.deque([1], 5), collections.defaultdict(list, a=[1]), blob, *range(64)]
+    large = {"bytes": blob, "str": "é" * 300_000, "list": items, "dict": dict(enumerate(items))}
+    return large | {"array": np.arange(3, dtype=np.int64)}
+
+
+def write_packed(out: Path, ram: Path) -> None:
+    """Commit 295e7d79 also pickles the array, because its type is allowed."""
+    with tierkeep.Checkpointer(
+        out / "run", ram_dir=ram, agent=False, allow_pickle=ARRAY_PICKLES
+    ) as ckpt:
+        ckpt.save(1, large_values())
+
+
+def write_timeline(out: Path, ram: Path) -> None:
+    """Two starts, of which the first loses seven steps, and the release's report of them."""
+    for first, last in ((1, 27), (21, 40)):
+        with tierkeep.Checkpointer(out / "run", ram_dir=ram, agent=False, every=10) as ckpt:
+            ckpt.restore(state(0, 0))
+            for step in range(first, last + 1):
+                ckpt.step(step, state(0, step))
+                ckpt.wait_all()
+    (out / "report.json").write_text(folder_jobs.tierkeep("report", out / "run", "--json"))
+
+
+def folder_step(step: int) -> dict[str, str]:
+    """The files that a trainer writes for a step."""
+    return folder_jobs.step(step, **{"weights": f"\0\xff{step}" * 99, "rank 0/é.json": "{}"})
+
+
+def save_folder_step(run: Path, folder: Path, step: int, **variables: str) -> str:
+    """Writes one step under `tierkeep run`. Returns the step that it resumed from."""
+    wrapper = folder_jobs.Wrapper(run, folder, *folder_jobs.DONE, **variables)
+    resumed = wrapper.started()
+    folder_jobs.write(folder, folder_step(step))
+    folder_jobs.end(wrapper)
+    return resumed
+
+
+def write_folder(out: Path, ram: Path) -> None:
+    """A run of `tierkeep run`, and the trainer's folder."""
+    for step in (1, 2):
+        save_folder_step(out / "run", out / "out", step, TIERKEEP_RAM_DIR=str(ram))
+
+
+def write_disk_replicas(out: Path, ram: Path) -> None:
+    """The disks of three nodes, with step 3 and the pinned step 1. Needs root."""
+    with lab(3) as made:
+        run_job(made.nodes, "train")
+        for node in made.nodes:
+            node.kill()
+        for node in made.nodes:
+            shutil.copytree(node.root / "disk/run", out / node.name, symlinks=True)
+
+
 def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.uname = member.gname = ""
@@ -177,6 +242,10 @@ WRITERS = {
     "summary": write_summary,
     "late_metrics": write_late_metrics,
     "parity": write_parity,
+    "packed": write_packed,
+    "timeline": write_timeline,
+    "folder": write_folder,
+    "disk_replicas": write_disk_replicas,
 }
 
 if __name__ == "__main__":
