@@ -32,6 +32,9 @@
 ##                 NODES=10000 simulates large jobs (docs/simulation.md)
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
+##   make test-released
+##                 the last release's tests of the public API, taken from git, against this build
+##   make semver   compare the Rust API with that of the releases
 ##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/testing.md)
 ##   make soak     train and save for an hour, and draw memory, descriptors and threads
 ##   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
@@ -110,8 +113,8 @@ DOCS_VENV := build/docs-venv
 MKDOCS := $(DOCS_VENV)/bin/mkdocs
 REPORTS := build/reports
 CONSTRAINTS := python/constraints.txt
-# The release whose Rust API must keep working.
-RELEASED := 68616a9
+# The releases whose API must keep working, oldest first.
+RELEASED := 68616a9 295e7d79
 
 # Without stored bytecode, every process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -174,7 +177,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
-	semver sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
+	semver test-released sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
 	lab lab-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
@@ -435,14 +438,20 @@ test-long: $(TOOLS)
 	@seed=$(if $(filter file,$(origin TIERKEEP_TEST_SEED)),$$(od -An -N3 -tu4 /dev/urandom | tr -d ' '),$(TIERKEEP_TEST_SEED)); \
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
-		system-tools semver long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
+		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
 		test-packages test-arm
 
 semver:
 	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \
 		cargo install --locked --debug --root build/semver cargo-semver-checks; }
-	build/semver/bin/cargo-semver-checks semver-checks --baseline-rev $(RELEASED) --release-type minor \
-		--package tierkeep --package tierkeep-agent --package tierkeep-proto
+	for release in $(RELEASED); do \
+		build/semver/bin/cargo-semver-checks semver-checks --baseline-rev $$release --release-type minor \
+			--package tierkeep --package tierkeep-agent --package tierkeep-proto || exit 1; \
+	done
+
+test-released: $(SETUP) develop
+	$(BIN)/python python/tests/released.py $(lastword $(RELEASED)) --numprocesses 3 --dist loadfile \
+		--junitxml $(abspath $(REPORTS))/python-released.xml $(PYTEST_ARGS)
 
 long-rust: system-tools
 	@export NEXTEST_PROFILE=long TIERKEEP_KILL_TRIALS=1000 TIERKEEP_AGENT_KILLS=300 TIERKEEP_OBJECT_KILLS=300 \

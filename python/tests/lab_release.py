@@ -1,4 +1,4 @@
-"""Builds the `tierkeep` command of the last release from git's history, and prints its path.
+"""Builds the `tierkeep` command of the first release from git's history, and prints its path.
 
     python python/tests/lab_release.py
 
@@ -25,17 +25,22 @@ CHEAPEST = {
 }
 
 
-def build(command: Path) -> None:
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+def extract(commit: str, source: Path) -> None:
+    """Writes the files of a commit into the folder `source`."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
         sys.exit(
-            f"error: git has no commit {COMMIT[:7]} here: {archive.stderr.decode().strip()}\n"
+            f"error: git has no commit {commit[:7]} here: {archive.stderr.decode().strip()}\n"
             "hint: a shallow clone gets it with `git fetch --unshallow`"
         )
-    source = command.with_name("source")
     source.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
-    print("building the last release: some minutes, once", file=sys.stderr)
+
+
+def build(command: Path) -> None:
+    source = command.with_name("source")
+    extract(COMMIT, source)
+    print("building the first release: some minutes, once", file=sys.stderr)
     subprocess.run(
         ["cargo", "build", "--locked", "--package", "tierkeep-agent", "--target-dir", "target"],
         cwd=source,

@@ -1,0 +1,76 @@
+"""Runs the tests of a release, taken from git, against the build that is installed.
+
+    python python/tests/released.py COMMIT [test_FILE.py ...] [ARGUMENTS FOR PYTEST]
+
+These are its tests of one machine and of the trainers' adapters. In that run, this file is also a
+pytest plugin, which expects the tests in `DIFFERENCES` to fail.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from lab_release import ROOT, extract
+
+#: Tests of the last release that fail on purpose, by the beginning of their name. A program whose
+#: result was right must keep working, so that is never a reason. Empty this at each release.
+DIFFERENCES = {
+    "test_export_refuses_a_model_that_does_not_match_its_config[value_head": (
+        "an added head is exported with a warning, instead of being refused"
+    ),
+}
+
+#: These check the release's repository and test tools, and not the installed package.
+OF_THE_REPOSITORY = {
+    "test_docs",
+    "test_fork_server",
+    "test_reference",
+    "test_release",
+    "test_tiers",
+}
+#: These call or replace private code throughout.
+OF_PRIVATE_CODE = {
+    "test_cuda", "test_cuda_simulated", "test_fuzz_weights", "test_jax_devices", "test_job_name",
+    "test_launchers", "test_restart_costs", "test_shard_sums", "test_stager",
+}  # fmt: skip
+#: These are in the system tier only because they are slow.
+OF_TRAINERS = {
+    "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
+    "test_orbax", "test_torch_checkpointing",
+}  # fmt: skip
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    for test, reason in DIFFERENCES.items():
+        if item.name.startswith(test):
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+
+
+def public_files(tests: Path) -> list[str]:
+    tier_of_file = runpy.run_path(str(tests / "tiers.py"))["tier_of_file"]
+    names = {file.stem for file in tests.glob("test_*.py") if tier_of_file(file) == "default"}
+    names = (names | OF_TRAINERS) - OF_THE_REPOSITORY - OF_PRIVATE_CODE
+    return [f"{name}.py" for name in sorted(names)]
+
+
+def main(commit: str, *arguments: str) -> int:
+    source = ROOT / "build" / "released"
+    shutil.rmtree(source, ignore_errors=True)
+    extract(commit, source)
+    tests = source / "python" / "tests"
+    for name in ("released.py", "lab_release.py"):
+        shutil.copy(Path(__file__).with_name(name), tests)
+    has_files = any(word.partition("::")[0].endswith(".py") for word in arguments)
+    command = [sys.executable, "-m", "pytest", "-p", "released", "-m", "not system and not long"]
+    command += [*arguments, *([] if has_files else public_files(tests))]
+    return subprocess.call(command, cwd=tests, env=os.environ | {"PYTHONPATH": str(tests)})
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
