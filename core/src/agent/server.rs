@@ -478,8 +478,9 @@ impl NodeState {
         }
     }
 
-    /// From now on, this thread accesses files as the run's user.
+    /// From now on, this thread accesses files as the run's user. Fails if the agent does not serve the run.
     fn act_as(&self, location: &RunLocation) -> Result<()> {
+        self.job.iter().try_for_each(|job| job.check(&location.destination))?;
         let (uid, gid, groups) = (location.uid, location.gid, location.groups.clone());
         self.users.act_as(&UserIds { uid, gid, groups })
     }

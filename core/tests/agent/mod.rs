@@ -6,6 +6,7 @@
 mod clock;
 mod invalid_requests;
 mod memory;
+mod own_run;
 mod restarts;
 mod round_trip;
 mod runs;

@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - It touches no other run, and no other agent recovers its run while it is alive.
+//! - It touches no other run, whether a trainer, a reader or a peer asks. So the job's key opens only this one.
+//! - No other agent recovers its run while it is alive.
 //! - At its end it frees memory only as an idle agent would, so the last copy of a step stays.
 
 use std::{
@@ -17,14 +18,17 @@ use std::{
     time::Duration,
 };
 
-use super::{AgentServer, NodeState, Settings};
+use tierkeep_proto::peer::request::Ask;
+
+use super::{AgentServer, NodeState, Settings, readers::is_of_run};
 use crate::{
+    agent::protocol::query::Query,
     catalog::{
         nodes::ROSTER,
         survey::{InBucket, in_bucket, survey},
     },
-    cluster::parity,
-    config::{self, Config, bucket::Bucket, job::agent_lock},
+    cluster::{RunLocation, parity, relay::HEALTH},
+    config::{self, Config, bucket::Bucket, job::agent_lock, real},
     error::{Context, Error, Result},
     tier::{Tier, disk::DiskTier, memory::MemoryTier},
     util::{
@@ -38,6 +42,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct JobRun {
     pub(super) ram_dir: PathBuf,
+    destination: PathBuf,
     home: PathBuf,
     /// The bucket of the last trainer.
     bucket: Mutex<Option<Bucket>>,
@@ -57,17 +62,35 @@ pub struct JobWork {
 }
 
 impl JobRun {
-    /// Refuses a trainer of another run.
-    pub(super) fn admit(&self, config: &Config) -> Result<()> {
-        if config.ram_dir() != self.ram_dir {
-            return Err(Error::invalid(format!(
-                "another job has started this agent for itself, so it does not serve {}: leave out \
-                 agent= and TIERKEEP_AGENT",
-                config.destination.display()
-            )));
+    /// Refuses every other run.
+    pub(super) fn check(&self, destination: &Path) -> Result<()> {
+        if destination == self.destination || real(destination) == real(&self.destination) {
+            return Ok(());
         }
+        Err(not_served(destination))
+    }
+
+    pub(super) fn admit(&self, config: &Config) -> Result<()> {
+        self.check(&config.destination)?;
         locked(&self.bucket).clone_from(&config.bucket);
         Ok(())
+    }
+
+    /// Keeps the request of a peer or a reader inside the run.
+    pub(super) fn confine(&self, location: &mut RunLocation, ask: Option<&Ask>) -> Result<()> {
+        if !ask.is_some_and(is_about_node) {
+            self.check(&location.destination)?;
+        }
+        // A link in the sender's path could lead elsewhere a moment later.
+        location.destination.clone_from(&self.destination);
+        let files = match ask {
+            Some(Ask::Look(look)) => &look.files[..],
+            Some(Ask::Open(open)) => std::slice::from_ref(&open.name),
+            _ => &[],
+        };
+        // The folder may also contain other runs, whose names cannot start with `_`.
+        let foreign = files.iter().find(|name| !name.starts_with('_') && !is_of_run(name));
+        foreign.map_or(Ok(()), |name| Err(not_served(&self.destination.join(name))))
     }
 
     fn holds_steps(&self) -> Result<bool> {
@@ -86,6 +109,23 @@ impl JobRun {
         let clock: SharedClock = Arc::new(SystemClock);
         Ok(in_bucket(&*bucket.open(&clock)?, &last, &[])? == InBucket::Sealed)
     }
+}
+
+/// Whether the run that the request names is only a placeholder.
+fn is_about_node(ask: &Ask) -> bool {
+    match ask {
+        Ask::Relay(relay) => relay.request.iter().flat_map(|it| &it.ask).any(is_about_node),
+        Ask::Decide(decide) => decide.name == HEALTH && decide.text.is_some(),
+        _ => matches!(Query::of(ask), Some(Ok(Query::Runs { .. }))),
+    }
+}
+
+fn not_served(path: &Path) -> Error {
+    Error::invalid(format!(
+        "another job has started this agent for itself, so it does not serve {}: leave out agent= \
+         and TIERKEEP_AGENT",
+        path.display()
+    ))
 }
 
 impl NodeState {
@@ -120,6 +160,7 @@ impl AgentServer {
     ) -> Result<(Arc<Self>, UnixListener)> {
         let job = JobRun {
             ram_dir: config::ram_dir(&settings.ram_root, destination),
+            destination: destination.into(),
             home: config::home(&settings.ram_root, destination),
             bucket: Mutex::default(),
             is_over: AtomicBool::new(false),

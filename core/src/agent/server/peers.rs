@@ -203,7 +203,10 @@ impl PeerService {
                  tierkeep on all nodes",
             )
         })?;
-        let location = RunLocation::of(location)?;
+        let mut location = RunLocation::of(location)?;
+        if let Some(job) = &self.job {
+            job.confine(&mut location, request.ask.as_ref())?;
+        }
         if let Some(query) = request.ask.as_ref().and_then(Query::of) {
             return self.answer_query(&location, query?);
         }

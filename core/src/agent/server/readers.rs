@@ -240,7 +240,7 @@ impl Connection {
 }
 
 /// Whether tierkeep writes files of this name. Other files on other nodes are not served to readers.
-fn is_of_run(name: &str) -> bool {
+pub(super) fn is_of_run(name: &str) -> bool {
     let dir = name.split('/').next().unwrap_or(name);
     [ATTEMPTS, BAD, ROSTER, PARITY, NOTES, TIMELINE].contains(&dir) || parse_step_dir(dir).is_some()
 }
