@@ -22,6 +22,7 @@ use tierkeep::{
     util::{
         clock::{Clock, Deadline, SystemClock},
         files::write_note,
+        text::shell_word,
     },
 };
 
@@ -67,9 +68,10 @@ impl Watcher<'_> {
             {
                 if deadline.left(&SystemClock).is_none() {
                     return Err(failure(format!(
-                        "{0} is in use by another `tierkeep run`, or by a command that has \
-                         outlived one: end that (`fuser {0}` lists it), or give another --folder",
-                        path.display()
+                        "{} is in use by another `tierkeep run`, or by a command that has \
+                         outlived one: end that (`fuser {}` lists it), or give another --folder",
+                        path.display(),
+                        shell_word(path)
                     )));
                 }
                 SystemClock.pause(Duration::from_millis(20));

@@ -27,7 +27,7 @@ pub(super) fn relabel(dir: &Path, wanted: &str) {
             "could not give {} the SELinux type {wanted} ({e}), so trainers in containers may be \
              unable to save: run `chcon -R -t {wanted} {}` on this node",
             dir.display(),
-            dir.display()
+            tierkeep::util::text::shell_word(dir)
         ),
     }
 }

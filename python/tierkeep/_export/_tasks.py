@@ -84,7 +84,8 @@ def _write(task: dict[str, Any]) -> None:
         print(json.dumps(data, indent=2))
     else:
         what = "the merged model" if is_model else f"the state for {task['kind']}"
-        line = f"step {task['step']} of attempt {task['attempt']}: {what} written to {task['to']}"
+        to = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in task["to"])
+        line = f"step {task['step']} of attempt {task['attempt']}: {what} written to {to}"
         print(line, *(files if is_model else ()), sep="\n  ")
 
 

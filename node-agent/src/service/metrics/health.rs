@@ -62,9 +62,7 @@ pub(super) fn family<'a, T: EncodeGaugeValue>(
         unique.entry(labels).or_insert(value);
     }
     let mut to = to.encode_descriptor(name, help, None, MetricType::Gauge)?;
-    let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     for (labels, value) in unique {
-        let labels: Vec<_> = labels.into_iter().map(|(key, text)| (key, escaped(text))).collect();
         to.encode_family(&labels)?.encode_gauge(&value)?;
     }
     Ok(())
