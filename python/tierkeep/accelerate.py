@@ -12,8 +12,8 @@
 `Keeper` replaces `accelerator.save_state` and `load_state`, and saves the same: models, optimizers,
 schedulers, the gradient scaler, the objects of `register_for_checkpointing`, loaders, the random
 numbers of each rank, and the count of gradient accumulation. Each rank copies its own state into
-RAM once. Nothing is gathered or pickled, and no rank waits for another. (The only collective is
-that of `Checkpointer` at the start, which gives all ranks one id.)
+RAM once. Nothing is gathered or pickled, and no rank waits for another. (Only at the start do
+they meet, in the store of the process group.)
 
 Functions that a script has given to `register_save_state_pre_hook` write files, often an average of
 the weights. `Keeper` calls them at each save with a temporary directory, and stores their files in

@@ -24,8 +24,8 @@ where the Trainer draws the order of the rows. So the run resumes bit for bit, w
 if rows are made with random numbers of the process itself, one or two of them were fetched before
 the save, as in the Trainer's own resume.
 
-Collectives: one small broadcast at the start tells all ranks which of the Trainer's own checkpoints
-the first rank sees. (Another one is that of `Checkpointer`, for the id of the start.) `newest`
+No collective is called. At the start, all ranks learn through the store of the process group which
+of the Trainer's own checkpoints the first rank sees. `newest`
 begins the attempt, because nodes with directories of their own know only then which checkpoints of
 the run are complete. All ranks follow this one decision.
 """
@@ -55,6 +55,7 @@ from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ranks
+from tierkeep._settings._broadcast import broadcast
 from tierkeep._tierkeep import Found
 from tierkeep.errors import InvalidError
 
@@ -164,9 +165,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if group is not None and ckpt.world_size > 1:
             # Each node may have an `output_dir` of its own, so all ranks use
             # what the first rank sees.
-            broadcast: list[Any] = [theirs]
-            group.broadcast_object_list(broadcast, src=0)
-            [theirs] = broadcast
+            theirs = broadcast(group, "trainer", theirs)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         self._found = found = driver(ckpt).find()
         if theirs is not None and theirs[0] > _step_of(found):

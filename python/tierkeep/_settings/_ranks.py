@@ -18,6 +18,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._settings import _launchers
+from tierkeep._settings._broadcast import broadcast
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -112,8 +113,6 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
     """An id of this start of the job, the same on all ranks. Needs a process group or the store of
     JAX's coordinator to send it; returns None without one.
 
-    This is the only collective operation of a Checkpointer, at its construction.
-
     tierkeep does not make an id from a launcher's restart counter, though some are available. A
     rank that has an id joins the attempt with this id even if rank 0 is dead, so two starts with
     one id would be mixed. And no counter changes whenever a process starts again. JobSet's label
@@ -129,11 +128,8 @@ def shared_attempt_id(ranks: Ranks) -> str | None:
         return _jax.shared(name, uuid.uuid4().hex if ranks.rank == 0 else None)
     if ranks.world_size == 1 or ranks.source != "torch.distributed":
         return None
-    group = distributed()
-    drawn = [uuid.uuid4().hex if ranks.rank == 0 else None]
     with warning_if_late(ranks):
-        group.broadcast_object_list(drawn, src=0)
-    return drawn[0]
+        return str(broadcast(distributed(), "attempt", uuid.uuid4().hex))
 
 
 @contextlib.contextmanager

@@ -45,7 +45,9 @@ def summarize(tensor: Any, step: int | None) -> tuple[int, Any]:
             totals[1:][is_here] = values.view(torch.int32).long()
     for dim, placement in enumerate(tensor.placements if sharded else ()):
         if not placement.is_replicate():
-            totals = totals.to(tensor.device_mesh.device_type)
+            # The current device may be another rank's. An offloaded shard is on the CPU.
+            kind, own = tensor.device_mesh.device_type, tensor.to_local().device
+            totals = totals.to(own if own.type == kind else kind)
             torch.distributed.all_reduce(totals, group=tensor.device_mesh.get_group(dim))
     return int(totals[0]), totals[1:].cpu().int().view(torch.float32)
 

@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from tierkeep._checkpointer import driver
+from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
@@ -305,9 +306,7 @@ def _shared_start() -> str | None:
     """
     global _start
     if _start is None and dist.get_world_size() > 1:
-        drawn = [uuid.uuid4().hex if dist.get_rank() == 0 else None]
-        dist.broadcast_object_list(drawn, src=0)
-        _start = drawn[0]
+        _start = broadcast(dist, "dcp", uuid.uuid4().hex)
     return _start
 
 

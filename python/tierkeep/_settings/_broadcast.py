@@ -1,0 +1,90 @@
+"""Sends a small value from rank 0 to all ranks, through the store of torch's process group.
+
+A collective would use the current GPU, which is the same on all ranks of a script that never calls
+`torch.cuda.set_device`.
+
+torchrun keeps its store when it restarts the ranks, so a value in it may be a dead process's. Each
+rank therefore draws a ticket, and reads the value only after rank 0 has served that ticket.
+
+# Invariants
+
+- A rank gets the value of this call, wherever earlier processes were killed.
+- Rank 0 returns after all ranks have read it, because its process may host the store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+from tierkeep.errors import DeadlineError
+
+#: The default timeout of a collective. A store with a longer one extends it.
+_WAIT_SECONDS = 1800.0
+#: All ranks together poll the store at most this often.
+_POLLS_PER_SECOND = 10_000
+
+#: The id of the last value, by key and rank. Rank 0 may still be sending it to slower ranks.
+_received: dict[tuple[str, int], str] = {}
+
+
+class MissingRankError(DeadlineError, RuntimeError):
+    """A rank did not come. Released programs catch this as torch's `RuntimeError`."""
+
+
+def broadcast(dist: Any, topic: str, value: Any = None) -> Any:
+    """Returns rank 0's `value`, which must be JSON. All ranks of `dist`, the module
+    `torch.distributed`, must call this. Threads that run at once need different topics.
+    """
+    if dist.get_backend() in ("mpi", "fake"):  # These have no store, and send from the CPU.
+        dist.broadcast_object_list(values := [value], src=0)
+        return values[0]
+    store, key = dist.distributed_c10d._get_default_store(), f"tierkeep/{topic}"
+    if dist.get_rank() != 0:
+        return _receive(store, key, dist.get_rank(), dist.get_world_size())
+    _send(store, key, value, dist.get_world_size())
+    return value
+
+
+def barrier(dist: Any, topic: str) -> None:
+    """Rank 0 sends the second value only after all ranks have read the first."""
+    for _ in range(2):
+        broadcast(dist, topic)
+
+
+def _send(store: Any, key: str, value: Any, size: int) -> None:
+    name = uuid.uuid4().hex
+    store.set(f"{key}/value", json.dumps([name, value]))
+    served = store.add(f"{key}/served", 0)
+    for _ in _polls(store, size, "the other ranks"):
+        served = store.add(f"{key}/served", store.add(f"{key}/tickets", 0) - served)
+        if store.add(f"{key}/read/{name}", 0) >= size - 1:
+            return
+
+
+def _receive(store: Any, key: str, rank: int, size: int) -> Any:
+    ticket = store.add(f"{key}/tickets", 1)
+    for _ in _polls(store, size, "rank 0"):
+        if store.add(f"{key}/served", 0) >= ticket:
+            name, value = json.loads(store.get(f"{key}/value"))
+            if name != _received.get((key, rank)):
+                break
+    _received[key, rank] = name
+    with contextlib.suppress(RuntimeError):  # Rank 0 may exit as soon as it sees this.
+        store.add(f"{key}/read/{name}", 1)
+    return value
+
+
+def _polls(store: Any, size: int, awaited: str) -> Iterator[None]:
+    begun, seconds = time.monotonic(), max(_WAIT_SECONDS, store.timeout.total_seconds())
+    while (waited := time.monotonic() - begun) < seconds:
+        yield
+        time.sleep(min(waited / 10, 0.2) + size / _POLLS_PER_SECOND)
+    raise MissingRankError(
+        f"tierkeep has waited {seconds:g} s for {awaited}. Every rank must create its Checkpointer "
+        "and resume, also with ranks=[0]"
+    )
