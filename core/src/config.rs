@@ -29,7 +29,10 @@ use crate::{
     ids::Id,
     state::replicated::Rule,
     tier::object::address::is_url,
-    util::env::{at_home, number, variable, word},
+    util::{
+        env::{self, number, variable, word},
+        parse::absolute_path,
+    },
 };
 
 /// The directory of a run's records inside its RAM directory, for runs without a disk.
@@ -143,7 +146,7 @@ impl Config {
             destination,
             agent: None,
             token_file: crate::config::token_file(),
-            ram_root: default_ram_root(),
+            ram_root: absolute_path(default_ram_root())?,
             ram_bytes_max: ram_bytes_max()?,
             rank: 0,
             world: 1,
@@ -361,8 +364,15 @@ pub fn ram_bytes_max() -> Result<Option<u64>> {
     size("TIERKEEP_RAM_BYTES_MAX")
 }
 
-/// The full path for a path that a user typed. As in a shell, `~/x` is in the home directory. Release 0.1
-/// treated `~` as a directory's name; if such a directory exists, it is still used.
+/// The RAM tier that a reader looks at: `given`, or else the default.
+#[doc(hidden)]
+#[must_use]
+pub fn ram_root(given: Option<&Path>) -> PathBuf {
+    let root = given.map_or_else(default_ram_root, Into::into);
+    absolute_path(&root).unwrap_or(root)
+}
+
+/// The URL or the full path of the run that a user has named.
 ///
 /// # Errors
 /// The path is empty, or there is no home directory.
@@ -378,7 +388,7 @@ pub(crate) fn absolute(path: &Path) -> Result<PathBuf> {
     if let Some(url) = path.to_str().filter(|text| is_url(text)) {
         return Ok(url.trim_end_matches('/').into());
     }
-    run_of(at_home(path)?)
+    run_of(absolute_path(path)?)
 }
 
 /// If `path` is the directory of a step and the only step of its run, returns the run's directory. So a user
@@ -427,6 +437,6 @@ const FILE: &str = "/var/run/secrets/tierkeep/token";
 /// `TIERKEEP_TOKEN_FILE`, or the default token file if that exists.
 #[must_use]
 pub fn token_file() -> Option<PathBuf> {
-    let named = std::env::var_os("TIERKEEP_TOKEN_FILE").filter(|value| !value.is_empty());
-    named.map(PathBuf::from).or_else(|| Some(FILE.into()).filter(|path: &PathBuf| path.exists()))
+    env::path("TIERKEEP_TOKEN_FILE")
+        .or_else(|| Some(FILE.into()).filter(|path: &PathBuf| path.exists()))
 }

@@ -15,8 +15,9 @@ pub(crate) use self::{
     agent::{AgentArgs, KEYS},
     folder::{FolderJob, Put, Run},
     rehearse::Rehearse,
-    values::{Float, SelfTest, StateFormat},
+    values::{Float, SelfTest, StateFormat, time},
 };
+use values::path;
 
 const EXIT_CODES: &str = "\
 Results go to stdout (as JSON with --json, with stable keys), messages to stderr.
@@ -151,7 +152,7 @@ pub(crate) struct Report {
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// Write one self-contained page with a timeline, to FILE or else to stdout
-    #[arg(long, value_name = "FILE", conflicts_with = "json")]
+    #[arg(long, value_name = "FILE", conflicts_with = "json", value_parser = path())]
     pub(crate) html: Option<Option<PathBuf>>,
 }
 
@@ -168,7 +169,7 @@ pub(crate) struct Doctor {
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) gossip: Option<SocketAddr>,
     /// Also try to reach these agents, as in gpu-1:9178; a name with many addresses stands for all of them
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seeds: Vec<String>,
     /// Check whether an agent can start here: a disk or a bucket that fails is a warning, because the agent
     /// serves the other tiers
@@ -212,13 +213,13 @@ pub(crate) enum AgentCommand {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DevicePlugin {
     /// The agent's socket, as this process reaches it
-    #[arg(long, value_name = "PATH", default_value = "/run/tierkeep/agent.sock")]
+    #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/run/tierkeep/agent.sock")]
     pub(crate) socket: PathBuf,
     /// The directory of that socket on the host, which pods get at /run/tierkeep
-    #[arg(long, value_name = "PATH", default_value = "/run/tierkeep")]
+    #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/run/tierkeep")]
     pub(crate) host_dir: PathBuf,
     /// The kubelet's directory for plugins
-    #[arg(long, value_name = "PATH", default_value = "/var/lib/kubelet/device-plugins")]
+    #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/var/lib/kubelet/device-plugins")]
     pub(crate) kubelet_dir: PathBuf,
     /// The name of the resource that pods ask for
     #[arg(long, value_name = "NAME", default_value = "tierkeep.dev/agent")]
@@ -308,11 +309,6 @@ fn interval(text: &str) -> Result<Duration, String> {
         .and_then(|time| if time < LEAST { Err("must be at least 100ms".into()) } else { Ok(time) })
 }
 
-/// Parses a length of time.
-fn time(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|e| format!("{e}: give a time such as 30s or 500ms"))
-}
-
 /// Which checkpoint, where it need not be named.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CheckpointArgs {
@@ -378,10 +374,10 @@ pub(crate) struct Restore {
     #[arg(value_name = "RUN")]
     pub(crate) dest: PathBuf,
     /// The run's folders from other nodes, to merge them without agents
-    #[arg(value_name = "FOLDER")]
+    #[arg(value_name = "FOLDER", value_parser = path())]
     pub(crate) others: Vec<PathBuf>,
     /// The folder or bucket URL to copy to: a new one, or one of the same run
-    #[arg(long, value_name = "RUN")]
+    #[arg(long, value_name = "RUN", value_parser = path())]
     pub(crate) to: PathBuf,
     /// Copy a checkpoint of `tierkeep run` as a run, instead of writing the trainer's files
     #[arg(long)]
@@ -398,7 +394,7 @@ pub(crate) struct Export {
     /// The file to write: .safetensors, or .pt or .pth for torch.load. Or a folder, which exists or ends in
     /// `/`: it gets the model or its adapter, as `save_pretrained` writes it. Or a repository of the Hugging
     /// Face Hub, as in hf://org/model
-    #[arg(long, value_name = "FILE|FOLDER/|HF")]
+    #[arg(long, value_name = "FILE|FOLDER/|HF", value_parser = path())]
     pub(crate) to: PathBuf,
     #[command(flatten)]
     pub(crate) which: CheckpointArgs,
@@ -427,14 +423,14 @@ pub(crate) struct Export {
     pub(crate) rename: Vec<(String, String)>,
     /// Copy the tokenizer and the processor from this folder or Hub model; also config.json, if the
     /// checkpoint has none
-    #[arg(long, value_name = "FOLDER|HF")]
+    #[arg(long, value_name = "FOLDER|HF", value_parser = path())]
     pub(crate) config: Option<PathBuf>,
     /// Write a complete model: merge PEFT adapters into the base model, and add the frozen weights
     #[arg(long, conflicts_with_all = ["raw", "rename", "keep_names", "include"])]
     pub(crate) merge: bool,
     /// Where --merge finds the frozen weights [default: where the job loaded them from]
-    #[arg(long, value_name = "FOLDER|HF", requires = "merge")]
-    pub(crate) base: Option<String>,
+    #[arg(long, value_name = "FOLDER|HF", requires = "merge", value_parser = path())]
+    pub(crate) base: Option<PathBuf>,
     /// Ignore the checkpoint's description of the model: write the tensors as they are in the state
     #[arg(long)]
     pub(crate) raw: bool,
@@ -497,7 +493,7 @@ pub(crate) struct Gc {
     pub(crate) mode: Option<Mode>,
     /// In a bucket, leave the bytes of a deleted checkpoint for this long, for programs that still read them,
     /// as in 10m [default: TIERKEEP_OBJECT_GRACE_S, else 5m]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) grace: Option<std::time::Duration>,
     /// Also delete steps that the run abandoned by a rollback or `fresh=True`
     #[arg(long)]

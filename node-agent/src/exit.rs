@@ -129,7 +129,7 @@ pub(crate) fn hint_for(error: &Error, dest: &Path, ram_dir: Option<&Path>) -> Op
                 runs => format!("these look like runs: {}", runs.join(", ")),
             }),
             ErrorKind::NotFound => {
-                let root = ram_dir.map_or_else(config::default_ram_root, Into::into);
+                let root = config::ram_root(ram_dir);
                 Some(format!(
                     "give the path that the job passes to Checkpointer; tierkeep looked for its \
                      ram tier in {} (--ram-dir, TIERKEEP_RAM_DIR)",

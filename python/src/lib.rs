@@ -30,6 +30,7 @@ mod compare;
 mod places;
 mod nodes;
 mod process;
+mod envelope;
 mod command;
 
 use pyo3::prelude::*;
@@ -40,6 +41,7 @@ mod _tierkeep {
     use super::{
         command::command,
         compare::{are_disjoint, differing_tensors, plain_span},
+        envelope::{KeyPair, encrypt},
         events::Events,
         found::Found,
         gathered::Gathered,
@@ -48,7 +50,7 @@ mod _tierkeep {
         nodes::{
             agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
         },
-        places::{remove_rehearsal, similar_runs, size_in_bytes},
+        places::{parse_boolean, parse_path, remove_rehearsal, similar_runs, size_in_bytes},
         process::{ignore_signal_unless_from, replace_exit_code},
         reader::Reader,
         resumed_slot::ResumedSlot,

@@ -1,6 +1,6 @@
-//! Paths of runs, and sizes in bytes, as people write them.
+//! Paths, booleans and sizes in bytes, as people write them.
 
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 
 use pyo3::prelude::*;
 use tierkeep::{
@@ -10,6 +10,7 @@ use tierkeep::{
         Tier,
         object::{ObjectTier, address::Options},
     },
+    util::parse,
 };
 
 use crate::{
@@ -33,6 +34,18 @@ pub(crate) fn similar_runs(
 #[pyfunction]
 pub(crate) fn size_in_bytes(py: Python<'_>, name: &str, text: &str) -> PyResult<u64> {
     config::bytes(name, text).raise(py)
+}
+
+/// Expands `~` and `~user`, unless the path exists as written.
+#[pyfunction]
+pub(crate) fn parse_path(py: Python<'_>, path: PathBuf) -> PyResult<OsString> {
+    py.detach(move || parse::path(path)).map(Into::into).raise(py)
+}
+
+/// `None` if the text is not a boolean.
+#[pyfunction]
+pub(crate) fn parse_boolean(text: OsString) -> Option<bool> {
+    text.to_str().and_then(parse::boolean)
 }
 
 /// Deletes the objects and unfinished uploads of a rehearsal's scratch run. Refuses any other URL.

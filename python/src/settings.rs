@@ -18,6 +18,7 @@ use tierkeep::{
     ids::Id,
     state::replicated::Rule,
     tier::object::address::Options,
+    util::parse::absolute_path,
 };
 
 use crate::{
@@ -162,7 +163,7 @@ fn configure(
                 }
             }
             "agent" => agent = Some(value.extract::<PathBuf>()?.into_os_string()),
-            "ram_dir" => config.ram_root = std::path::absolute(value.extract::<PathBuf>()?)?,
+            "ram_dir" => config.ram_root = absolute_path(value.extract::<PathBuf>()?).raise(py)?,
             "ram_bytes_max" => config.ram_bytes_max = Some(value.extract()?),
             "slots" => config.slots = value.extract()?,
             "disk_every" => config.disk_every = value.extract()?,

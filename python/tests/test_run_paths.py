@@ -55,7 +55,7 @@ def test_a_tilde_is_the_home_directory(home: Path) -> None:
     assert not os.listdir()
     assert tierkeep.load("~/ckpt/gpt")["n"] == 1
     assert json.loads(command("ls", "--json", "~/ckpt/gpt"))["resume"]["step"] == 1
-    assert os.path.isabs(_address.expanded("~root/x"))
+    assert _address.absolute("~root/x") == os.path.expanduser("~root/x")
 
 
 def test_a_run_in_a_directory_named_tilde_is_still_found(home: Path) -> None:

@@ -29,7 +29,7 @@ from tierkeep._run._saver import Policy, Saver
 from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._settings import _agent, _ranks
-from tierkeep._settings._address import absolute, expanded, places
+from tierkeep._settings._address import absolute, places
 from tierkeep._settings._checks import count, counts, names, one_of, seconds
 from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
@@ -218,8 +218,8 @@ class Checkpointer:
         found = _ranks.detect(rank, world_size)
         savers = _ranks.savers(ranks, found)
         settings = core_settings(arguments, (path, url), found, savers, policy.skip_if_busy)
-        origin = None if init_from is None else absolute(expanded(os.fsdecode(init_from)))
-        old = None if resume_from is None else absolute(expanded(os.fsdecode(resume_from)))
+        origin = None if init_from is None else absolute(os.fsdecode(init_from))
+        old = None if resume_from is None else absolute(os.fsdecode(resume_from))
         session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)
         if settings["attempt_id"] and not attempt_id:  # All ranks are here, in a process group.
             session.nodes.meet(found)

@@ -15,6 +15,7 @@ __all__ = [
     "Found",
     "Gathered",
     "Handle",
+    "KeyPair",
     "Progress",
     "Reader",
     "ResumedSlot",
@@ -27,6 +28,7 @@ __all__ = [
     "describe",
     "differing_tensors",
     "encode_tree",
+    "encrypt",
     "flush_log",
     "ignore_signal_unless_from",
     "is_local_folder",
@@ -36,6 +38,8 @@ __all__ = [
     "no_counters",
     "node_facts",
     "numpy_dtypes",
+    "parse_boolean",
+    "parse_path",
     "path_matches",
     "plain_span",
     "ram_limit",
@@ -388,6 +392,18 @@ def agent_peers(socket: str | os.PathLike[str], all: bool) -> list[str] | None:
 def is_local_folder(path: str | os.PathLike[str]) -> bool:
     """Whether `path` is on a file system that only this host has mounted."""
 
+@final
+class KeyPair:
+    """A key pair that decrypts one message."""
+
+    def __new__(cls) -> Self: ...
+    @property
+    def public(self) -> bytes: ...
+    def decrypt(self, header: bytes, body: bytes) -> bytes: ...
+
+def encrypt(message: bytes, recipients: list[bytes]) -> tuple[list[bytes], bytes]:
+    """A header for each public key, and the body for all."""
+
 def job_certificate() -> tuple[str, str]:
     """A new certificate and its key for the agents of a job, in PEM."""
 
@@ -426,6 +442,12 @@ def remove_rehearsal(url: str, options: Mapping[str, str]) -> None:
 
 def similar_runs(destination: str | os.PathLike[str], options: Mapping[str, str]) -> list[str]:
     """Runs whose path is nearly this one, the most similar first."""
+
+def parse_boolean(text: str) -> bool | None:
+    """None if the text is not a boolean."""
+
+def parse_path(path: str | os.PathLike[str]) -> str:
+    """Expands `~` and `~user`, unless the path exists as written."""
 
 def size_in_bytes(name: str, text: str) -> int:
     """Bytes, of text such as `2GiB`; `name` is for the message."""

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import TextIO
 
-from tierkeep._tierkeep import Progress, Save
+from tierkeep._tierkeep import Progress, Save, parse_boolean
 
 _WIDTH = 30
 _SECONDS = 0.1
@@ -49,9 +49,8 @@ def bar(
 
 
 def _draws(out: TextIO, disable: bool | None, rank: int) -> bool:
-    setting = os.environ.get("TIERKEEP_PROGRESS", "")
-    if setting in ("0", "1"):
-        return setting == "1"
+    if (is_on := parse_boolean(os.environ.get("TIERKEEP_PROGRESS", ""))) is not None:
+        return is_on
     if disable is not None:
         return not disable
     return rank == 0 and out.isatty()

@@ -14,7 +14,11 @@ use crate::{
         },
         retry::ThrottledTier,
     },
-    util::{clock::SharedClock, env::number},
+    util::{
+        clock::SharedClock,
+        env::{number, variable},
+        parse,
+    },
 };
 
 /// Which checkpoints go to the bucket, and which of them stay there.
@@ -83,7 +87,7 @@ impl Bucket {
             keep_last: number("TIERKEEP_OBJECT_KEEP_LAST")?.unwrap_or(3),
             keep_every: number("TIERKEEP_OBJECT_KEEP_EVERY")?,
             bytes_per_second_max: size("TIERKEEP_OBJECT_BYTES_PER_SECOND_MAX")?,
-            compress: number::<u8>("TIERKEEP_OBJECT_COMPRESS")?.is_some_and(|on| on > 0),
+            compress: compress()?,
             grace: grace()?,
             scrub: number("TIERKEEP_OBJECT_SCRUB_HOURS")?
                 .map(|hours: u64| Duration::from_secs(hours.saturating_mul(3600))),
@@ -142,6 +146,14 @@ impl Bucket {
             None => tier,
         })
     }
+}
+
+/// Any positive number turns compression on too.
+fn compress() -> Result<bool> {
+    let name = "TIERKEEP_OBJECT_COMPRESS";
+    let Some(text) = variable(name)? else { return Ok(false) };
+    let is_on = parse::boolean(&text).or_else(|| Some(text.parse::<u8>().ok()? > 0));
+    is_on.ok_or_else(|| Error::invalid(format!("{name} = {text:?}: it must be on or off")))
 }
 
 /// The value of `TIERKEEP_OBJECT_GRACE_S`, or five minutes if that is not set.

@@ -3,7 +3,10 @@
 use crate::{
     config::job::JobNames,
     error::{Error, Result},
-    util::env::{number, word},
+    util::{
+        env::{number, word},
+        parse,
+    },
 };
 
 /// Further settings of one rank's handle on a run.
@@ -27,16 +30,10 @@ impl ExtraConfig {
     /// A variable is invalid.
     pub fn from_env() -> Result<Self> {
         let name = "TIERKEEP_DISK_REPLICAS";
-        let disk_replicas = match word(name).map(|text| text.to_lowercase()).as_deref() {
-            None | Some("auto") => None,
-            Some("1" | "true" | "on" | "yes") => Some(true),
-            Some("0" | "false" | "off" | "no") => Some(false),
-            Some(text) => {
-                return Err(Error::invalid(format!(
-                    "{name} = {text:?}: it must be on, off or auto"
-                )));
-            }
-        };
+        let wrong = |text| Error::invalid(format!("{name} = {text:?}: it must be on, off or auto"));
+        let text = word(name).filter(|text| !text.trim().eq_ignore_ascii_case("auto"));
+        let disk_replicas =
+            text.map(|text| parse::boolean(&text).ok_or_else(|| wrong(text))).transpose()?;
         let job = JobNames { given: word("TIERKEEP_JOB"), derived: None };
         Ok(Self { disk_replicas, job, numa_node: number("TIERKEEP_NUMA_NODE")? })
     }

@@ -4,11 +4,15 @@
 //! and lets no others in. By default it does so with less than 10 % free, or 15 % where images lie there too.
 //! A checkpoint that would need this room fails as on a full disk.
 
-use std::{os::unix::fs::MetadataExt, path::Path};
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
 
 use crate::{
     error::{Error, Result},
     tier::disk::DiskTier,
+    util::parse,
 };
 
 /// A file that the kubelet keeps on its file system, and mounts into each container.
@@ -34,7 +38,8 @@ pub(crate) fn bytes_to_leave(root: &Path) -> Result<u64> {
 pub(crate) fn writer(root: &Path) -> Result<DiskTier> {
     let (list, mut extra) =
         (std::env::var_os("TIERKEEP_EXTRA_DISKS").unwrap_or_default(), Vec::new());
-    for disk in std::env::split_paths(&list).filter(|disk| !disk.as_os_str().is_empty()) {
+    for disk in std::env::split_paths(&list).flat_map(paths_in) {
+        let disk = parse::path(disk)?;
         if !disk.is_absolute() {
             return Err(Error::invalid(format!(
                 "TIERKEEP_EXTRA_DISKS = {list:?}: it must be absolute paths, as in /mnt/nvme1:/mnt/nvme2"
@@ -44,6 +49,15 @@ pub(crate) fn writer(root: &Path) -> Result<DiskTier> {
         extra.push((disk, leaves));
     }
     Ok(DiskTier::reader(root).leaving(bytes_to_leave(root)?).spread_over(extra))
+}
+
+/// The paths between two colons. A comma or a space may also be a part of one path.
+fn paths_in(part: PathBuf) -> Vec<PathBuf> {
+    let is_path = |text: &str| text.starts_with(['/', '~']);
+    match part.to_str().map(|text| parse::list_of(text, is_path)) {
+        Some(all) if all.iter().all(|it| is_path(it)) => all.into_iter().map(Into::into).collect(),
+        _ => vec![part],
+    }
 }
 
 fn shares_disk(root: &Path, file: &Path) -> bool {

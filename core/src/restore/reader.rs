@@ -123,7 +123,7 @@ impl Reader {
         options: &Options,
     ) -> Result<Self> {
         let destination = &*config::absolute(destination)?;
-        let root = ram_root.map_or_else(config::default_ram_root, Into::into);
+        let root = config::ram_root(ram_root);
         let ram = config::ram_dir(&root, destination);
         let mut tiers: Vec<Arc<dyn Tier>> = Vec::new();
         if is_dir(&ram)? {

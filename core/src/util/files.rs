@@ -132,7 +132,7 @@ impl Staged {
     /// # Errors
     /// The name is taken, or its directory is missing or not writable.
     pub fn beside(dest: &Path) -> Result<Self> {
-        let dest = crate::util::env::at_home(dest)?;
+        let dest = crate::util::parse::absolute_path(dest)?;
         if fs::symlink_metadata(&dest).is_ok() {
             return Err(Error::invalid(format!("{} already exists", dest.display())));
         }

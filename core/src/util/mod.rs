@@ -18,6 +18,8 @@ pub mod lock;
 pub mod mount;
 pub mod notify;
 pub(crate) mod parallel;
+#[doc(hidden)]
+pub mod parse;
 pub(crate) mod random;
 pub(crate) mod recent;
 pub(crate) mod share;

@@ -14,6 +14,24 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
+/// The home directory of the user with this name.
+pub(crate) fn home_of(user: &[u8]) -> Option<std::path::PathBuf> {
+    use std::{
+        ffi::{CStr, CString, OsStr},
+        os::unix::ffi::OsStrExt,
+    };
+    let (user, mut strings) = (CString::new(user).ok()?, vec![0; 1 << 16]);
+    let (mut entry, mut found) = (std::mem::MaybeUninit::uninit(), std::ptr::null_mut());
+    // SAFETY: all buffers outlive the call. Afterwards `found` is null or points to the filled `entry`, whose
+    // strings are null or end with a NUL in `strings`.
+    let home = unsafe {
+        let (buffer, len) = (strings.as_mut_ptr(), strings.len());
+        libc::getpwnam_r(user.as_ptr(), entry.as_mut_ptr(), buffer, len, &raw mut found);
+        CStr::from_ptr(found.as_ref().filter(|entry| !entry.pw_dir.is_null())?.pw_dir)
+    };
+    Some(OsStr::from_bytes(home.to_bytes()).into())
+}
+
 /// The result of a request for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lock {

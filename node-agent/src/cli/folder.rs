@@ -35,7 +35,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) restarts: u32,
     /// Warn about a step that is still unfinished after this time
-    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = super::time)]
     pub(crate) warn_after: Duration,
     /// The training command and its arguments, after `--`
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -49,6 +49,7 @@ pub(crate) struct Put {
     /// The step, which must be newer than the run's newest
     pub(crate) step: u64,
     /// The step's folder or file
+    #[arg(value_parser = super::path())]
     pub(crate) path: PathBuf,
 }
 
@@ -73,7 +74,7 @@ pub(crate) struct FolderJob {
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) coordinator: Option<String>,
     /// How long to wait for the other nodes to start
-    #[arg(long, value_name = "TIME", default_value = "15min", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "15min", value_parser = super::time)]
     pub(crate) join_timeout: Duration,
     /// From the Python package: its interpreter, which can start the job's own agents
     #[arg(long, hide = true)]

@@ -1,6 +1,28 @@
-//! Arguments of `export` and `agent self-test`.
+//! Types and parsers for the values of flags.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+
+/// For every path except that of a run or a tier, which the core parses.
+pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(tierkeep::util::parse::path)
+}
+
+/// Parses every duration of a flag, a variable or the agent's file.
+pub(crate) fn time(text: &str) -> Result<Duration, String> {
+    const YEAR: Duration = Duration::from_hours(366 * 24);
+    let time = humantime::parse_duration(text.trim())
+        .map_err(|e| format!("{e}: give a time such as 30s or 500ms"))?;
+    if text.contains('M') {
+        let why = format!("the M in {text} means months: write min or months");
+        if time > YEAR {
+            return Err(why);
+        }
+        crate::exit::print_line(&format!("warning: {why}"));
+    }
+    Ok(time)
+}
 
 /// What floats can be written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -10,7 +10,8 @@ use std::{
 use tierkeep::{
     Error,
     agent::client::{Agent, find_agent},
-    config::{default_ram_root, job::AGENT_DIR_PREFIX},
+    config::{job::AGENT_DIR_PREFIX, ram_root},
+    util::parse,
 };
 use tierkeep_proto::control::{
     ClusterReply, ClusterRequest, DrainReply, DrainRequest, HealthRequest, PrefetchReply,
@@ -178,7 +179,7 @@ fn answered<T>(answer: Result<Response<T>, Status>, socket: &Path) -> Result<T, 
 fn control_socket(named: Option<&Path>) -> Result<PathBuf, Failure> {
     let variable = std::env::var_os("TIERKEEP_CONTROL").filter(|value| !value.is_empty());
     if let (None, Some(control)) = (named, variable) {
-        return Ok(control.into());
+        return Ok(parse::path(control)?);
     }
     let named = named.map(absolute).transpose()?;
     match find_agent(named.as_deref())? {
@@ -212,7 +213,7 @@ fn control_socket(named: Option<&Path>) -> Result<PathBuf, Failure> {
 
 /// The sockets of the agents that this user's jobs have started.
 fn job_agents() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(default_ram_root()).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(ram_root(None)).into_iter().flatten().flatten();
     let dirs = entries.filter(|dir| starts_with(&dir.file_name(), AGENT_DIR_PREFIX));
     let sockets = dirs.map(|dir| dir.path().join("agent.sock"));
     sockets.filter(|socket| std::os::unix::net::UnixStream::connect(socket).is_ok()).collect()
@@ -221,13 +222,10 @@ fn job_agents() -> Vec<PathBuf> {
 /// Makes a path from the command line absolute, because `find_agent` takes no relative one.
 fn absolute(named: &Path) -> Result<OsString, Failure> {
     let text = named.as_os_str();
-    if named.is_absolute() || text == "off" || starts_with(text, "unix:") {
+    if named.is_absolute() || parse::is_off(text) || starts_with(text, "unix:") {
         return Ok(text.to_owned());
     }
-    let absolute = std::path::absolute(named);
-    let absolute = absolute
-        .map_err(|source| Error::Io { what: "determine the current directory".into(), source })?;
-    Ok(absolute.into())
+    Ok(parse::absolute_path(named)?.into())
 }
 
 fn starts_with(text: &OsStr, start: &str) -> bool {

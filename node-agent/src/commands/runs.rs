@@ -3,9 +3,7 @@
 use std::{io::Write, path::Path};
 
 use serde::Serialize;
-use tierkeep::{
-    agent::client::reader::Access, config::default_ram_root, restore::origin::runs_in_memory,
-};
+use tierkeep::{agent::client::reader::Access, config::ram_root, restore::origin::runs_in_memory};
 
 use crate::{
     exit::{Failure, OK, print_line},
@@ -23,7 +21,7 @@ struct Run {
 }
 
 pub(super) fn run(ram_dir: Option<&Path>, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
-    let root = ram_dir.map_or_else(default_ram_root, Into::into);
+    let root = ram_root(ram_dir);
     let runs = runs_in_memory(&root)?.into_iter().map(|run| Run {
         destination: run.destination.map(|path| path.display().to_string()),
         ram_dir: run.dir.display().to_string(),

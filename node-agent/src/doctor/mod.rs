@@ -72,7 +72,7 @@ pub(crate) fn run(
     json: bool,
     out: &mut dyn Write,
 ) -> Result<i32, Failure> {
-    let ram_root = ram_dir.map_or_else(config::default_ram_root, Into::into);
+    let ram_root = config::ram_root(ram_dir);
     let host = Host::here();
     let need = args.need.map(|need| need.as_u64());
     let mut findings = tiers::memory(&ram_root, config::ram_bytes_max()?, need, args.for_agent);
@@ -82,7 +82,8 @@ pub(crate) fn run(
     findings.push(tiers::descriptors());
     findings.extend(agent::check());
     findings.extend(args.gossip.map(network::port));
-    findings.extend(network::seeds(&args.seeds, args.for_agent));
+    let seeds = args.seeds.iter().flat_map(|text| tierkeep::util::parse::list(text));
+    findings.extend(network::seeds(&Vec::from_iter(seeds.map(String::from)), args.for_agent));
     let dest = args.dest.as_deref();
     // `file://` stands for a directory.
     let dest =

@@ -108,7 +108,7 @@ pub(super) fn merge(
         "active": model.active,
         "base": model.base,
         "is_partial": plan.partial_models.contains(&model.path),
-        "given_base": args.base,
+        "given_base": args.base.as_deref().map(std::path::Path::to_string_lossy),
         "copied": copied.collect::<Vec<_>>(),
         "dtype": args.dtype.map(|dtype| dtype.dtype().name()),
         "keep_dtype": args.keep_dtype,

@@ -10,12 +10,12 @@ use std::{
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
-use tierkeep::util::glob;
+use tierkeep::util::{glob, parse};
 
 use super::{
     formats::{dcp_files, pickled_number},
     listing::{Listing, digest, is_contained, modified_ns},
-    messages::{At, Result, failure},
+    messages::{At, Result, failure, info},
 };
 use crate::{
     cli::Run,
@@ -202,9 +202,14 @@ impl Folder {
             let hint = "let the trainer write to a directory, and give the bucket as RUN";
             return Err(Failure::own(USAGE, "--folder cannot be a URL", hint));
         }
-        fs::create_dir_all(&args.folder).at("create", &args.folder)?;
-        rustix::fs::access(&args.folder, rustix::fs::Access::WRITE_OK).at("write", &args.folder)?;
-        let mut folder = Self::new(args.folder.canonicalize().at("open", &args.folder)?);
+        let path = &parse::path(&args.folder)?;
+        if *path != args.folder {
+            // A trainer may not expand `~`, and would then find no step.
+            info(format_args!("--folder is {}: the trainer must use that folder", path.display()));
+        }
+        fs::create_dir_all(path).at("create", path)?;
+        rustix::fs::access(path, rustix::fs::Access::WRITE_OK).at("write", path)?;
+        let mut folder = Self::new(path.canonicalize().at("open", path)?);
         if let Some(pattern) = &args.steps {
             let known = folder.find(&pattern.replace(STEP, "1")).map(|(it, _)| it.markers.clone());
             let usual = ["trainer_state.json", ".metadata", ORBAX];

@@ -164,6 +164,14 @@ impl FirstUse {
     }
 }
 
+/// Only the name can show this: `--done` may also name the weights, which are empty after a crash.
+fn is_empty_marker(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
+    ["done", "finished", "complete", "completed", "success"]
+        .contains(&stem.trim_matches(['.', '_']))
+        && path.metadata().is_ok_and(|file| file.len() == 0)
+}
+
 /// Fails if a file is truncated. Returns false for a single file whose format cannot show that.
 pub(super) fn check_formats(folder: &Path, listing: &Listing) -> Result<bool> {
     for (name, _) in listing.iter().filter(|(_, entry)| matches!(entry, Entry::File { .. })) {
@@ -171,6 +179,7 @@ pub(super) fn check_formats(folder: &Path, listing: &Listing) -> Result<bool> {
         if is_single || CHECKED.iter().any(|end| name.ends_with(end)) {
             let path = folder.join(name);
             match formats::is_complete(&path).at("read", &path)? {
+                Some(false) if !is_single && is_empty_marker(&path) => {}
                 Some(false) => return Err(failure(format!("{name} is truncated"))),
                 None if is_single => return Ok(false),
                 _ => {}

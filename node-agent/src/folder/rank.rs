@@ -16,6 +16,7 @@ use tierkeep::{
     util::{
         clock::{Clock, SystemClock},
         events::Severity,
+        parse,
     },
 };
 
@@ -55,7 +56,7 @@ pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
         bucket.options = cli.options.iter().cloned().collect();
     }
     if let Some(dir) = &cli.ram_dir {
-        config.ram_root = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+        config.ram_root = parse::absolute_path(dir)?;
     }
     config.never_skips = true;
     config.check()?;
@@ -116,7 +117,7 @@ impl Rank {
                 }
             }
         });
-        let is_on = |value: String| ["1", "true", "on", "yes"].contains(&&*value.to_lowercase());
+        let is_on = |value: String| parse::boolean(&value) == Some(true);
         let accepts_older =
             job.accept_older || variable(&["TIERKEEP_ACCEPT_OLDER"]).is_some_and(is_on);
         Ok(Self { group, owners, handle, planner, logger, accepts_older, newest: None, save: None })

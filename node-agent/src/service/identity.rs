@@ -85,10 +85,7 @@ pub(super) fn settings<'a>(
     }
     let disk_dir = match last("disk_dir") {
         None => DISK_DIR.into(),
-        Some(given) if Path::new(&given.text).is_absolute() => PathBuf::from(&given.text),
-        Some(given) => {
-            return Err(wrong("disk_dir", given, "must be an absolute path", "as in /mnt/nvme"));
-        }
+        Some(given) => given.absolute_path("disk_dir", "as in /mnt/nvme")?,
     };
     let keys = match last("token_keys") {
         None => {
@@ -100,9 +97,7 @@ pub(super) fn settings<'a>(
             Source::Api { url: given.text.clone(), dir: node::api(last)?.dir }
         }
         Some(given) if given.text.starts_with("https://") => Source::Url(given.text.clone()),
-        Some(given) if Path::new(&given.text).is_absolute() => {
-            Source::File(given.text.clone().into())
-        }
+        Some(given) if let Ok(file) = given.absolute_path("token_keys", "") => Source::File(file),
         Some(given) => {
             let why = "must be an https:// address or the absolute path of a file";
             return Err(wrong("token_keys", given, why, ""));

@@ -6,6 +6,8 @@
 
 mod blocking;
 pub mod control;
+#[doc(hidden)]
+pub mod envelope;
 mod given;
 mod node_drain;
 pub(crate) mod health;

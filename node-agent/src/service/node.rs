@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+use tierkeep::util::parse;
+
 use super::{
     given::{SettingValue, wrong},
     peers,
@@ -46,16 +48,10 @@ pub(super) fn api<'a>(last: &impl Fn(&str) -> Option<&'a SettingValue>) -> Resul
     };
     let dir = match last("kubernetes_dir") {
         None => PathBuf::from(DIR),
-        Some(given) if given.text.starts_with('/') => PathBuf::from(&given.text),
-        Some(given) => {
-            let why = "must be an absolute path";
-            return Err(wrong(
-                "kubernetes_dir",
-                given,
-                why,
-                "give the directory with the files token and ca.crt",
-            ));
-        }
+        Some(given) => given.absolute_path(
+            "kubernetes_dir",
+            "give the directory with the files token and ca.crt",
+        )?,
     };
     Ok(Api { url, dir })
 }
@@ -68,7 +64,7 @@ pub(super) fn settings<'a>(
     let watches = match last("node_watch") {
         None => false,
         Some(given) => match given.text.as_str() {
-            "off" => false,
+            text if parse::is_off(text) => false,
             "kubernetes" => true,
             _ => return Err(wrong("node_watch", given, "must be off or kubernetes", "")),
         },
@@ -86,13 +82,12 @@ pub(super) fn settings<'a>(
         None => LABELS.map(|(level, label)| (level.to_owned(), label.to_owned())).into(),
         given => peers::pairs("node_labels", given, "zone=topology.kubernetes.io/zone")?,
     };
-    let taints = last("node_taints").map_or("", |given| given.text.as_str()).split(',');
-    let taints = taints.map(str::trim).filter(|key| !key.is_empty());
+    let taints = parse::list(last("node_taints").map_or("", |given| &given.text));
     Ok(Some(NodeWatchSettings {
         api: api(last)?,
         name: peers::node(last("node"))?,
         labels,
-        taints: taints.map(String::from).collect(),
+        taints: taints.into_iter().map(String::from).collect(),
         hold: hold.unwrap_or(HOLD),
     }))
 }

@@ -12,6 +12,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 use anyhow::Context;
 use reqwest::{Client, RequestBuilder, StatusCode, redirect::Policy};
 use serde::Deserialize;
+use tierkeep::util::parse;
 use tokio::{
     sync::Semaphore,
     task::spawn_blocking,
@@ -45,8 +46,8 @@ pub(super) enum Source {
 
 impl Source {
     fn parse(word: &str) -> Option<Self> {
-        if word.starts_with('/') {
-            return Some(Self::File(word.into()));
+        if let Some(path) = parse::path(word).ok().filter(|path| path.is_absolute()) {
+            return Some(Self::File(path));
         }
         let (cloud, url) = word.split_once('=').unwrap_or((word, METADATA));
         reqwest::Url::parse(url).ok().filter(|url| url.scheme() == "http")?;
@@ -90,7 +91,7 @@ impl fmt::Display for Source {
 
 pub(super) fn settings(given: Option<&SettingValue>) -> Result<Vec<Source>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
-    let words = given.text.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let words = parse::list_of(&given.text, |word| Source::parse(word).is_some()).into_iter();
     let source = |word| {
         let why = format!("{word} is not aws, gcp, azure or an absolute path");
         let hint = "as in aws, /run/node-ends, or aws=http://[fd00:ec2::254] for another address";

@@ -7,6 +7,8 @@ use std::{
     path::Path,
 };
 
+use tierkeep::util::parse;
+
 use super::given::{SettingValue, wrong};
 use crate::{
     cluster::{self, Key},
@@ -50,7 +52,7 @@ pub(super) fn settings<'a>(
         return Ok(None);
     };
     // With an explicit `off`, the other keys may stay for later.
-    if matches!(gossip.text.as_str(), "off" | "none") {
+    if parse::is_off(&gossip.text) {
         return Ok(None);
     }
     let listen: SocketAddr =
@@ -124,7 +126,7 @@ fn key(given: Option<&SettingValue>) -> Result<Key, Failure> {
             "give all agents the same file, made with `head -c 32 /dev/urandom | base64`",
         ));
     };
-    let bytes = std::fs::read(&given.text).map_err(|e| {
+    let bytes = std::fs::read(parse::path(&given.text)?).map_err(|e| {
         wrong(
             "cluster_key",
             given,
@@ -149,8 +151,7 @@ fn key(given: Option<&SettingValue>) -> Result<Key, Failure> {
 
 fn seeds(given: Option<&SettingValue>) -> Result<Vec<String>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
-    let seeds: Vec<&str> =
-        given.text.split(',').map(str::trim).filter(|seed| !seed.is_empty()).collect();
+    let seeds = parse::list(&given.text);
     for seed in &seeds {
         let port = seed.rsplit_once(':').filter(|(host, _)| !host.is_empty());
         if port.is_none_or(|(_, port)| port.parse::<u16>().unwrap_or(0) == 0) {
@@ -166,7 +167,7 @@ fn seeds(given: Option<&SettingValue>) -> Result<Vec<String>, Failure> {
     Ok(seeds.into_iter().map(String::from).collect())
 }
 
-/// Parses `key=value` pairs with commas between them. `as_in` is an example for the error.
+/// Parses a list of `key=value`. `as_in` is an example for the error.
 pub(super) fn pairs(
     key: &str,
     given: Option<&SettingValue>,
@@ -174,9 +175,13 @@ pub(super) fn pairs(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut pairs = BTreeMap::new();
     let Some(given) = given else { return Ok(pairs) };
-    for pair in given.text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
+    let text = Vec::from_iter(given.text.split('=').map(str::trim)).join("=");
+    for pair in parse::list_of(&text, |word| word.contains('=')) {
+        // In `zone= rack=r7`, the first value is missing.
+        let is_value =
+            |text: &str| !text.is_empty() && (!text.contains('=') || given.text.contains(pair));
         let parts =
-            pair.split_once('=').filter(|(name, value)| !name.is_empty() && !value.is_empty());
+            pair.split_once('=').filter(|(name, value)| !name.is_empty() && is_value(value));
         let Some((name, value)) = parts else {
             let why = format!("{pair:?} is not key=value");
             return Err(wrong(key, given, &why, &format!("as in {as_in}")));

@@ -20,6 +20,7 @@ use tierkeep::{
     agent::server::{self, Shares, UID},
     config::default_ram_root,
     tier::object::{address::is_url, limits::THREADS_MAX},
+    util::parse,
 };
 
 use super::{
@@ -31,7 +32,7 @@ use super::{
     notices, peers, selinux, transport,
 };
 use crate::{
-    cli::{AgentArgs, KEYS},
+    cli::{AgentArgs, KEYS, time},
     cluster,
     exit::{Failure, USAGE},
     kubernetes::Api,
@@ -96,7 +97,7 @@ impl Settings {
             variable.map(|path| (path.into(), "TIERKEEP_AGENT_CONFIG"))
         });
         let mut all: Vec<(&'static str, SettingValue)> = match named {
-            Some((path, by)) => file(&path, by)?,
+            Some((path, by)) => file(&parse::path(path)?, by)?,
             None if Path::new(FILE).exists() => file(Path::new(FILE), "the default file")?,
             None => Vec::new(),
         };
@@ -145,10 +146,7 @@ impl Settings {
     pub(crate) fn of(all: &[(&'static str, SettingValue)]) -> Result<Self, Failure> {
         let last = |key: &str| all.iter().rev().find(|(k, _)| *k == key).map(|(_, given)| given);
         let path = |key: &str, default: PathBuf| match last(key) {
-            Some(given) if !Path::new(&given.text).is_absolute() => {
-                Err(wrong(key, given, "must be an absolute path", "as in /dev/shm/tierkeep"))
-            }
-            Some(given) => Ok(PathBuf::from(&given.text)),
+            Some(given) => given.absolute_path(key, "as in /dev/shm/tierkeep"),
             None => Ok(default),
         };
         let root = rustix::process::geteuid().is_root();
@@ -161,8 +159,7 @@ impl Settings {
         };
         let socket = path("socket", socket)?;
         let duration = |key: &str, default: Duration| match last(key) {
-            Some(given) => humantime::parse_duration(&given.text)
-                .map_err(|e| wrong(key, given, &e.to_string(), "as in 30s, 10m or 1h")),
+            Some(given) => time(&given.text).map_err(|why| wrong(key, given, &why, "")),
             None => Ok(default),
         };
         let size = |key: &str| match last(key).map(|given| (given, given.text.parse::<ByteSize>()))
@@ -178,7 +175,7 @@ impl Settings {
         shares.user_bytes_max = size("user_bytes_max")?;
         shares.user_disk_bytes_max = size("user_disk_bytes_max")?;
         let http = match last("http") {
-            Some(given) if matches!(given.text.as_str(), "off" | "none") => None,
+            Some(given) if parse::is_off(&given.text) => None,
             Some(given) => Some(given.text.parse().map_err(|_| {
                 let why = "must be an address and a port";
                 wrong("http", given, why, "as in 127.0.0.1:9177 or [::]:9177, or off")
@@ -196,12 +193,12 @@ impl Settings {
         };
         let buckets = match last("buckets") {
             Some(given) => {
-                let places: Vec<String> = given.text.split(',').map(String::from).collect();
+                let places = parse::list_of(&given.text, is_url);
                 if !places.iter().all(|place| is_url(place.trim_end_matches('/'))) {
                     let why = "must be a list of bucket URLs";
                     return Err(wrong("buckets", given, why, "as in s3://bucket/team,gs://other"));
                 }
-                places
+                places.into_iter().map(String::from).collect()
             }
             None => Vec::new(),
         };

@@ -5,7 +5,10 @@ use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
 
 use bytesize::ByteSize;
 
-use tierkeep::util::clock::{Clock, SystemClock};
+use tierkeep::util::{
+    clock::{Clock, SystemClock},
+    parse,
+};
 
 use super::given::{SettingValue, wrong};
 use crate::{
@@ -40,7 +43,8 @@ pub(super) fn settings<'a>(
         },
         rate: match last("peer_rate") {
             None => None,
-            Some(given) if matches!(given.text.as_str(), "off" | "none") => None,
+            // A rate of 0 could also mean that nothing is sent.
+            Some(given) if parse::is_off(&given.text) && given.text.trim() != "0" => None,
             Some(given) => {
                 let size = given.text.parse::<ByteSize>().ok().map(|size| size.as_u64());
                 Some(size.filter(|size| *size > 0).ok_or_else(|| {
@@ -55,7 +59,7 @@ pub(super) fn settings<'a>(
 /// The addresses of the interfaces for chunks. They have to fit into a gossip packet.
 pub(super) fn peer_addresses(given: Option<&SettingValue>) -> Result<Vec<IpAddr>, Failure> {
     let Some(given) = given else { return Ok(Vec::new()) };
-    let words = given.text.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let words = parse::list(&given.text).into_iter();
     let all: Option<Vec<_>> =
         words.map(|word| word.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())).collect();
     all.filter(|all| all.len() <= 16).ok_or_else(|| {
@@ -84,10 +88,9 @@ pub(super) fn connections_max<'a>(
 fn tls<'a>(last: &impl Fn(&str) -> Option<&'a SettingValue>) -> Result<Option<Tls>, Failure> {
     let insecure = match last("insecure") {
         None => None,
-        Some(given) => match given.text.as_str() {
-            "true" => Some(given),
-            "false" => None,
-            _ => return Err(wrong("insecure", given, "must be true or false", "")),
+        Some(given) => match parse::boolean(&given.text) {
+            Some(is_on) => is_on.then_some(given),
+            None => return Err(wrong("insecure", given, "must be true or false", "")),
         },
     };
     let files: Vec<_> = ["tls_cert", "tls_key", "tls_ca"].map(|key| (key, last(key))).into();
@@ -108,7 +111,7 @@ fn tls<'a>(last: &impl Fn(&str) -> Option<&'a SettingValue>) -> Result<Option<Tl
         (None, Some(_)) => {}
     }
     let file = |key: &str| {
-        let given = last(key).map(|given| given.text.clone().into());
+        let given = last(key).map(|given| parse::path(&given.text)).transpose()?;
         given.ok_or_else(|| {
             let why = format!("{key}: TLS needs three files");
             Failure::own(USAGE, why, "set tls_cert, its key tls_key, and the CA certificate tls_ca")
@@ -186,7 +189,7 @@ mod tests {
         let refused = |list: &[(&str, &str)]| with(list).unwrap_err();
         assert!(refused(&[]).contains("agents need certificates"));
         assert!(refused(&[("insecure", "false")]).contains("agents need certificates"));
-        assert!(refused(&[("insecure", "yes")]).contains("must be true or false"));
+        assert!(refused(&[("insecure", "maybe")]).contains("must be true or false"));
         assert!(refused(&[("insecure", "true"), ("tls_ca", "/x")]).contains("tls_ca is set too"));
         assert!(refused(&[("tls_cert", "/x")]).contains("tls_key: TLS needs three files"));
         let all = [("tls_cert", "/x.pem"), ("tls_key", "/y.pem"), ("tls_ca", "/z.pem")];

@@ -6,7 +6,8 @@ A store needs no device, works from any thread, and shows which ranks are missin
 
 - All ranks get the same answer, or raise the same error.
 - Rank 0 returns last, because its process may host the store.
-- Nothing stays in the store, so the job's key cannot be read from it later.
+- Reports and answers contain no secret, because others can read the store, and a `FileStore` keeps
+  deleted keys.
 """
 
 from __future__ import annotations

@@ -15,12 +15,16 @@ from pathlib import Path
 
 from tierkeep._nodes.group import listed
 from tierkeep._nodes.place import Place, read, replace
+from tierkeep._tierkeep import parse_path
+from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
 
 def _file(run: str) -> Path:
-    state = os.environ.get("TIERKEEP_STATE_DIR") or os.path.expanduser("~/.local/state/tierkeep")
+    state = os.environ.get("TIERKEEP_STATE_DIR") or "~/.local/state/tierkeep"
+    with contextlib.suppress(InvalidError):  # A container's user may have no home.
+        state = parse_path(state)
     return Path(state, "nodes", hashlib.sha256(os.fsencode(run)).hexdigest()[:16] + ".json")
 
 

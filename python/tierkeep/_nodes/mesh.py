@@ -1,12 +1,13 @@
 """Gives every node of a job an agent, and checks that they reach each other.
 
-The lowest rank of each node works, in four rounds of the group:
+The lowest rank of each node works, in five rounds of the group:
 
-1. Take the lease, and report an agent that an earlier start has left. Rank 0 chooses the key that
-   most of those have, or makes one.
-2. Keep that agent if it fits. Otherwise stop it, and choose a port.
-3. Start the agent, with all nodes as its seeds.
-4. Connect to other nodes (TCP), and wait until the agent knows them all (UDP).
+1. Take the lease. Report a public key, and the certificate of an agent that an earlier start has
+   left. Rank 0 chooses a node with the most common certificate, or else itself.
+2. That node encrypts its secrets, or new ones, for the other nodes.
+3. Keep the earlier agent if it fits. Otherwise stop it, and choose a port.
+4. Start the agent, with all nodes as its seeds.
+5. Connect to other nodes (TCP), and wait until the agent knows them all (UDP).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from tierkeep._nodes.group import Group, listed, until
 from tierkeep._nodes.job_agent import JobAgent, fingerprint
 from tierkeep._nodes.place import Place
 from tierkeep._nodes.plan import Plan
-from tierkeep._tierkeep import job_certificate
+from tierkeep._tierkeep import KeyPair, encrypt, job_certificate
 from tierkeep.errors import UnavailableError
 
 logger = logging.getLogger("tierkeep")
@@ -43,6 +44,8 @@ class Mesh:
         self._group, self._place, self._leads = group, place, leads
         self._ram_bytes_max = ram_bytes_max
         self._identity: dict[str, Any] = {}
+        self._secrets: dict[str, str] = {}
+        self._key_pair = KeyPair()
         self._ports = contextlib.ExitStack()
         self.agent: JobAgent | None = None
         self.folder_id = place.folder_id or uuid.uuid4().hex
@@ -54,7 +57,8 @@ class Mesh:
         try:
             with self._ports:
                 job = self._round(self._take_lease, _choose)
-                self.nodes = self._round(lambda: self._choose_port(job))
+                [envelope] = self._round(lambda: self._encrypt_secrets(job))
+                self.nodes = self._round(lambda: self._choose_port(job, envelope))
                 self._round(lambda: self._start_agent(plan))
             self._round(self._check)
         except BaseException:
@@ -82,9 +86,19 @@ class Mesh:
 
     def _take_lease(self) -> dict[str, Any]:
         self.agent = JobAgent(self._place)
-        earlier = self.agent.started_with() or {}
+        self._secrets = (self.agent.started_with() or {}).get("secrets", {})
         own = {"rank": self._group.rank, "host": self._place.host, "address": self._address(None)}
-        return {**own, "secrets": earlier.get("secrets")}
+        public = self._key_pair.public.hex()
+        return {**own, "certificate": self._secrets.get("tls_cert"), "public_key": public}
+
+    def _encrypt_secrets(self, job: dict[str, Any]) -> dict[str, str] | None:
+        """On the sender: the body, and the header for each recipient's rank."""
+        if job["sender"] != self._group.rank:
+            return None
+        self._secrets = self._secrets or _new_secrets()
+        keys = [bytes.fromhex(key) for key in job["recipients"].values()]
+        headers, body = encrypt(json.dumps(self._secrets).encode(), keys)
+        return dict(zip(job["recipients"], map(bytes.hex, headers), strict=True), body=body.hex())
 
     def _address(self, other: str | None) -> str:
         """`other` is some node's address. The store's own node may know it only as loopback."""
@@ -97,10 +111,13 @@ class Mesh:
             return interfaces.address_towards(other) or address
         return address
 
-    def _choose_port(self, job: dict[str, Any]) -> dict[str, Any]:
+    def _choose_port(self, job: dict[str, Any], envelope: dict[str, str]) -> dict[str, Any]:
         assert self.agent is not None
+        if header := envelope.get(str(self._group.rank)):
+            text = self._key_pair.decrypt(bytes.fromhex(header), bytes.fromhex(envelope["body"]))
+            self._secrets = json.loads(text)
         own = {"name": job["names"][str(self._group.rank)], "address": self._address(job["other"])}
-        private = {"secrets": job["secrets"], "fingerprint": fingerprint(self._ram_bytes_max)}
+        private = {"secrets": self._secrets, "fingerprint": fingerprint(self._ram_bytes_max)}
         earlier = self.agent.started_with() or {}
         port = earlier.pop("port", None)
         if not (is_kept := earlier == own | private):
@@ -159,18 +176,27 @@ def _endpoint(node: dict[str, Any]) -> str:
     return f"[{address}]:{node['port']}" if ":" in address else f"{address}:{node['port']}"
 
 
+def _new_secrets() -> dict[str, str]:
+    certificate, key = job_certificate()
+    return {"cluster_key": secrets.token_hex(32), "tls_cert": certificate, "tls_key": key}
+
+
 def _choose(nodes: list[dict[str, Any]]) -> dict[str, Any]:
-    """The job's secrets, the names of its nodes by rank, and an address that is not loopback."""
-    used = collections.Counter(json.dumps(node["secrets"]) for node in nodes if node["secrets"])
-    if used:
-        chosen = json.loads(used.most_common(1)[0][0])
-    else:
-        certificate, key = job_certificate()
-        chosen = {"cluster_key": secrets.token_hex(32), "tls_cert": certificate, "tls_key": key}
+    """The sender and the recipients of the job's secrets, the names of its nodes by rank, and an
+    address that is not loopback.
+    """
+    used = collections.Counter(node["certificate"] for node in nodes if node["certificate"])
+    sender = max(nodes, key=lambda node: used[node["certificate"]])
+    recipients = {node["rank"]: node["public_key"] for node in nodes if node is not sender}
     names, count = {}, collections.Counter[str]()
     for node in sorted(nodes, key=lambda node: node["address"]):
         name = re.sub(r"[^\w.-]", "_", node["host"], flags=re.ASCII) or "node"
         count[name] += 1
         names[node["rank"]] = name if count[name] == 1 else f"{name}_{count[name]}"
     routable = (node["address"] for node in nodes if not interfaces.is_loopback(node["address"]))
-    return {"secrets": chosen, "names": names, "other": next(routable, None)}
+    return {
+        "sender": sender["rank"],
+        "recipients": recipients,
+        "names": names,
+        "other": next(routable, None),
+    }

@@ -100,6 +100,7 @@ class _Rehearsal:
     def __init__(self, command: list[str], task: dict[str, Any]) -> None:
         self._command, self._task = command, task
         root = task["ram_dir"] or os.environ.get("TIERKEEP_RAM_DIR") or "/dev/shm"
+        root = _tierkeep.parse_path(root)
         self._folder = os.path.abspath(os.path.join(root, scratch.PREFIX + uuid.uuid4().hex[:12]))
         self.starts: list[Start] = []
         self.signals: list[int] = []

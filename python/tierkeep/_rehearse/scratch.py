@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 
 from tierkeep import _tierkeep
 from tierkeep._rehearse import PLAN
-from tierkeep._settings._address import expanded, is_url
+from tierkeep._settings._address import is_url
+from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError, TierkeepError
 
 PREFIX = "tierkeep-rehearsal-"
@@ -84,7 +85,7 @@ def is_scratch(path: Any) -> bool:
 def _identity(run: str) -> tuple[str, str]:
     """The same path for all spellings of `run`, and the name under which it is registered."""
     path = run.removeprefix("file://")
-    path = path.rstrip("/") if is_url(path) else os.path.realpath(expanded(path))
+    path = path.rstrip("/") if is_url(path) else os.path.realpath(parse_path(path))
     return path, "run-" + hashlib.sha256(os.fsencode(path)).hexdigest()[:12]
 
 

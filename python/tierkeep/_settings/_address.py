@@ -9,6 +9,7 @@ from typing import Any
 
 from tierkeep import _rehearse
 from tierkeep._settings._checks import size
+from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError
 
 
@@ -24,21 +25,17 @@ def _check_slashes(path: str) -> None:
         raise InvalidError(f"{path}: a bucket URL needs two slashes: {found[1]}://...")
 
 
-def expanded(path: str) -> str:
-    """`~/x` and `~name/x` as a shell expands them. A path that exists as written stays the same."""
-    return path if os.path.exists(path) else os.path.expanduser(path)
-
-
 def absolute(path: str) -> str:
     """The same place after the script has changed its working directory. Keeps `..`, because a
     link may come before it.
     """
+    path = parse_path(path)
     return path if is_url(path) or os.path.isabs(path) else os.path.join(os.getcwd(), path)
 
 
 def run_key(run: str) -> str:
     """The same string for all paths that lead to one run."""
-    return run if "://" in run else os.path.realpath(run)
+    return run if "://" in run else os.path.realpath(parse_path(run))
 
 
 def places(
@@ -54,11 +51,11 @@ def places(
             raise InvalidError(
                 f"disk= is only for a bucket (s3://...), and {path} is a directory: leave disk= out"
             )
-        return expanded(path), None
+        return parse_path(path), None
     path = path.rstrip("/")
     if disk is None:
         return path, path
-    return expanded(os.path.join(os.fsdecode(disk), path.rsplit("/", 1)[-1])), path
+    return parse_path(os.path.join(os.fsdecode(disk), path.rsplit("/", 1)[-1])), path
 
 
 _OF_DISK = ("disk_every", "disk_replicas", "keep_last", "keep_every")
@@ -128,4 +125,4 @@ def anywhere(
     _check_slashes(path)
     if options and not is_url(path):
         raise InvalidError(f"{path} is a directory: leave out storage_options=, only for a bucket")
-    return _rehearse.for_reading(expanded(path), lists)
+    return _rehearse.for_reading(parse_path(path), lists)

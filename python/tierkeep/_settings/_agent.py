@@ -6,17 +6,16 @@ import os
 from pathlib import Path
 from typing import Literal
 
+from tierkeep._tierkeep import parse_boolean
 from tierkeep.errors import InvalidError
 
 AgentOption = str | os.PathLike[str] | Literal[False] | None
-
-_OFF = ("off", "0", "none")
 
 
 def explicit_setting(agent: AgentOption) -> str | None:
     """What the argument or the variable says: a socket, "off", "job", or nothing."""
     named = os.environ.get("TIERKEEP_AGENT") or None if agent is None else agent
-    if named is False or (isinstance(named, str) and named in _OFF):
+    if named is False or (isinstance(named, str) and parse_boolean(named) is False):
         return "off"
     return None if named is None else os.fspath(named)
 

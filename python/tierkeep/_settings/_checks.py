@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from tierkeep._tierkeep import size_in_bytes
+from tierkeep._tierkeep import parse_boolean, size_in_bytes
 from tierkeep.errors import InvalidError
 
 #: Arguments of `Checkpointer` that the core takes as unsigned integers.
@@ -61,9 +61,10 @@ def setting(name: str, given: int | str | None, default: int | str) -> int | str
 def switch(variable: str, default: bool = False) -> bool:
     """Whether an environment variable is on; `default` if it is not set."""
     value = os.environ.get(variable, "")
-    if value.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
+    is_on = parse_boolean(value) if value else default
+    if is_on is None:
         raise InvalidError(f"{variable} = {value!r}: must be 1 or 0")
-    return value.lower() in ("1", "true", "yes", "on") if value else default
+    return is_on
 
 
 def at_least_one(name: str, value: int | str) -> int:

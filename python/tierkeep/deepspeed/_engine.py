@@ -21,7 +21,8 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._settings._address import anywhere
-from tierkeep._tierkeep import Reader
+from tierkeep._settings._broadcast import barrier
+from tierkeep._tierkeep import Reader, parse_path
 from tierkeep.deepspeed import _files, _values, _zero_to_fp32
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
@@ -160,7 +161,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             )
         self.name = "tierkeep"
         self.ckpt = Checkpointer(destination, **options)
-        self._run = os.fspath(destination)
+        self._run = parse_path(destination)
         self._own = own
         self._step = step
         self._level = level
@@ -304,7 +305,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
                 _files.name_latest(load_dir, tag)
         finally:
             if self.ckpt.world_size > 1 and dist.is_initialized():
-                dist.barrier()
+                barrier(dist, "deepspeed")
         return tag
 
     def load(self, path: str, map_location: Any = None) -> Any:

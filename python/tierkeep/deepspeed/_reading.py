@@ -13,7 +13,7 @@ from tierkeep._restore._builder import Builder
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._checks import names
 from tierkeep._state import _markers
-from tierkeep._tierkeep import Found, Reader
+from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep.deepspeed import _files, _values
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 
@@ -116,7 +116,7 @@ def export(
         CheckpointNotFoundError: there is no such run or step.
         CorruptError: no tier has a good copy.
     """
-    run, allowed = os.fspath(destination), names(allow_pickle)
+    run, allowed = parse_path(destination), names(allow_pickle)
     ram = None if ram_dir is None else os.fspath(ram_dir)
     reader = Reader(anywhere(run, storage_options), ram, dict(storage_options or {}))
     reading = CheckpointShards(run, reader.choose_for(0, step), reader)

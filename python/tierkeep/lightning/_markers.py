@@ -15,6 +15,7 @@ import json
 import os
 from typing import Any, NamedTuple
 
+from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _host
 
@@ -44,7 +45,7 @@ class Change(NamedTuple):
 def run_of(path: str | os.PathLike[str], destination: str | os.PathLike[str] | None) -> str:
     """The run for a checkpoint that Lightning saves at `path`."""
     if destination is not None:
-        given = os.fspath(destination)
+        given = parse_path(destination)
         return given if "://" in given else os.path.abspath(given)
     return _join(_directory(os.fspath(path)), "tierkeep")
 

@@ -19,9 +19,9 @@ from torch.futures import Future
 
 from tierkeep._restore import _upload
 from tierkeep._restore._builder import Builder, Key, Part
-from tierkeep._settings._address import anywhere, expanded
+from tierkeep._settings._address import anywhere
 from tierkeep._settings._names import is_place, place
-from tierkeep._tierkeep import Found, Reader
+from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep._weights import _formats
 from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 from tierkeep.torch import _items, _runs
@@ -188,7 +188,9 @@ class StorageReader(_StorageReader):
 
     def _choose(self, run: str, step: int | None) -> None:
         """Chooses tierkeep's step, or DCP's if tierkeep has none or only an older one."""
-        path = expanded(os.fsdecode(self.path).removeprefix("tierkeep://").removeprefix("file://"))
+        path = parse_path(
+            os.fsdecode(self.path).removeprefix("tierkeep://").removeprefix("file://")
+        )
         old = [one for one in _formats.checkpoints(path) if one.tool == _formats.DCP]
         old = [one for one in old if one.path == path or one.step is not None]
         options = dict(self._storage_options or {})

@@ -21,13 +21,13 @@ use crate::{
     agent::protocol::{PROTOCOLS, program, receive, send},
     catalog::last_start::LastStart,
     cluster::convert::FRAME_BYTES_MAX,
-    config::{Config, default_ram_root, job::JOB_AGENTS, token_file},
+    config::{self, Config, job::JOB_AGENTS, token_file},
     error::{Context, Error, Result},
     tier::disk::DiskTier,
     util::{
         clock::{Clock, Deadline, SystemClock},
         events::EventLog,
-        sys,
+        parse, sys,
     },
 };
 
@@ -91,7 +91,7 @@ impl Agent {
 /// The sockets that are tried if nobody names one: the node's, then this user's.
 #[must_use]
 pub fn default_sockets() -> Vec<PathBuf> {
-    vec![SYSTEM_SOCKET.into(), default_ram_root().join("agent.sock")]
+    vec![SYSTEM_SOCKET.into(), config::ram_root(None).join("agent.sock")]
 }
 
 /// An agent that is being upgraded is back within this time.
@@ -106,10 +106,10 @@ pub fn find_agent(requested: Option<&OsStr>) -> Result<Agent> {
     let variable = std::env::var_os("TIERKEEP_AGENT").filter(|value| !value.is_empty());
     if let Some(named) = requested.map(OsStr::to_owned).or(variable).filter(|named| named != "job")
     {
-        if matches!(named.as_bytes(), b"off" | b"0" | b"none") {
+        if parse::is_off(&named) {
             return Ok(Agent::Off);
         }
-        let socket = PathBuf::from(&named);
+        let socket = parse::path(&named)?;
         if !socket.is_absolute() {
             return Err(Error::invalid(format!(
                 "TIERKEEP_AGENT (agent=) is {}: must be the absolute path of the agent's socket, \

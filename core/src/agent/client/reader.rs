@@ -49,7 +49,7 @@ use crate::{
     },
     session::start::preview::Preview,
     tier::{Tier, TierKind, disk::DiskTier, object::address::Options},
-    util::lock::Holder,
+    util::{env, lock::Holder},
 };
 
 /// How a process reaches the agent of its node, to read runs.
@@ -65,7 +65,7 @@ impl Access {
     /// With the defaults of a job for what is `None`.
     #[must_use]
     pub fn new(agent: Option<OsString>, ram_root: Option<&Path>) -> Self {
-        let ram_root = ram_root.map_or_else(config::default_ram_root, Into::into);
+        let ram_root = config::ram_root(ram_root);
         Self { agent, token_file: config::token_file(), ram_root }
     }
 
@@ -143,7 +143,7 @@ impl Access {
             None => of_job.into_iter().chain(default_sockets()).collect(),
         };
         if self.token_file.is_none() {
-            let control = variable("TIERKEEP_CONTROL").map(PathBuf::from);
+            let control = env::path("TIERKEEP_CONTROL");
             let private = control.iter().chain(&sockets).map(|socket| operator_socket(socket));
             sockets = private.chain(sockets.clone()).collect();
         }

@@ -16,7 +16,7 @@ use crate::error::{Context, Error, Result};
 
 /// Booleans as `object_store` reads them.
 pub(super) fn is_true(text: &str) -> bool {
-    matches!(text.trim().to_ascii_lowercase().as_str(), "1" | "true" | "on" | "yes" | "y")
+    crate::util::parse::boolean(text) == Some(true)
 }
 
 /// Passes on the token for a container's credentials, which AWS CloudShell gives as text. The library reads
