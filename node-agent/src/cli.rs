@@ -219,7 +219,8 @@ pub(crate) struct DevicePlugin {
     #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/run/tierkeep")]
     pub(crate) host_dir: PathBuf,
     /// The kubelet's directory for plugins
-    #[arg(long, value_name = "PATH", value_parser = path(), default_value = "/var/lib/kubelet/device-plugins")]
+    #[arg(long, value_name = "PATH", value_parser = path())]
+    #[arg(default_value = "/var/lib/kubelet/device-plugins")]
     pub(crate) kubelet_dir: PathBuf,
     /// The name of the resource that pods ask for
     #[arg(long, value_name = "NAME", default_value = "tierkeep.dev/agent")]

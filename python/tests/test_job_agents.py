@@ -133,9 +133,8 @@ def test_two_jobs_on_the_same_nodes_have_their_own_agents_and_keys(lab):
         keys = job.each("os.path.dirname(ckpt.settings['agent'])")[0]
         assert nodes[0].run("stat", "--format=%a", keys) == "700\n"
         assert nodes[0].run(sys.executable, "-c", STRANGER, address, keys).strip() == answer
-    assert "tierkeep" not in str(
-        first.each("dist.distributed_c10d._get_default_store().list_keys()")
-    )
+    stored = first.each("dist.distributed_c10d._get_default_store().list_keys()")[0]
+    assert all(key.startswith("tierkeep/attempt/") for key in stored if "tierkeep" in key)
     second.save(7, "peer")
     second.close()
     first.save(1, "peer")

@@ -40,8 +40,9 @@ fn job_agent_serves_peers_and_readers_only_its_own_run() {
         let answer = |run: &Path, ask: Ask| {
             let (destination, uid) =
                 (run.as_os_str().as_bytes().into(), rustix::process::geteuid().as_raw());
-            let site = Some(wire::Site { destination, uid, ..Default::default() });
-            agent.answer(wire::Request { from: from.into(), site, ask: Some(ask) }).answer.unwrap()
+            let location = wire::Site { destination, uid, ..Default::default() };
+            let request = wire::Request { from: from.into(), site: Some(location), ask: Some(ask) };
+            agent.answer(request).answer.unwrap()
         };
         let assert_refused = |run: &Path, ask: Ask| {
             let text = format!("{:?}", answer(run, ask.clone()));

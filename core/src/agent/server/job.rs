@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - It touches no other run, whether a trainer, a reader or a peer asks. So the job's key opens only this one.
+//! - It touches no other run, for a trainer, a reader or a peer. So the job's key opens only this one.
 //! - No other agent recovers its run while it is alive.
 //! - At its end it frees memory only as an idle agent would, so the last copy of a step stays.
 
