@@ -67,6 +67,12 @@ def test_folders_that_a_release_made_under_a_literal_tilde_stay_in_use(home):
     assert os.listdir(home) == ["key"]
 
 
+def test_trainer_gets_the_folder_that_a_tilde_stands_for(home):
+    words = ("--out=~/out/logs", "~/out", "~/output")
+    seen = command("run", "run", "--folder=~/out", "--", "echo", *words)
+    assert seen.split() == [f"--out={home}/out/logs", f"{home}/out/", "~/output"]
+
+
 def test_relative_ram_dir_is_below_the_working_directory(monkeypatch):
     monkeypatch.setenv("TIERKEEP_RAM_DIR", "ram")
     assert Path(save("run")["ram_dir"]).parent == Path("ram").absolute()

@@ -5,7 +5,6 @@ use std::{
     ffi::OsStr,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU32, Ordering},
 };
 
 use super::sys::home_of;
@@ -38,13 +37,9 @@ pub fn path(path: impl AsRef<Path>) -> Result<PathBuf> {
 }
 
 fn as_written(path: &Path) -> Result<PathBuf> {
-    static LAST_WARNED: AtomicU32 = AtomicU32::new(0);
     let literal = std::path::absolute(path).at("find", path)?;
-    let checksum = crc32fast::hash(literal.as_os_str().as_bytes());
-    if LAST_WARNED.swap(checksum, Ordering::Relaxed) != checksum {
-        let (path, literal) = (path.display(), literal.display());
-        tracing::warn!("{path} is interpreted as {literal}, because that directory exists");
-    }
+    let (typed, meant) = (path.display(), literal.display());
+    tracing::warn!("{typed} is interpreted as {meant}, because that directory exists");
     Ok(literal)
 }
 

@@ -1,7 +1,9 @@
 //! `tierkeep run`: starts the command, saves its steps, and restarts it.
 
 use std::{
+    ffi::OsString,
     panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
     time::Duration,
 };
 
@@ -72,6 +74,17 @@ fn unsaved() -> i32 {
     FAILED
 }
 
+/// The command, in which `~/out` is the same directory as in `--folder=~/out`. Not all trainers expand `~`.
+fn command(args: &Run, folder: &Path) -> Vec<OsString> {
+    let expanded = |word: &OsString| {
+        let text = word.to_str()?;
+        let (flag, path) = text.split_at(text.find("=~").map_or(0, |at| at + 1));
+        let below = Path::new(path).strip_prefix(&args.folder).ok()?;
+        path.starts_with('~').then(|| format!("{flag}{}", folder.join(below).display()).into())
+    };
+    args.command.iter().map(|word| expanded(word).unwrap_or_else(|| word.clone())).collect()
+}
+
 /// Returns the exit code of the command's last start, and whether its last step was saved.
 fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     let (args, mut restarts) = (watcher.args, 0);
@@ -83,7 +96,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
             return Err(failure("a signal has stopped the job before its restart"));
         }
         let tag = format!("{id}-{}", watcher.rank.group.rank);
-        let child = Child::start(&args.command, &resume_from, &tag)?;
+        let child = Child::start(&command(args, &watcher.folder.path), &resume_from, &tag)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {
