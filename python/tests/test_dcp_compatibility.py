@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from processes import ended, start
+from processes import ended, python, start
 from torch import nn
 from torch.distributed.checkpoint._extension import ExtensionRegistry
 from torch.distributed.checkpoint.default_planner import (
@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.default_planner import (
 from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
 from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
 
-from tierkeep.torch import StorageReader, StorageWriter, _items, _runs
+from tierkeep.torch import StorageReader, StorageWriter, _runs
 
 logging.getLogger("c10d-NullHandler-dcp_logger").setLevel(logging.WARNING)  # It tells each call.
 
@@ -54,6 +54,7 @@ def test_dcp_storage_validates_checkpoint_ids(kind: Any, run: Path) -> None:
 
 def test_reader_and_writer_report_the_same_save_id(run: Path) -> None:
     writer, names = StorageWriter(run), []
+    theirs = getattr(dcp.save({"w": 1}, checkpoint_id=run.with_name("torch")), "version", None)
     for _ in range(2):
         metadata = dcp.save({"w": torch.ones(3)}, storage_writer=writer)
         assert metadata is not None
@@ -64,7 +65,7 @@ def test_reader_and_writer_report_the_same_save_id(run: Path) -> None:
         assert found.storage_meta.checkpoint_id == run
         assert found.storage_meta.load_id == reader.load_id
         assert found.storage_meta.save_id == writer.save_id == metadata.storage_meta.save_id
-        assert found.version == metadata.version == _items.VERSION is not None
+        assert found.version == metadata.version == theirs
         names.append(writer.save_id)
     assert None not in names
     assert names[0] != names[1]
@@ -239,3 +240,19 @@ RESHARDED = """
 def test_tensors_load_with_every_kind_of_different_sharding(run: Path) -> None:
     results = [ended(rank) for rank in start(2, RESHARDED, run)]
     assert all(code == 0 for code, *_ in results), results
+
+
+def test_urls_work_if_torch_has_only_the_private_fsspec_module(run: Path) -> None:
+    script = """
+        import sys
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.checkpoint._fsspec_filesystem import FsspecWriter
+
+        vars(dcp).pop("fsspec_filesystem", None)
+        vars(sys)["modules"]["torch.distributed.checkpoint.fsspec_filesystem"] = None
+        import tierkeep.torch
+
+        assert type(FsspecWriter(sys.argv[1])) is tierkeep.torch.StorageWriter
+    """
+    code, _, errors = ended(python(script, f"tierkeep://{run}/step-1"))
+    assert code == 0, errors

@@ -34,7 +34,7 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     try:
         with warnings.catch_warnings():  # That there is no process group.
             warnings.simplefilter("ignore")
-            save(state, storage_writer=writer, planner=planner, no_dist=True)
+            save(state, storage_writer=writer, planner=planner)
     except CheckpointException as error:
         raise error.failures[0][0] from None
 

@@ -14,7 +14,6 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch.distributed.checkpoint import filesystem
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.metadata import (
     BytesStorageMetadata,
@@ -31,11 +30,9 @@ from tierkeep._restore._builder import Make
 from tierkeep._state import _markers, _types
 from tierkeep._state._sharded import Box, Pieces
 from tierkeep._tierkeep import Found
+from tierkeep._versions.torch import DCP_VERSION
 
 Path = tuple[str | int, ...]
-
-#: The version of torch's metadata, if this torch has version numbers.
-VERSION: str | None = getattr(filesystem, "CURRENT_DCP_VERSION", None)
 
 
 class Pickled(NamedTuple):
@@ -226,7 +223,7 @@ def metadata(places: dict[str, Leaf], shards: list[Found]) -> Metadata:
         described[fqn] = TensorStorageMetadata(properties, torch.Size(size), chunks)
     planner_data = {fqn: leaf.path for fqn, leaf in places.items()}
     merged = Metadata(state_dict_metadata=described, planner_data=planner_data, storage_data={})
-    merged.version = VERSION
+    merged.version = DCP_VERSION
     return merged
 
 

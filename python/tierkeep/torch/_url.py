@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from tierkeep._versions.torch import fsspec_storage
 from tierkeep.torch import _titan
 from tierkeep.torch._reader import StorageReader
 from tierkeep.torch._writer import StorageWriter
@@ -25,8 +26,9 @@ def register() -> None:
         import fsspec
     except ImportError:
         return
-    from torch.distributed.checkpoint import filesystem, fsspec_filesystem
+    from torch.distributed.checkpoint import filesystem
 
+    fsspec_filesystem = fsspec_storage()
     # The entry point of the package registers the same class.
     fsspec.register_implementation("tierkeep", "tierkeep.fsspec.FileSystem", clobber=True)
     for theirs, ours in (

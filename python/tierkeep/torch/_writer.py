@@ -23,6 +23,7 @@ from tierkeep._checkpointer import driver
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._names import is_place, place
 from tierkeep._tierkeep import Save
+from tierkeep._versions.torch import DCP_VERSION, before_staging, planned_bytes
 from tierkeep.errors import InvalidError
 from tierkeep.torch import _items, _runs
 from tierkeep.torch._staged import Source, Staged, keep
@@ -34,6 +35,8 @@ class _SaveDecision:
     other collective is needed.
     """
 
+    #: The position of the plan among all plans. Not every torch gives a writer its rank.
+    rank: int
     world: int
     step: int | None
     attempt_id: str
@@ -48,6 +51,7 @@ class _RankStatus:
     """
 
     start: str | None
+    is_coordinator: bool
 
 
 class _Refused(CheckpointException, InvalidError):
@@ -125,7 +129,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         self._options = options
         if thread_count > 1:
             options.setdefault("threads", thread_count)
-        self._rank: int | None = None
+        self._is_coordinator = False
         self._use_collectives = True
         #: The steps that the training process has loaded or saved, if this is another process.
         self._seen: frozenset[int] = frozenset()
@@ -178,11 +182,11 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
                 save = known.ckpt.save(step, _items.tree(known.kept.plan, source))
                 self._staged = Staged(known.kept.plan, save)
                 return state_dict
-        return super().stage(state_dict)
+        return super().stage(before_staging(state_dict))
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
-        """Notes the rank. (torch passes it only to a parameter with the name `kwargs`.)"""
-        self._rank = kwargs.get("rank")
+        """Notes this rank's role. (torch passes options only to a parameter named `kwargs`.)"""
+        self._is_coordinator = is_coordinator
         self._use_collectives = kwargs.get("use_collectives", True)
 
     def storage_meta(self) -> StorageMeta | None:
@@ -194,7 +198,8 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         each rank stores its own bytes.
         """
         known = _runs.opened(place(self.path).run)
-        return dataclasses.replace(plan, storage_data=_RankStatus(known.start if known else None))
+        status = _RankStatus(known.start if known else None, self._is_coordinator)
+        return dataclasses.replace(plan, storage_data=status)
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         """On the coordinator: decides which step this is, and which start of the job."""
@@ -213,11 +218,15 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         if self._staged is not None:
             step = self._staged.save.step
         elif step is None:
-            rank = self._rank or 0
+            roles = (getattr(plan.storage_data, "is_coordinator", False) for plan in plans)
+            rank = next((rank for rank, is_coordinator in enumerate(roles) if is_coordinator), 0)
             known = _runs.handle(run, rank, world, start, self._options, explicit=True)
             step = _runs.next_step(known.ckpt)
-        decision = _SaveDecision(world, step, start, self._before(run, step))
-        return [dataclasses.replace(plan, storage_data=decision) for plan in plans]
+        before = self._before(run, step)
+        return [
+            dataclasses.replace(plan, storage_data=_SaveDecision(rank, world, step, start, before))
+            for rank, plan in enumerate(plans)
+        ]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
         """Copies this rank's items into RAM. The copies to other tiers follow in the background."""
@@ -261,7 +270,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         known = _runs.opened(place(self.path).run)
         if self._pin and known is not None:
             known.ckpt.pin(save.step)
-        metadata.version = _items.VERSION
+        metadata.version = DCP_VERSION
         metadata.storage_meta = StorageMeta(checkpoint_id=self.path, save_id=self.save_id)
 
     @classmethod
@@ -291,7 +300,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
     def _who(self, decision: _SaveDecision | None) -> tuple[int, int, str | None]:
         """(rank, world size, id of this start)."""
         if decision is not None:
-            return self._rank or 0, decision.world, decision.attempt_id
+            return decision.rank, decision.world, decision.attempt_id
         if dist.is_available() and dist.is_initialized():
             return dist.get_rank(), dist.get_world_size(), _shared_start()
         return 0, 1, None
@@ -312,5 +321,5 @@ def _shared_start() -> str | None:
 
 def _size(item: Any) -> int:
     if item.tensor_data is None:
-        return 0 if item.bytes_io_data is None else int(item.bytes_io_data.nbytes)
+        return planned_bytes(item)
     return int(item.tensor_data.chunk.sizes.numel() * item.tensor_data.properties.dtype.itemsize)

@@ -1,0 +1,1 @@
+"""The differences between the releases of other libraries, in one module for each."""
