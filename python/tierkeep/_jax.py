@@ -25,6 +25,7 @@ from typing import Any
 
 from tierkeep._state import _types
 from tierkeep._state._sharded import Box, Sharded
+from tierkeep._versions.jax import on_current_mesh
 from tierkeep.errors import InvalidError
 
 Offset = tuple[int, ...]
@@ -198,12 +199,12 @@ def targets(live: Any, is_weak: bool = False) -> tuple[dict[Offset, Any], Callab
     shape, dtype = tuple(live.shape), live.dtype
     sharding, default = live.sharding, jax.sharding.SingleDeviceSharding(jax.local_devices()[0])
     if isinstance(getattr(sharding, "mesh", None), jax.sharding.AbstractMesh):  # From `eval_shape`.
-        mesh = jax.sharding.get_mesh()
-        if mesh.empty and not sharding.mesh.empty:
+        if sharding.mesh.empty:
+            sharding = None
+        elif (sharding := on_current_mesh(sharding)) is None:
             raise InvalidError(
                 "an abstract array has no devices: restore inside jax.set_mesh(mesh)"
             )
-        sharding = None if sharding.mesh.empty else sharding.update(mesh=mesh)
     sharding = sharding or default
     # An array that is not committed to its device can be used together with arrays on any mesh.
     is_free = sharding == default and not getattr(live, "committed", False)

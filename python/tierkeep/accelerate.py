@@ -36,6 +36,10 @@ from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
 
+from tierkeep import _versions
+
+_versions.check(__name__, "torch", "accelerate")
+
 import torch
 from accelerate import Accelerator
 
@@ -47,6 +51,7 @@ from tierkeep._hosts._accelerate_hooks import FILES, Hooks
 from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
 from tierkeep._tierkeep import Save
+from tierkeep._versions.accelerate import fix_loader_positions
 from tierkeep.errors import InvalidError
 
 if TYPE_CHECKING:
@@ -91,6 +96,9 @@ class Keeper:
         **options: Any,
     ) -> None:
         _accelerate_common.check(accelerator)
+        if accelerator._dataloaders:
+            _versions.require("accelerate", "0.34", "a Keeper with data loaders")
+        fix_loader_positions()
         self.accelerator = accelerator
         if limit := accelerator.project_configuration.total_limit:
             options = keeping(destination, limit, options)

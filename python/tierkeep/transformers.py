@@ -41,7 +41,11 @@ import tempfile
 from collections.abc import Iterable
 from typing import Any, Literal
 
-import torch
+from tierkeep import _versions
+
+_versions.check(__name__, "torch", "transformers", "accelerate")
+
+import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
@@ -57,12 +61,14 @@ from tierkeep._run import _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._tierkeep import Found
+from tierkeep._versions.accelerate import keep_epoch_when_skipping
+from tierkeep._versions.transformers import before_best_model, running_loss
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-#: Sums since the Trainer has last logged. It keeps them in none of its files.
-_SINCE_LOGGED = ("_tr_loss", "_globalstep_last_logged", "current_flos")
+#: With the loss, the sums since the Trainer has last logged. It keeps them in none of its files.
+_SINCE_LOGGED = ("_globalstep_last_logged", "current_flos")
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -235,10 +241,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
         self._held = RankState(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
         ckpt.guard(optimizer)
+        before_best_model(trainer, lambda: self._save_last(trainer.state))
+        keep_epoch_when_skipping(transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)
             return
+        if found is not None:
+            rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
         self._held.fill(found, self._exclude)
         self._resumes = found is not None
         if found is not None:
@@ -316,7 +326,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Saves the last step when the Trainer logs the sums of the whole training. An evaluation
         after an epoch may end the training, and so may the last epoch, without any sign before.
-        This log is then the last event before the Trainer may load other weights.
         """
         if self._unsaved and "train_loss" in (logs or ()):
             self._save_last(state)
@@ -416,13 +425,16 @@ def _exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
     # The Trainer sets these on each rank when it resumes. Its own file has the values of rank 0.
     fields.update(is_local_process_zero=True, is_world_process_zero=True)
     sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
+    if (loss := running_loss(trainer)) is not None:
+        sums["_tr_loss"] = loss
     return {"state": fields, "sums": sums}
 
 
 def _put_sums_back(trainer: Trainer, sums: State) -> None:
-    for name, value in sums.items():
-        setattr(trainer, name, value)
-    if isinstance(sums.get("_tr_loss"), torch.Tensor):
+    trainer.current_flos = sums.get("current_flos", trainer.current_flos)
+    if "_tr_loss" in sums and (loss := running_loss(trainer)) is not None:
+        loss.data = sums["_tr_loss"].to(loss.device)
+        trainer._globalstep_last_logged = sums["_globalstep_last_logged"]
         # The `train_loss` at the end is the mean over the steps of this call of `train` only.
         trainer._total_loss_scalar = -sums["_tr_loss"].item()
 

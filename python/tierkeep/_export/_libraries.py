@@ -22,6 +22,7 @@ from tierkeep._export._models import adapters_of, base_of, is_transformer, sourc
 from tierkeep._export._trace import Json, ReadableIndices, Trace, sources
 from tierkeep._rng import Rng
 from tierkeep._torch import _modules, _wrappers
+from tierkeep._versions.transformers import as_in_files, fp32_patterns, without_tied
 
 
 def class_of(model: Any) -> Any:
@@ -105,7 +106,6 @@ def _shapes(state: dict[str, Any]) -> dict[str, list[int]]:
 
 
 def _transformer_layout(live: Any) -> Json:
-    library = sys.modules["transformers.modeling_utils"]
     quantizer = getattr(live, "hf_quantizer", None)
     own_state = getattr(quantizer, "get_state_dict_and_metadata", None)
     if own_state and not own_state.__qualname__.startswith("HfQuantizer."):
@@ -118,12 +118,10 @@ def _transformer_layout(live: Any) -> Json:
     untied = saved
     # If transformers does not know how the tensors are tied, the file needs all their names.
     with contextlib.suppress(AttributeError, RuntimeError):
-        untied = library.remove_tied_weights_from_state_dict(dict(saved), model)
+        untied = without_tied(model, saved)
     tied = {name: tensor for name, tensor in saved.items() if name not in untied}
-    # Before version 5, transformers does not convert tensors.
-    revert = getattr(library, "revert_weight_conversion", lambda _, tensors: tensors)
     with trace, ReadableIndices():
-        outputs = [revert(model, dict(tensors)) for tensors in (untied, tied) if tensors]
+        outputs = [as_in_files(model, tensors) for tensors in (untied, tied) if tensors]
     entries = [entry for tensors in outputs for entry in trace.entries(tensors)]
     changed = {name for e in entries if not _is_unchanged(e, state) for name in sources(e["of"])}
     return {
@@ -168,8 +166,7 @@ def _from_config(live: Any) -> Any:
 
 def kept_in_fp32(model: Any, state: dict[str, Any], dtype: Any) -> list[str]:
     """The tensors that `from_pretrained(dtype=dtype)` keeps in float32."""
-    plan = getattr(model, "_get_dtype_plan", None)
-    patterns = plan(dtype) if plan else getattr(model, "_keep_in_fp32_modules", None) or ()
+    patterns = fp32_patterns(model, dtype)
     return [name for name in state if any(re.search(p.replace("*", ".*"), name) for p in patterns)]
 
 

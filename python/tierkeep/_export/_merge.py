@@ -16,11 +16,14 @@ from typing import Any
 import torch
 import transformers
 
+from tierkeep import _versions
 from tierkeep._export._libraries import kept_in_fp32, plain_names
 from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _markers, _types
 from tierkeep._tierkeep import path_matches, split_path
 from tierkeep._torch._trained import probe
+from tierkeep._versions.peft import merge_and_unload
+from tierkeep._versions.transformers import no_init_weights
 from tierkeep.errors import InvalidError
 
 _BY_HAND = (
@@ -32,6 +35,7 @@ _BY_HAND = (
 def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     """Writes the model, and the files of `--config`."""
     details, tree = task["details"], stored.tree
+    _versions.check("export --merge", "transformers", *(["peft"] if details["adapters"] else []))
     transformers.logging.set_verbosity_error()  # `_fill` checks what it would warn of.
     keys = tuple(split_path(details["path"]))
     for key in keys:
@@ -78,8 +82,7 @@ def _base_model(details: dict[str, Any]) -> Any:
         config = cls.config_class.from_json_file(file.name)
     dtype = getattr(torch, base["dtype"])
     if not details["is_partial"]:
-        library = sys.modules.get("transformers.initialization", transformers.modeling_utils)
-        with library.no_init_weights():
+        with no_init_weights():
             model = cls._from_config(config, dtype=dtype)
         model.tie_weights()
         return model
@@ -159,7 +162,7 @@ def _merged(adapted: Any, details: dict[str, Any]) -> Any:
             _untie(adapted, name)
     adapted.base_model.set_adapter(details["active"])
     try:
-        model = adapted.merge_and_unload()
+        model = merge_and_unload(adapted)
     except (ValueError, NotImplementedError, TypeError) as error:
         raise InvalidError(f"PEFT cannot merge the adapter ({error}): leave out --merge") from error
     if not getattr(model.config, "tie_word_embeddings", True):

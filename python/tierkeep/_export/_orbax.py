@@ -14,6 +14,7 @@ import orbax.checkpoint as ocp
 from tierkeep._export._stored import TaskCheckpoint, Unread
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys, place
+from tierkeep._versions.orbax import without_copies
 from tierkeep.errors import InvalidError
 
 _LEAVES = (int, float, str, np.number, jax.Array)
@@ -25,7 +26,7 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     config.update("jax_platforms", "cpu")  # A job may be using the accelerators.
     types = ocp.type_handlers
     registry = types.create_type_handler_registry(
-        (Unread, _OneAtATime(deepcopy_host_arrays=False)),
+        (Unread, _OneAtATime(**without_copies())),
         *((kind, types.get_type_handler(kind)) for kind in _LEAVES),
     )
     handler = ocp.PyTreeCheckpointHandler(type_handler_registry=registry)

@@ -15,6 +15,7 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _trained
+from tierkeep._versions.accelerate import is_fsdp2
 from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.torch import OptimizerState
 from tierkeep.torch._training import unwrapped
@@ -41,7 +42,7 @@ def check(accelerator: Any) -> None:
             f"tierkeep cannot save this job: {_REFUSED[kind]}. Use accelerator.save_state(), "
             "or the Trainer's own checkpoints (save_steps=)"
         )
-    if kind == "FSDP" and not accelerator.is_fsdp2:
+    if kind == "FSDP" and not is_fsdp2(accelerator):
         raise InvalidError(
             "tierkeep cannot save FSDP1, which flattens parameters: set fsdp_version=2"
         )

@@ -9,13 +9,12 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from tierkeep._versions.flax import object_class, set_raw_value
+
 
 def is_mutable(node: Any) -> bool:
     """Whether `node` is an NNX variable, or an NNX object such as a module."""
-    nnx = sys.modules.get("flax.nnx")
-    # Before flax 0.11, the base class of modules was called `Object`.
-    base = getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())
-    return is_variable(node) or isinstance(node, base)
+    return is_variable(node) or isinstance(node, object_class())
 
 
 def is_variable(node: Any) -> bool:
@@ -27,7 +26,5 @@ def set_child(node: Any, key: Any, value: Any) -> None:
     """Replaces a child of a mutable node. As when JAX unflattens a node, no hook runs."""
     if not is_variable(node):
         object.__setattr__(node, str(key), value)
-    elif hasattr(type(node), "set_raw_value"):
-        node.set_raw_value(value)
     else:
-        node.raw_value = value
+        set_raw_value(node, value)

@@ -1,1 +1,93 @@
-"""The differences between the releases of other libraries, in one module for each."""
+"""Which releases of other libraries are supported. Each module here has the differences between the
+releases of one library.
+
+Only adapters check versions, so a `Checkpointer` works beside any release.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import logging
+import re
+
+from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+#: The oldest supported release of each package. `make test-oldest` runs on these.
+OLDEST = {
+    "torch": "2.6",
+    "numpy": "1.26",
+    "transformers": "4.57",
+    "accelerate": "1.10",
+    "peft": "0.17",
+    "lightning": "2.5",
+    "pytorch-lightning": "2.5",
+    "deepspeed": "0.17.2",
+    "jax": "0.6",
+    "flax": "0.11",
+    "orbax-checkpoint": "0.11.14",
+}
+
+#: Before these releases, a package lacks something that its adapter imports. Releases from here to
+#: `OLDEST` are not refused, because programs may work on them.
+_IMPORTABLE = {
+    "torch": "2.6",
+    "transformers": "4.41",
+    "lightning": "1.9",
+    "pytorch-lightning": "1.9",
+    "deepspeed": "0.17.1",
+    "orbax-checkpoint": "0.11.6",
+}
+
+_MODULES = {"pytorch-lightning": "pytorch_lightning", "orbax-checkpoint": "orbax.checkpoint"}
+
+
+class TooOldError(InvalidError, ImportError):
+    """A script that can do without an adapter catches `ImportError`."""
+
+
+def release(version: str) -> tuple[int, ...]:
+    """The numbers that a version begins with. NVIDIA's torch `2.6.0a0+df5bbc0` counts as 2.6.0."""
+    numbers = re.match(r"\d+(\.\d+)*", version)
+    return tuple(map(int, numbers[0].split("."))) if numbers else ()
+
+
+def _installed(package: str) -> str:
+    module = importlib.import_module(_MODULES.get(package, package))
+    return str(getattr(module, "__version__", ""))
+
+
+def is_before(package: str, version: str) -> bool:
+    """Whether `package` is older than `version`. A build without a version, or 0.0.0, is not."""
+    found = release(_installed(package))
+    return any(found) and found < release(version)
+
+
+def require(package: str, version: str, feature: str) -> None:
+    """Raises if `package` is older than `version`, without which `feature` cannot work."""
+    if is_before(package, version):
+        wanted = max(version, OLDEST[package], key=release)
+        raise TooOldError(
+            f"{package} {_installed(package)} is too old for {feature}: upgrade it with "
+            f'pip install "{package}>={wanted}"'
+        )
+
+
+def check(adapter: str, *packages: str) -> None:
+    """Called by an adapter before it imports anything from `packages`."""
+    for package in packages:
+        require(package, _IMPORTABLE.get(package, "0"), adapter)
+    for package in packages:
+        if is_before(package, OLDEST[package]):
+            _warn_once(package)
+
+
+@functools.cache
+def _warn_once(package: str) -> None:
+    logger.warning(
+        "tierkeep is not tested with %s %s: upgrade it to %s or newer, or check with `tierkeep "
+        "rehearse` that the script resumes exactly",
+        *(package, _installed(package), OLDEST[package]),
+    )

@@ -37,5 +37,5 @@ def before_staging(state: dict[str, Any]) -> dict[str, Any]:
     def copied(tensor: torch.Tensor, *_: Any) -> torch.Tensor:
         return tensor.detach().clone() if tensor.device.type == "cpu" else tensor
 
-    walk = _state_dict_utils._iterate_state_dict  # noqa: SLF001
+    walk = _state_dict_utils._iterate_state_dict
     return walk(state, copied, copied, copied, type_check=False)

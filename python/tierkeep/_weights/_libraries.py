@@ -13,11 +13,10 @@ import functools
 import importlib
 import re
 import sys
-import types
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from tierkeep._state import _types
+from tierkeep._versions.transformers import is_version_4, renamed_by_version_4, was_loaded
 from tierkeep._weights._view import View
 from tierkeep.errors import MismatchError
 
@@ -75,14 +74,6 @@ def converted(view: View, names: Names, model: Any, live: Mapping[str, Any], rul
     return _through(view, names, fixed)
 
 
-def reported(model: Any, missing: Collection[str], unused: Collection[str]) -> Any:
-    """The `missing_keys` and `unexpected_keys` that the library's loader would report."""
-    info = types.SimpleNamespace(missing_keys=set(missing), unexpected_keys=set(unused))
-    with contextlib.suppress(AttributeError, TypeError):  # Other libraries and releases: all.
-        model._adjust_missing_and_unexpected_keys(info)  # noqa: SLF001
-    return info
-
-
 def _through(view: View, names: Names, convert: Callable[[dict[str, Any]], Any]) -> Names:
     """Applies a function from one whole `state_dict` to another."""
     metas = {key: view.meta(name) for key, name in names.items()}
@@ -101,12 +92,12 @@ def _through(view: View, names: Names, convert: Callable[[dict[str, Any]], Any])
 def _transformers(
     view: View, names: Names, model: Any, live: Mapping[str, Any], rules: bool
 ) -> Names:
-    core = _types.library("transformers.core_model_loading")
-    if core is None:  # Before transformers 5.
-        return names
+    if is_version_4():
+        return renamed_by_version_4(model, names, live, rules)
     from tierkeep._weights._pieces import Tracer  # Only here: it imports torch.
 
     tracer = Tracer()
+    core = importlib.import_module("transformers.core_model_loading")
     mapping = importlib.import_module("transformers.conversion_mapping")
     transforms = mapping.get_model_conversion_mapping(model) if rules else []
     renames = [one for one in transforms if isinstance(one, core.WeightRenaming)]
@@ -269,4 +260,4 @@ def base_names(model: Any, live: Mapping[str, Any]) -> set[str]:
 def is_pretrained(module: Any) -> bool:
     """Whether transformers' `from_pretrained` has loaded the models inside `module`."""
     models = [model for _, model in outermost(module, library_of)]
-    return bool(models) and all("_weight_conversions" in vars(model) for model in models)
+    return bool(models) and all(map(was_loaded, models))

@@ -13,6 +13,7 @@ from tierkeep._restore._differences import some
 from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _modules, _optimizers, _wrappers
+from tierkeep._versions.transformers import reported
 from tierkeep._weights import _libraries
 from tierkeep._weights._files import Weights
 from tierkeep._weights._libraries import Names
@@ -175,7 +176,7 @@ def _of_libraries(
             raise _refused(model, error) from error
         one = max((_split(result, inner) for result in results), key=lambda one: len(one.names))
         missing = inner.keys() - one.names.keys()
-        report = _libraries.reported(model, missing, one.unused)
+        report = reported(model, missing, one.unused)
         ignored = [name for key in missing - report.missing_keys for name in inner[key]]
         found[prefix] = Match(
             {name: source for key, source in one.names.items() for name in inner[key]},

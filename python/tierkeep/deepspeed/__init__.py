@@ -17,7 +17,10 @@ has deleted the step: `tierkeep ls` shows which steps exist. DeepSpeed's own scr
 files: `export` writes them.
 """
 
-from tierkeep import _rehearse
+from tierkeep import _rehearse, _versions
+
+_versions.check(__name__, "torch", "deepspeed")
+
 from tierkeep.deepspeed._engine import CheckpointEngine, attach, resume
 from tierkeep.deepspeed._reading import export
 

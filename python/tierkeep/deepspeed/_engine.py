@@ -23,7 +23,8 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._broadcast import barrier
 from tierkeep._tierkeep import Reader, parse_path
-from tierkeep.deepspeed import _files, _values, _zero_to_fp32
+from tierkeep._versions.deepspeed import committed_tag, read_with
+from tierkeep.deepspeed import _files, _values
 from tierkeep.deepspeed._reading import OWN, CheckpointShards, tag_of
 from tierkeep.deepspeed._repartition import Repartition, repartition
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
@@ -187,7 +188,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
     def attach_to(self, engine: Any) -> None:
         """Becomes the checkpoint engine of `engine`. `attach` calls this."""
         self._engine, engine.checkpoint_engine = engine, self
-        _zero_to_fp32.read_with(engine, self._load_as_saved)
+        read_with(engine, self._load_as_saved)
 
     # -- saving ------------------------------------------------------------------------------
 
@@ -222,7 +223,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         files, self._files = self._files, None
         if files is None:
             return True
-        tag = info.tag
+        tag = committed_tag(info)
         step = self._step() if self._step is not None else _number(tag)
         self._go_on(step)
         if self._saved == (step, tag):

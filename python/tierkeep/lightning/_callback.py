@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterable
 from typing import Any, Literal
 
+from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts._unfinished import EXIT_CODE
@@ -112,6 +113,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Restores the newest checkpoint, because Lightning has now created everything."""
         if trainer.fast_dev_run:
             return
+        _versions.require(_host.PACKAGE, "2.5", "tierkeep.lightning.CheckpointCallback")
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)

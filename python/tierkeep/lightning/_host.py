@@ -9,6 +9,8 @@ import importlib.util
 import sys
 from typing import Any
 
+from tierkeep import _versions
+
 
 def _names() -> tuple[str, str]:
     """The names of the package with the Trainer and the package with Fabric."""
@@ -19,6 +21,10 @@ def _names() -> tuple[str, str]:
 
 
 _trainer, _fabric = _names()
+
+#: The name for pip.
+PACKAGE = "lightning" if _trainer == "lightning.pytorch" else "pytorch-lightning"
+_versions.check("tierkeep.lightning", "torch", PACKAGE)
 
 Callback: Any = importlib.import_module(f"{_trainer}.callbacks").Callback
 CheckpointIO: Any = importlib.import_module(f"{_fabric}.plugins.io.checkpoint_io").CheckpointIO

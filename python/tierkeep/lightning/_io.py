@@ -13,6 +13,7 @@ from tierkeep._checkpointer import Level, driver
 from tierkeep._load import load
 from tierkeep._notes import add_note
 from tierkeep._settings._address import is_url
+from tierkeep._versions.lightning import load_options
 from tierkeep.errors import CheckpointNotFoundError, InvalidError
 from tierkeep.lightning import _host, _markers
 from tierkeep.lightning._state import with_configs, without_code
@@ -126,7 +127,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         if marker is None:
             file = _host.TorchCheckpointIO()
             where = {} if map_location is None else {"map_location": map_location}
-            found: dict[str, Any] = file.load_checkpoint(path, weights_only=weights_only, **where)
+            how = load_options(_host.PACKAGE, file, weights_only)
+            found: dict[str, Any] = file.load_checkpoint(path, **how, **where)
             return found
         try:
             checkpoint = load(

@@ -18,7 +18,10 @@ them too. Orbax commits a step only after the checkpoint of all processes is com
 The run keeps what Orbax has committed until Orbax deletes it.
 """
 
-from tierkeep import _rehearse
+from tierkeep import _rehearse, _versions
+
+_versions.check(__name__, "orbax-checkpoint", "jax")
+
 from tierkeep.orbax import _cleanup
 from tierkeep.orbax._handler import Handler, Restore, Save
 from tierkeep.orbax._next import PyTreeHandler, context

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Literal
 import orbax.checkpoint.experimental.v1 as ocp
 from etils import epath
 
+from tierkeep import _versions
 from tierkeep.orbax import _cleanup, _runs, _trees
 
 # The name of the tree that Orbax's `save` and `load` are about.
@@ -90,6 +91,7 @@ def context(handler: type[PyTreeHandler] = PyTreeHandler) -> ocp.Context:
     with tierkeep.orbax.context():
         ocp.save("/ckpt/gpt/100", state)
     """
+    _versions.require("orbax-checkpoint", "0.12", "tierkeep.orbax.context")
     _cleanup.name(handler.run)
     known = ocp.handlers.global_registry()
     registry = ocp.handlers.local_registry(include_global_registry=False)

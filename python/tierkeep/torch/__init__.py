@@ -12,6 +12,10 @@ Passing `checkpoint_id="tierkeep:///ckpt/gpt/step-100"` instead has the same eff
     state = tierkeep.torch.training_state(model, optimizer, scheduler=scheduler, loader=loader)
 """
 
+from tierkeep import _versions
+
+_versions.check(__name__, "torch")
+
 from tierkeep.torch import _url
 from tierkeep.torch._reader import StorageReader
 from tierkeep.torch._training import OptimizerState, training_state

@@ -1,8 +1,4 @@
-"""Lets DeepSpeed's `zero_to_fp32` module read from a run while an engine loads a checkpoint.
-
-To load ZeRO 3 without the optimizer's states, DeepSpeed 0.19 joins the weights with that module.
-The module calls `torch.load` on each file, and never asks the checkpoint engine.
-"""
+"""The differences between the supported releases of DeepSpeed."""
 
 from __future__ import annotations
 
@@ -12,6 +8,11 @@ from typing import Any
 import torch
 from deepspeed.runtime import engine as engine_module
 from deepspeed.utils import zero_to_fp32
+
+
+def committed_tag(info: Any) -> str:
+    """The tag in the argument of `CheckpointEngine.commit`. Older releases pass only the tag."""
+    return str(getattr(info, "tag", info))
 
 
 class _Torch:
@@ -28,7 +29,11 @@ class _Torch:
 
 
 def read_with(engine: Any, read: Callable[[str], Any]) -> None:
-    """Makes `engine` call `read` for the files that it would read with `zero_to_fp32`."""
+    """Makes `engine` call `read` for the files that it would read with `zero_to_fp32`.
+
+    To load ZeRO 3 without the optimizer's states, releases before 0.20 join the weights with that
+    module. It calls `torch.load` on each file, and never asks the checkpoint engine.
+    """
     if not hasattr(engine_module, "get_fp32_state_dict_from_zero_checkpoint"):
         return
 
