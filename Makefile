@@ -8,6 +8,9 @@
 ##   make test-long
 ##                 optimised builds, fresh seeds, many kills, a gameday, the newest dependencies, the
 ##                 trainers' own tests, the released Rust API, the packages and arm64; needs root and hours
+##   make test-oldest
+##                 the Python tests on the oldest supported torch, transformers, JAX and others; needs no root.
+##                 `make test-between` uses releases in between; quick-oldest and quick-between run a few tests
 ##   make check    only formatting, lints and types
 ##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
 ##   make docs-serve
@@ -177,6 +180,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
+	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
 	lab lab-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
@@ -244,6 +248,9 @@ constraints: $(TOOLS)
 	@$(UV) pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command "make constraints" python/requirements-docs.txt \
 		--output-file python/constraints-docs.txt
+	@for set in oldest between; do $(UV) pip compile --quiet --upgrade --python-version 3.11 --no-annotate \
+		--python-platform x86_64-manylinux_2_28 --custom-compile-command "make constraints" \
+		python/requirements-$$set.txt --output-file python/constraints-$$set.txt || exit 1; done
 
 # -- The documentation site ------------------------------------------------------------------------------
 
@@ -345,7 +352,7 @@ test-python: $(SETUP) develop
 test-system test-long system-python long-python: export TIERKEEP_LAB := require
 
 test-system: $(TOOLS)
-	@$(BIN)/python scripts/stages.py system-tools system-rust system-python
+	@$(BIN)/python scripts/stages.py system-tools system-rust system-python quick-oldest
 
 system-tools:
 	@[ "$$(id -u)" = 0 ] || { echo "error: the system tests need root, for namespaces and mounts" >&2; exit 1; }
@@ -432,6 +439,32 @@ $(KUBE): | $(TOOLS)
 		find . -type f -path '*bin/*' -exec mv --target-directory ../bin {} +
 	@rm -r $(@D)/debs && ln -s lib/cni $(@D)/cni && touch $@
 
+# -- Older libraries -------------------------------------------------------------------------------------
+
+# Of these files, the tests of the system tier run too.
+ADAPTER_TESTS := $(patsubst %,python/tests/test_%.py,accelerate dcp deepspeed deepspeed_ranks export_state jax \
+	killed_adapters lightning orbax resume_from sharded torch_checkpointing transformers)
+QUICK_TESTS := $(patsubst %,python/tests/test_%.py,accelerate killed_adapters nnx trainable_only transformers \
+	trainer_versions) python/tests/test_dcp.py::test_async_save_captures_the_state_at_call_time
+
+# $(call older-tests,REPORT,ARGUMENTS)
+older-tests = build/$*/bin/pytest $(2) -m "not long" --numprocesses 2 --dist loadfile \
+	--junitxml $(REPORTS)/python-$*-$(1).xml $(PYTEST_ARGS)
+
+# The oldest releases have no wheels for a recent Python. uv downloads 3.11 if the machine lacks it.
+install-oldest install-between: install-%: develop
+	@[ -x build/$*/bin/python ] || $(UV) venv --quiet --python 3.11 build/$*
+	@$(UV) pip install $(QUIET) --python build/$* --constraint python/constraints-$*.txt \
+		--requirement python/requirements-$*.txt
+	@$(BIN)/uv pip install --quiet --no-cache --python build/$* --reinstall --no-deps build/test-wheel/*.whl
+
+test-oldest test-between: test-%: install-%
+	$(call older-tests,default,python/tests $(addprefix --ignore ,$(ADAPTER_TESTS))); code=$$?; \
+	$(call older-tests,adapters,$(ADAPTER_TESTS)) && exit $$code
+
+quick-oldest quick-between: quick-%: install-%
+	$(call older-tests,quick,$(QUICK_TESTS))
+
 # -- make test-long --------------------------------------------------------------------------------------
 
 test-long: $(TOOLS)
@@ -439,7 +472,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-packages test-arm
+		test-oldest test-between test-packages test-arm
 
 semver:
 	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \

@@ -20,6 +20,7 @@ from pathlib import Path
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ.setdefault("DS_ACCELERATOR", "cpu")  # DeepSpeed reads it on import.
 
+import old_torch  # noqa: F401
 import pytest
 import tiers
 import workers

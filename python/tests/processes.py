@@ -40,7 +40,7 @@ SERVERS = {
     "lightning": ["lightning.pytorch"],
     "deepspeed": ["deepspeed"],
     "torch.distributed.checkpoint": ["torch.distributed.checkpoint"],
-    "torch": ["torch", "torch._dynamo"],  # The first optimizer imports the second.
+    "torch": ["torch", "torch._dynamo", "old_torch"],  # The first optimizer imports the second.
 }
 
 #: Prefixes of the variables that are read at start or on import: other values need another server.

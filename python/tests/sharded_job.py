@@ -38,6 +38,8 @@ from tierkeep.torch import _runs
 
 #: Sizes that no number of ranks here divides evenly.
 WIDTH, HIDDEN = 7, 10
+if torch.__version__ < "2.8":  # FSDP2 with tensor parallelism needs even shards.
+    HIDDEN = 12
 
 
 class Net(nn.Module):

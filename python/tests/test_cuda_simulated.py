@@ -188,7 +188,7 @@ def test_large_tensors_are_restored_through_small_buffers(
         made, empty = [], torch.empty
         monkeypatch.setattr(torch, "empty", lambda *a, **k: made.append(empty(*a, **k)) or made[-1])
         if through_dcp:
-            dcp.load(live, storage_reader=tierkeep.torch.StorageReader(run), no_dist=True)
+            dcp.load(live, storage_reader=tierkeep.torch.StorageReader(run))
         else:
             ckpt.restore(live, read_only=True)
     assert 0 < cuda.peak["pinned"] <= sum(tensor.nbytes for tensor in made) <= 128 * KIB

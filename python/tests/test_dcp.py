@@ -21,7 +21,7 @@ from torch import nn
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.staging import BlockingAsyncStager
 from torch.distributed.checkpoint.state_dict_loader import _load_state_dict_from_keys
-from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+from versions import needs
 
 import tierkeep
 from tierkeep.torch import StorageReader, StorageWriter, _runs
@@ -109,10 +109,11 @@ def test_file_system_writer_arguments_are_accepted(run: Path) -> None:
 def test_async_save_captures_the_state_at_call_time(
     run: Path, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # torch keeps one process for all saves, also when that has ended with an earlier test.
-    monkeypatch.setattr(f"{dcp.__name__}._async_process_executor._CHECKPOINT_PROCESS", None)
-    kind = AsyncCheckpointerType.PROCESS if how == "process" else AsyncCheckpointerType.THREAD
+    options = {}
     if how == "process":
+        # torch keeps one process for all saves, also when that has ended with an earlier test.
+        monkeypatch.setattr(f"{dcp.__name__}._async_process_executor._CHECKPOINT_PROCESS", None)
+        options["async_checkpointer_type"] = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
         dist.init_process_group(
             "gloo", store=dist.TCPStore("127.0.0.1", 0, is_master=True), rank=0, world_size=1
         )
@@ -124,7 +125,7 @@ def test_async_save_captures_the_state_at_call_time(
             future = dcp.async_save(
                 saved,
                 storage_writer=StorageWriter(run / f"step-{step}"),
-                async_checkpointer_type=kind,
+                **options,
             )
             saved["scalar"].zero_()
             assert isinstance(future, dcp.state_dict_saver.Future)
@@ -185,6 +186,7 @@ def test_state_with_unchanged_structure_is_staged_directly_in_shared_memory(
     assert len(copies) == 3, "it was staged by torch's, then by its own"
 
 
+@needs("torch", "2.7", "cached plans")
 def test_cached_dcp_plans_still_write_new_data(run: Path) -> None:
     saved = state()
     for step in (1, 2, 3):
@@ -331,7 +333,15 @@ ALONE = """
 """
 
 
-@pytest.mark.parametrize("mode", ["no_dist", "no_collectives", "lists", "raises"])
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param("no_dist", marks=needs("torch", "2.7", "no_dist=")),
+        pytest.param("no_collectives", marks=needs("torch", "2.9", "use_collectives=")),
+        "lists",
+        "raises",
+    ],
+)
 def test_dcp_saves_and_loads_on_two_ranks(run: Path, mode: str) -> None:
     results = [ended(rank) for rank in start(2, ALONE, run, mode)]
     assert all(code == 0 for code, *_ in results), results

@@ -16,7 +16,7 @@ import torch.distributed.checkpoint as dcp
 from processes import ended, start
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.planner import LoadPlan
-from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+from versions import needs
 
 import tierkeep
 from tierkeep._tierkeep import Reader
@@ -43,7 +43,7 @@ def closed() -> Iterator[None]:
 def save(run: Path, step: int, value: float | None = None, **options: Any) -> None:
     state = {"w": torch.full((3,), float(step if value is None else value))}
     writer = StorageWriter(run / f"step-{step}", **{"keep_last": 9, **options})
-    dcp.save(state, storage_writer=writer, no_dist=True)
+    dcp.save(state, storage_writer=writer)
 
 
 def lineage(run: Path) -> list[int]:
@@ -92,6 +92,7 @@ def test_rank_that_reopens_the_run_saves_with_the_others(run: Path) -> None:
     assert lineage(run) == [1, 2, 3, 4, 5]
 
 
+@needs("torch", "2.7", "saving in another process")
 def test_async_save_process_continues_from_the_step_the_trainer_loaded(
     run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,14 +102,14 @@ def test_async_save_process_continues_from_the_step_the_trainer_loaded(
         save(run, step)
     reopen()
     state: dict[str, Any] = {"w": torch.zeros(3)}
-    dcp.load(state, storage_reader=StorageReader(run / "step-2"), no_dist=True)
+    dcp.load(state, storage_reader=StorageReader(run / "step-2"))
     store = dist.TCPStore("127.0.0.1", 0, is_master=True)
     dist.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:
         dcp.async_save(
             state,
             storage_writer=StorageWriter(run / "step-4", keep_last=9),
-            async_checkpointer_type=AsyncCheckpointerType.PROCESS,
+            async_checkpointer_type=dcp.state_dict_saver.AsyncCheckpointerType.PROCESS,
         ).result()
         assert lineage(run) == [1, 2, 4]
         save(run, 5)  # As torchtitan saves its last step, while torch's process has the rank.
@@ -128,7 +129,7 @@ def test_saving_a_step_older_than_all_checkpoints_is_refused_unless_starting_ove
     assert lineage(run) == [5, 6]
     reopen()
     state = {"w": torch.full((3,), 4.0)}
-    dcp.save(state, storage_writer=StorageWriter(run / "step-4", fresh=True), no_dist=True)
+    dcp.save(state, storage_writer=StorageWriter(run / "step-4", fresh=True))
     assert lineage(run) == [4]
 
 
@@ -146,7 +147,7 @@ def test_reading_an_older_step_keeps_the_newer_ones(run: Path) -> None:
     reopen()
     state = {"w": torch.zeros(3)}
     for step in (2, 1):
-        dcp.load(state, storage_reader=StorageReader(run / f"step-{step}"), no_dist=True)
+        dcp.load(state, storage_reader=StorageReader(run / f"step-{step}"))
     save(run, 3)
     assert lineage(run) == [1, 2, 3]
 
@@ -158,7 +159,7 @@ def test_reopened_run_continues_from_the_last_save_of_this_process(
         save(run, step)
     reopen()
     state = {"w": torch.zeros(3)}
-    dcp.load(state, storage_reader=StorageReader(run / "step-1"), no_dist=True)
+    dcp.load(state, storage_reader=StorageReader(run / "step-1"))
     save(run, 2)
     save(run, 3)
     _runs.close_all()
@@ -167,18 +168,19 @@ def test_reopened_run_continues_from_the_last_save_of_this_process(
     assert tierkeep.load(run, 4)["w"].tolist() == [4.0] * 3
 
 
+@needs("torch", "2.7", "cached plans")
 def test_cached_dcp_plan_does_not_determine_the_resume_step(run: Path) -> None:
     for step in (1, 2):
         save(run, step)
     reopen()
     state = {"w": torch.zeros(3)}
-    dcp.load(state, storage_reader=StorageReader(run / "step-1"), no_dist=True)
+    dcp.load(state, storage_reader=StorageReader(run / "step-1"))
     for step in (5, 6, 7, 8):
         if step == 8:
             _runs.close_all()
         planner = DefaultSavePlanner(enable_plan_caching=True)
         writer = StorageWriter(run / f"step-{step}", keep_last=9)
-        dcp.save(state, storage_writer=writer, planner=planner, no_dist=True)
+        dcp.save(state, storage_writer=writer, planner=planner)
     assert lineage(run) == [1, 5, 6, 7, 8]
 
 
@@ -210,7 +212,7 @@ def test_a_second_save_of_a_step_replaces_the_first(
 def test_async_save_of_an_existing_step_replaces_it(run: Path) -> None:
     for value in (1.0, 2.0):
         state = {"w": torch.full((3,), value)}
-        dcp.async_save(state, storage_writer=StorageWriter(run / "step-1"), no_dist=True).result()
+        dcp.async_save(state, storage_writer=StorageWriter(run / "step-1")).result()
     assert tierkeep.load(run)["w"].tolist() == [2.0] * 3
 
 
@@ -225,7 +227,7 @@ def test_failed_overwrite_of_a_step_keeps_the_original(run, steps, keep_last):
         save(run, step, keep_last=keep_last)
     writer = StorageWriter(run / f"step-{step}", keep_last=keep_last)
     with pytest.raises(dcp.CheckpointException, match="the device is gone"):
-        dcp.save({"w": torch.ones(3)}, storage_writer=writer, planner=Failing(), no_dist=True)
+        dcp.save({"w": torch.ones(3)}, storage_writer=writer, planner=Failing())
     reopen()
     assert tierkeep.latest_step(run) == step
     assert tierkeep.load(run)["w"].tolist() == [step] * 3

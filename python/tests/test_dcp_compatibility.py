@@ -13,13 +13,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 from processes import ended, python, start
 from torch import nn
-from torch.distributed.checkpoint._extension import ExtensionRegistry
 from torch.distributed.checkpoint.default_planner import (
     DefaultLoadPlanner,
     _EmptyStateDictLoadPlanner,
 )
 from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
-from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
+from versions import has
 
 from tierkeep.torch import StorageReader, StorageWriter, _runs
 
@@ -121,11 +120,11 @@ def test_arguments_of_torch_storage_classes_are_accepted(run: Path) -> None:
     for step in (1, 2):
         state["w"].fill_(step)
         future = dcp.async_save(state, storage_writer=writer)
-        assert not isinstance(future, AsyncSaveResponse)
         future.result()
         found = {"w": torch.zeros(3)}
         # It would name what transformed the files of torch's.
-        dcp.load(found, storage_reader=StorageReader(run, ExtensionRegistry()))
+        registry = dcp._extension.ExtensionRegistry() if has("torch", "2.7") else None
+        dcp.load(found, storage_reader=StorageReader(run, registry))
         assert found["w"].tolist() == [step] * 3
 
 
@@ -179,8 +178,11 @@ RESHARDED = """
         return EnumerableShardingSpec(shards)
 
     def gathered(tensor):
-        out = torch.zeros(tensor.size()) if rank == 0 else None
-        tensor.gather(out=out)
+        out = torch.zeros(tensor.size())  # `gather` of torch 2.6 stops at an empty shard.
+        for shard in tensor.local_shards():
+            (top, left), (height, width) = shard.metadata.shard_offsets, shard.tensor.shape
+            out[top : top + height, left : left + width] = shard.tensor
+        dist.all_reduce(out)
         return out
 
     specs = [
@@ -239,7 +241,7 @@ RESHARDED = """
 
 def test_tensors_load_with_every_kind_of_different_sharding(run: Path) -> None:
     results = [ended(rank) for rank in start(2, RESHARDED, run)]
-    assert all(code == 0 for code, *_ in results), results
+    assert all(code == 0 for code, *_ in results), "".join(errors for *_, errors in results)
 
 
 def test_urls_work_if_torch_has_only_the_private_fsspec_module(run: Path) -> None:

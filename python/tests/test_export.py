@@ -108,7 +108,7 @@ def test_exported_model_has_its_config_and_gives_the_same_logits(
     export(run, "--to", f"{folder}/", "--config", tmp_path / "base", *flags)
     names = sorted(path.name for path in folder.iterdir())
     assert "tokenizer.json" in names and names.count("model.safetensors") == 1
-    loaded = transformers.AutoModelForCausalLM.from_pretrained(folder).eval()
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype="auto").eval()
     assert loaded.dtype == (torch.bfloat16 if dtype else torch.float32)
     wanted = {name: tensor.to(loaded.dtype) for name, tensor in model.state_dict().items()}
     assert all(torch.equal(one, wanted[name]) for name, one in loaded.state_dict().items())

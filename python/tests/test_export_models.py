@@ -23,6 +23,7 @@ from exports import (
 from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM
+from versions import needs
 
 import tierkeep
 from tierkeep._export import _libraries
@@ -79,6 +80,7 @@ def rearranged(_, state):
     }
 
 
+@needs("transformers", "5", "weight conversions")
 def test_export_reproduces_the_tensor_rearrangements_of_the_library(run, monkeypatch):
     monkeypatch.setattr(transformers.modeling_utils, "revert_weight_conversion", rearranged)
     save(run, {"model": llama()})
@@ -86,6 +88,7 @@ def test_export_reproduces_the_tensor_rearrangements_of_the_library(run, monkeyp
     assert_equal(weights(exported(run, "--dtype=bf16")), expected)
 
 
+@needs("transformers", "5", "weight conversions")
 def test_export_is_refused_if_the_library_computes_values_when_saving(run, tmp_path, monkeypatch):
     def negated(_, state):
         return {name: -tensor for name, tensor in state.items()}

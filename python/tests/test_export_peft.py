@@ -179,7 +179,7 @@ def test_merged_export_refuses_a_base_model_with_different_frozen_weights(run, b
     assert "the base model has other values" in capfd.readouterr().err
     assert not (run.parent / "out").exists()
     folder = exported(run, "--merge", "--base", moved, "--dtype=bf16")
-    opened = AutoModelForCausalLM.from_pretrained(folder)
+    opened = AutoModelForCausalLM.from_pretrained(folder, dtype="auto")
     assert_equal(opened.state_dict(), model.bfloat16().state_dict())
 
 

@@ -11,6 +11,7 @@ import torch
 from same import fingerprint
 from test_restore import restore, save
 from torch import nn
+from versions import needs
 
 import tierkeep
 from tierkeep.torch import training_state
@@ -41,6 +42,7 @@ def test_storage_freed_between_two_saves_is_refused(run: Path, view: str, size: 
     assert (tierkeep.load(run)["x"] == 3).all()
 
 
+@needs("torch", "2.12", "_swap_data_ptr_")
 def test_smaller_storage_at_the_same_address_is_refused(run: Path) -> None:
     memory = (ctypes.c_float * 4096)()
     x = torch.frombuffer(memory, dtype=torch.float32)

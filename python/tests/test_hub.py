@@ -30,7 +30,8 @@ def test_a_model_is_exported_to_the_hub_and_replaces_the_one_before(run: Path, h
     done = export(run, "hf://org/model")
     assert done.returncode == 0, done.stderr
     assert f"sent to {hub.url}/org/model/commit/" in done.stdout
-    assert [repo["visibility"] for repo in hub.created] == ["private"]
+    [created] = hub.created
+    assert created.get("visibility") == "private" or created["private"]
     files = hub.repositories["org/model"]
     assert torch.equal(load(files["model.safetensors"])["weight"], model.weight)
     # An earlier export had more files.

@@ -20,6 +20,7 @@ from same import fingerprint
 from test_init import begin, save
 from test_init_missing import net
 from torch import nn
+from versions import needs
 
 import tierkeep
 
@@ -47,7 +48,11 @@ def test_format_detection_ignores_the_file_name(run, tmp_path, name, write):
         (b"<!DOCTYPE html>", "HTML"),
         (b"PK\3\4 cut", "truncated"),
         ({"pickle_protocol": 4}, "pickle_protocol"),
-        ({"_use_new_zipfile_serialization": False}, "old format"),
+        pytest.param(
+            {"_use_new_zipfile_serialization": False},
+            "old format",
+            marks=needs("torch", "2.16", "the refusal of its old format"),
+        ),
     ],
 )
 @pytest.mark.filterwarnings("ignore:Detected pickle protocol")

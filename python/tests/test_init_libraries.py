@@ -12,6 +12,7 @@ import torch
 import transformers as tf
 from same import fingerprint
 from test_init import begin, save
+from versions import has, needs
 
 import tierkeep
 from tierkeep.torch import training_state
@@ -39,7 +40,9 @@ def bert():
 
 
 def lora(model, **options):
-    config = peft.LoraConfig(r=2, target_modules=["q_proj"], init_lora_weights=False, **options)
+    config = peft.LoraConfig(
+        r=2, target_modules=["q_proj", "query"], init_lora_weights=False, **options
+    )
     return peft.get_peft_model(model, config)
 
 
@@ -98,6 +101,7 @@ def test_base_weights_load_into_a_model_with_an_adapter(run, tmp_path, caplog):
     assert fingerprint(model.unload()) == fingerprint(old)
 
 
+@needs("transformers", "5", "weight conversions")
 def test_frozen_base_weights_are_compared_after_format_conversion(run, tmp_path, caplog):
     (old := mixtral()).save_pretrained(tmp_path / "base")
     old.model.layers[0].mlp.experts.down_proj.data += 1
@@ -136,9 +140,11 @@ def test_loaded_adapter_matches_the_peft_loader(run, tmp_path, caplog, kind, tra
     old.save_pretrained(folder := tmp_path / "adapter")
     begin(run, training_state(model, trainable_only=trainable_only), folder)
     assert fingerprint(model) == fingerprint(peft.PeftModel.from_pretrained(base(), folder))
-    assert "init_from" not in caplog.text
+    # Version 4 does not show that it has loaded the base.
+    assert ("init_from" not in caplog.text) == has("transformers", "5")
+    caplog.clear()
     begin(run, training_state(ADAPTERS[kind](mixtral()), trainable_only=trainable_only), folder)
-    assert "experts.down_proj" in caplog.text, "a random base must be named"
+    assert "embed_tokens" in caplog.text, "a random base must be named"
 
 
 def test_adapter_for_a_different_model_is_rejected(run, tmp_path):

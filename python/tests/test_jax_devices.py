@@ -13,6 +13,7 @@ os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
 import jax
 import numpy
 import pytest
+from versions import needs
 
 import tierkeep
 from tierkeep import _jax
@@ -25,12 +26,14 @@ SHARD_BYTES = 16 << 10
 def accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_jax, "has_accelerator", lambda: True)
     monkeypatch.setattr(_jax, "_is_on_cpu", lambda array: False)
+    if jax.devices()[0].default_memory().kind != "device":  # The CPUs of older releases.
+        monkeypatch.setattr(_jax, "_is_in_device_memory", lambda one: isinstance(one, jax.Array))
 
 
 def arrays(start: int) -> dict[str, Any]:
     mesh = jax.sharding.Mesh(numpy.array(jax.devices()), ("x",))
     values = numpy.arange(SHARD_BYTES // 4 * mesh.size, dtype="f4") + start
-    sharding = jax.sharding.NamedSharding(mesh, jax.P("x"))
+    sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("x"))
     return {f"w{n}": jax.device_put(values + n, sharding) for n in range(12)}
 
 
@@ -142,7 +145,9 @@ def test_new_jax_array_never_reuses_the_identity_of_a_freed_one():
     assert len({_jax.Shard(jax.device_put(values), "jax").data_ptr() for _ in range(20)}) == 20
 
 
-@pytest.mark.parametrize("kind", ["dict", "tuple", "nnx"])
+@pytest.mark.parametrize(
+    "kind", ["dict", "tuple", pytest.param("nnx", marks=needs("flax", "0.12", "nnx.Dict"))]
+)
 @pytest.mark.parametrize("has_room", [True, False])
 def test_a_restore_frees_old_arrays_only_if_the_devices_are_full(run, monkeypatch, has_room, kind):
     def state_of(values):

@@ -13,6 +13,7 @@ import numpy
 import optax
 import pytest
 from flax import nnx, struct
+from versions import needs
 
 import tierkeep
 
@@ -58,6 +59,7 @@ def test_restored_optax_step_counter_works_with_sharded_weights(run):
     assert state[0].count == 2
 
 
+@needs("jax", "0.8", "pinned host memory on CPUs")
 def test_offloaded_arrays_stay_in_pinned_host_memory(run):
     sharding = by_rows(memory_kind="pinned_host")
     (new,) = resumed(run, *([jax.device_put(jnp.full(4, n, "f4"), sharding)] for n in (7, 0)))
@@ -133,6 +135,15 @@ def test_64_bit_values_are_not_truncated(run):
     assert int(count) == 3 << 30
 
 
+def test_abstract_mesh_is_replaced_by_the_current_one(run):
+    rows = by_rows()
+    abstract = jax.NamedSharding(rows.mesh.abstract_mesh, rows.spec)
+    state, like = [jnp.ones(4)], [jax.ShapeDtypeStruct((4,), "float32", sharding=abstract)]
+    with (getattr(jax, "set_mesh", None) or jax.sharding.use_mesh)(rows.mesh):
+        assert resumed(run, state, like)[0].sharding == rows
+
+
+@needs("jax", "0.8", "out_sharding=")
 def test_restore_into_shape_only_jax_arrays_shards_them_on_the_current_mesh(run):
     def create():
         return {"w": jnp.ones(4, out_sharding=jax.P("x")), "step": 7}

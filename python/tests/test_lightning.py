@@ -21,7 +21,6 @@ import torch
 from lightning.pytorch.callbacks import (
     BackboneFinetuning,
     EarlyStopping,
-    EMAWeightAveraging,
     LearningRateFinder,
     ModelCheckpoint,
 )
@@ -30,6 +29,7 @@ from same import fingerprint, same
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
+from versions import has
 
 import tierkeep
 import tierkeep.lightning
@@ -329,7 +329,7 @@ class Hooks(Net):
 def test_state_of_other_callbacks_and_hooks_is_restored(run: Path, tmp_path: Path) -> None:
     best = tmp_path / "best"
     callbacks = [
-        EMAWeightAveraging,
+        *([pl.callbacks.EMAWeightAveraging] if has("lightning", "2.6") else []),
         lambda: EarlyStopping("val", patience=9),
         lambda: ModelCheckpoint(best, monitor="val", save_top_k=2),
     ]
@@ -486,11 +486,13 @@ class TriesRates(LearningRateFinder):  # type: ignore[misc]
 
 
 def test_trial_steps_of_the_tuner_are_not_saved(run: Path) -> None:
-    tries = TriesRates(num_training_steps=3 * STEPS, attr_name="lr")
-    trains = trainer([tries, CheckpointCallback(run, every=1)], default_root_dir=run)
-    trains.fit(Net(), *loaders(None))
-    with tierkeep.Checkpointer(run) as ckpt:
-        assert ckpt.latest_step() == trains.global_step == STEPS * EPOCHS
+    def last_step(*callbacks: Any) -> int:
+        tries = TriesRates(num_training_steps=3 * STEPS, attr_name="lr")
+        trains = trainer([tries, *callbacks], default_root_dir=run)
+        trains.fit(Net(), *loaders(None))
+        return trains.global_step
+
+    assert last_step(CheckpointCallback(run, every=1)) == tierkeep.latest_step(run) == last_step()
 
 
 def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:

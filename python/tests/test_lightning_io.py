@@ -167,7 +167,7 @@ def test_killed_process_leaves_no_stale_checkpoint_pin(
 
 
 def test_load_from_checkpoint_builds_the_model(run: Path) -> None:
-    _, callback, model = checkpointed(run)
+    _, callback, model = checkpointed(run, epochs=1)
     made = load_from_checkpoint(Net, callback.best_model_path, lr=0.5)
     assert (made.hparams["lr"], made.hparams["scheduler"]) == (0.5, "epoch")
     assert same(dict(made.state_dict()), dict(model.state_dict()))

@@ -17,7 +17,9 @@ import tierkeep
 class Net(nnx.Module):
     def __init__(self, seed: int) -> None:
         rngs = nnx.Rngs(seed)
-        self.layers = nnx.List([nnx.Linear(2, 8, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)])
+        self.layers = getattr(nnx, "List", list)(
+            [nnx.Linear(2, 8, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)]
+        )
         self.scale = jnp.full((), seed + 1.0)  # An array without a variable.
 
     def __call__(self, x: jax.Array) -> jax.Array:

@@ -22,6 +22,7 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 from processes import ended, start
 from test_jax import equal, mesh, put
+from versions import needs
 
 import tierkeep
 import tierkeep.orbax
@@ -343,6 +344,7 @@ def test_pinned_step_survives_deletion_by_orbax(root: Path) -> None:
     assert tierkeep.load(run, 1)["step"] == 1
 
 
+@needs("orbax-checkpoint", "0.12.1", "AtomicityMode")
 @pytest.mark.parametrize("elsewhere", [None, "arrays/gpt"])
 def test_orbax_deletes_no_run_when_it_cleans_up(
     root: Path, elsewhere: str | None, monkeypatch: pytest.MonkeyPatch
@@ -424,6 +426,7 @@ def test_restoring_takes_no_lock(root: Path) -> None:
 # -- the new API -----------------------------------------------------------------------------
 
 
+@needs("orbax-checkpoint", "0.12", "the v1 API that `context` uses")
 def test_orbax_v1_api_saves_and_loads(root: Path) -> None:
     sharding = NamedSharding(mesh(4), PartitionSpec("a"))
     state = {"x": put(jnp.arange(8.0), mesh(2), "a"), "step": 5}
@@ -441,6 +444,7 @@ def test_orbax_v1_api_saves_and_loads(root: Path) -> None:
         v1.load(root / "5")  # Without the context: an error, not an empty tree.
 
 
+@needs("orbax-checkpoint", "0.12", "the v1 API that `context` uses")
 def test_orbax_v1_checkpointer_follows_its_retention_policy(root: Path) -> None:
     class Quick(tierkeep.orbax.PyTreeHandler):
         level = "ram"
@@ -462,6 +466,7 @@ def test_orbax_v1_checkpointer_follows_its_retention_policy(root: Path) -> None:
     assert pinned(root / "tierkeep/state") == {4, 5}
 
 
+@needs("orbax-checkpoint", "0.12", "the v1 API that `context` uses")
 def test_native_orbax_v1_checkpoint_loads_in_the_tierkeep_context(root: Path) -> None:
     v1.save(root / "1", made(1))
     with tierkeep.orbax.context():

@@ -184,10 +184,11 @@ def test_transformers_trainer_checkpoint_resumes_in_a_plain_training_loop(run, t
         torch.manual_seed(1)
         options = {"max_steps": 4, "save_steps": 2, "max_grad_norm": 0, "use_cpu": True}
         args = transformers.TrainingArguments(tmp_path / "old", **options)
-        rows = [{"input_ids": tokens[0], "labels": tokens[0]}]
+        rows = [{"input_ids": tokens[0], "labels": labels}]
         return transformers.Trainer(wrap(mixtral()), args, train_dataset=rows)
 
     tokens, source = torch.arange(5)[None], tmp_path / "old/checkpoint-2"
+    labels = torch.tensor([-100, 1, 2, 3, 4])  # Some Trainers would count the first one.
     (old := trainer()).train()
     (new := trainer()).create_optimizer_and_scheduler(4)
     state = training_state(new.model, new.optimizer, scheduler=new.lr_scheduler)
@@ -216,7 +217,9 @@ SHARDED = """
     mesh = dist.init_device_mesh("cpu", (2,))
 
     def job(loaded=False):
-        model = transformers.MixtralForCausalLM.from_pretrained(f"{folder}/base", dtype="float32")
+        # All experts work, because FSDP2 needs the same gradients on each rank.
+        model = transformers.MixtralForCausalLM.from_pretrained(
+            f"{folder}/base", dtype="float32", num_experts_per_tok=11)
         model = fully_shard(model if loaded else type(model)(model.config), mesh=mesh)
         return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0.1)}
 

@@ -11,6 +11,11 @@ from typing import Any
 import pytest
 import torch
 from processes import ended, start
+from versions import has
+
+if not has("torch", "2.11"):
+    pytest.skip("torch_checkpointing needs torch 2.11", allow_module_level=True)
+
 from torch_checkpointing import CheckpointManager
 from torch_checkpointing.checkpoint_writer import CheckpointWriterConfig
 from torch_checkpointing.config import SyncCheckpointSaverConfig

@@ -24,6 +24,7 @@ from transformers import (
     TrainingArguments,
 )
 from transformers.trainer_callback import ExportableState
+from versions import needs
 
 import tierkeep
 from tierkeep._hosts import _trainer_log
@@ -214,6 +215,7 @@ def test_language_model_with_tied_weights_resumes(run: Path, tmp_path: Path) -> 
     assert all_of(trainer) == all_of(baseline)
 
 
+@needs("transformers", "5.6", "a final loss that allows for a resume")
 def test_final_reported_loss_covers_the_steps_after_the_resume(run: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"logging_steps": 1, "lr_scheduler_type": "linear"}
     options["lr_scheduler_kwargs"] = {}
@@ -261,7 +263,7 @@ def test_newer_of_trainer_and_tierkeep_checkpoints_is_used_if_complete(
     callback = CheckpointCallback(run, every=1)
     trainer = make(tmp_path / "out", 1, callback, **own)
     trainer.train(resume_from_checkpoint=callback.newest(trainer))
-    assert trainer._initial_global_step == 12
+    assert callback._begun_at == 12
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.latest_step() == 15
 
@@ -393,7 +395,7 @@ def test_node_that_sees_fewer_checkpoints_resumes_from_the_agreed_step(
     assert path is not None and path.endswith("/checkpoint-3")
     with pytest.raises(Killed):
         trainer.train(resume_from_checkpoint=path)
-    assert trainer._initial_global_step == 3
+    assert callback._begun_at == 3
     # It has begun: what the run has now is not what that path says.
     with pytest.raises(tierkeep.InvalidError, match="once for each call of train"):
         trainer.train(resume_from_checkpoint=path)
@@ -442,6 +444,7 @@ class Wide(nn.Module):
         return (self.weight[:6] * x).sum() * 0, x
 
 
+@needs("transformers", "5.5", "_finalize_training")
 def test_weights_swapped_in_after_training_are_not_saved_as_the_last_step(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -320,6 +320,10 @@ def torchao_objects() -> Objects:
     def nf4(model: Any) -> None:
         model[0].weight = nn.Parameter(quantization.to_nf4(model[0].weight.data, 16, 4), False)
 
+    def fake_quantized(model: Any) -> None:
+        fake = qat.QATConfig(weight_config=qat.IntxFakeQuantizeConfig(torch.int8, group_size=8))
+        quantization.quantize_(model, config=fake)
+
     def int8_training() -> Job:
         model = network()
         quantization.quantize_(model, int8_weight_only_quantized_training())
@@ -333,8 +337,7 @@ def torchao_objects() -> Objects:
             options["act_quant_scale"] = torch.full((8 if "Int8" in name else 1, 1), 0.03)
         if "Weight" in name:
             yield name, partial(layer_job, partial(frozen, partial(cls, **options)))
-    fake = qat.QATConfig(weight_config=qat.IntxFakeQuantizeConfig(torch.int8, group_size=8))
-    yield "qat", partial(module_job, partial(quantization.quantize_, config=fake))
+    yield "qat", partial(module_job, fake_quantized)
     yield "nf4", partial(module_job, nf4)
     yield "int8-training", int8_training
 

@@ -1,0 +1,91 @@
+"""The supported releases of other libraries, and what happens with older ones."""
+
+from __future__ import annotations
+
+import re
+import sys
+import tomllib
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from processes import ended, python
+
+from tierkeep import _versions
+from tierkeep._versions import OLDEST, release
+
+PYTHON = Path(__file__).parents[1]
+
+
+def locked(name: str) -> dict[str, str]:
+    return dict(re.findall(r"^([\w-]+)==(\S+)", (PYTHON / name).read_text(), re.M))
+
+
+def test_declared_versions_are_the_tested_and_documented_ones() -> None:
+    sets = [locked(f"constraints{suffix}.txt") for suffix in ("-oldest", "-between", "")]
+    page = (PYTHON.parent / "docs" / "support.md").read_text()
+    for package, declared in OLDEST.items():
+        oldest, between, newest = (versions[package] for versions in sets)
+        assert f"{oldest}.".startswith(f"{declared}."), package
+        assert release(oldest) < release(between) < release(newest), package
+        assert f"| `{package}` | {declared} | {oldest}, {between}, {newest} |" in page
+    project = tomllib.loads((PYTHON / "pyproject.toml").read_text())["project"]
+    for package in ("torch", "numpy"):
+        assert project["optional-dependencies"][package] == [f"{package}>={OLDEST[package]}"]
+
+
+@pytest.mark.parametrize("version", ["2.6.0a0+df5bbc0", "2.6.0+cu124", "2.10.0.dev1", "0.0.0", ""])
+def test_other_builds_of_a_supported_release_are_accepted(version, monkeypatch, caplog):
+    monkeypatch.setattr(_versions, "_installed", lambda _: version)
+    _versions.check("tierkeep.torch", "torch")
+    assert not caplog.records
+
+
+def test_untested_release_that_may_work_gets_one_warning(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(__version__="4.50.3"))
+    for _ in range(2):
+        _versions.check("tierkeep.transformers", "transformers")
+    [message] = caplog.messages
+    assert "not tested with transformers 4.50.3: upgrade it to 4.57" in message
+
+
+#: The old library is a stand-in that has only a version. torch is real, with another version.
+TOO_OLD = """
+    import importlib, sys, types
+    from sys import modules
+    import torch
+
+    run, adapter, name, version = sys.argv[1:]
+    modules.setdefault(name, types.ModuleType(name)).__version__ = version
+    import tierkeep, tierkeep.fsspec
+
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"w": torch.ones(2)})
+    assert tierkeep.load(run)["w"].tolist() == [1, 1]
+    try:
+        importlib.import_module(f"tierkeep.{adapter}")
+    except ImportError as error:
+        assert isinstance(error, tierkeep.InvalidError), error
+        print(error)
+"""
+
+
+@pytest.mark.parametrize(
+    ("adapter", "module", "version"),
+    [
+        ("torch", "torch", "2.5.1"),
+        ("accelerate", "torch", "2.5.1"),
+        ("transformers", "transformers", "4.40.2"),
+        ("lightning", "pytorch_lightning", "1.8.6"),
+        ("deepspeed", "deepspeed", "0.16.9"),
+        ("orbax", "orbax.checkpoint", "0.11.5"),
+    ],
+)
+def test_too_old_library_fails_only_its_adapter(run, adapter, module, version):
+    package = re.sub("[._]", "-", module)
+    code, out, errors = ended(python(TOO_OLD, run, adapter, module, version))
+    assert (code, errors) == (0, "")
+    assert out == (
+        f"{package} {version} is too old for tierkeep.{adapter}: upgrade it with "
+        f'pip install "{package}>={OLDEST[package]}"\n'
+    )
