@@ -1,52 +1,121 @@
-//! The memory limits of this process's control groups.
+//! The memory limits of this process's control groups, and what the kernel has charged to them.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// The names of one version of the kernel's interface.
+struct Version {
+    mount: &'static str,
+    /// In `/proc/self/cgroup`.
+    controller: &'static str,
+    max: &'static str,
+    usage: &'static str,
+    /// Of the counters in `memory.stat` that include child groups.
+    prefix: &'static str,
+}
+
+const V1: Version = Version {
+    mount: "/sys/fs/cgroup/memory",
+    controller: "memory",
+    max: "memory.limit_in_bytes",
+    usage: "memory.usage_in_bytes",
+    prefix: "total_",
+};
+
+const V2: Version = Version {
+    mount: "/sys/fs/cgroup",
+    controller: "",
+    max: "memory.max",
+    usage: "memory.current",
+    prefix: "",
+};
 
 /// A memory control group that limits this process.
 struct Group {
     max: u64,
+    /// The bytes that the kernel cannot reclaim. It keeps caches until the limit is reached, so they
+    /// count as free.
     used: u64,
 }
 
-/// The memory that control groups (v2, then v1) leave to this process. `None` if there is no limit.
-pub(crate) fn group_headroom() -> Option<u64> {
-    groups().iter().map(|group| group.max.saturating_sub(group.used)).min()
+impl Version {
+    /// The directories of the group that `/proc/self/cgroup` names, and of its parents.
+    fn dirs(&self, membership: &str) -> Vec<PathBuf> {
+        let own = membership.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+            controllers.split(',').any(|name| name == self.controller).then_some(Path::new(path))
+        });
+        own.into_iter().flat_map(Path::ancestors).map(|at| Path::new(self.mount).join(at)).collect()
+    }
+
+    /// The group whose files `read` returns, if it has a limit.
+    fn group(&self, read: &dyn Fn(&str) -> Option<String>) -> Option<Group> {
+        let number = |file| read(file)?.trim().parse::<u64>().ok();
+        let max = number(self.max).filter(|max| *max < u64::MAX / 4)?;
+        let stat = read("memory.stat").unwrap_or_default();
+        let counter = |name: &str| {
+            let key = format!("{}{name} ", self.prefix);
+            stat.lines().find_map(|line| line.strip_prefix(&key)?.parse::<u64>().ok())
+        };
+        // Version 1 has one number for all kernel memory. If it is large, it is cached inodes.
+        let slab = counter("slab_reclaimable").or_else(|| number("memory.kmem.usage_in_bytes"));
+        let caches = [counter("active_file"), counter("inactive_file"), slab];
+        let used = number(self.usage)?.saturating_sub(caches.into_iter().flatten().sum());
+        Some(Group { max, used })
+    }
 }
 
 /// All control groups of this process that have a limit.
 fn groups() -> Vec<Group> {
-    let number = |path: &Path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let Ok(own) = fs::read_to_string("/proc/self/cgroup") else { return Vec::new() };
-    let v2 = own.lines().find_map(|l| l.strip_prefix("0::/")).map(|p| ("/sys/fs/cgroup", p));
-    let v1 = own
-        .lines()
-        .find(|l| l.split(':').nth(1) == Some("memory"))
-        .and_then(|l| l.splitn(3, ':').nth(2))
-        .map(|p| ("/sys/fs/cgroup/memory", p.trim_start_matches('/')));
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut all = Vec::new();
-    for ((mount, path), max, current) in [
-        (v2, "memory.max", "memory.current"),
-        (v1, "memory.limit_in_bytes", "memory.usage_in_bytes"),
-    ]
-    .into_iter()
-    .filter_map(|(place, max, current)| Some((place?, max, current)))
-    {
-        // The limits of parent groups apply too.
-        for dir in Path::new(mount).join(path).ancestors() {
-            if !dir.starts_with(mount) {
-                break;
-            }
-            if let (Some(max), Some(used)) = (number(&dir.join(max)), number(&dir.join(current)))
-                && max < u64::MAX / 4
-            {
-                all.push(Group { max, used });
-            }
+    for version in [V2, V1] {
+        for dir in version.dirs(&membership) {
+            all.extend(version.group(&|file| fs::read_to_string(dir.join(file)).ok()));
         }
     }
     all
 }
 
+/// The memory that control groups leave to this process. `None` if there is no limit.
+pub(crate) fn group_headroom() -> Option<u64> {
+    groups().iter().map(|group| group.max.saturating_sub(group.used)).min()
+}
+
 /// The lowest memory limit, if there is one.
 pub(crate) fn cgroup_limit() -> Option<u64> {
     groups().iter().map(|group| group.max).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn group(version: &Version, files: &[(&str, &str)]) -> Option<Group> {
+        version.group(&|name| files.iter().find(|it| it.0 == name).map(|it| it.1.into()))
+    }
+
+    #[test]
+    fn caches_count_as_free_memory_and_shared_memory_does_not() {
+        let stat = "anon 100\nfile 850\nshmem 50\ninactive_file 500\nactive_file 300\nslab_reclaimable 40\n";
+        let files = [(V2.max, "1000\n"), (V2.usage, "990\n"), ("memory.stat", stat)];
+        assert_eq!(group(&V2, &files).unwrap().used, 150);
+        let stat =
+            "active_file 1\ntotal_shmem 50\ntotal_inactive_file 500\ntotal_active_file 300\n";
+        let kernel = ("memory.kmem.usage_in_bytes", "40\n");
+        let files = [(V1.max, "1000\n"), (V1.usage, "990\n"), ("memory.stat", stat), kernel];
+        assert_eq!(group(&V1, &files).unwrap().used, 150);
+        assert!(group(&V2, &[(V2.max, "max\n"), (V2.usage, "1\n")]).is_none());
+        assert!(group(&V1, &[(V1.max, "9223372036854771712\n"), (V1.usage, "1\n")]).is_none());
+    }
+
+    #[test]
+    fn limits_are_read_from_a_group_and_its_parents() {
+        let membership = "5:pids:/other\n4:cpu,memory:/job/step:0\n0::/\n";
+        let expected = ["job/step:0", "job", ""].map(|at| Path::new(V1.mount).join(at));
+        assert_eq!(V1.dirs(membership), expected);
+        assert_eq!(V2.dirs(membership), [Path::new(V2.mount)]);
+    }
 }
