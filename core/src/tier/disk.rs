@@ -134,7 +134,7 @@ impl DiskTier {
         // Look first: nobody else shall find the disk full meanwhile.
         self.check_room(len, len - has)?;
         match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, len) {
-            Err(Errno::NOSYS | Errno::OPNOTSUPP) | Ok(()) => {}
+            Err(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM) | Ok(()) => {}
             Err(e) => return Err(io::Error::from(e)).at("allocate a file in", self.root()),
         }
         self.check_room(len, 0)

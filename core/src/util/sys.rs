@@ -126,7 +126,7 @@ pub(crate) fn populate(map: &memmap2::MmapRaw, offset: usize, len: usize) -> io:
         map.advise_range(memmap2::Advice::PopulateWrite, at, CALL_BYTES.min(offset + len - at))
     };
     match (offset..offset + len).step_by(CALL_BYTES).try_for_each(advise) {
-        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::EPERM)) => {
             assert!(offset + len <= map.len(), "{offset}+{len} of {}", map.len());
             for at in (offset..offset + len).step_by(4096) {
                 // SAFETY: `at` is inside the map, which is writable. The atomic add of zero changes no
@@ -215,7 +215,11 @@ pub(crate) fn set_files_uid(uid: u32) -> u32 {
 
 /// The user that this thread accesses files as.
 pub(crate) fn files_uid() -> u32 {
-    set_files_uid(u32::MAX) // Not a valid user, so nothing changes.
+    // Not a valid user, so nothing changes.
+    match set_files_uid(u32::MAX) {
+        u32::MAX => rustix::process::geteuid().as_raw(), // A sandbox refuses the call.
+        uid => uid,
+    }
 }
 
 /// While this value exists, its thread accesses files as the user of the process. Dropping it restores
@@ -313,8 +317,10 @@ pub(crate) fn peer_groups(socket: &std::os::unix::net::UnixStream) -> io::Result
             return Ok(groups);
         }
         let error = io::Error::last_os_error();
-        if error.raw_os_error() != Some(libc::ERANGE) {
-            return Err(error);
+        match error.raw_os_error() {
+            Some(libc::ERANGE) => {}
+            Some(libc::ENOPROTOOPT) => return Ok(Vec::new()), // Before Linux 4.13.
+            _ => return Err(error),
         }
         groups.resize(count.max(groups.len()) + 1, 0);
     }

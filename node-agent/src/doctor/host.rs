@@ -136,7 +136,7 @@ impl Host {
             Err(e) => {
                 let text = format!(
                     "seccomp refuses pidfd_open ({e}): the agent notices a dead client process \
-                     only by its socket"
+                     in another container only by its socket"
                 );
                 let fix = "allow pidfd_open, as the profiles of containerd and CRI-O do \
                            (RuntimeDefault)";

@@ -12,7 +12,7 @@ use std::{
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
-    process::{Pid, PidfdFlags, pidfd_open},
+    process::{Pid, PidfdFlags, pidfd_open, test_kill_process},
 };
 
 use crate::util::sys;
@@ -79,12 +79,12 @@ impl Peer {
     /// The process that an earlier agent knew, if it is still alive.
     pub(super) fn still_there(pid: u32, since: u64, who: UserIds) -> Option<Self> {
         let number = Pid::from_raw(i32::try_from(pid).ok()?)?;
-        let pidfd = pidfd_open(number, PidfdFlags::empty()).ok()?;
+        let pidfd = pidfd_open(number, PidfdFlags::empty()).map_or(OnceLock::new(), OnceLock::from);
         // Check this after the pidfd is open, because the pid may belong to another process by now.
         if since == 0 || started(pid) != Some(since) {
             return None;
         }
-        let peer = Self { pid, who, started: since, pidfd: pidfd.into(), name: OnceLock::new() };
+        let peer = Self { pid, who, started: since, pidfd, name: OnceLock::new() };
         (peer.is_dead() == Some(false)).then_some(peer)
     }
 
@@ -106,13 +106,28 @@ impl Peer {
 
     /// Whether the process is dead. `None`: there is no way to find out.
     pub(super) fn is_dead(&self) -> Option<bool> {
-        let fd = self.pidfd()?;
-        readable(fd, Duration::ZERO).ok()
+        match self.pidfd() {
+            Some(fd) => readable(fd, Duration::ZERO).ok(),
+            None => self.is_dead_by_pid(),
+        }
     }
 
-    /// Waits up to `time` for the process to die. Returns whether it is dead.
+    /// For kernels before 5.3, and sandboxes that refuse pidfds.
+    fn is_dead_by_pid(&self) -> Option<bool> {
+        let pid = Pid::from_raw(i32::try_from(self.pid).ok()?).filter(|_| self.started != 0)?;
+        match Stat::of(self.pid) {
+            Some(stat) => Some(stat.has_exited || stat.started != self.started),
+            // `/proc` may hide a live process.
+            None => (test_kill_process(pid) == Err(rustix::io::Errno::SRCH)).then_some(true),
+        }
+    }
+
+    /// Waits up to `time` for the process to die, if it has a pidfd. Returns whether it is dead.
     pub(super) fn dies_within(&self, time: Duration) -> bool {
-        self.pidfd().is_some_and(|fd| readable(fd, time).unwrap_or(false))
+        match self.pidfd() {
+            Some(fd) => readable(fd, time).unwrap_or(false),
+            None => self.is_dead_by_pid() == Some(true),
+        }
     }
 }
 
@@ -122,11 +137,25 @@ fn is_pidfd(fd: &OwnedFd) -> bool {
     about.is_ok_and(|about| about.lines().any(|line| line.starts_with("Pid:")))
 }
 
-/// Reads when a process started: field 22 of its `stat`. Field 2 may contain spaces, so this counts
-/// from its closing bracket.
+/// From `/proc/PID/stat`.
+struct Stat {
+    started: u64,
+    /// All threads have ended, and only the exit code is left.
+    has_exited: bool,
+}
+
+impl Stat {
+    fn of(pid: u32) -> Option<Self> {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        // Field 2 may contain spaces, so this counts from its closing bracket.
+        let field = |number: usize| text.rsplit_once(')')?.1.split_whitespace().nth(number - 3);
+        let has_exited = field(3)? == "Z" && field(20)? == "1";
+        Some(Self { started: field(22)?.parse().ok()?, has_exited })
+    }
+}
+
 fn started(pid: u32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    text.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    Stat::of(pid).map(|stat| stat.started)
 }
 
 fn timespec(time: Duration) -> Timespec {
@@ -165,6 +194,9 @@ pub(super) fn wait(socket: &UnixStream, peer: &Peer, timeout: Duration) -> io::R
         fds.extend(pidfd.as_ref().map(|fd| PollFd::new(fd, PollFlags::IN)));
         match poll(&mut fds, Some(&timespec(timeout))) {
             Err(rustix::io::Errno::INTR) => continue,
+            Ok(0) if pidfd.is_none() && peer.is_dead() == Some(true) => {
+                return Ok(ClientEvent::Death);
+            }
             Ok(0) => return Ok(ClientEvent::Nothing),
             other => other?,
         };

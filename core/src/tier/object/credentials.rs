@@ -24,7 +24,7 @@ use object_store::{
     CredentialProvider,
     aws::{AwsCredential, AwsCredentialProvider},
 };
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
 
 use super::profile::{Keys, Lookup};
@@ -221,15 +221,15 @@ async fn run(command: &str) -> Result<ProcessOutput, String> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|e| format!("could not run {program}: {e}"))?;
-    let handle: Option<OwnedFd> = i32::try_from(child.id())
-        .ok()
-        .and_then(Pid::from_raw)
-        .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let pid = Pid::from_child(&child);
+    let handle: Option<OwnedFd> = pidfd_open(pid, PidfdFlags::empty()).ok();
     let output = tokio::task::spawn_blocking(move || child.wait_with_output());
     let Ok(ended) = tokio::time::timeout(PROCESS_WITHIN, output).await else {
-        if let Some(handle) = handle {
-            let _ = pidfd_send_signal(&handle, Signal::KILL); // It may have ended already.
-        }
+        // It may have ended already.
+        let _ = match handle {
+            Some(handle) => pidfd_send_signal(&handle, Signal::KILL),
+            None => kill_process(pid, Signal::KILL),
+        };
         return Err(format!("did not answer within {} s", PROCESS_WITHIN.as_secs()));
     };
     let Output { status, stdout, stderr } = ended
