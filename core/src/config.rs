@@ -351,7 +351,7 @@ pub fn ram_dir(ram_root: &Path, destination: &Path) -> PathBuf {
 #[must_use]
 pub fn default_ram_root() -> PathBuf {
     std::env::var_os("TIERKEEP_RAM_DIR").filter(|v| !v.is_empty()).map_or_else(
-        || format!("/dev/shm/tierkeep-{}", rustix::process::getuid().as_raw()).into(),
+        || crate::util::user_dir::user_dir("/dev/shm".as_ref(), rustix::process::getuid().as_raw()),
         PathBuf::from,
     )
 }

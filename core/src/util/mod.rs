@@ -2,7 +2,8 @@
 
 pub mod buffer;
 pub(crate) mod meter;
-pub(crate) mod cgroup;
+#[doc(hidden)]
+pub mod cgroup;
 pub mod clock;
 pub(crate) mod env;
 pub mod events;
@@ -27,3 +28,4 @@ pub(crate) mod sigbus;
 pub(crate) mod size;
 pub(crate) mod sys;
 pub mod text;
+pub(crate) mod user_dir;

@@ -152,7 +152,9 @@ impl Settings {
         let root = rustix::process::geteuid().is_root();
         // Jobs without an agent keep their checkpoints there, so an agent that starts later finds them.
         let all = PathBuf::from(format!("/dev/shm/tierkeep-{UID}"));
-        let ram_dir = path("ram_dir", if root { all } else { default_ram_root() })?;
+        let own = default_ram_root();
+        let is_remapped = own.to_string_lossy().starts_with("/dev/shm/tierkeep-0-");
+        let ram_dir = path("ram_dir", if root && !is_remapped { all } else { own })?;
         let socket = match root {
             true => "/run/tierkeep/agent.sock".into(),
             false => ram_dir.join("agent.sock"),

@@ -36,6 +36,7 @@ use crate::{
             sync_dir,
         },
         sys,
+        user_dir::user_dir,
     },
 };
 
@@ -170,7 +171,7 @@ impl DiskTier {
 /// This user's private directory on `disk`. A missing `disk` is not created: it may not be mounted.
 fn users_dir(disk: &Path) -> Result<PathBuf> {
     let uid = sys::files_uid();
-    let dir = disk.join(format!("tierkeep-{uid}"));
+    let dir = user_dir(disk, uid);
     match fs::DirBuilder::new().mode(0o700).create(&dir) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
         // As "not found", the holder of a replica would take it for a fault of the sender.
