@@ -329,7 +329,8 @@ fn full_disk_fails_the_disk_write_but_not_the_save_to_ram() {
 fn too_little_shared_memory_is_rejected_with_the_required_size() {
     let places = Places::new();
     let mount = Mount::new(&places.destination().join("shm"), "size=64m");
-    let config = common::config(&places.destination().join("run"), &mount.0.join("ram"), 0, 1);
+    // A folder on disk would take the slots.
+    let config = common::config(&mount.0.join("run"), &mount.0.join("ram"), 0, 1);
     let ckpt = Checkpointer::open(config).unwrap();
     resume(&ckpt, &SMALL).unwrap();
     let error = ckpt.prepare(&Model::new(0, &[100 << 20]).state(0).tensors).unwrap_err();

@@ -33,7 +33,7 @@ use tierkeep::{
     format::manifest::Meta,
     ids::Step,
     restore::reader::Reader as CoreReader,
-    state::State,
+    state::{State, Tensor},
     util::events::{Counters, Event, Severity},
 };
 
@@ -105,6 +105,22 @@ impl Drop for Handle {
 }
 
 impl Handle {
+    /// Passes the tensors of `state` to `action` without reading them. Returns their size.
+    fn measure(
+        &self,
+        state: &Bound<'_, PyAny>,
+        action: impl FnOnce(&Checkpointer, &[Tensor]) -> tierkeep::Result<()> + Send,
+    ) -> PyResult<u64> {
+        let py = state.py();
+        self.check_pid(py)?;
+        if !self.core.config().saves() {
+            return Ok(0);
+        }
+        let tensors = self.walk(state, None, Purpose::Measure)?.tensors;
+        let core = self.core();
+        py.detach(move || action(&core, &tensors).and_then(|()| bytes_of(&tensors))).raise(py)
+    }
+
     fn check_pid(&self, py: Python<'_>) -> PyResult<()> {
         check_pid(py, self.pid, "Checkpointer")
     }
@@ -252,27 +268,18 @@ impl Handle {
     /// Walks a state as a save does, without reading the tensors' bytes. Raises the error that the save
     /// would raise. Returns the number of bytes that this rank has, or 0 if it does not save.
     fn examine(&self, state: &Bound<'_, PyAny>) -> PyResult<u64> {
-        let py = state.py();
-        self.check_pid(py)?;
-        if !self.core.config().saves() {
-            return Ok(0);
-        }
-        let tensors = self.walk(state, None, Purpose::Measure)?.tensors;
-        bytes_of(&tensors).raise(py)
+        self.measure(state, |_, _| Ok(()))
     }
 
     /// Sizes the slots for a state of this form, and allocates their pages in the background. Returns
     /// the same as `examine`.
     fn prepare(&self, state: &Bound<'_, PyAny>) -> PyResult<u64> {
-        let py = state.py();
-        self.check_pid(py)?;
-        if !self.core.config().saves() {
-            return Ok(0);
-        }
-        // The walk does not read the tensors' bytes.
-        let tensors = self.walk(state, None, Purpose::Measure)?.tensors;
-        let core = self.core();
-        py.detach(move || core.prepare(&tensors).and_then(|()| bytes_of(&tensors))).raise(py)
+        self.measure(state, Checkpointer::prepare)
+    }
+
+    /// The same as `prepare`, but allocates nothing. Unless `may_overflow`, the slots must fit into memory.
+    fn check_slots(&self, state: &Bound<'_, PyAny>, may_overflow: bool) -> PyResult<u64> {
+        self.measure(state, move |core, tensors| core.check_slots(tensors, may_overflow))
     }
 
     /// Decides which checkpoint of another run all ranks initialise from. Returns `wish`, or the choice
@@ -505,6 +512,6 @@ impl Handle {
     }
 }
 
-fn bytes_of(tensors: &[tierkeep::state::Tensor]) -> tierkeep::Result<u64> {
+fn bytes_of(tensors: &[Tensor]) -> tierkeep::Result<u64> {
     tensors.iter().try_fold(0_u64, |sum, t| Ok(sum.saturating_add(t.spec.bytes()?)))
 }

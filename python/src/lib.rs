@@ -48,7 +48,8 @@ mod _tierkeep {
         handle::{Handle, no_counters},
         log::flush_log,
         nodes::{
-            agent_peers, check_bucket, is_local_folder, job_certificate, node_facts, ram_limit,
+            agent_peers, check_bucket, is_local_folder, job_certificate, memory_left, node_facts,
+            ram_limit,
         },
         places::{parse_boolean, parse_path, remove_rehearsal, similar_runs, size_in_bytes},
         process::{ignore_signal_unless_from, replace_exit_code},

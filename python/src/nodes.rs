@@ -71,6 +71,12 @@ pub(crate) fn job_certificate(py: Python<'_>) -> PyResult<(String, String)> {
     tierkeep_agent::service::job::certificate().raise(py)
 }
 
+/// The bytes that this process's memory limit leaves, if it has one.
+#[pyfunction]
+pub(crate) fn memory_left() -> Option<u64> {
+    tierkeep::util::cgroup::group_headroom()
+}
+
 /// The memory budget of the RAM tier in `root`, in bytes.
 #[pyfunction]
 pub(crate) fn ram_limit(py: Python<'_>, root: PathBuf, bytes_max: Option<u64>) -> PyResult<u64> {

@@ -12,6 +12,13 @@ _ALLOW = 0x7FFF0000
 _ERRNO = 0x00050000
 _EQUAL = 4
 _SO_PEERPIDFD = 77
+_SO_PEERGROUPS = 59
+_OPTIONAL = (
+    "fallocate", "pidfd_open", "pidfd_send_signal", "cachestat", "mincore", "mbind", "statx",
+    "get_mempolicy", "sched_setaffinity", "setfsuid", "sync_file_range", "fadvise64",
+)  # fmt: skip
+#: MADV_HUGEPAGE, MADV_POPULATE_READ, MADV_POPULATE_WRITE and MADV_COLLAPSE.
+_OPTIONAL_ADVICE = (14, 22, 23, 25)
 
 
 class _Argument(ctypes.Structure):
@@ -56,7 +63,22 @@ def before_6_5() -> Filter:
     return made
 
 
+def minimal(why: int) -> Filter:
+    """Also refuses, with the error `why`, the calls that old kernels and sandboxes may lack."""
+    made = before_6_5()
+    made.refuse("getsockopt", errno.ENOPROTOOPT, _Argument(2, _EQUAL, _SO_PEERGROUPS, 0))
+    made.refuse("renameat2", errno.ENOSYS)
+    for name in _OPTIONAL:
+        made.refuse(name, why)
+    for advice in _OPTIONAL_ADVICE:
+        made.refuse("madvise", why, _Argument(2, _EQUAL, advice, 0))
+    return made
+
+
 if __name__ == "__main__":
-    # python old_kernel.py COMMAND: runs it as on Linux before 6.5.
-    before_6_5().load()
+    # python old_kernel.py [--minimal=ERRNO] COMMAND
+    if sys.argv[1].startswith("--minimal="):
+        minimal(getattr(errno, sys.argv.pop(1).partition("=")[2])).load()
+    else:
+        before_6_5().load()
     os.execvp(sys.argv[1], sys.argv[1:])

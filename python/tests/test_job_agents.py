@@ -257,12 +257,29 @@ def test_job_with_an_explicit_launch_id_still_starts_its_own_agents(lab):
     until(lambda: "_whole" in nodes[1].run("find", lab.run), "the agents finish the step")
 
 
+def test_slots_and_replicas_without_room_in_memory_are_stored_in_files(lab):
+    a, b, spare = nodes = lab.nodes[:3]
+    for node in nodes:
+        node.run("mount", "-t", "tmpfs", "-o", "size=4m", "small", "/dev/shm")
+    job = started([a, a, b], NUMBERS="400000")
+    for step in (1, 2, 3):
+        job.save(step, "peer")
+    assert str(job.each("logged")).count("saves to files") == 2, "once for each node"
+    a.cut()
+    a.kill_all()
+    job.kill()
+    job = started([b, spare, spare], 3, NUMBERS="400000")
+    job.save(4, "peer")
+    job.close()
+    assert_nothing_is_left([b, spare])
+    assert not any(".slot" in node.run("find", lab.run) for node in (b, spare))
+
+
 def test_memory_without_room_for_replicas_is_refused_on_every_rank(lab):
     a, b = lab.nodes[:2]
-    for node in (a, b):
-        node.run("mount", "-t", "tmpfs", "-o", "size=40m", "small", "/dev/shm")
-    Job([a, a, b, b], NUMBERS="400000").refuses(["4 copies", "replicas=0"], lab.run)
-    job = Job([a, a, b, b], NUMBERS="400000")
+    sizes = {"NUMBERS": "400000", "TIERKEEP_RAM_BYTES_MAX": "20MiB"}
+    Job([a, a, b, b], **sizes).refuses(["4 copies", "replicas=0"], lab.run)
+    job = Job([a, a, b, b], **sizes)
     assert job.restore(lab.run, replicas=0) == 0
     job.save(1, "disk")
     job.close()

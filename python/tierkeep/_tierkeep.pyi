@@ -34,6 +34,7 @@ __all__ = [
     "is_local_folder",
     "job_certificate",
     "join_path",
+    "memory_left",
     "ml_dtypes",
     "no_counters",
     "node_facts",
@@ -336,6 +337,7 @@ class Handle:
         """
 
     def prepare(self, state: Any) -> int: ...
+    def check_slots(self, state: Any, may_overflow: bool) -> int: ...
     def agree_on_init(self, wish: str) -> str:
         """Which checkpoint of another run all ranks begin with."""
 
@@ -377,6 +379,9 @@ def reader_for(destination: str | os.PathLike[str], settings: dict[str, Any]) ->
 
 def node_facts(destination: str | os.PathLike[str], settings: dict[str, Any]) -> dict[str, Any]:
     """The fields of `_nodes.place.Place` that the core knows."""
+
+def memory_left() -> int | None:
+    """The bytes that this process's memory limit leaves, if it has one."""
 
 def ram_limit(root: str | os.PathLike[str], bytes_max: int | None) -> int:
     """The memory budget of the RAM tier in `root`, in bytes."""

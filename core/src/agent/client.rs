@@ -434,7 +434,9 @@ impl Session for AgentSession {
     }
 
     fn map_resumed(&self, shard: &ShardReader) -> Result<Option<Arc<SlotMap>>> {
-        shard.open_first()?.file().map(|file| self.shared.map_resumed(file)).transpose()
+        let source = shard.open_first()?;
+        let file = source.file().filter(|file| crate::util::mount::is_in_memory(file));
+        file.map(|file| self.shared.map_resumed(file)).transpose()
     }
 
     fn pin_with(&self, pin: Arc<dyn Pin>) {

@@ -207,6 +207,7 @@ impl AgentServer {
             lock(&beside, &format!("the socket {}", settings.socket.display()))?,
             lock(&of_run.unwrap_or(ram_root.join(".agent.lock")), &ram)?,
         ];
+        job.iter().for_each(job::JobRun::sweep_overflow);
         // We have the lock, so an existing socket belongs to a dead agent.
         crate::util::files::remove(&settings.socket)?;
         let listener = UnixListener::bind(&settings.socket);

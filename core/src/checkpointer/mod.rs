@@ -316,16 +316,30 @@ impl Checkpointer {
     /// does not save has no slots.
     ///
     /// # Errors
-    /// [`Error::Budget`] at once, with the calculation, if memory does not suffice; or a replicated
-    /// tensor lies on a device.
+    /// [`Error::Budget`] at once, with the calculation, if neither memory nor the run's folder has room;
+    /// or a replicated tensor lies on a device.
     pub fn prepare(&self, tensors: &[Tensor]) -> Result<()> {
+        self.slot_len(tensors)?.map_or(Ok(()), |len| self.inner.owner.prepare(len))
+    }
+
+    /// Makes the checks of [`prepare`](Self::prepare), but allocates nothing.
+    ///
+    /// # Errors
+    /// As `prepare`. Unless `may_overflow`, also if the slots would have to be files on disk.
+    #[doc(hidden)]
+    pub fn check_slots(&self, tensors: &[Tensor], may_overflow: bool) -> Result<()> {
+        self.slot_len(tensors)?
+            .map_or(Ok(()), |len| self.inner.owner.check_slots(len, may_overflow))
+    }
+
+    fn slot_len(&self, tensors: &[Tensor]) -> Result<Option<u64>> {
         self.check_open()?;
         if !self.config().saves() {
-            return Ok(());
+            return Ok(None);
         }
         let layout = self.layout(tensors.iter().map(|t| &t.spec))?;
         layout.check_memory(tensors)?;
-        self.inner.owner.prepare(layout.len)
+        Ok(Some(layout.len))
     }
 
     fn layout<'a>(

@@ -95,6 +95,8 @@ pub const SEAL: &str = "CHECKPOINT.json";
 /// The tombstone. While this file exists, the checkpoint counts as deleted, whatever other files are
 /// there.
 pub const TOMBSTONE: &str = "DELETED.json";
+/// The directory for payloads of the RAM tier that have no room in memory.
+pub(crate) const OVERFLOW: &str = "_overflow";
 /// The mark that replaces the seal on a node-local disk, which has only the shards of this node's ranks.
 /// When the mark was written, all ranks had their shards on their nodes' disks.
 pub const COMPLETE_MARK: &str = "_whole";

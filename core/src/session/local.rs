@@ -17,6 +17,7 @@ mod close;
 mod home;
 mod leading;
 mod pin;
+mod pressure;
 mod reclaim;
 mod resume;
 mod run;
@@ -59,6 +60,7 @@ use crate::{
         memory::{
             MemoryTier,
             budget::{Budget, is_temporary},
+            overflow::Overflow,
             slot::SlotPayload,
             slots::SlotPool,
         },
@@ -109,6 +111,7 @@ pub(crate) struct LocalSession {
     preparing: Mutex<Option<JoinHandle<()>>>,
     /// Number of these threads. Each waits for the one before it.
     prepares: Arc<AtomicUsize>,
+    watcher: Mutex<Option<pressure::Watcher>>,
     /// What the leader knows about the other ranks.
     leading: Mutex<Arc<Leading>>,
 }
@@ -140,6 +143,12 @@ impl LocalSession {
         };
         Origin::check(&config.ram_dir(), &config.destination)?;
         let home = Home::open(&config, peers.is_some(), disk_quotas)?;
+        let notifier = Arc::new(Notifier::default());
+        let event_log = EventLog::notifying(notifier.clone());
+        let rank = Some((Rank(config.rank), event_log.clone()));
+        let overflow = (mapped || budget.overflow().is_some())
+            .then(|| Overflow::new(&config.home(), &config.ram_dir(), rank));
+        let budget = budget.with_overflow(overflow.flatten().map(Arc::new));
         let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
         let ownership =
             home.lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)?;
@@ -150,7 +159,6 @@ impl LocalSession {
         let disk = wrap(home.into_tier(&config, &clock));
         let bucket = config.bucket.as_ref().map(|bucket| bucket.open(&clock)).transpose()?;
         let bucket = bucket.map(wrap);
-        let notifier = Arc::new(Notifier::default());
         let pool = SlotPool::new(
             ram.clone(),
             config.ram_dir(),
@@ -161,7 +169,6 @@ impl LocalSession {
             mapped,
         );
         pool.adopt()?;
-        let event_log = EventLog::notifying(notifier.clone());
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
         let context = Arc::new(SessionContext {
@@ -206,6 +213,7 @@ impl LocalSession {
             resume_decisions: Mutex::new(0),
             preparing: Mutex::new(None),
             prepares: Arc::default(),
+            watcher: Mutex::default(),
             leading: Mutex::default(),
         })
     }
@@ -233,6 +241,7 @@ impl LocalSession {
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
         let _starting = StartingGuard(storage);
+        self.stop_watching_memory();
         let before = (self.fetched_bytes(), storage.pool.holds());
         // The old attempt keeps running until the new one is recorded.
         let started = begin(storage, options, *decisions);
@@ -290,12 +299,16 @@ impl LocalSession {
         };
         let persister = self.run(started.record, started.elsewhere, found)?;
         self.free_spare_slots(&persister, keep.as_ref().filter(|_| keeps_slot))?;
+        if (keep.is_none() || is_durable) && !record.rollback && !record.replaces {
+            self.sweep_overflow(&persister);
+        }
         if let Some(kept) = persister.decisions().kept_here().filter(|_| storage.config.leads()) {
             self.join_as_leader(kept)?;
         }
         self.announce(&record)?;
         restorable.iter().for_each(|shard| self.note_source(shard, &before, &persister));
         let persister = Arc::downgrade(&persister);
+        self.watch_memory(&record, persister.clone())?;
         Ok(restorable.map(|found| {
             let over = RestoreEnd::new(move || {
                 let Some(persister) = persister.upgrade() else { return };
@@ -339,13 +352,23 @@ impl LocalSession {
         Ok(Decisions::at_home(home))
     }
 
+    /// Checks that all slots can be created with `len` bytes. If `may_overflow`, they may be files on disk.
+    fn check_slots(&self, len: u64, may_overflow: bool) -> Result<()> {
+        let pool = &self.storage.pool;
+        let check = || {
+            self.with_room(|| pool.check_budget(len))?;
+            if pool.missing(len) > 0 { pool.probe(len) } else { Ok(()) }
+        };
+        if may_overflow { pool.budget().or_overflow(pool.missing(len), check) } else { check() }
+    }
+
     /// Prepares every slot for `len` bytes, in the background.
     ///
     /// # Errors
     /// [`Error::Budget`] at once, with the sum for all slots.
     pub(crate) fn prepare(&self, len: u64) -> Result<()> {
         let (pool, event_log) = (self.storage.pool.clone(), self.storage.event_log.clone());
-        match self.with_room(|| pool.check_budget(len)) {
+        match self.check_slots(len, true) {
             Err(e) if is_temporary(&e) => return Ok(()), // The save that needs the slot waits for it.
             checked => checked?,
         }
@@ -373,7 +396,7 @@ impl LocalSession {
                     "the thread that reserves shared memory panicked",
                 );
             }
-            if let Err(e) = pool.prepare(len)
+            if let Err(e) = pool.budget().or_overflow(pool.missing(len), || pool.prepare(len))
                 && !matches!(e, Error::Fenced { .. })
             {
                 event_log.warn(

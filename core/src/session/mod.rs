@@ -61,6 +61,10 @@ pub(crate) trait Session: Send + Sync {
     fn running_attempt(&self) -> Option<Arc<dyn RunningAttempt>>;
     /// Prepares every slot for `len` bytes, in the background.
     fn prepare(&self, len: u64) -> Result<()>;
+    /// Returns the error that `prepare` would, if this process owns the slots. Allocates nothing.
+    fn check_slots(&self, _len: u64, _may_overflow: bool) -> Result<()> {
+        Ok(())
+    }
     /// From now on registers the slots with a device, so that the device can write to them directly.
     fn pin_with(&self, pin: Arc<dyn Pin>);
     /// The map of this rank's slot with `shard`, which `begin` has returned. Saves will use the same map.

@@ -6,6 +6,8 @@
 pub mod budget;
 pub mod map;
 mod numa;
+pub(crate) mod overflow;
+mod pages;
 pub mod slot;
 pub mod slots;
 
@@ -21,7 +23,7 @@ use crate::{
     tier::memory::budget::Budget,
     util::{
         buffer::{AlignedBuf, padded},
-        files::{create_staged, publish, remove, staging_path, sweep_dead},
+        files::{publish, staging_path, sweep_dead},
         notify::locked,
         parallel::try_parallel_map,
     },
@@ -88,21 +90,16 @@ impl MemoryTier {
             )));
         };
         let staged = staging_path(&self.dir.root, "copy");
-        let file = create_staged(&staged)?;
         let fill = || {
+            let file = budget.create(&staged)?;
             numa::Placement::on(None).apply(&file, payload.len());
             budget.grow(&file, &staged, payload.len(), &|| true)?;
-            write_payload(&file, payload, COPY_THREADS)
+            write_payload(&file, payload, COPY_THREADS)?;
+            publish(Some(file), &staged, dest, false)
         };
-        match fill() {
-            Ok(()) => publish(Some(file), &staged, dest, false),
-            Err(e) => {
-                // Return the first error. A staged file that is left behind is deleted
-                // when the tier is opened.
-                let _ = remove(&staged);
-                Err(e)
-            }
-        }
+        // Return the first error. A staged file that is left behind is deleted when the tier is opened.
+        budget
+            .or_overflow(payload.len(), || fill().inspect_err(|_| drop(overflow::remove(&staged))))
     }
 }
 
@@ -144,7 +141,7 @@ impl Tier for MemoryTier {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        self.dir.delete(name)
+        overflow::remove(&self.dir.path(name)?)
     }
 
     fn mend(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
@@ -154,6 +151,6 @@ impl Tier for MemoryTier {
     /// Deletes the payload. A slot that is to be reused does not come here: its
     /// [`SlotPool`](slots::SlotPool) takes it back.
     fn retire(&self, name: &str) -> Result<()> {
-        self.dir.delete(name)
+        self.delete(name)
     }
 }

@@ -106,6 +106,7 @@ pub(crate) fn usage_below(
             let mut meta = entry.metadata()?;
             if meta.is_symlink()
                 && entry.file_name().to_str().and_then(parse_payload_name).is_some()
+                && super::memory::overflow::target(&entry.path()).is_none()
             {
                 // The payload is on another disk.
                 meta =

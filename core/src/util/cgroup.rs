@@ -33,11 +33,28 @@ const V2: Version = Version {
 };
 
 /// A memory control group that limits this process.
-struct Group {
+pub(crate) struct Group {
+    pub(crate) dir: PathBuf,
+    /// Above this, the kernel kills a process.
     max: u64,
+    /// Above this, it throttles or kills.
+    pub(crate) high: u64,
     /// The bytes that the kernel cannot reclaim. It keeps caches until the limit is reached, so they
     /// count as free.
     used: u64,
+    /// The part of `used` that is on tmpfs.
+    pub(crate) shared: u64,
+}
+
+impl Group {
+    pub(crate) fn free(&self) -> u64 {
+        self.high.saturating_sub(self.used)
+    }
+
+    /// The memory of the processes themselves.
+    pub(crate) fn private(&self) -> u64 {
+        self.used.saturating_sub(self.shared)
+    }
 }
 
 impl Version {
@@ -51,9 +68,10 @@ impl Version {
     }
 
     /// The group whose files `read` returns, if it has a limit.
-    fn group(&self, read: &dyn Fn(&str) -> Option<String>) -> Option<Group> {
+    fn group(&self, dir: &Path, read: &dyn Fn(&str) -> Option<String>) -> Option<Group> {
         let number = |file| read(file)?.trim().parse::<u64>().ok();
-        let max = number(self.max).filter(|max| *max < u64::MAX / 4)?;
+        let max = number(self.max).unwrap_or(u64::MAX);
+        let high = Some(number("memory.high").unwrap_or(max).min(max)).filter(is_limit)?;
         let stat = read("memory.stat").unwrap_or_default();
         let counter = |name: &str| {
             let key = format!("{}{name} ", self.prefix);
@@ -63,30 +81,35 @@ impl Version {
         let slab = counter("slab_reclaimable").or_else(|| number("memory.kmem.usage_in_bytes"));
         let caches = [counter("active_file"), counter("inactive_file"), slab];
         let used = number(self.usage)?.saturating_sub(caches.into_iter().flatten().sum());
-        Some(Group { max, used })
+        Some(Group { dir: dir.into(), max, high, used, shared: counter("shmem").unwrap_or(0) })
     }
 }
 
+fn is_limit(bytes: &u64) -> bool {
+    *bytes < u64::MAX / 4
+}
+
 /// All control groups of this process that have a limit.
-fn groups() -> Vec<Group> {
+pub(crate) fn groups() -> Vec<Group> {
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut all = Vec::new();
     for version in [V2, V1] {
         for dir in version.dirs(&membership) {
-            all.extend(version.group(&|file| fs::read_to_string(dir.join(file)).ok()));
+            all.extend(version.group(&dir, &|file| fs::read_to_string(dir.join(file)).ok()));
         }
     }
     all
 }
 
 /// The memory that control groups leave to this process. `None` if there is no limit.
-pub(crate) fn group_headroom() -> Option<u64> {
-    groups().iter().map(|group| group.max.saturating_sub(group.used)).min()
+#[must_use]
+pub fn group_headroom() -> Option<u64> {
+    groups().iter().map(Group::free).min()
 }
 
 /// The lowest memory limit, if there is one.
 pub(crate) fn cgroup_limit() -> Option<u64> {
-    groups().iter().map(|group| group.max).min()
+    groups().iter().map(|group| group.max).filter(is_limit).min()
 }
 
 #[cfg(test)]
@@ -94,7 +117,9 @@ mod tests {
     use super::*;
 
     fn group(version: &Version, files: &[(&str, &str)]) -> Option<Group> {
-        version.group(&|name| files.iter().find(|it| it.0 == name).map(|it| it.1.into()))
+        version.group(Path::new(""), &|name| {
+            files.iter().find(|it| it.0 == name).map(|it| it.1.into())
+        })
     }
 
     #[test]

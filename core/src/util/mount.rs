@@ -37,6 +37,20 @@ pub fn is_local(path: &Path) -> bool {
     stat.is_some_and(|stat| LOCAL.contains(&(stat.f_type as u64 & 0xFFFF_FFFF)))
 }
 
+/// Whether `path`, or the nearest directory above it, is on tmpfs or ramfs.
+pub(crate) fn is_memory(path: &Path) -> bool {
+    path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).is_some_and(has_no_device)
+}
+
+/// The same for an open file.
+pub(crate) fn is_in_memory(file: &fs::File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(has_no_device)
+}
+
+fn has_no_device(stat: rustix::fs::StatFs) -> bool {
+    LOCAL[..2].contains(&(stat.f_type as u64 & 0xFFFF_FFFF))
+}
+
 /// The `statfs` types of NFS, Lustre, GPFS, CephFS, CIFS, SMB2, BeeGFS and WekaFS.
 const REMOTE: [u64; 8] = [
     0x6969,

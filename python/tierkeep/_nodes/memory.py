@@ -5,6 +5,8 @@ The sum is a lower bound, so a job that fits is never refused.
 
 from __future__ import annotations
 
+import os
+import shutil
 from typing import Any
 
 from tierkeep._nodes.group import Group
@@ -17,7 +19,11 @@ def check(group: Group, place: Place, settings: dict[str, Any], state_bytes: int
     """Raises on all ranks. `state_bytes` is the size of this rank's state, or 0 if unknown."""
 
     def report() -> dict[str, Any]:
-        limit = ram_limit(place.ram_root, settings["ram_bytes_max"])
+        limit = settings["ram_bytes_max"]
+        if limit is None:
+            limit = ram_limit(place.ram_root, None)
+            if place.has_disk and os.path.isdir(place.path):  # Slots can be files there.
+                limit += shutil.disk_usage(place.path).free
         return {"node": place.node, "limit": limit, "bytes": state_bytes}
 
     def judge(reports: list[dict[str, Any]]) -> None:

@@ -18,14 +18,15 @@ from tierkeep import _jax
 from tierkeep._run._session import Session
 from tierkeep._settings._address import is_url
 from tierkeep._state import _tree, _types
+from tierkeep._tierkeep import memory_left
 from tierkeep._torch._hooks import uncompiled
 from tierkeep._torch._optimizers import unnamed
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
-#: How the core's error begins if a state does not fit into memory.
-_NO_ROOM = "the memory budget is too small"
+#: A memory limit that leaves room for so many copies of a rank's state is no reason to wait.
+_AMPLE_COPIES = 32
 
 
 def examine(session: Session, state: Any) -> None:
@@ -60,19 +61,29 @@ def prepare(session: Session, state: Any) -> None:
     """
     if any(map(_is_shape_alone, leaves := _leaves(state))):
         return
-    _prepare(session, state)
-    for leaf in map(unnamed, leaves):
-        if _types.is_optimizer(leaf) and not getattr(leaf, "state", None):
-            _after_first_step(leaf, session, state)
+    optimizers = [leaf for leaf in map(unnamed, leaves) if _types.is_optimizer(leaf)]
+    # Gradients, moments and activations do not exist yet, and slots must not take their memory.
+    is_deferred = bool(optimizers) and _is_memory_tight(session)
+    _prepare(session, state, allocates=not is_deferred)
+    for optimizer in optimizers:
+        if is_deferred or not getattr(optimizer, "state", None):
+            _after_first_step(optimizer, session, state)
 
 
-def _prepare(session: Session, state: Any) -> None:
+def _is_memory_tight(session: Session) -> bool:
+    if session.settings["agent"] is not None and not session.nodes.has_own_agents:
+        return False  # The slots are charged to the agent.
+    return (left := memory_left()) is not None and left < _AMPLE_COPIES * session.state_bytes
+
+
+def _prepare(session: Session, state: Any, *, allocates: bool = True) -> None:
     try:
-        _look_at_disk(session, session.handle.prepare(state))
-    except InvalidError as error:
-        if not str(error).startswith(_NO_ROOM) or not session.move_to_disk(str(error)):
-            raise
-        _look_at_disk(session, session.handle.prepare(state))
+        session.move_to_disk_if_needed(state)
+        handle = session.handle
+        size = handle.prepare(state) if allocates else handle.check_slots(state, may_overflow=True)
+        _look_at_disk(session, size)
+    except InvalidError:
+        raise
     except TierkeepError as error:
         # For example, the agent does not answer. The first save tries again.
         logger.warning(

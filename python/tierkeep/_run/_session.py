@@ -4,9 +4,9 @@ This module owns the settings, the thread that reports events, and the moments a
 rank's lock is taken and released. It does not own what is saved or restored
 (`_saver`, `_restorer`).
 
-If /dev/shm has no room for the slots of a job with one rank, the slots go into the run's own
-directory on disk. They are as fast there, because the kernel caches these files, and they
-also survive the process.
+If memory has no room for the slots, the core stores them in files and links to these from /dev/shm.
+A job with one rank moves its entire RAM tier into the run's directory instead, if that tier is
+still empty. Its steps then also survive the container.
 
 # Invariants
 
@@ -43,6 +43,9 @@ logger = logging.getLogger("tierkeep")
 
 #: The folder in the run's directory for slots that have no room in /dev/shm.
 _ON_DISK = "_memory"
+
+#: How the core's error begins if a state does not fit into memory.
+_NO_ROOM = "the memory budget is too small"
 
 _ABORT_SECONDS = 5.0
 
@@ -88,6 +91,7 @@ class Session:
         self.state_bytes = 0
         self.closed = False
         self._has_begun = False
+        self._begun_with: tuple[str, int | None, int | None] = ("newest", None, None)
         self._numa_node: int | None = None
         #: Functions that are called with every event.
         self.callbacks: list[Callback] = []
@@ -201,7 +205,7 @@ class Session:
             handle.close(_ABORT_SECONDS, True)
             self.opened = self._open()
             found = self.opened.begin(how, step, attempt)
-        self._has_begun = True
+        self._has_begun, self._begun_with = True, (how, step, attempt)
         self.handle.note_process_age(_process_age())
         return found
 
@@ -222,26 +226,31 @@ class Session:
         is_alone = self._expected["world_size"] == 1 and self._expected["agent"] is None
         return is_alone and not has_limit and not is_url(self._path)
 
-    def move_to_disk(self, why: str) -> bool:
-        """Opens the rank again with its slots on disk, and starts from the newest checkpoint.
-        Returns False if the slots must stay where they are.
-        """
-        if self.opened is None or self._given["ram_dir"] or not self._may_be_on_disk():
-            return False
+    def move_to_disk_if_needed(self, state: Any) -> None:
+        """Opens the rank again with its RAM tier on disk, if memory has no room for `state`."""
+        if not self._may_be_on_disk() or _has_steps(self.settings["ram_dir"]):
+            return
+        try:
+            self.handle.check_slots(state, may_overflow=False)
+        except InvalidError as error:
+            if not str(error).startswith(_NO_ROOM):
+                raise
+            self._move_to_disk(str(error))
+
+    def _move_to_disk(self, why: str) -> None:
         logger.warning(
             "%s. tierkeep saves to files in %s instead: these also survive the process, but a slow "
             "disk delays the saves",
             why,
             self._on_disk,
         )
-        in_memory = self.opened.settings["ram_dir"]
-        self.opened.close(_ABORT_SECONDS, True)
+        in_memory = self.settings["ram_dir"]
+        self.handle.close(_ABORT_SECONDS, True)
         _give_back(in_memory)
         os.makedirs(self._on_disk, exist_ok=True)
         self._given = {**self._given, "ram_dir": self._on_disk, "agent": "off"}
         self.opened = self._open()
-        self.opened.begin("newest")
-        return True
+        self.opened.begin(*self._begun_with)
 
     @property
     def shard_rank(self) -> int:
@@ -362,10 +371,13 @@ def _listens(path: str) -> bool:
             return False
 
 
+def _has_steps(ram_dir: str | bytes) -> bool:
+    return any(Path(os.fsdecode(ram_dir)).glob("[0-9]*/*/*"))
+
+
 def _give_back(ram_dir: str | bytes) -> None:
     """Deletes the directory of a run's slots if no slot holds a step, because data loaders
     need the space in /dev/shm.
     """
-    path = os.fsdecode(ram_dir)
-    if os.path.isdir(path) and not any(name.isdigit() for name in os.listdir(path)):
-        shutil.rmtree(path, ignore_errors=True)
+    if not _has_steps(ram_dir):
+        shutil.rmtree(ram_dir, ignore_errors=True)

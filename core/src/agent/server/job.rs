@@ -30,7 +30,11 @@ use crate::{
     cluster::{RunLocation, parity, relay::HEALTH},
     config::{self, Config, bucket::Bucket, job::agent_lock, real},
     error::{Context, Error, Result},
-    tier::{Tier, disk::DiskTier, memory::MemoryTier},
+    tier::{
+        Tier,
+        disk::DiskTier,
+        memory::{MemoryTier, budget::Budget, overflow::Overflow},
+    },
     util::{
         clock::{SharedClock, SystemClock},
         lock::is_held,
@@ -47,6 +51,9 @@ pub(super) struct JobRun {
     /// The bucket of the last trainer.
     bucket: Mutex<Option<Bucket>>,
     is_over: AtomicBool,
+    /// For replicas and parity. Each rank has its own.
+    overflow: Option<Arc<Overflow>>,
+    has_default_budget: bool,
 }
 
 /// What keeps a job's own agent from ending.
@@ -91,6 +98,19 @@ impl JobRun {
         // The folder may also contain other runs, whose names cannot start with `_`.
         let foreign = files.iter().find(|name| !name.starts_with('_') && !is_of_run(name));
         foreign.map_or(Ok(()), |name| Err(not_served(&self.destination.join(name))))
+    }
+
+    /// Adapts the agent's `budget` to the memory limit that it shares with the job.
+    pub(super) fn budget(&self, budget: Budget) -> Budget {
+        let budget = budget.with_overflow(self.overflow.clone());
+        match self.has_default_budget && self.overflow.is_some() {
+            true => budget.with_default_limit(),
+            false => budget,
+        }
+    }
+
+    pub(super) fn sweep_overflow(&self) {
+        self.overflow.iter().for_each(|overflow| overflow.sweep_replicas());
     }
 
     fn holds_steps(&self) -> Result<bool> {
@@ -158,10 +178,14 @@ impl AgentServer {
         settings: Settings,
         destination: &Path,
     ) -> Result<(Arc<Self>, UnixListener)> {
+        let ram_dir = config::ram_dir(&settings.ram_root, destination);
+        let home = config::home(&settings.ram_root, destination);
         let job = JobRun {
-            ram_dir: config::ram_dir(&settings.ram_root, destination),
             destination: destination.into(),
-            home: config::home(&settings.ram_root, destination),
+            overflow: Overflow::new(&home, &ram_dir, None).map(Arc::new),
+            has_default_budget: settings.ram_bytes_max.is_none(),
+            ram_dir,
+            home,
             bucket: Mutex::default(),
             is_over: AtomicBool::new(false),
         };
@@ -197,6 +221,7 @@ impl AgentServer {
             Err(e) if !e.is_not_found() => return Err(e),
             _ => {}
         }
+        job.sweep_overflow();
         // The next job may get other nodes, and need not wait for these.
         let disk = DiskTier::reader(&job.home);
         if is_shared || job.is_in_bucket(&disk)? {

@@ -99,6 +99,10 @@ impl NodeState {
         }
         let quotas = self.quotas(location).into_iter().filter(|quota| quota.tier == TierKind::Ram);
         let budget = self.users.budget(location.uid, &self.settings)?;
+        let budget = match &self.job {
+            Some(job) => job.budget(budget),
+            None => budget,
+        };
         Ok(budget
             .with_quotas(quotas.collect())
             .evicting_by(Arc::new(self.ram.requester(location, is_session))))

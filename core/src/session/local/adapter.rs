@@ -52,6 +52,10 @@ impl Session for Arc<LocalSession> {
         LocalSession::prepare(self, len)
     }
 
+    fn check_slots(&self, len: u64, may_overflow: bool) -> Result<()> {
+        LocalSession::check_slots(self, len, may_overflow)
+    }
+
     fn pin_with(&self, pin: Arc<dyn Pin>) {
         self.storage.pool.pin_with(pin);
     }

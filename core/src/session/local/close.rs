@@ -138,8 +138,9 @@ impl LocalSession {
         }
         self.storage.is_awaited.store(true, Ordering::Release);
         self.storage.pool.close();
+        self.stop_watching_memory();
         if let Some(slot) = locked(&self.storage.fetched_into).take()
-            && let Err(e) = crate::util::files::remove(&slot)
+            && let Err(e) = crate::tier::memory::overflow::remove(&slot)
         {
             self.storage.event_log.error("stop_failed", None, e.chain());
         }
@@ -193,11 +194,20 @@ impl LocalSession {
             }
             if is_finished
                 && durable.is_some_and(|key| self.check_disk_copy(&persister, &attempt, &key))
-                && let Err(e) =
-                    self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
             {
-                let text = format!("could not free the memory: {}", e.chain());
-                self.storage.event_log.warn("give_back_failed", None, text);
+                if let Err(e) =
+                    self.storage.pool.give_back_if(|held| !held.is_some_and(is_only_copy))
+                {
+                    let text = format!("could not free the memory: {}", e.chain());
+                    self.storage.event_log.warn("give_back_failed", None, text);
+                }
+                self.sweep_overflow(&persister);
+            }
+            if is_finished
+                && ending == CloseMode::Done
+                && let Some(overflow) = self.storage.pool.budget().overflow()
+            {
+                overflow.forget_shortages();
             }
         }
         // After Ctrl-C, a resume decision may still be running on its thread, and may still record an

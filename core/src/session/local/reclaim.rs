@@ -29,7 +29,7 @@ use crate::{
     tier::{
         Tier,
         disk::DiskTier,
-        memory::{MemoryTier, budget::human, slots::SLOTS},
+        memory::{MemoryTier, budget::human, overflow, slots::SLOTS},
     },
     util::{
         clock::Clock,
@@ -147,8 +147,8 @@ fn clear(dir: &Path) -> Result<u64> {
     files.sort_by_key(|file| !is_manifest(file));
     let mut bytes = 0;
     for file in &files {
-        bytes += fs::metadata(file).map_or(0, |meta| meta.blocks() * 512);
-        fs::remove_file(file).at("delete", file)?;
+        bytes += fs::symlink_metadata(file).map_or(0, |meta| meta.blocks() * 512);
+        overflow::remove(file)?;
     }
     for step in fs::read_dir(dir).at("list", dir)?.flatten() {
         let is_step = step.file_name().to_str().is_some_and(|name| parse_step_dir(name).is_some());

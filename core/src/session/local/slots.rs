@@ -66,13 +66,16 @@ impl LocalSession {
         let storage = &self.storage;
         let may_go = |key: &CheckpointKey| persister.release(key);
         let acquire = || {
-            while let Some(slot) = storage.pool.acquire(len, Memory::InPlace, &may_go)? {
+            while let Some(slot) =
+                storage.pool.acquire_within_budget(len, Memory::InPlace, &may_go)?
+            {
                 if let Some(slot) = storage.pool.unless_surplus(slot)? {
                     return Ok(Some(slot));
                 }
             }
             Ok(None)
         };
+        let acquire = || storage.pool.budget().or_overflow(len, || self.with_room(acquire));
         let go_on = || match interrupted.is_some_and(|interrupted| interrupted()) {
             true => {
                 let why = "the wait for a free RAM buffer was interrupted".into();
@@ -85,7 +88,7 @@ impl LocalSession {
         let _ = persister.take_slot_failure(); // It concerned an earlier save.
         let mut filling = await_room((&*storage.clock, &deadline), &go_on, &|| {
             storage.check_closed()?;
-            self.with_room(acquire)
+            acquire()
         })?;
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         let proposal = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };

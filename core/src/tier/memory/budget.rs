@@ -9,25 +9,28 @@
 //! - The lock is held while files are counted, not while pages are allocated. A file's length reserves its
 //!   pages, so other ranks do not wait while the kernel zeroes a hundred gigabytes.
 
+mod job;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, OpenOptions},
     io,
-    ops::Range,
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use rustix::fs::FallocateFlags;
-
+use super::{
+    overflow::{self, Overflow},
+    pages::{self, Content},
+};
 pub use crate::util::size::human;
 use crate::{
     error::{Context, Error, Result},
     tier::quota::{Quota, Usage, gone, usage_below},
     util::{
-        cgroup::{cgroup_limit, group_headroom},
+        cgroup::cgroup_limit,
         clock::{Clock, Deadline, SystemClock},
         notify::locked,
         sys,
@@ -56,6 +59,9 @@ pub struct Budget {
     quotas: Arc<[Quota]>,
     /// Makes room for a request that does not fit.
     evictor: Option<Arc<dyn Evictor>>,
+    overflow: Option<Arc<Overflow>>,
+    /// The most memory that the processes of each control group were seen to use.
+    peaks: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
 }
 
 /// Frees memory for requests that do not fit.
@@ -121,6 +127,8 @@ impl Budget {
             among: None,
             quotas: Arc::default(),
             evictor: None,
+            overflow: None,
+            peaks: Arc::default(),
         })
     }
 
@@ -182,23 +190,22 @@ impl Budget {
     /// # Errors
     /// The file system did not answer.
     pub fn limit(&self, used: u64) -> Result<(u64, String)> {
+        let of_tmpfs = self.tmpfs_limit(used)?;
+        Ok(match self.group_room(used).map(|(room, _)| used.saturating_add(room)) {
+            Some(limit) if limit < of_tmpfs.0 => {
+                (limit, "a share of the free memory of the control group".into())
+            }
+            _ => of_tmpfs,
+        })
+    }
+
+    fn tmpfs_limit(&self, used: u64) -> Result<(u64, String)> {
         if let Some(max) = self.bytes_max {
             return Ok((max, "TIERKEEP_RAM_BYTES_MAX (ram_bytes_max)".into()));
         }
         let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;
-        let mut limit = used.saturating_add(free);
-        let mut from = format!("{SHARE_PERCENT} % of the tmpfs at {}", self.root.display());
-        if let Some(headroom) = group_headroom()
-            && used.saturating_add(headroom) < limit
-        {
-            limit = used.saturating_add(headroom);
-            from = format!("{SHARE_PERCENT} % of the free memory of the control group");
-        }
-        let share = limit / 100 * SHARE_PERCENT;
-        // On a small tmpfs this share would leave too little for data loaders, which
-        // pass their batches there.
-        let beside = limit - limit.min(LOADERS_BYTES).min(limit / 2);
-        Ok((share.min(beside), from))
+        let from = format!("{SHARE_PERCENT} % of the tmpfs at {}", self.root.display());
+        Ok((default_share(used.saturating_add(free)), from))
     }
 
     /// Checks that `more` bytes would fit. Reserves nothing.
@@ -206,7 +213,10 @@ impl Budget {
     /// # Errors
     /// [`Error::Budget`] with the sum.
     pub fn check(&self, more: u64, what: &str) -> Result<()> {
-        self.with_room(more, &|| self.check_limits(more, what))
+        match self.active_overflow() {
+            Some(overflow) => overflow.check(more, what),
+            None => self.with_room(more, &|| self.check_limits(more, what)),
+        }
     }
 
     /// Runs `request`, which needs `more` bytes. If they do not fit, runs it again while room is made.
@@ -253,8 +263,14 @@ impl Budget {
     }
 
     fn check_limits(&self, more: u64, what: &str) -> Result<()> {
-        let Usage { used, reserved } = self.usage()?;
-        let (limit, from) = self.limit(used)?;
+        let Usage { used, reserved } = self.check_tmpfs(more, what)?;
+        let pending = if reserved > 0 { self.reserved_by_run() } else { 0 };
+        self.check_groups(used, more.saturating_add(pending), what)
+    }
+
+    fn check_tmpfs(&self, more: u64, what: &str) -> Result<Usage> {
+        let usage @ Usage { used, reserved } = self.usage()?;
+        let (limit, from) = self.tmpfs_limit(used)?;
         let free = crate::tier::disk::free_bytes(&self.root).at("stat", &self.root)?;
         let free = free.saturating_sub(reserved);
         self.check_quotas(more)?;
@@ -282,7 +298,7 @@ impl Budget {
                 ),
             });
         }
-        Ok(())
+        Ok(usage)
     }
 
     /// The default limit for an agent: a share of the whole file system and memory control group, not
@@ -361,7 +377,15 @@ impl Budget {
         let before = file.metadata().at("stat", path)?;
         self.reserve(file, path, len)?;
         let has_holes = before.blocks() * 512 < before.len();
-        let allocated = fill(file, path, if has_holes { 0 } else { before.len() }..len, go_on);
+        let start = if has_holes { 0 } else { before.len() };
+        let allocated = pages::allocate(file, path, start..len, Content::Unused, &|at| {
+            pages::check_open(go_on())?;
+            if at == start || overflow::target(path).is_some() || self.groups().is_empty() {
+                return Ok(());
+            }
+            // The job, or another one under the same limit, may have grown meanwhile.
+            self.check_groups(self.used()?, len - at, &format!("a slot needs {}", human(len)))
+        });
         if allocated.is_err() {
             // Free the pages that were allocated before the failure.
             file.set_len(before.len()).at("set the length of", path)?;
@@ -376,6 +400,9 @@ impl Budget {
     /// [`Error::Budget`] with the sum.
     pub(crate) fn reserve(&self, file: &File, path: &Path, len: u64) -> Result<()> {
         let before = file.metadata().at("stat", path)?;
+        if overflow::target(path).is_some() {
+            return file.set_len(len.max(before.len())).at("set the length of", path);
+        }
         let more = len.saturating_sub(before.len().min(before.blocks() * 512));
         self.with_room(more, &|| {
             let _guard = self.lock()?;
@@ -465,57 +492,11 @@ fn make_root(root: &Path) -> Result<()> {
     }
 }
 
-/// Allocates pages for the first `len` bytes of a file. Does not change the file's length,
-/// which the budget counts already.
-///
-/// # Errors
-/// [`Error::Budget`], or [`Error::Fenced`] if `go_on` returned false.
-pub(crate) fn fill(
-    file: &File,
-    path: &Path,
-    at: Range<u64>,
-    go_on: &dyn Fn() -> bool,
-) -> Result<()> {
-    let len = at.end;
-    allocate(file, at.start, len, go_on).map_err(|errno| match errno {
-        Some(rustix::io::Errno::NOSPC) => Error::Budget {
-            sum: format!(
-                "no room for {} in {}: the file system is full",
-                human(len),
-                path.display()
-            ),
-        },
-        Some(other) => Error::Io {
-            what: format!("allocate {}", path.display()),
-            source: io::Error::from(other),
-        },
-        None => Error::Fenced { why: "this Checkpointer was closed".into() },
-    })
+/// How much of `total` bytes the RAM tier takes by default.
+fn default_share(total: u64) -> u64 {
+    // Of a small amount, the percentage would leave too little for data loaders.
+    (total / 100 * SHARE_PERCENT).min(total - LOADERS_BYTES.min(total / 2))
 }
-
-/// Allocates pages, one piece after the other. The error is `None` if `go_on` returned false.
-fn allocate(
-    file: &File,
-    mut offset: u64,
-    len: u64,
-    go_on: &dyn Fn() -> bool,
-) -> Result<(), Option<rustix::io::Errno>> {
-    let mut has_huge_pages = true;
-    while offset < len {
-        if !go_on() {
-            return Err(None);
-        }
-        let piece = (len - offset).min(PIECE_BYTES);
-        has_huge_pages =
-            has_huge_pages && crate::util::huge_pages::allocate(file, offset..offset + piece);
-        rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, piece).map_err(Some)?;
-        offset += piece;
-    }
-    Ok(())
-}
-
-/// Bytes to allocate or map in one system call, which takes some tens of milliseconds.
-pub(crate) const PIECE_BYTES: u64 = 256 << 20;
 
 /// Serializes threads of this process that count different roots with a common limit. Taken last, and so
 /// never held while waiting for another process's lock.

@@ -20,10 +20,10 @@ use std::{
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-use super::budget::PIECE_BYTES;
+use super::pages::{PIECE_BYTES, check_open};
 use crate::{
-    error::{Context, Error, Result},
-    util::{buffer::padded, notify::locked, sigbus, sys},
+    error::{Context, Result},
+    util::{buffer::padded, mount::is_in_memory, notify::locked, sigbus, sys},
 };
 
 /// A map reserves addresses for this many bytes and an eighth more than its file has, so that it can grow.
@@ -51,6 +51,8 @@ pub struct SlotMap {
     known: Mutex<PinState>,
     /// Set if some pages of the map no longer belong to the file (`util::sigbus`).
     is_detached: AtomicBool,
+    /// The pages of a file on disk are neither populated nor pinned: the kernel must be able to evict them.
+    is_in_memory: bool,
 }
 
 impl Drop for SlotMap {
@@ -83,7 +85,10 @@ impl SlotMap {
         map.advise(Advice::DontFork)
             .with_context(|| "call madvise on a checkpoint's shared memory".into())?;
         // Ask for huge pages. Most kernels do not grant them for tmpfs, which does no harm.
-        let _ = map.advise(Advice::HugePage);
+        let is_in_memory = is_in_memory(&file);
+        if is_in_memory {
+            let _ = map.advise(Advice::HugePage);
+        }
         let (len, capacity) = (capacity.into(), capacity.into());
         Ok(Self {
             file,
@@ -92,6 +97,7 @@ impl SlotMap {
             capacity,
             known: Mutex::default(),
             is_detached: false.into(),
+            is_in_memory,
         })
     }
 
@@ -131,13 +137,14 @@ impl SlotMap {
     /// and stops if it returns false.
     ///
     /// # Errors
-    /// tmpfs is full, or [`Error::Fenced`] if `go_on` returned false.
+    /// tmpfs is full, or [`Fenced`](crate::error::Error::Fenced) if `go_on` returned false.
     pub(crate) fn populate(&self, go_on: &dyn Fn() -> bool) -> Result<()> {
+        if !self.is_in_memory {
+            return Ok(());
+        }
         let piece = usize::try_from(PIECE_BYTES).unwrap_or(usize::MAX);
         for offset in (0..self.capacity()).step_by(piece) {
-            if !go_on() {
-                return Err(Error::Fenced { why: "this Checkpointer was closed".into() });
-            }
+            check_open(go_on())?;
             loop {
                 let here = self.mapped()?;
                 if here <= offset {
@@ -172,7 +179,7 @@ impl SlotMap {
     /// Pins the map for a device, once. All its pages must be mapped.
     pub(crate) fn pin(&self, pin: &Arc<dyn Pin>) -> Result<()> {
         let mut known = locked(&self.known);
-        if matches!(*known, PinState::Unasked) {
+        if self.is_in_memory && matches!(*known, PinState::Unasked) {
             let len = self.mapped()?;
             *known = match pin.pin(self.map.as_mut_ptr() as usize, len) {
                 true => PinState::Pinned(pin.clone()),

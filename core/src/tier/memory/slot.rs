@@ -18,9 +18,11 @@ use std::{
 };
 
 use super::{
-    budget::{Budget, fill},
+    budget::Budget,
     map::SlotMap,
     numa::Placement,
+    overflow::{self, remove},
+    pages::{self, Content},
 };
 use crate::{
     error::{Context, Error, Result},
@@ -28,7 +30,7 @@ use crate::{
     tier::{Created, Payload},
     util::{
         buffer::{AlignedBuf, padded},
-        files::{create_staged, move_file, remove},
+        files::move_file,
         notify::locked,
         sys,
     },
@@ -50,6 +52,7 @@ pub struct Slot {
     /// False if the process that fills the slot may not know of a truncation.
     is_confirmed: AtomicBool,
     inode: u64,
+    is_overflow: bool,
     path: Mutex<PathBuf>,
 }
 
@@ -63,7 +66,7 @@ impl Slot {
         budget: &Budget,
         go_on: Option<&dyn Fn() -> bool>,
     ) -> Result<Self> {
-        let file = create_staged(path)?;
+        let file = budget.create(path)?;
         let placement = Placement::on(numa_node);
         placement.apply(&file, len);
         let grown = match go_on {
@@ -88,7 +91,9 @@ impl Slot {
         if file.metadata().at("stat", path)?.len() == 0 {
             file.set_len(1).at("set the length of", path)?; // An empty file cannot be mapped.
         }
-        let inode = file.metadata().at("stat", path)?.ino();
+        let is_overflow = overflow::target(path).is_some();
+        // A slot on tmpfs may have the same number as one on disk.
+        let inode = file.metadata().at("stat", path)?.ino() | u64::from(is_overflow) << 63;
         let file = Arc::new(file);
         let map = mapped.then(|| SlotMap::new(file.clone(), len)).transpose()?.map(Arc::new);
         let capacity = padded(usize::try_from(len.max(1)).unwrap_or(usize::MAX));
@@ -100,6 +105,7 @@ impl Slot {
             capacity: capacity.into(),
             is_confirmed: false.into(),
             inode,
+            is_overflow,
             path,
         })
     }
@@ -134,6 +140,11 @@ impl Slot {
         self.inode
     }
 
+    /// Whether the slot's path is a link to a file on disk.
+    pub(super) fn is_overflow(&self) -> bool {
+        self.is_overflow
+    }
+
     /// The open file.
     pub(crate) fn file(&self) -> &File {
         &self.file
@@ -143,7 +154,8 @@ impl Slot {
     /// died before it did so. The file's length does not change, since the slot may be reused
     /// for a smaller state meanwhile.
     pub(super) fn allocate(&self, go_on: &dyn Fn() -> bool) -> Result<()> {
-        fill(&self.file, &self.path(), 0..self.file_len()?, go_on)
+        let check = |_| pages::check_open(go_on());
+        pages::allocate(&self.file, &self.path(), 0..self.file_len()?, Content::Live, &check)
     }
 
     /// The file's current length.
@@ -163,17 +175,18 @@ impl Slot {
     /// The file's length, or `None` if somebody deleted the file or replaced it at its path.
     pub(super) fn len_at_its_path(&self) -> Option<u64> {
         let ours = self.file.metadata().ok()?;
-        let there = std::fs::symlink_metadata(self.path()).ok()?;
+        let stat = if self.is_overflow { std::fs::metadata } else { std::fs::symlink_metadata };
+        let there = stat(self.path()).ok()?;
         (ours.dev() == there.dev() && ours.ino() == there.ino()).then_some(ours.len())
     }
 
     /// Deletes the file, unless its path leads to another file. Frees the memory at once, even if the process
     /// that filled the slot still has it mapped.
     pub(super) fn remove(&self) -> Result<()> {
-        if self.len_at_its_path().is_none() {
-            return Ok(());
-        }
         let path = self.path();
+        if self.len_at_its_path().is_none() {
+            return if overflow::is_lost(&path) { remove(&path) } else { Ok(()) };
+        }
         if self.map.is_none() && sys::nobody_else_has_it_open(&self.file) {
             self.file.set_len(0).at("set the length of", &path)?;
         }

@@ -13,6 +13,7 @@
 //! - Before a slot is reused, the manifest of the checkpoint in it is deleted.
 
 mod growth;
+mod room;
 mod surplus;
 
 use std::{
@@ -23,18 +24,13 @@ use std::{
     },
 };
 
-use super::{
-    budget::{Budget, human},
-    map::Pin,
-    slot::Slot,
-};
+use super::{budget::Budget, map::Pin, overflow, slot::Slot};
 use crate::{
     error::Result,
     format::paths::{AttemptDir, CheckpointKey, parse_payload_name, parse_step_dir},
     ids::Rank,
     tier::{Source, Tier},
     util::{
-        buffer::padded,
         files::writer_suffix,
         notify::{Notifier, locked},
     },
@@ -188,6 +184,11 @@ impl SlotPool {
         let mut held = locked(&self.held);
         held.retain(|h| h.slot.is_some());
         for (key, path) in found {
+            if overflow::is_lost(&path) {
+                key.iter().try_for_each(|key| self.tier.delete(&key.manifest(self.rank)))?;
+                overflow::remove(&path)?;
+                continue;
+            }
             let slot = Arc::new(Slot::adopt(&path, self.mapped)?);
             let used = match key {
                 Some(key) => SlotState::Holds(key),
@@ -300,25 +301,6 @@ impl SlotPool {
         Ok(())
     }
 
-    /// Checks that the budget allows all slots with room for `len` bytes each.
-    ///
-    /// # Errors
-    /// [`Error::Budget`] with the sum for all slots.
-    pub fn check_budget(&self, len: u64) -> Result<()> {
-        let held = locked(&self.held);
-        let have: u64 =
-            held.iter().filter_map(|h| h.slot.as_ref()).map(|s| s.capacity() as u64).sum();
-        let room = padded(usize::try_from(len).unwrap_or(usize::MAX)) as u64;
-        let want = room.saturating_mul(self.slots_max as u64);
-        drop(held);
-        let more = want.saturating_sub(have);
-        if more == 0 {
-            return Ok(());
-        }
-        let what = format!("{} slots x {} for {}", self.slots_max, human(room), self.rank);
-        self.budget.check(more, &what)
-    }
-
     /// Creates the slot at `index`, or adapts it to `len`. The caller has marked the slot as busy.
     fn ready(&self, index: usize, len: u64, memory: Memory) -> Result<Arc<Slot>> {
         let (existing, populated) = {
@@ -327,6 +309,7 @@ impl SlotPool {
         };
         if let Some(slot) = existing {
             if let Some(now) = slot.len_at_its_path()
+                && self.is_reusable(&slot)
                 && self.resize(&slot, now, len)?
             {
                 if memory == Memory::InPlace {
@@ -390,6 +373,16 @@ impl SlotPool {
     /// # Errors
     /// [`Error::Budget`], or tmpfs did not answer.
     pub fn acquire(
+        self: &Arc<Self>,
+        len: u64,
+        memory: Memory,
+        may_go: &dyn Fn(&CheckpointKey) -> bool,
+    ) -> Result<Option<SlotGuard>> {
+        self.budget.or_overflow(len, || self.acquire_within_budget(len, memory, may_go))
+    }
+
+    /// The same, but does not switch to files if memory is short.
+    pub(crate) fn acquire_within_budget(
         self: &Arc<Self>,
         len: u64,
         memory: Memory,
@@ -520,13 +513,6 @@ impl SlotPool {
     pub fn inodes(&self) -> Vec<u64> {
         let held = locked(&self.held);
         held.iter().filter_map(|h| h.slot.as_ref()).map(|slot| slot.inode()).collect()
-    }
-
-    /// The capacity of all slots together, in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        let held = locked(&self.held);
-        held.iter().filter_map(|h| h.slot.as_ref()).map(|slot| slot.capacity() as u64).sum()
     }
 
     /// Acquires the free slot with this inode. A trainer was filling it when its agent died, and

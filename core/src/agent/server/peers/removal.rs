@@ -57,7 +57,7 @@ const SUCCESSORS: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 18] = [
+const OURS: [&str; 20] = [
     ATTEMPTS,
     BAD,
     "_aside",
@@ -68,8 +68,10 @@ const OURS: [&str; 18] = [
     "_failed",
     "_job_agents",
     "_locks",
+    "_memory",
     "_node",
     "_notes",
+    "_overflow",
     "_pins",
     "_probe",
     "_replicas",

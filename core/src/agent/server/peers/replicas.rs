@@ -142,7 +142,8 @@ impl PeerService {
             let (bytes, made) = (storage.pool.bytes(), storage.pool.inodes().len() as u64);
             let is_saving = storage.config.saves() && hosted.trainer().is_some();
             let to_make = (storage.config.slots as u64).saturating_sub(made);
-            bytes.checked_div(made).filter(|_| is_saving).map_or(0, |size| size * to_make)
+            let needs_memory = is_saving && storage.pool.budget().overflow().is_none();
+            bytes.checked_div(made).filter(|_| needs_memory).map_or(0, |size| size * to_make)
         };
         match self.hosted_ranks().iter().map(missing).sum() {
             0 => Ok(()),
@@ -167,7 +168,7 @@ impl PeerService {
         };
         let others = self.hosted_ranks().iter().filter_map(needs).sum();
         let budget = self.budget(location, false)?;
-        Ok(budget.within_quotas(budget.limit(budget.used()?)?.0.saturating_sub(others)))
+        Ok(budget.within_quotas(budget.capacity()?.saturating_sub(others)))
     }
 
     /// Forgets the stores that have no memory, unless a request is using them.

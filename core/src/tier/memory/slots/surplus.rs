@@ -45,6 +45,12 @@ impl SlotPool {
     /// Retires the checkpoints for which `may_go` is true, and deletes all free slots but one. The next
     /// `acquire` then creates a slot only if it has to.
     pub(crate) fn keep_one_free(&self, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<()> {
+        self.retire_if(may_go)?;
+        let has_one = std::cell::Cell::new(false);
+        self.give_back_if(|held| held.is_none() && has_one.replace(true)).map(drop)
+    }
+
+    pub(super) fn retire_if(&self, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<()> {
         for (key, index) in self.holders() {
             let holds = SlotState::Holds(key.clone());
             if may_go(&key) && self.take_if(index, &holds) {
@@ -53,8 +59,7 @@ impl SlotPool {
                 retired?;
             }
         }
-        let has_one = std::cell::Cell::new(false);
-        self.give_back_if(|held| held.is_none() && has_one.replace(true)).map(drop)
+        Ok(())
     }
 
     fn has_surplus(&self, held: &[SlotEntry]) -> bool {

@@ -1,0 +1,117 @@
+//! Watches a job's memory limit, and moves its slots to files before the kernel would kill it.
+//!
+//! A job needs the most memory between two saves, and more as time passes. So a thread samples the control
+//! groups. It exists only under a limit, and a save never waits for a sample.
+
+use std::{
+    sync::{
+        Arc, Weak,
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread::JoinHandle,
+    time::Duration,
+};
+
+use super::LocalSession;
+use crate::{
+    catalog::attempt::AttemptRecord,
+    error::{Context, Result},
+    format::paths::CheckpointKey,
+    persist::Persister,
+    tier::memory::slots::SlotPool,
+    util::{notify::locked, size::human},
+};
+
+/// The samples are frequent enough for a job that allocates at this rate.
+const BYTES_PER_MS: u64 = 8 << 20;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The thread, which ends when the sender is dropped.
+pub(super) struct Watcher(mpsc::Sender<()>, JoinHandle<()>);
+
+impl LocalSession {
+    pub(super) fn watch_memory(
+        &self,
+        record: &AttemptRecord,
+        persister: Weak<Persister>,
+    ) -> Result<()> {
+        let (pool, config) = (Arc::clone(&self.storage.pool), &self.storage.config);
+        let Some(overflow) = pool.budget().overflow().filter(|_| config.saves()) else {
+            return Ok(());
+        };
+        let groups = pool.budget().groups();
+        if groups.is_empty() {
+            return Ok(());
+        }
+        // Otherwise a job that grows too suddenly for the thread would be killed at each start.
+        if let Some(group) = groups.iter().find(|group| overflow.had_shortage(group.high))
+            && let Err(e) =
+                overflow.activate(&reason("an earlier start", group.high), || pool.check_overflow())
+        {
+            tracing::debug!("{}", e.chain());
+        }
+        let (attempt, parent, slots) = (record.attempt.number, record.parent, config.slots);
+        // An only slot, and the steps that a rollback abandons, give way only to a save.
+        let may_go = move |key: &CheckpointKey| {
+            slots > 1
+                && (key.attempt.number == attempt || parent.is_some_and(|it| key.step.0 <= it.step))
+                && persister.upgrade().is_some_and(|persister| persister.release(key))
+        };
+        let (stop, stopped) = mpsc::channel();
+        let work = move || {
+            let mut pause = Duration::ZERO;
+            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                pause = sample(&pool, &may_go)
+                    .inspect_err(|e| tracing::debug!("could not free memory: {}", e.chain()))
+                    .unwrap_or(PAUSE_MAX);
+            }
+        };
+        let mut watcher = locked(&self.watcher);
+        self.storage.check_closed()?;
+        let thread = std::thread::Builder::new().name("tierkeep-memory".into()).spawn(work);
+        *watcher = Some(Watcher(stop, thread.with_context(|| "start a thread".into())?));
+        Ok(())
+    }
+
+    pub(super) fn stop_watching_memory(&self) {
+        if let Some(Watcher(stop, thread)) = locked(&self.watcher).take() {
+            drop(stop);
+            let _ = thread.join(); // A panic was printed.
+        }
+    }
+
+    /// Deletes the slot files that this rank has left on other nodes or before a reboot. The newest step
+    /// must be durable.
+    pub(super) fn sweep_overflow(&self, persister: &Persister) {
+        let config = &self.storage.config;
+        if let Some(overflow) = self.storage.pool.budget().overflow()
+            && overflow.exists()
+            && persister.backlog().is_ok_and(|steps| steps.is_empty())
+        {
+            overflow
+                .sweep_ranks(|rank| rank == config.rank || config.leads() && rank >= config.world);
+        }
+    }
+}
+
+/// Frees memory if it is short. Returns the time until the next sample.
+fn sample(pool: &SlotPool, may_go: &dyn Fn(&CheckpointKey) -> bool) -> Result<Duration> {
+    let (budget, bytes) = (pool.budget(), pool.bytes_in_memory());
+    let overflow = budget.overflow().filter(|overflow| bytes > 0 || !overflow.is_active());
+    let tightest = budget.groups().into_iter().min_by_key(|group| group.free());
+    let Some((overflow, group)) = overflow.zip(tightest) else { return Ok(PAUSE_MAX) };
+    let slack = group.free().checked_sub(budget.low_mark(bytes));
+    if slack.is_none() && !overflow.is_active() {
+        overflow.note_shortage(group.high)?;
+        overflow.activate(&reason("the job", group.high), || pool.check_overflow())?;
+    }
+    if overflow.is_active() {
+        pool.free_memory(may_go)?;
+    }
+    Ok(Duration::from_millis(slack.unwrap_or(0) / BYTES_PER_MS).clamp(PAUSE_MIN, PAUSE_MAX))
+}
+
+fn reason(who: &str, limit: u64) -> String {
+    format!("{who} has come close to its memory limit of {} (its control group)", human(limit))
+}

@@ -1,0 +1,55 @@
+"""A PyTorch job that joins a control group first. `test_memory_limits.py` starts it."""
+
+import ctypes
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+import tierkeep
+
+MIB = 2**18  # In floats.
+
+
+def allocate(mib: int) -> list[torch.Tensor]:
+    """In pieces, as a forward pass does."""
+    pieces = []
+    for _ in range(mib // 2):
+        pieces.append(torch.ones(2 * MIB))
+        time.sleep(0.01)
+    return pieces
+
+
+def train(
+    run: str,
+    mib: int,
+    peaks: tuple[int, ...] = (0, 0, 0),
+    crashes: bool = False,
+    **options: object,
+) -> None:
+    """`mib` is the size of the weights. Each step needs one of `peaks` more for a moment."""
+    model = torch.nn.ParameterList(torch.zeros(MIB) for _ in range(mib))
+    optimizer = torch.optim.Adam(model.parameters(), lr=1, betas=(0.0, 0.0), eps=0)
+    state = {"model": model, "optimizer": optimizer}
+    with tierkeep.Checkpointer(run, **options) as ckpt:
+        found = ckpt.restore(state)
+        first = found.step if found else 0
+        assert all((weight == first).all() for weight in model), "wrong weights"
+        print(first, flush=True)
+        for step, peak in enumerate(peaks, first + 1):
+            for weight in model:
+                weight.grad = torch.full_like(weight, -1)  # Adam then adds exactly 1.
+            allocate(peak)
+            optimizer.step()
+            ckpt.save(step, state).wait("ram")
+        if crashes:
+            os._exit(0)
+
+
+ctypes.CDLL(None).mallopt(-3, 2**19)  # M_MMAP_THRESHOLD: freed tensors go back to the kernel.
+if sys.argv[1]:
+    Path(sys.argv[1], "cgroup.procs").write_text("0")
+train(sys.argv[2], **json.loads(sys.argv[3]))
