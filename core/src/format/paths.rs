@@ -215,3 +215,7 @@ pub(crate) fn ranks(list: &[u32]) -> String {
         n => format!("ranks {} and {} more", shown.join(", "), n - 4),
     }
 }
+
+pub(crate) fn is_overflow_file(path: &std::path::Path) -> bool {
+    path.parent().is_some_and(|dir| dir.ends_with(OVERFLOW))
+}

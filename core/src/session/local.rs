@@ -357,7 +357,9 @@ impl LocalSession {
         let pool = &self.storage.pool;
         let check = || {
             self.with_room(|| pool.check_budget(len))?;
-            if pool.missing(len) > 0 { pool.probe(len) } else { Ok(()) }
+            // An installed agent has tested its RAM tier at its start.
+            let is_tested = self.storage.is_hosted && pool.budget().overflow().is_none();
+            if !is_tested && pool.missing(len) > 0 { pool.probe(len) } else { Ok(()) }
         };
         if may_overflow { pool.budget().or_overflow(pool.missing(len), check) } else { check() }
     }

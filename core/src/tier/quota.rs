@@ -14,7 +14,10 @@ use std::{
 };
 
 use super::TierKind;
-use crate::{format::paths::parse_payload_name, util::size::human};
+use crate::{
+    format::paths::{is_overflow_file, parse_payload_name},
+    util::size::human,
+};
 
 /// Finds the directories that a quota counts. Runs come and go, so it is called for each count.
 pub(crate) type Dirs = Arc<dyn Fn() -> Vec<PathBuf> + Send + Sync>;
@@ -106,7 +109,7 @@ pub(crate) fn usage_below(
             let mut meta = entry.metadata()?;
             if meta.is_symlink()
                 && entry.file_name().to_str().and_then(parse_payload_name).is_some()
-                && super::memory::overflow::target(&entry.path()).is_none()
+                && !fs::read_link(entry.path()).is_ok_and(|target| is_overflow_file(&target))
             {
                 // The payload is on another disk.
                 meta =

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// `tierkeep-<uid>` in `parent`, or `tierkeep-<uid>-<outer uid>`. The choice stays while that directory exists.
+/// `tierkeep-<uid>` in `parent`, or `tierkeep-<uid>-<outer uid>`. The choice stays while it exists.
 pub(crate) fn user_dir(parent: &Path, uid: u32) -> PathBuf {
     let plain = parent.join(format!("tierkeep-{uid}"));
     let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();

@@ -21,7 +21,7 @@ use std::{
 
 use crate::{
     error::{Context, Error, Result},
-    format::paths::OVERFLOW,
+    format::paths::{OVERFLOW, is_overflow_file},
     ids::Rank,
     util::{
         events::EventLog,
@@ -190,7 +190,7 @@ fn collect_links(dir: &Path, names: &mut BTreeSet<std::ffi::OsString>) {
 
 /// The file behind `path`, if that is a link of this module.
 pub(crate) fn target(path: &Path) -> Option<PathBuf> {
-    fs::read_link(path).ok().filter(|it| it.parent().is_some_and(|dir| dir.ends_with(OVERFLOW)))
+    fs::read_link(path).ok().filter(|it| is_overflow_file(it))
 }
 
 /// Whether `path` is a link whose file was deleted, as with the run's folder.

@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -100,6 +100,8 @@ pub struct SlotPool {
     /// See [`SlotPool::allow_growth`].
     allows_growth: AtomicBool,
     numa_node: Mutex<Option<u32>>,
+    /// The size of the slots that are being created. The budget counts them before `held` has them.
+    new_bytes: AtomicU64,
 }
 
 /// A slot that one thread is filling. If it is dropped without [`SlotPool::hold`], the slot is free again.
@@ -159,6 +161,7 @@ impl SlotPool {
             pin,
             allows_growth: false.into(),
             numa_node: Mutex::default(),
+            new_bytes: 0.into(),
         })
     }
 
@@ -276,7 +279,10 @@ impl SlotPool {
     /// # Errors
     /// [`Error::Budget`] with the sum for all slots, before any slot is created.
     pub fn prepare(self: &Arc<Self>, len: u64) -> Result<()> {
-        self.check_budget(len)?;
+        // A save that creates its slot during the check would count twice, and cause a switch to files.
+        if self.budget.overflow().is_none() {
+            self.check_budget(len)?;
+        }
         let count = locked(&self.held).len();
         for index in 0..count {
             let mut held = locked(&self.held);
@@ -324,6 +330,13 @@ impl SlotPool {
             place.slot = None;
             place.populated = false;
         }
+        self.new_bytes.fetch_add(len, Ordering::AcqRel);
+        let created = self.create(index, len, memory);
+        self.new_bytes.fetch_sub(len, Ordering::AcqRel);
+        created
+    }
+
+    fn create(&self, index: usize, len: u64, memory: Memory) -> Result<Arc<Slot>> {
         let path = slot_path(&self.root, self.rank);
         let go_on: &dyn Fn() -> bool = &|| self.is_open();
         let in_place = memory == Memory::InPlace;

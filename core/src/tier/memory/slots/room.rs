@@ -1,6 +1,6 @@
 //! Checks that a pool's slots can be created, and frees those in memory after a switch to files.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use super::{Slot, SlotEntry, SlotPool, SlotState, slot_path};
 use crate::{
@@ -44,7 +44,8 @@ impl SlotPool {
     /// The bytes that are missing for all slots to have room for `len` bytes each.
     pub(crate) fn missing(&self, len: u64) -> u64 {
         let want = room_for(len).saturating_mul(self.slots_max as u64);
-        want.saturating_sub(self.bytes_if(|slot| self.is_reusable(slot)))
+        want.saturating_sub(self.new_bytes.load(Ordering::Acquire))
+            .saturating_sub(self.bytes_if(|slot| self.is_reusable(slot)))
     }
 
     /// Checks that the budget allows all slots with room for `len` bytes each.
