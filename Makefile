@@ -38,6 +38,8 @@
 ##   make test-released
 ##                 the last release's tests of the public API, taken from git, against this build
 ##   make semver   compare the Rust API with that of the releases
+##   make test-machines
+##                 boot emulated machines for cgroup v2, NFS, systemd and power cuts; minutes, as root
 ##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/testing.md)
 ##   make soak     train and save for an hour, and draw memory, descriptors and threads
 ##   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
@@ -182,7 +184,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
 	semver test-released sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
-	lab lab-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
+	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
 help:
@@ -472,7 +474,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-oldest test-between test-packages test-arm
+		test-oldest test-between test-machines test-packages test-arm
 
 semver:
 	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \
@@ -496,7 +498,7 @@ long-rust: system-tools
 long-python: system-tools $(ZOO) compile wheel
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
-	$(call python-tests,long)
+	$(call python-tests,long,--ignore python/tests/test_machines.py)
 
 # In an environment of its own, without the constraints.
 test-newest:
@@ -554,6 +556,16 @@ sim:
 test-upgrade: $(SYSTEM) wheel lab-tools
 	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \
 		TIERKEEP_OLD_COMMAND=$$old $(BIN)/pytest -s python/tests/test_lab_upgrade.py
+
+machine-tools: build/machines/initrd.img
+
+build/machines/initrd.img: python/tests/machines/build.sh | $(TOOLS)
+	@scripts/apt-install.sh "emulated machines" qemu-utils e2fsprogs iproute2 util-linux
+	@echo "unpacking QEMU and a Debian system into $(@D)" >&2
+	$< $(@D) $(abspath $(BIN))/python
+
+test-machines: $(SETUP) machine-tools wheel
+	$(BIN)/pytest python/tests/test_machines.py --junitxml $(REPORTS)/python-machines.xml $(PYTEST_ARGS)
 
 test-hosts: $(SYSTEM) wheel
 	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
