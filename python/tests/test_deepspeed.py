@@ -305,6 +305,13 @@ JOB = """
     root = sys.argv[1]
     deepspeed.logger.setLevel("WARNING")
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
+    # Older releases wait only for the last of several gathers, which gloo may finish first.
+    def gather_now(*args, gather=dist.all_gather_into_tensor, **kwargs):
+        if (work := gather(*args, **kwargs)) is not None:
+            work.wait()
+        return work
+    if deepspeed.__version__ < "0.19":
+        dist.all_gather_into_tensor = gather_now
     deepspeed.init_distributed("gloo")
     rank = dist.get_rank()
 
