@@ -23,6 +23,13 @@ def allocate(mib: int) -> list[torch.Tensor]:
     return pieces
 
 
+def wait_for_ranks(folder: Path, ckpt: tierkeep.Checkpointer) -> None:
+    """As DDP does in a backward pass."""
+    (folder / str(ckpt.rank)).mkdir(parents=True, exist_ok=True)
+    while len(list(folder.iterdir())) < ckpt.settings["world_size"]:
+        time.sleep(0.01)
+
+
 def train(
     run: str,
     mib: int,
@@ -43,6 +50,7 @@ def train(
             for weight in model:
                 weight.grad = torch.full_like(weight, -1)  # Adam then adds exactly 1.
             allocate(peak)
+            wait_for_ranks(Path(f"{run}-barriers", str(step)), ckpt)
             optimizer.step()
             ckpt.save(step, state).wait("ram")
         if crashes:

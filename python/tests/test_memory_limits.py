@@ -90,10 +90,10 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
 @pytest.mark.parametrize(
     ("ranks", "mib", "how"),
     [
-        pytest.param(1, 175, {"mib": 30}, id="less than one copy is left"),
-        pytest.param(1, 175, {"mib": 30, "ram_bytes_max": 2**30}, id="ram_bytes_max is too high"),
-        pytest.param(3, 260, {"mib": 10}, id="ranks share the limit"),
-        pytest.param(1, 230, {"mib": 10, "peaks": [140] * 3}, id="activations need the memory"),
+        pytest.param(1, 195, {"mib": 30}, id="less than one copy is left"),
+        pytest.param(1, 195, {"mib": 30, "ram_bytes_max": 2**30}, id="ram_bytes_max is too high"),
+        pytest.param(3, 290, {"mib": 10}, id="ranks share the limit"),
+        pytest.param(1, 250, {"mib": 10, "peaks": [140] * 3}, id="activations need the memory"),
     ],
 )
 def test_a_job_that_does_not_fit_warns_once_and_saves_through_files(
@@ -110,8 +110,8 @@ def test_slots_give_way_to_a_job_that_grows_and_return_under_a_higher_limit(
     run: Path, limit: Limit
 ) -> None:
     group, how = limit(400), {"mib": 20, "disk_every": 100, "crashes": True}
-    assert train(group, run, peaks=[0, 0, 210, 0, 270], **how) == (0, 1)
-    assert train(group, run, peaks=[0, 0, 270], **how) == (5, 1)
+    assert train(group, run, peaks=[0, 0, 195, 0, 255], **how) == (0, 1)
+    assert train(group, run, peaks=[0, 0, 255], **how) == (5, 1)
     assert train(limit(800), run, mib=20) == (8, 0)
     assert slot_files(run) == []
 
