@@ -50,7 +50,7 @@ def train(
             for weight in model:
                 weight.grad = torch.full_like(weight, -1)  # Adam then adds exactly 1.
             allocate(peak)
-            wait_for_ranks(Path(f"{run}-barriers", str(step)), ckpt)
+            wait_for_ranks(Path(f"{run.removeprefix('file://')}-barriers", str(step)), ckpt)
             optimizer.step()
             ckpt.save(step, state).wait("ram")
         if crashes:

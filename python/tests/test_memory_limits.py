@@ -131,6 +131,19 @@ def test_ranks_with_a_small_dev_shm_survive_the_loss_of_links_or_files(
     assert train("", run, **how) == (3, 1)
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_run_with_only_a_bucket_saves_through_temporary_files(
+    run, small_shm, tmp_path, monkeypatch, ranks
+):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    how = {"ranks": ranks, "mib": 8, "object_every": 6}
+    assert train("", f"file://{run}", **how, crashes=True) == (0, 1)
+    assert list(tmp_path.rglob("*.slot"))
+    assert train("", f"file://{run}", **how) in ((3, 0), (3, 1))
+    assert not list(tmp_path.rglob("*.slot"))
+    assert tierkeep.load(run, 6, rank=0)["model"]["0"].eq(6).all()
+
+
 def test_tierkeep_run_saves_a_step_that_is_larger_than_the_limit(
     run: Path, tmp_path: Path, limit: Limit
 ) -> None:

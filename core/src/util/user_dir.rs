@@ -3,10 +3,13 @@
 //! In a rootless container, every user may be root. Their names then include the id outside the container.
 
 use std::{
-    fs,
-    os::unix::fs::MetadataExt,
+    fs, io,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
 };
+
+use super::sys;
+use crate::error::{Context, Error, Result};
 
 /// `tierkeep-<uid>` in `parent`, or `tierkeep-<uid>-<outer uid>`. The choice stays while it exists.
 pub(crate) fn user_dir(parent: &Path, uid: u32) -> PathBuf {
@@ -18,6 +21,30 @@ pub(crate) fn user_dir(parent: &Path, uid: u32) -> PathBuf {
     // Earlier releases used the plain name, and so does an agent that serves all users of a container.
     let may_be_plain = is_ours(&plain) || (has_other_users(&map) && !plain.exists());
     if may_be_plain && !is_ours(&remapped) { plain } else { remapped }
+}
+
+/// Creates a root for slots, which only its user may enter, because they contain the training state.
+/// Refuses a directory that belongs to another user, except root: somebody may have created it in advance, in
+/// a directory that all can write to.
+pub(crate) fn make_root(root: &Path) -> Result<()> {
+    if let Ok(there) = fs::metadata(root)
+        && there.is_dir()
+    {
+        let (owner, us) = (there.uid(), sys::files_uid());
+        if owner == us || owner == 0 {
+            return Ok(());
+        }
+        return Err(Error::invalid(format!(
+            "the ram tier's directory {} belongs to user {owner}, who is neither root nor this user \
+             ({us}): remove it, or name another one (TIERKEEP_RAM_DIR)",
+            root.display()
+        )));
+    }
+    crate::util::files::make_dirs(root.parent().unwrap_or(root), false)?;
+    match fs::DirBuilder::new().mode(0o700).create(root) {
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists && root.is_dir() => Ok(()),
+        other => other.at("make directory", root),
+    }
 }
 
 fn outer_uid(map: &str, uid: u32) -> Option<u32> {

@@ -22,8 +22,10 @@ def check(group: Group, place: Place, settings: dict[str, Any], state_bytes: int
         limit = settings["ram_bytes_max"]
         if limit is None:
             limit = ram_limit(place.ram_root, None)
-            if place.has_disk and os.path.isdir(place.path):  # Slots can be files there.
-                limit += shutil.disk_usage(place.path).free
+            # Slots can be files there.
+            temporary = [os.environ.get("TMPDIR", "/tmp"), "/var/tmp"]
+            for folder in filter(os.path.isdir, [place.path] if place.has_disk else temporary):
+                limit += shutil.disk_usage(folder).free
         return {"node": place.node, "limit": limit, "bytes": state_bytes}
 
     def judge(reports: list[dict[str, Any]]) -> None:

@@ -15,7 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
@@ -34,6 +34,7 @@ use crate::{
         clock::{Clock, Deadline, SystemClock},
         notify::locked,
         sys,
+        user_dir::make_root,
     },
 };
 
@@ -465,30 +466,6 @@ fn open_lock(path: &Path) -> io::Result<File> {
                 return Ok(file);
             }
         }
-    }
-}
-
-/// Creates the root, which only its user may enter, because its files contain the training state. Refuses a
-/// directory that belongs to another user, except root: somebody may have created it in advance, in a
-/// directory that all can write to.
-fn make_root(root: &Path) -> Result<()> {
-    if let Ok(there) = fs::metadata(root)
-        && there.is_dir()
-    {
-        let (owner, us) = (there.uid(), sys::files_uid());
-        if owner == us || owner == 0 {
-            return Ok(());
-        }
-        return Err(Error::invalid(format!(
-            "the ram tier's directory {} belongs to user {owner}, who is neither root nor this user \
-             ({us}): remove it, or name another one (TIERKEEP_RAM_DIR)",
-            root.display()
-        )));
-    }
-    crate::util::files::make_dirs(root.parent().unwrap_or(root), false)?;
-    match fs::DirBuilder::new().mode(0o700).create(root) {
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists && root.is_dir() => Ok(()),
-        other => other.at("make directory", root),
     }
 }
 

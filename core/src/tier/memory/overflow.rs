@@ -1,4 +1,5 @@
-//! Stores payloads of the RAM tier in the run's folder if memory has no room for them.
+//! Stores payloads of the RAM tier in the run's folder if memory has no room for them. A run that has only a
+//! bucket uses a temporary folder.
 //!
 //! The kernel can evict the pages of such a file, unlike those of tmpfs. The RAM tier has a symbolic link to
 //! the file, which is renamed as a slot is. So each rank can switch at any time, and readers notice nothing.
@@ -29,6 +30,7 @@ use crate::{
         mount::is_memory,
         size::human,
         sys,
+        user_dir::{make_root, user_dir},
     },
 };
 
@@ -44,9 +46,11 @@ pub(crate) struct Overflow {
 }
 
 impl Overflow {
-    /// `None` if files in the run's `home` would save no memory.
+    /// `None` if files would save no memory.
     pub(crate) fn new(home: &Path, ram_dir: &Path, rank: Option<(Rank, EventLog)>) -> Option<Self> {
-        let dir = std::path::absolute(home).ok()?.join(OVERFLOW);
+        let has_folder = !home.starts_with(ram_dir);
+        let folder = if has_folder { home.into() } else { temporary()?.join(ram_dir.file_name()?) };
+        let dir = std::path::absolute(folder).ok()?.join(OVERFLOW);
         (is_memory(ram_dir) && !is_memory(&dir)).then(|| Self {
             dir,
             ram_dir: ram_dir.into(),
@@ -165,6 +169,14 @@ impl Overflow {
 
 /// In place of an owner, in the name of a note about a memory limit.
 const LIMIT: &str = "limit";
+
+/// This user's private directory for temporary files on a disk.
+fn temporary() -> Option<PathBuf> {
+    let on_disk = [std::env::temp_dir(), "/var/tmp".into()].into_iter().filter(|it| !is_memory(it));
+    on_disk
+        .map(|root| user_dir(&root, sys::files_uid()))
+        .find(|dir| make_root(dir).is_ok() && !dir.is_symlink())
+}
 
 fn node_name() -> String {
     format!("node-{}", sys::host())
