@@ -34,10 +34,12 @@ def train(
     run: str,
     mib: int,
     peaks: tuple[int, ...] = (0, 0, 0),
+    start_up: int = 0,
     crashes: bool = False,
     **options: object,
 ) -> None:
     """`mib` is the size of the weights. Each step needs one of `peaks` more for a moment."""
+    allocate(start_up)
     model = torch.nn.ParameterList(torch.zeros(MIB) for _ in range(mib))
     optimizer = torch.optim.Adam(model.parameters(), lr=1, betas=(0.0, 0.0), eps=0)
     state = {"model": model, "optimizer": optimizer}

@@ -94,6 +94,7 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
         pytest.param(1, 195, {"mib": 30, "ram_bytes_max": 2**30}, id="ram_bytes_max is too high"),
         pytest.param(3, 290, {"mib": 10}, id="ranks share the limit"),
         pytest.param(1, 250, {"mib": 10, "peaks": [140] * 3}, id="activations need the memory"),
+        pytest.param(1, 250, {"mib": 10, "start_up": 190}, id="loading needs the memory"),
     ],
 )
 def test_a_job_that_does_not_fit_warns_once_and_saves_through_files(
@@ -114,6 +115,13 @@ def test_slots_give_way_to_a_job_that_grows_and_return_under_a_higher_limit(
     assert train(group, run, peaks=[0, 0, 255], **how) == (5, 1)
     assert train(limit(800), run, mib=20) == (8, 0)
     assert slot_files(run) == []
+
+
+def test_a_job_that_its_newest_slot_has_killed_survives_the_restart(run, limit):
+    group, how = limit(400), {"mib": 20, "disk_every": 100}
+    [(code, _, log)] = start(group, run, peaks=[0, 0, 260], **how)
+    assert code == -9, log
+    assert train(group, run, peaks=[260], crashes=True, **how) == (2, 1)
 
 
 def test_ranks_with_a_small_dev_shm_survive_the_loss_of_links_or_files(

@@ -168,6 +168,9 @@ impl LocalSession {
             notifier.clone(),
             mapped,
         );
+        if mapped && let Err(e) = pool.evict_after_shortage() {
+            tracing::warn!("could not move the last step from memory to a file: {}", e.chain());
+        }
         pool.adopt()?;
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();

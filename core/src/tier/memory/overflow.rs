@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - The files are never synced. They are found only through links on tmpfs, which a power cut deletes.
+//! - Saves do not sync the files. They are found only through links on tmpfs, which a power cut deletes.
 //! - A link is created before its file and deleted after it. Only the loss of tmpfs leaves files behind.
 
 use std::{

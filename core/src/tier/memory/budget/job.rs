@@ -3,7 +3,11 @@
 //! The kernel charges a page of tmpfs to the control group that allocated it, and cannot reclaim it. So
 //! slots get only what the job has not needed so far, less a margin. The rest goes to [`Overflow`].
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{
+    fs::File,
+    path::Path,
+    sync::{Arc, OnceLock},
+};
 
 use super::{Budget, LEVELS, LOADERS_BYTES, SHARE_PERCENT, default_share, is_temporary};
 use crate::{
@@ -78,7 +82,9 @@ impl Budget {
         let groups = if has_own_group || !is_memory(&self.root) { Vec::new() } else { groups() };
         for group in groups.iter().filter(|_| self.overflow.is_some()) {
             let mut peaks = locked(&self.peaks);
-            let peak = peaks.entry(group.dir.clone()).or_default();
+            let peak = peaks
+                .entry(group.dir.clone())
+                .or_insert_with(|| group.private() + start_up_bytes());
             *peak = group.private().max(*peak);
         }
         groups
@@ -132,4 +138,16 @@ impl Budget {
             _ => Ok(()),
         }
     }
+}
+
+/// The memory that this process had used and freed again before it had slots, as for loading a model. A
+/// restart needs it beside the slots of the killed process.
+fn start_up_bytes() -> u64 {
+    static BYTES: OnceLock<Option<u64>> = OnceLock::new();
+    let measure = || {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        let kib = |name| status.split_once(name)?.1.split_whitespace().next()?.parse::<u64>().ok();
+        Some(kib("VmHWM:")?.saturating_sub(kib("VmRSS:")?) << 10)
+    };
+    BYTES.get_or_init(measure).unwrap_or(0)
 }

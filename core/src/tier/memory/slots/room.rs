@@ -1,6 +1,10 @@
 //! Checks that a pool's slots can be created, and frees those in memory after a switch to files.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    fs::File,
+    io,
+    sync::{Arc, atomic::Ordering},
+};
 
 use super::{Slot, SlotEntry, SlotPool, SlotState, slot_path};
 use crate::{
@@ -12,7 +16,7 @@ use crate::{
         overflow,
         pages::{self, Content},
     },
-    util::{buffer::padded, notify::locked},
+    util::{buffer::padded, files::replace_file, notify::locked},
 };
 
 impl SlotPool {
@@ -87,6 +91,29 @@ impl SlotPool {
     pub(crate) fn check_overflow(&self) -> Result<()> {
         self.budget.check(self.bytes_in_memory(), "the slots need more space")?;
         self.probe(1)
+    }
+
+    /// Moves the steps that a killed process has left in memory to files, if it came close to this memory
+    /// limit. The job would be killed at the same point again. Call it before [`SlotPool::adopt`].
+    pub(crate) fn evict_after_shortage(&self) -> Result<()> {
+        let Some(files) = self.budget.overflow() else { return Ok(()) };
+        if !self.budget.groups().iter().any(|group| files.had_shortage(group.high)) {
+            return Ok(());
+        }
+        for (key, path) in self.find_own()? {
+            if key.is_some() && overflow::target(&path).is_none() {
+                let link = slot_path(&self.root, self.rank);
+                let mut file = files.create(&link)?;
+                // A file server may report a failed write only at the sync.
+                let copied = File::open(&path).and_then(|mut slot| io::copy(&mut slot, &mut file));
+                copied
+                    .and_then(|_| file.sync_data())
+                    .at("copy", &path)
+                    .inspect_err(|_| drop(overflow::remove(&link)))?;
+                replace_file(&link, &path)?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the slots in memory that are free, or for whose checkpoint `may_go` is true.
