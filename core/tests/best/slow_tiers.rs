@@ -322,3 +322,22 @@ fn stopping_job_uploads_its_final_step_ahead_of_older_queued_steps() {
     assert!(steps.ends_with(&[14]) && !steps.contains(&12), "{steps:?}");
     assert!(logged.iter().any(|text| text.starts_with("step 12 should stay")), "{logged:?}");
 }
+
+#[test]
+fn stopping_job_without_a_disk_uploads_its_kept_steps_too() {
+    let Some(_time) = simulated_time() else { return };
+    let job = Job::new(Tiers::Bucket, 1);
+    job.hangs.store(true, Ordering::SeqCst);
+    let result = job.run(
+        |config| keep_every(config, 2),
+        |ckpt| {
+            for step in 1..=3 {
+                assert_eq!(ckpt.stop_requested(step, 1, step == 3), step == 3);
+                save(ckpt, step, &[]);
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            job.hangs.store(false, Ordering::SeqCst);
+        },
+    );
+    assert_eq!(result, (vec![2, 3], vec![]));
+}

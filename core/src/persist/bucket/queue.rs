@@ -4,8 +4,8 @@
 //! # Invariants
 //!
 //! - Steps are uploaded in ascending order, so kept steps go before the newest one. While a node is being
-//!   drained, or a job without an agent is asked to stop, the newest goes first: there may be time for one
-//!   upload only.
+//!   drained, or a job with a disk and no agent is asked to stop, the newest goes first: there may be time
+//!   for one upload only.
 //! - The queue is bounded, because each step in it stays on disk and delays the newest one.
 
 use super::BucketLane;
@@ -63,18 +63,20 @@ impl BucketLane {
         let waiting = locked(&self.state).waiting();
         let (newest, older) = waiting.split_last().filter(|(newest, _)| self.is_time(**newest))?;
         let mut kept = older.iter().filter_map(|step| Some((*step, self.why_kept(*step)?)));
-        let stops = self.context.is_embedded && self.context.schedule.is_last(*newest);
+        // Without a disk, no later start could upload a kept step.
+        let may_postpone = self.context.is_embedded && !self.context.is_bucket_only();
+        let stops = may_postpone && self.context.schedule.is_last(*newest);
         if !stops && !self.context.schedule.is_draining() {
             return Some(kept.next().map_or(*newest, |(step, _)| step));
         }
         for (step, reason) in kept {
-            if stops {
+            let what = if stops {
                 locked(&self.state).postponed.insert(step);
-            }
-            let what = format!(
-                "the bucket skips it, because the job or node is stopping and step {newest} is \
-                 uploaded first"
-            );
+                "it stays on disk until the next start uploads it, because the job"
+            } else {
+                "the bucket skips it, because the node"
+            };
+            let what = format!("{what} is stopping and step {newest} is uploaded first");
             self.context.warn_not_kept(step, reason, &what);
         }
         Some(*newest)
