@@ -7,7 +7,7 @@ import torch
 from processes import ended, python
 from safetensors.torch import save_model
 from test_transformers import STEPS, all_of, make
-from transformers import TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback
 
 from tierkeep._hosts import _unfinished
 from tierkeep.transformers import CheckpointCallback
@@ -28,8 +28,8 @@ def own_exit_code():
     _unfinished.acknowledge()
 
 
-def train(keeper, out, at=None, **options):
-    trainer = make(out, 0, keeper, Preempt(at), **options)
+def train(keeper, out, at=None, *callbacks, **options):
+    trainer = make(out, 0, keeper, Preempt(at), *callbacks, **options)
     trainer.train(resume_from_checkpoint=keeper.newest(trainer))
     return trainer
 
@@ -46,14 +46,19 @@ def test_no_final_model_is_written_until_the_script_has_read_stopped(run, tmp_pa
         with pytest.raises(SystemExit, match="143"):
             write(tmp_path / "final")
         assert not (tmp_path / "final").exists()
+    with pytest.raises(SystemExit, match="143"):
+        torch.save(trainer.model, tmp_path / "pickled")
     assert keeper.stopped
     for number, write in enumerate(writers):
         write(str(tmp_path / f"partial-{number}"))
         assert (tmp_path / f"partial-{number}").exists()
 
 
-def test_signal_in_the_last_step_is_a_finished_run(run, tmp_path):
-    trainer = train(CheckpointCallback(run, every=100), tmp_path / "out", at=3 * STEPS)
+@pytest.mark.parametrize(("last", "patience"), [(3 * STEPS, 100), (4, 1)])
+def test_signal_in_the_last_step_is_a_finished_run(run, tmp_path, last, patience):
+    early = EarlyStoppingCallback(patience, early_stopping_threshold=100)
+    trainer = train(CheckpointCallback(run, every=100), tmp_path / "out", last, early)
+    assert trainer.state.global_step == last
     trainer.save_model(tmp_path / "final")
     assert (tmp_path / "final/model.safetensors").exists()
 

@@ -48,7 +48,7 @@ _versions.check(__name__, "torch", "transformers", "accelerate")
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep import _rehearse
@@ -352,7 +352,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
     def _is_cut_short(self, state: TrainerState) -> bool:
-        return self._stopped and bool(state.global_step < state.max_steps)
+        """Whether the training would have continued without the signal."""
+        assert self._trainer is not None
+        stops_early = any(
+            isinstance(callback, EarlyStoppingCallback)
+            and callback.early_stopping_patience_counter >= max(callback.early_stopping_patience, 1)
+            for callback in self._trainer.callback_handler.callbacks
+        )
+        return self._stopped and not stops_early and bool(state.global_step < state.max_steps)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
