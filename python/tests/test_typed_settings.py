@@ -150,3 +150,10 @@ def test_a_run_has_one_label_in_all_metrics(ram):
     finally:
         agent.stop(signal.SIGKILL)
         agent.log.unlink()
+
+
+def test_false_as_text_does_not_abandon_the_run():
+    save("run")
+    for text in ("false", "0", "Off", "true"):
+        with tierkeep.Checkpointer("run", fresh=text) as ckpt:
+            assert (ckpt.restore(tierkeep.load("run"), rollback="no") is None) == (text == "true")

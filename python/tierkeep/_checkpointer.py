@@ -30,7 +30,7 @@ from tierkeep._run._saves import Saves, disk_failures
 from tierkeep._run._session import Session
 from tierkeep._settings import _agent, _ranks
 from tierkeep._settings._address import absolute, places
-from tierkeep._settings._checks import count, counts, names, one_of, seconds
+from tierkeep._settings._checks import count, counts, flag, names, one_of, seconds
 from tierkeep._settings._core import core_settings
 from tierkeep._tierkeep import Save
 from tierkeep.errors import CorruptError, TierkeepError
@@ -210,6 +210,8 @@ class Checkpointer:
         allow_pickle: Iterable[str] = (),
         timeouts_s: Mapping[str, float] | None = None,
     ) -> None:
+        fresh, check_state = flag(fresh), flag(check_state)
+        disk_replicas, object_compress = flag(disk_replicas), flag(object_compress)
         arguments = dict(locals())
         counts(arguments)
         path, url = places(destination, disk)
@@ -379,7 +381,8 @@ class Checkpointer:
                 exceeds the memory budget.
         """
         grow = (grow,) if isinstance(grow, str) else tuple(grow)
-        request = Request(read_only, strict, include, exclude, rename, cast, grow)
+        rollback, read_only, accept_older = map(flag, (rollback, read_only, accept_older))
+        request = Request(read_only, flag(strict), include, exclude, rename, flag(cast), grow)
         self._restorer.check(state, request)
         self._restorer.script.look(state)
         found = self._restorer.find(

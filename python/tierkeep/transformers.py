@@ -60,6 +60,7 @@ from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
+from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
 from tierkeep._versions.transformers import before_best_model, running_loss
@@ -165,7 +166,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             trainer.add_callback(self)
         self.ckpt = ckpt = Checkpointer(**self._open)
         theirs: tuple[int, str] | None = None
-        if ckpt.rank == 0 and not self._open.get("fresh"):
+        if ckpt.rank == 0 and not flag(self._open.get("fresh")):
             theirs = _of_trainer(trainer.args.output_dir)
         group = _ranks.distributed()
         if group is not None and ckpt.world_size > 1:

@@ -67,6 +67,12 @@ def switch(variable: str, default: bool = False) -> bool:
     return is_on
 
 
+def flag(value: Any) -> Any:
+    """A Boolean argument. Text such as "false", as from a variable, becomes what it says."""
+    is_on = parse_boolean(value) if isinstance(value, str) else None
+    return value if is_on is None else is_on
+
+
 def at_least_one(name: str, value: int | str) -> int:
     try:
         number = operator.index(int(value) if isinstance(value, str) else value)
