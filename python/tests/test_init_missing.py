@@ -193,3 +193,11 @@ def test_missing_weights_that_are_not_new_are_an_error(run, create):
     save(source := run.with_name("base"), {"model": net(1), **loose})
     with pytest.raises(tierkeep.MismatchError, match="not in the source"):
         begin(run, create(), source)
+
+
+def test_bare_state_dict_fills_the_only_module_that_it_fits(run, tmp_path, caplog):
+    torch.save(saved := torch.nn.Linear(3, 2).state_dict(), tmp_path / "model.pt")
+    state = {"critic": torch.nn.Sequential(torch.nn.Linear(2, 1)), "model": torch.nn.Linear(3, 2)}
+    with tierkeep.Checkpointer(run, init_from=tmp_path / "model.pt") as ckpt:
+        ckpt.restore(state)
+    assert state["model"].weight.equal(saved["weight"]) and "critic/0.weight" in caplog.text

@@ -143,14 +143,16 @@ class _Filling:
         paths = _paths(source, request.rename)
         groups, modules = _matching.grouped(paths), _live.modules(self._state)
         modules = {keys: one for keys, one in modules.items() if _inner(one).state_dict()}
-        only = isinstance(source, Weights) and sum(map(self._has_wanted, modules)) == 1
+        wanted = list(filter(self._has_wanted, modules)) if isinstance(source, Weights) else []
+        if len(wanted) > 1 and list(groups) == [""]:  # A bare state dict is for the one it fits.
+            wanted = [
+                at for at in wanted if _inner(modules[at]).state_dict().keys() == {*groups[""]}
+            ]
         # With `include`, another run fills all that matches, also optimizers and values.
         is_restore = request.include is not None and isinstance(source, Found)
         for keys, live in modules.items():
             path = join_path(keys) if keys else ""
-            found = _matching.for_module(
-                self._view, groups, _inner(live), path, only and self._has_wanted(keys)
-            )
+            found = _matching.for_module(self._view, groups, _inner(live), path, wanted == [keys])
             if isinstance(live, Trained):
                 self._check_base(keys, live, found)
             if not is_restore:
