@@ -46,7 +46,8 @@ def assert_same(found: dict[str, Any], run: Path, rank: int) -> None:
     tensors["half"] = found["half"]
     assert tensors.keys() == stored.keys()
     assert all(torch.equal(tensor, stored[name]) for name, tensor in tensors.items())
-    assert found["sched"].state_dict() == meant["sched"].state_dict()
+    # The torch that wrote the run may have more fields than this one.
+    assert found["sched"].state_dict().items() >= meant["sched"].state_dict().items()
     assert (found["seen"], found["names"]) == (meant["seen"], meant["names"])
     assert torch.equal(found["half"], meant["half"])
 

@@ -35,6 +35,7 @@ from lab import lab
 from lab_jobs import needs_lab
 from same import same
 from test_disk_replicas import run_job
+from versions import needs
 
 import tierkeep
 
@@ -136,6 +137,7 @@ def test_the_shards_of_a_lost_node_are_rebuilt_from_parity(tmp_path: Path, ram: 
             list(pool.map(resume, range(PARITY_RANKS)))
 
 
+@needs("numpy", "1.26.1", "a reader for the pickles of NumPy 2")
 def test_stored_packed_values_and_pickled_arrays_are_readable(tmp_path: Path) -> None:
     run = unpack("packed", tmp_path)
     (manifest,) = [file.read_text() for file in run.glob("0*/*/rank-*.json")]
