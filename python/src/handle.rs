@@ -38,13 +38,14 @@ use tierkeep::{
 };
 
 use crate::{
-    device::{DeviceTensors, InterruptSlot, Pins, sample_to_host, version_of},
+    device::{DeviceTensors, InterruptSlot, Pins, version_of},
     errors::{Raise, invalid},
     events::Events,
     found::Found,
     guard::Owned,
     reader::Reader,
     resumed_slot::ResumedSlot,
+    sample::sample_to_host,
     save::{Save, check_pid},
     settings::{configured, in_force},
     tree::{Cache, Job, WalkOptions, Walked, walk},

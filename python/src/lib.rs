@@ -18,6 +18,7 @@ mod tree;
 mod untree;
 mod guard;
 mod device;
+mod sample;
 mod save;
 mod events;
 mod settings;
