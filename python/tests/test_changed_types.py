@@ -124,6 +124,7 @@ def test_rng_states_of_missing_devices_are_skipped(
     state = rng.state_dict()
     state["cuda"] = [torch.zeros(16, dtype=torch.uint8) for _ in range(3)]
     put: dict[int, Any] = {}
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)  # CUDA may still fail to start.
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "set_rng_state", lambda x, device: put.update({device: x}))
     with caplog.at_level("WARNING", "tierkeep"):

@@ -5,6 +5,7 @@ into its state.
 from __future__ import annotations
 
 import array
+import contextlib
 import importlib
 import logging
 import random
@@ -101,7 +102,8 @@ class Rng:
             by_device[current] = states[saved_device]
         if not torch.cuda.is_initialized() and torch.cuda.is_available():
             # Or torch would queue these states, and apply the script's earlier seed after them.
-            torch.cuda.init()
+            with contextlib.suppress(RuntimeError):  # The script cannot use CUDA either.
+                torch.cuda.init()
         for device, state in by_device.items():
             torch.cuda.set_rng_state(state.cpu(), device)
 
