@@ -317,7 +317,7 @@ impl Checkpointer {
     ///
     /// # Errors
     /// [`Error::Budget`] at once, with the calculation, if neither memory nor the run's folder has room;
-    /// or a replicated tensor lies on a device.
+    /// or a replicated tensor is on a device.
     pub fn prepare(&self, tensors: &[Tensor]) -> Result<()> {
         self.slot_len(tensors)?.map_or(Ok(()), |len| self.inner.owner.prepare(len))
     }
