@@ -35,6 +35,8 @@ pub mod tier;
 pub mod util;
 
 #[doc(hidden)]
+pub use crate::catalog::resume::Fallback;
+#[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::released::{
     agree, attempt, begin, bucket, cascade, chunk, clock, codec, commit, glob, host, link,

@@ -24,9 +24,9 @@ use pyo3::{
     types::{PyDict, PyList},
 };
 use tierkeep::{
-    StartOptions,
+    Fallback, StartOptions,
     agent::client::reader::Access,
-    catalog::resume_point::{ResumeRequest, SILENT_TIER},
+    catalog::resume_point::ResumeRequest,
     checkpointer::{Checkpointer, SaveRequest, device::DeviceCopier},
     config::{extra::ExtraConfig, nearest_saver},
     each_counter,
@@ -210,26 +210,17 @@ impl Handle {
         Ok(py.detach(move || core.attempt()).map(|record| record.attempt.number))
     }
 
-    /// A tier that the leader of this attempt has skipped because it did not answer, with the reason.
-    fn skipped_tier(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        self.check_pid(py)?;
-        let core = self.core();
-        let skipped =
-            py.detach(move || core.attempt()).into_iter().flat_map(|r| r.passed_over.clone());
-        Ok(skipped.into_iter().find(|why| why.contains(SILENT_TIER)))
-    }
-
     /// Decides which checkpoint this attempt starts from, and records the decision. Returns the shard to
-    /// restore, or `None`. `how` is `"newest"`, `"older"` (accept an older checkpoint if a tier does not
-    /// answer), `"rollback"`, `"fresh"` (start at step 0), `"new"` (start at step 0, but only if the
-    /// run has no checkpoint), or `"replace"` (save `step` again).
-    #[pyo3(signature = (how, step = None, attempt = None))]
+    /// restore, or `None`. `how` is `"newest"`, `"rollback"`, `"fresh"` (start at step 0), `"new"` (the same,
+    /// but only if the run has no checkpoint), or `"replace"` (save `step` again).
+    #[pyo3(signature = (how, step = None, attempt = None, accept_older = None))]
     fn begin(
         &self,
         py: Python<'_>,
         how: &str,
         step: Option<u64>,
         attempt: Option<u32>,
+        accept_older: Option<bool>,
     ) -> PyResult<Option<Found>> {
         self.check_pid(py)?;
         let mut begin = StartOptions {
@@ -238,7 +229,6 @@ impl Handle {
         };
         match how {
             "newest" => {}
-            "older" => begin.wish.accept_older = true,
             "rollback" => begin.rollback = true,
             "fresh" => begin.fresh = true,
             "new" => begin.only_new = true,
@@ -246,7 +236,7 @@ impl Handle {
             other => return Err(invalid(py, format!("how = {other:?}"))),
         }
         let core = self.core();
-        let found = wait::apart(py, move || core.begin(&begin))?;
+        let found = wait::apart(py, move || core.begin_with(&begin, Fallback::of(accept_older)?))?;
         Ok(found.map(Found::new))
     }
 

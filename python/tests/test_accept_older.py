@@ -1,4 +1,4 @@
-"""`TIERKEEP_ACCEPT_OLDER` lets an unattended job go back, but never start over."""
+"""Restarts while the bucket is down: a job goes back by itself, but never starts over."""
 
 from __future__ import annotations
 
@@ -24,28 +24,83 @@ def outage(bucket: Path) -> Iterator[None]:
         aside.rename(bucket)
 
 
-def test_allowing_older_steps_skips_missing_storage_but_never_restarts_at_step_0(
-    tmp_path: Path, ram: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    bucket, state = tmp_path / "bucket", {"a": np.ones(4)}
-    bucket.mkdir()
+@pytest.fixture
+def bucket(tmp_path):
+    (tmp_path / "bucket").mkdir()
+    return tmp_path / "bucket"
 
-    def open_on(disk: str) -> tierkeep.Checkpointer:
-        url = f"file://{bucket}/gpt"
-        return tierkeep.Checkpointer(url, disk=tmp_path / disk, ram_dir=ram / disk, agent=False)
 
-    with open_on("old") as ckpt:
-        ckpt.restore(state)
-        ckpt.save(1, state).wait("object", 60)
-    with open_on("old") as old, open_on("new") as new, outage(bucket):
-        with pytest.raises(tierkeep.UnavailableError, match="TIERKEEP_ACCEPT_OLDER=1"):
-            old.restore(state)
-        monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", "1")
-        found = old.restore(state)
-        assert found is not None and found.step == 1
-        with pytest.raises(tierkeep.UnavailableError, match="does not start at step 0"):
-            new.restore(state)
+@pytest.fixture
+def open_on(tmp_path, ram, bucket):
+    """Opens a run whose step 1 is in the bucket, and on the disk "old"."""
+
+    def opened(disk):
+        return tierkeep.Checkpointer(
+            f"file://{bucket}/gpt",
+            disk=tmp_path / disk,
+            ram_dir=ram / disk,
+            agent=False,
+            timeouts_s={"attempt_wait_s": 0.5},
+        )
+
+    with opened("old") as ckpt:
+        ckpt.restore(state_at(0))
+        ckpt.save(1, state_at(1)).wait("object", 60)
+    return opened
+
+
+def state_at(step):
+    return {"a": np.full(4, step)}
+
+
+@pytest.mark.parametrize("variable", ["", "1"])
+def test_start_skips_missing_storage_but_never_restarts_at_step_0(
+    bucket, open_on, variable, monkeypatch, caplog
+):
+    monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", variable)
+    with open_on("old") as old, open_on("new") as new:
+        with outage(bucket):
+            assert old.restore(state_at(0)).step == 1
+            with pytest.raises(tierkeep.UnavailableError, match="does not start at step 0"):
+                new.restore(state_at(0))
+        assert new.restore(state_at(0)).step == 1
     assert "the restore skipped the object tier" in caplog.text
+
+
+def test_explicit_no_refuses_the_fallback(bucket, open_on, monkeypatch):
+    with open_on("old") as ckpt, outage(bucket):
+        with pytest.raises(tierkeep.UnavailableError, match="TIERKEEP_ACCEPT_OLDER=1"):
+            ckpt.restore(state_at(0), accept_older=False)
+        monkeypatch.setenv("TIERKEEP_ACCEPT_OLDER", "0")
+        with pytest.raises(tierkeep.UnavailableError, match="TIERKEEP_ACCEPT_OLDER=1"):
+            ckpt.restore(state_at(0))
+        assert ckpt.restore(state_at(0), step=1, rollback=True, accept_older=True).step == 1
+
+
+@pytest.mark.parametrize(("there", "here"), [(1, 1), (2, 1), (1, 3)])
+def test_start_without_the_bucket_gives_way_to_the_cluster_that_has_continued_there(
+    bucket, open_on, there, here, tmp_path, caplog
+):
+    with open_on("new") as ckpt:
+        ckpt.restore(state_at(0))
+        ckpt.save(50, state_at(50)).wait("object", 60)
+        for _ in range(1, there):
+            ckpt.restore(state_at(0))
+    with contextlib.suppress(tierkeep.FencedError), open_on("old") as ckpt:
+        with outage(bucket):
+            for _ in range(here):
+                assert ckpt.restore(state_at(0)).step == 1
+            save = ckpt.save(2, state_at(2))
+            save.wait("disk", 60)
+        with pytest.raises(tierkeep.FencedError, match="start the job again"):
+            save.wait("object", 60)
+    for disk, step in [("old", 50), ("new", 51), ("old", 52)]:
+        with open_on(disk) as ckpt:
+            state = state_at(0)
+            assert ckpt.restore(state).step == state["a"][0] == step
+            ckpt.save(step + 1, state_at(step + 1)).wait("object", 60)
+    assert "another history of this run" in caplog.text
+    assert tierkeep.load(tmp_path / "old/gpt", step=2, attempt=1 + here)["a"][0] == 2
 
 
 def test_misspelled_value_of_the_variable_that_allows_older_steps_is_rejected(

@@ -320,7 +320,7 @@ class Checkpointer:
         attempt: int | None = None,
         rollback: bool = False,
         read_only: bool = False,
-        accept_older: bool = False,
+        accept_older: bool | None = None,
         strict: Strict = True,
         include: Iterable[str] | None = None,
         exclude: Iterable[str] | None = None,
@@ -350,8 +350,8 @@ class Checkpointer:
             attempt: the number of the attempt that saved the step, if several did.
             rollback: abandon the checkpoints that are newer than `step`.
             read_only: take no lock and write nothing. This is safe while the job is training.
-            accept_older: restore an older checkpoint if a tier or a node that may have a newer one
-                does not answer. `TIERKEEP_ACCEPT_OLDER=1` does the same for every start.
+            accept_older: if a node or a tier with a newer step is away, False raises. The default
+                falls back with a warning, and True does so however old the step is.
             strict: if False, skip names that only one side has and cast floats of another dtype,
                 and log both. If `"state"`, skip only names that the state lacks; this is the
                 default if a different set of ranks saved the checkpoint.

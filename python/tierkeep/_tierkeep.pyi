@@ -317,16 +317,16 @@ class Handle:
     def settings(self) -> dict[str, Any]: ...
     @property
     def attempt(self) -> int | None: ...
-    def skipped_tier(self) -> str | None: ...
     @property
     def shard_rank(self) -> int:
         """Whose shard this rank restores: its own where it saves."""
 
     def begin(
         self,
-        how: Literal["newest", "older", "rollback", "fresh", "new", "replace"] | str,
+        how: Literal["newest", "rollback", "fresh", "new", "replace"] | str,
         step: int | None = None,
         attempt: int | None = None,
+        accept_older: bool | None = None,
     ) -> Found | None:
         """Decides where this attempt begins and records it; the shard to restore."""
 

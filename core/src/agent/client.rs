@@ -14,6 +14,7 @@
 //! - A missing agent delays saves by at most [`AWAY_MAX`] in one outage.
 
 mod attempt;
+mod begin;
 mod connection;
 mod discover;
 mod events;
@@ -45,6 +46,7 @@ pub use crate::config::token_file;
 use crate::{
     agent::protocol::convert,
     catalog::attempt::AttemptRecord,
+    catalog::resume,
     config::{Config, extra::ExtraConfig},
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
@@ -56,7 +58,7 @@ use crate::{
     },
     session::{
         CloseMode, RunningAttempt, Session, context::SessionContext, local::TAKEN_OVER,
-        start::StartOptions, wait_for_late_ranks,
+        wait_for_late_ranks,
     },
     tier::{
         Tier, TierKind,
@@ -385,21 +387,13 @@ impl Session for AgentSession {
 
     fn begin(
         &self,
-        options: &StartOptions,
+        request: resume::Request,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
         self.check_open(true)?;
         quiet()?;
-        // The agent has shorter deadlines of its own, except when it fetches the shard from other
-        // nodes.
-        let away = self.shared.context.config.attempt_wait;
-        let answer =
-            self.connection.ask_long(Call::Begin(convert::begin(options)), away + FETCH, away)?;
-        let (Answer::Begun(begun), _) = answer else {
-            return Err(connection::unexpected_answer("Begin"));
-        };
-        let record = convert::record_of(&begun.record)?;
+        let (begun, record) = begin::ask(&self.connection, &self.shared.context.config, request)?;
         forget();
         let mut state = locked(&self.shared.state);
         state.saves.clear();

@@ -25,9 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::start_info::StartInfo;
 pub use self::summary::Summary;
 use self::summary::{Outline, prune};
+pub(crate) use self::{load::has_records, start_info::StartInfo};
 use crate::{
     catalog::survey::InBucket,
     error::{Error, Result},

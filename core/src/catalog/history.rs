@@ -3,7 +3,7 @@
 //! A leader numbers its attempt after those that it knows. If nodes were away, it may repeat one of their
 //! numbers, or take the run for a new one with a new id. Records are found by their number, so a tier can
 //! serve only one such history. This module tells them apart, and sets aside the records of the other one.
-//! It does not choose between them (`session::start::histories`).
+//! It does not choose between them (`resume::histories`).
 //!
 //! # Invariants
 //!
@@ -45,6 +45,12 @@ impl History {
         let all = older.map(|parent| parent.attempt).chain([record.attempt]);
         let attempts = all.map(|one| (one.number, one.id)).collect();
         Self { run_id: record.run_id, attempts, rejected: BTreeSet::new() }
+    }
+
+    /// All of these attempts.
+    pub(crate) fn of_all(all: &Attempts) -> Option<Self> {
+        let attempts = all.newest_first().map(|one| (one.number, one.id)).collect();
+        Some(Self { run_id: all.newest()?.run_id, attempts, rejected: BTreeSet::new() })
     }
 
     pub(crate) fn has(&self, attempt: &AttemptRef) -> bool {

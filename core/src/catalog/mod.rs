@@ -14,6 +14,7 @@ pub(crate) mod last_start;
 pub(crate) mod nodes;
 pub mod notes;
 pub(crate) mod pointer;
+pub(crate) mod resume;
 pub mod resume_point;
 pub mod retention;
 pub(crate) mod seal_notes;

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - As many nodes may be lost as each shard has replicas. If more nodes are silent, they may hold a step
-//!   that was reported as durable; `session::start::doubt` then decides whether the resume must wait.
+//!   that was reported as durable; `resume::doubt` then decides whether the resume must wait.
 //! - A node writes the mark before it reports to any of its ranks that the step has its replicas.
 
 use std::collections::BTreeSet;
@@ -95,7 +95,9 @@ impl Roster {
                 match read_record(*tier, &name).and_then(|b| record::open(&b, &label(*tier, &name)))
                 {
                     Ok(roster) => found = Some(roster),
-                    Err(e) => tracing::warn!("{}", e.chain()),
+                    Err(e @ Error::Damaged { .. }) => tracing::warn!("{}", e.chain()),
+                    Err(e) if e.is_not_found() => {} // A newer one has just replaced it.
+                    Err(e) => return Err(e),
                 }
             }
         }
@@ -103,7 +105,7 @@ impl Roster {
     }
 
     /// The nodes that the attempt ran on, sorted by name.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &String> + Clone {
         self.nodes.iter()
     }
 

@@ -39,6 +39,7 @@ use std::{
 use crate::{
     agent::client::{Agent, AgentSession, has_default_agent, wait_for_agent_of},
     catalog::attempt::AttemptRecord,
+    catalog::resume::Fallback,
     checkpointer::device::DeviceCopier,
     config::{Config, extra::ExtraConfig},
     error::{Error, Result},
@@ -295,10 +296,22 @@ impl Checkpointer {
     /// A tier did not answer, the leader's record did not appear in time, another process has claimed the
     /// rank, or no good copy of this rank's shard was found.
     pub fn begin(&self, options: &StartOptions) -> Result<Option<ShardReader>> {
+        self.begin_with(options, options.fallback())
+    }
+
+    /// The same, with `fallback` in place of `options.wish.accept_older`.
+    #[doc(hidden)]
+    pub fn begin_with(
+        &self,
+        options: &StartOptions,
+        fallback: Fallback,
+    ) -> Result<Option<ShardReader>> {
         let inner = &self.inner;
         let quiet = || inner.wait_for_copies(self.config().slot_wait);
         let called = inner.context().clock.monotonic();
-        let found = inner.owner.begin(options, &quiet, &|| locked(&inner.saves).clear())?;
+        let found = inner
+            .owner
+            .begin(options.request(fallback), &quiet, &|| locked(&inner.saves).clear())?;
         inner.start_stopwatch(called);
         let resumed = found.as_ref().map(|shard| (shard.step().0, shard.manifest().payload.length));
         *locked(&inner.auto) =

@@ -53,6 +53,9 @@ pub(crate) const DELETED: &str = "_roster/deleted";
 /// The same if no rank of the run has a live trainer on its node.
 pub(crate) const NO_TRAINER: &str = "_roster/no-trainer";
 
+/// The same if one has. Older agents do not list this.
+pub(crate) const TRAINER: &str = "_roster/trainer";
+
 /// What other nodes have of a run.
 #[derive(Debug)]
 pub(crate) struct Inventory {

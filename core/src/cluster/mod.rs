@@ -19,6 +19,7 @@
 //! - Nothing that another agent sends becomes a path, an allocation or a checkpoint before it was checked.
 //! - A holder deletes an acknowledged replica only if the rank that owns it allows that.
 
+pub(crate) mod answers;
 pub(crate) mod batch;
 pub(crate) mod convert;
 pub mod decisions;

@@ -60,6 +60,10 @@ impl JobNames {
         self.given.iter().chain(&self.derived).map(String::as_str)
     }
 
+    pub(crate) fn describe(&self) -> String {
+        self.iter().next().map_or("a job without a name".into(), |name| format!("job {name:?}"))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.iter().next().is_none()
     }

@@ -4,31 +4,33 @@
 //! # Invariants
 //!
 //! - A view of the cluster never changes. [`Reader::refreshed`] takes a new one.
-//! - A reader that wants the newest checkpoint gets the one that a resume would choose. If a resume would
-//!   fail because a newer one needs a missing node, so does the reader.
+//! - A reader that wants the newest checkpoint gets the one that a resume would choose after its wait. If
+//!   that resume would fail because a newer one needs a missing node, so does the reader.
 //! - A shard that may be on a node that was not reached is neither missing nor damaged.
 //! - Pins and deletions go to all nodes that answer. If one of them fails, the call fails and names it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use super::{
     reader::{Reader, StepInfo},
     sources::MoreCopies,
-    view::{Change, ClusterView, Objection},
+    view::{Change, ClusterView},
 };
 use crate::{
     catalog::{
         attempt::Attempts,
-        availability::{Availability, MISSING, is_missing, reach},
+        availability::{Availability, MISSING, is_missing},
         commit::TierListing,
         copies::copies,
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
         pointer::Pointer,
-        resume_point::{ResumePoint, ResumeRequest},
+        resume::{Facts, Fallback, Plan, Refusal, Sources, preview},
+        resume_point::{ResumePoint, ResumeRequest, answering, decide},
         retention,
         survey::{CheckpointListing, survey},
     },
@@ -130,27 +132,27 @@ impl Reader {
         self.settled(|reader| reader.choose(request), |chosen| chosen.2.is_empty())
     }
 
-    /// The newest complete step of the lineage, even if it needs nodes that were not reached.
+    /// The step that a resume would choose, or the one for which it lacks nodes.
     pub fn latest_step(&self) -> Result<Option<Step>> {
-        let ((found, attempts, lineage), mut newest) = (self.survey()?, None);
-        let run_id = attempts.newest().map(|record| record.run_id);
-        for found in found.into_iter().rev().filter(|found| lineage.contains(&found.key)) {
-            match reach(&self.tiers(), &found, run_id.as_ref()) {
-                Ok(Availability::Whole(_)) => {
-                    newest = Some(found.key);
-                    break;
-                }
-                Ok(_) | Err(Error::NewerFormat { .. }) => {}
-                Err(e) => return Err(e),
+        let (facts, verdict) = match self.verdict(self.attempts()?, self.tiers()) {
+            Err(Error::NewerFormat { .. }) => {
+                let is_good =
+                    |it: &StepInfo| it.in_lineage && matches!(it.reach, Availability::Whole(_));
+                return Ok(self.steps()?.into_iter().rfind(is_good).map(|it| it.key.step));
             }
-        }
-        match self.objection(&attempts, newest.as_ref())? {
-            Some(Objection::Absent { key: Some(key), .. }) => Ok(Some(key.step)),
-            Some(Objection::Absent { why, .. }) if newest.is_none() => Err(unavailable(why)),
-            Some(Objection::Refused(e)) if e.is_not_found() => Ok(None),
-            Some(Objection::Refused(e)) => Err(e),
-            _ => Ok(newest.map(|key| key.step)),
-        }
+            other => other?,
+        };
+        let key = match verdict {
+            Ok(plan) => match plan.parent() {
+                Some(parent) => Some(parent.key()),
+                None => self.newest_elsewhere(&facts.attempts)?.map(|(key, _)| key),
+            },
+            Err(Refusal::MissingNodes { risk, older, .. }) => {
+                Some(risk.key.clone().or(older).ok_or_else(|| unavailable(risk.reason()))?)
+            }
+            Err(why) => return Err(why.into_error(&self.home().address(), Duration::ZERO)),
+        };
+        Ok(key.map(|key| key.step))
     }
 
     /// The newest durable step of the lineage before `step`, without NaN or infinity.
@@ -252,15 +254,29 @@ impl Reader {
         Ok(nodes)
     }
 
-    fn objection(
+    /// How a start with default settings would end.
+    fn verdict(
         &self,
-        attempts: &Attempts,
-        chosen: Option<&CheckpointKey>,
-    ) -> Result<Option<Objection>> {
-        if let Some(view) = &self.view {
-            return view.nodes.objection(attempts, chosen);
-        }
-        if chosen.is_some() || self.unreached().is_none() {
+        attempts: Attempts,
+        tiers: Vec<&dyn Tier>,
+    ) -> Result<(Facts, Result<Plan, Refusal>)> {
+        let dir = |kind| Some(self.local.iter().find(|tier| tier.kind() == kind)?.address().into());
+        let sources = Sources {
+            path: self.home().address(),
+            tiers,
+            own: Vec::new(),
+            home: self.home(),
+            dirs: dir(TierKind::Ram).zip(dir(TierKind::Disk)),
+            others: self.view.as_ref().map(|view| view.nodes.answers()),
+            silent: Vec::new(),
+            starter: None,
+        };
+        preview(&sources, attempts, Fallback::Automatic)
+    }
+
+    /// Without an agent: the newest checkpoint that the local files know of, and where the rest of it is.
+    fn newest_elsewhere(&self, attempts: &Attempts) -> Result<Option<(CheckpointKey, String)>> {
+        if self.view.is_some() || self.unreached().is_none() {
             return Ok(None);
         }
         let tiers = self.node_local();
@@ -271,9 +287,7 @@ impl Reader {
         let lineage = attempts.lineage(&complete);
         let newest =
             complete.into_iter().rfind(|key| attempts.newest().is_none() || lineage.contains(key));
-        Ok(newest.and_then(|key| {
-            Some(Objection::Absent { why: self.explain(&key, MISSING)?, key: Some(key) })
-        }))
+        Ok(newest.and_then(|key| self.explain(&key, MISSING).map(|why| (key, why))))
     }
 
     /// Another sentence for `why` a checkpoint seems broken, if it only needs nodes that were not reached.
@@ -282,19 +296,18 @@ impl Reader {
         Some(format!("{key} is not complete here: {}", only_lacks.then(|| self.elsewhere(key))??))
     }
 
-    /// Holds a decision against the nodes that were not reached.
-    pub(super) fn review(
+    /// The checkpoint that a resume would choose, or the one that `request` names.
+    pub(super) fn decide(
         &self,
         attempts: &Attempts,
         request: &ResumeRequest,
-        decision: Result<ResumePoint>,
     ) -> Result<ResumePoint> {
         let explain = |what: &str, why: &str| {
             self.unreached()?;
             let found = survey(&self.tiers()).ok()?;
             self.explain(&found.iter().find(|found| found.key.to_string() == what)?.key, why)
         };
-        let mut decision = decision.map_err(|e| match &e {
+        let mut decision = self.resume_point(attempts, request).map_err(|e| match &e {
             Error::Broken { what, why } => explain(what, why).map_or(e, unavailable),
             _ => e,
         })?;
@@ -303,27 +316,61 @@ impl Reader {
                 *text = better.replacen(" is not complete here", "", 1);
             }
         }
-        let chosen = decision.parent.map(|parent| parent.key());
-        match (self.objection(attempts, chosen.as_ref())?, chosen) {
-            _ if request.attempt.is_some() => {}
-            (Some(Objection::Refused(e)), _) if request.step.is_none() || !e.is_not_found() => {
-                return Err(e);
-            }
-            (Some(Objection::Absent { key, why }), chosen) if request.step.is_none() => {
-                match (key, chosen) {
-                    (_, None) => return Err(unavailable(why)),
-                    (None, Some(_)) => decision.passed_over.push(format!("any newer step: {why}")),
-                    (Some(_), Some(older)) => {
-                        let step = older.step.0;
-                        return Err(unavailable(format!(
-                            "{why}. To read the older step {step}, name it (--step {step}, step={step})"
-                        )));
-                    }
-                }
-            }
-            _ => {}
+        if decision.parent.is_none()
+            && let Some((_, why)) = self.newest_elsewhere(attempts)?
+        {
+            return Err(unavailable(why));
         }
         Ok(decision)
+    }
+
+    fn resume_point(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
+        let by_name = |attempts: &Attempts| decide(&self.tiers(), self.home(), attempts, request);
+        if request.attempt.is_some() || (request.step.is_some() && self.view.is_none()) {
+            return match by_name(attempts) {
+                // Its record may have been set aside with another history.
+                Err(e) if e.is_not_found() && request.attempt.is_some() => {
+                    by_name(&Attempts::of_manifests(&self.tiers())?).map_err(|_| e)
+                }
+                other => other,
+            };
+        }
+        let (mut passed_over, path) = (Vec::new(), self.home().address());
+        let tiers = answering(&self.tiers(), request, &mut passed_over)?;
+        let (facts, verdict) = self.verdict(attempts.clone(), tiers)?;
+        let is_wanted = |plan: &Plan| {
+            request.step.is_none_or(|step| plan.parent().is_some_and(|it| it.step == step.0))
+        };
+        match verdict {
+            Ok(plan) if !is_wanted(&plan) => by_name(&facts.attempts),
+            Ok(plan) if plan.is_deleted => {
+                Err(Error::NotFound { what: format!("run {path}, which was deleted,") })
+            }
+            Ok(Plan { found, skipped, .. }) => {
+                passed_over.extend(skipped);
+                let has_history = facts.has_history();
+                Ok(ResumePoint {
+                    parent: found.parent,
+                    savers: found.savers,
+                    passed_over,
+                    has_history,
+                })
+            }
+            Err(Refusal::MissingNodes { risk, older, .. }) => match older.map(|key| key.step.0) {
+                _ if request.step.is_some() => by_name(&facts.attempts),
+                None => Err(unavailable(risk.reason())),
+                Some(step) if risk.key.is_some() => Err(unavailable(format!(
+                    "{}. To read the older step {step}, name it (--step {step}, step={step})",
+                    risk.reason()
+                ))),
+                Some(_) => {
+                    let mut point = by_name(&facts.attempts)?;
+                    point.passed_over.push(format!("any newer step: {}", risk.reason()));
+                    Ok(point)
+                }
+            },
+            Err(why) => Err(why.into_error(&path, Duration::ZERO)),
+        }
     }
 
     /// Finds each copy that the nodes have of a shard, after the first one has failed.

@@ -18,7 +18,7 @@ use crate::{
         commit::TierListing,
         copies::{BadCopy, ShardCopy, copies_of},
         notes::Notes,
-        resume_point::{ResumePoint, ResumeRequest, decide, lineage_of},
+        resume_point::{ResumeRequest, lineage_of},
         retention,
         survey::{CheckpointListing, bad_mark_name, bad_marks, survey},
     },
@@ -347,10 +347,6 @@ impl Reader {
             },
         })?;
         Ok((parent.key(), decision.savers, decision.passed_over))
-    }
-
-    fn decide(&self, attempts: &Attempts, request: &ResumeRequest) -> Result<ResumePoint> {
-        self.review(attempts, request, decide(&self.tiers(), self.home(), attempts, request))
     }
 
     /// Everything that one rank restores: its own shard, with the shards of other ranks

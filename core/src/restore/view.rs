@@ -9,11 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::attempt::Attempts,
-    error::{Error, Result},
-    format::paths::CheckpointKey,
-    ids::Rank,
-    tier::Tier,
+    catalog::resume::OtherNodes, error::Result, format::paths::CheckpointKey, ids::Rank, tier::Tier,
 };
 
 /// Takes views of one run.
@@ -42,12 +38,8 @@ pub(crate) struct ClusterView {
 
 /// Further requests to the nodes of a view.
 pub(crate) trait Nodes: Send + Sync + fmt::Debug {
-    /// What a resume would hold against `chosen` as the newest checkpoint.
-    fn objection(
-        &self,
-        attempts: &Attempts,
-        chosen: Option<&CheckpointKey>,
-    ) -> Result<Option<Objection>>;
+    /// What a resume decides from.
+    fn answers(&self) -> &dyn OtherNodes;
     /// A tier for each copy of one shard, and one for its parity.
     fn holders(&self, key: &CheckpointKey, rank: Rank) -> Vec<Arc<dyn Tier>>;
     /// A tier for each directory of the run that is not among `local`, and one for rebuilt shards.
@@ -56,15 +48,6 @@ pub(crate) trait Nodes: Send + Sync + fmt::Debug {
     fn doubt(&self) -> Option<&str>;
     /// Makes a change in each folder of the run.
     fn change(&self, change: Change) -> Result<()>;
-}
-
-/// Why a resume would not start from the newest checkpoint that can be restored.
-#[derive(Debug)]
-pub(crate) enum Objection {
-    /// `key`, or an unknown checkpoint, needs nodes that were not reached.
-    Absent { key: Option<CheckpointKey>, why: String },
-    /// The run has two histories, or was deleted.
-    Refused(Error),
 }
 
 /// A change to the run's folder on each node.

@@ -93,6 +93,8 @@ pub(crate) struct RankStorage {
     /// The agents of other nodes.
     pub(crate) peers: Option<Peers>,
     pub(crate) job: JobNames,
+    /// The job has started this agent for itself.
+    pub(crate) has_job_agent: bool,
     pub(crate) disk_replicas: Option<DiskReplicaTarget>,
 }
 

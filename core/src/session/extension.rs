@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fs::File};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::timeline::experience::Experience,
+    catalog::{resume, timeline::experience::Experience},
     cluster::decisions::plans::{Intervals, Plan},
 };
 
@@ -24,6 +24,16 @@ pub(crate) enum Request {
     Plan { proposal: Plan, intervals: Option<Intervals> },
     /// Sends the newest step to the tiers that its plan has left out.
     Promote { step: u64 },
+}
+
+/// Requests that come before an attempt.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StartRequest {
+    /// Fails if the agent does not know `Begin`. That request has other reasons to fail.
+    CanBegin,
+    /// The released message has room for only two kinds of fallback.
+    Begin(resume::Request),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -39,6 +39,7 @@ use self::{
     run::{ResumeState, Running},
 };
 use crate::{
+    catalog::resume::Request,
     catalog::{attempt::AttemptRecord, copies::ShardCopy},
     cluster::{
         Peers,
@@ -52,7 +53,7 @@ use crate::{
     restore::{origin::Origin, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{ParentDurability, StartOptions, begin},
+        start::{ParentDurability, begin},
     },
     tier::{
         Tier, TierKind,
@@ -200,6 +201,7 @@ impl LocalSession {
             raised_failure: Mutex::default(),
             peers,
             job: JobNames::default(),
+            has_job_agent: false,
             disk_replicas: None,
         };
         let start_lock = match storage.config.leads().then(|| storage.start_lock()) {
@@ -236,7 +238,7 @@ impl LocalSession {
     /// the rank, or no good copy of the shard was found.
     pub(crate) fn begin(
         &self,
-        options: &StartOptions,
+        request: Request,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
@@ -247,7 +249,7 @@ impl LocalSession {
         self.stop_watching_memory();
         let before = (self.fetched_bytes(), storage.pool.holds());
         // The old attempt keeps running until the new one is recorded.
-        let started = begin(storage, options, *decisions);
+        let started = begin(storage, request, *decisions);
         *locked(&storage.fetched_into) = None;
         let started = started?;
         *decisions += 1;

@@ -20,6 +20,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     catalog::attempt::{self, AttemptRecord},
+    catalog::resume,
     error::Result,
     format::{
         manifest::{Identity, Meta, SlotDescription},
@@ -28,7 +29,7 @@ use crate::{
     ids::Rank,
     persist::{save::Save, shards::absent::if_alone},
     restore::shard::ShardReader,
-    session::{context::SessionContext, start::StartOptions},
+    session::context::SessionContext,
     tier::{
         Tier,
         memory::map::{Pin, SlotMap},
@@ -53,7 +54,7 @@ pub(crate) trait Session: Send + Sync {
     /// attempt, and `forget` drops its saves.
     fn begin(
         &self,
-        options: &StartOptions,
+        request: resume::Request,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>>;

@@ -14,30 +14,21 @@
 //! - `fresh` and `rollback` are part of the record. The checkpoints that they leave behind count as
 //!   abandoned at once.
 
-mod around;
 pub(crate) mod backlog;
 mod choice;
 pub(crate) mod deleted;
-mod deleted_step;
-mod doubt;
-mod evidence;
 mod failure;
 pub(crate) mod fetch;
 mod fetch_progress;
 mod follower;
-mod histories;
-mod identity;
 mod leader;
 pub(crate) mod locate;
 mod long_fetch;
 mod other_job;
 pub(crate) mod other_ranks;
-mod overtaken;
-pub(crate) mod preview;
 mod rescue;
 mod shared_copy;
 mod waiting;
-mod without_peers;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -54,6 +45,7 @@ use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
+        resume::{Fallback, Named, Request, Target},
         resume_point::ResumeRequest,
         survey::{InBucket, in_bucket, lost_payloads},
     },
@@ -100,15 +92,21 @@ impl StartOptions {
         Self { wish: request, only_new: true, ..Self::default() }
     }
 
-    /// These options, or those of a fresh start.
-    fn fresh_if(&self, is_fresh: bool) -> Self {
-        let fresh = || Self { wish: self.wish.clone(), fresh: true, ..Self::default() };
-        if is_fresh { fresh() } else { self.clone() }
+    /// The fallback that `wish.accept_older` stands for.
+    pub(crate) fn fallback(&self) -> Fallback {
+        if self.wish.accept_older { Fallback::AnyTier } else { Fallback::Never }
     }
 
-    /// The step of [`replacing`](Self::replacing).
-    fn replaces(&self) -> Option<Step> {
-        self.wish.step.filter(|_| self.only_new)
+    pub(crate) fn request(&self, fallback: Fallback) -> Request {
+        let named = Named { step: self.wish.step.map(|step| step.0), attempt: self.wish.attempt };
+        let target = match self {
+            Self { only_new: true, .. } => named.step.map_or(Target::New, Target::Replace),
+            Self { fresh: true, .. } => Target::Fresh,
+            Self { rollback: true, .. } => Target::Rollback(named),
+            _ if named == Named::default() => Target::Newest,
+            _ => Target::Step(named),
+        };
+        Request { target, fallback }
     }
 }
 
@@ -146,6 +144,9 @@ impl KnownReplicas {
     }
 }
 
+/// The short wait is this part of `attempt_wait`: 10 s of the default 120 s.
+const LATE_PART: u32 = 12;
+
 /// How often a rank looks for the leader's record in a shared directory, at first.
 const POLL: Duration = Duration::from_millis(10);
 
@@ -153,14 +154,10 @@ const POLL: Duration = Duration::from_millis(10);
 /// fallback.
 const POLL_NOTIFIED: Duration = Duration::from_millis(50);
 
-pub(crate) fn begin(
-    storage: &RankStorage,
-    options: &StartOptions,
-    decision: u32,
-) -> Result<Started> {
+pub(crate) fn begin(storage: &RankStorage, request: Request, decision: u32) -> Result<Started> {
     let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return failure::recording(storage, || lead(storage, options, decision, &deadline))
+        return failure::recording(storage, || lead(storage, request, decision, &deadline))
             .inspect_err(|e| {
                 if storage.check_closed().is_ok() {
                     notify_ranks(storage, Notice::failed(storage.start, e));
@@ -216,7 +213,10 @@ fn follow<'a>(
         if let Some(e) = leaders_error(storage, begun, is_shut_out) {
             return Err(e);
         }
-        if deadline.left(&*storage.clock).is_none() && !leader_waits(storage) {
+        if deadline.left(&*storage.clock).is_none()
+            && !leader_waits(storage)
+            && !failure::leader_waits(storage)
+        {
             // The leader may have failed before this rank began.
             let since = begun.saturating_sub(storage.config.attempt_wait);
             let earlier = leaders_error(storage, since, is_shut_out);
@@ -245,35 +245,37 @@ fn follow<'a>(
 /// The start on the leader.
 fn lead(
     storage: &RankStorage,
-    options: &StartOptions,
+    request: Request,
     decision: u32,
     deadline: &Deadline,
 ) -> Result<Started> {
-    withdraw_dead(storage, &options.wish)?;
+    withdraw_dead(storage, request.fallback)?;
     let mut earlier = own_record(storage, decision);
-    let mut tries = 0;
+    let (path, mut tries) = (storage.config.destination.display().to_string(), 0);
     // The chosen checkpoint may be deleted in the meantime. Then choose again.
     loop {
-        let decided = match earlier.take() {
-            Some(record) => Ok((record, KnownReplicas::default())),
-            None => record_decision(storage, options, decision),
-        };
-        let (record, mut elsewhere) = match decided {
-            // A node that answered a moment ago is gone. Ask the other nodes again.
-            Err(e)
-                if storage.peers.is_some()
-                    && e.kind() == ErrorKind::Unavailable
-                    && tries < TRIES
-                    && deadline.left(&*storage.clock).is_some() =>
-            {
-                tracing::warn!("{}; choosing the resume point again", e.chain());
-                tries += 1;
-                storage.clock.pause(AGAIN);
-                storage.check_closed()?;
-                earlier = own_record(storage, decision);
-                continue;
-            }
-            other => other?,
+        let (record, mut elsewhere) = match earlier.take() {
+            Some(record) => (record, KnownReplicas::default()),
+            None => match record_decision(storage, request, decision) {
+                // A node or the bucket has answered a moment ago, and is gone.
+                Err(e)
+                    if (storage.peers.is_some()
+                        || storage.bucket.is_some() && request.fallback > Fallback::Never)
+                        && e.kind() == ErrorKind::Unavailable
+                        && tries < TRIES
+                        && deadline.left(&*storage.clock).is_some() =>
+                {
+                    tracing::warn!("{}; choosing the resume point again", e.chain());
+                    tries += 1;
+                    storage.clock.pause(AGAIN);
+                    storage.check_closed()?;
+                    earlier = own_record(storage, decision);
+                    continue;
+                }
+                other => {
+                    other?.map_err(|why| why.into_error(&path, storage.config.attempt_wait))?
+                }
+            },
         };
         clear_old(storage, &record);
         elsewhere.backlog = backlog::take_over(storage, &record, elsewhere.inventory.take());
@@ -289,7 +291,7 @@ fn lead(
                 }
                 if e.is_not_found()
                     && record.rollback
-                    && let Err(e) = withdraw(storage, &options.wish, &record)
+                    && let Err(e) = withdraw(storage, request.fallback, &record)
                 {
                     let text =
                         format!("could not undo the rollback of {}: {}", record.attempt, e.chain());
@@ -404,7 +406,7 @@ fn leaders_record(storage: &RankStorage, decision: u32) -> Result<Option<Attempt
         || is_held(&start_lock_path(&storage.config.home(), &record.attempt.id))?;
     let stands = known
         && attempt::is_claimed(&*storage.disk, &record.attempt, Rank(storage.config.leader()))?;
-    identity::check_leader(storage, attempts.start_info(&record.attempt).filter(|_| stands))?;
+    other_job::check_leader(storage, attempts.start_info(&record.attempt).filter(|_| stands))?;
     Ok(stands.then(|| record.clone()))
 }
 

@@ -1,7 +1,7 @@
 //! A node's disk whose small files go to RAM while the disk refuses them.
 //!
 //! A job needs its attempt records, claims and marks on each of its nodes. With this wrapper, a disk that is
-//! full or read-only costs only the checkpoints on that disk.
+//! full, read-only or failing costs only the checkpoints on that disk.
 //!
 //! # Invariants
 //!
@@ -9,12 +9,20 @@
 //! - No payload gets to the disk before the files that the disk has refused. So after a power cut the disk
 //!   has the records of all its checkpoints.
 //! - A name is given once, in both places together.
+//! - A disk that cannot be read from the start seems empty until it recovers, like one that is not mounted.
+//!   Any later read error stays an error.
 
-use std::{io, path::Path};
+use std::{
+    io,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use super::{
-    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, disk::is_full,
-    find_record, memory::MemoryTier,
+    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind,
+    disk::{DiskTier, is_full},
+    find_record,
+    memory::MemoryTier,
 };
 use crate::{
     error::{Error, Result},
@@ -30,6 +38,7 @@ pub(crate) const FALLBACK: &str = "_fallback";
 pub(crate) struct FallbackTier<T> {
     disk: T,
     ram: MemoryTier,
+    was_read: AtomicBool,
 }
 
 /// Whether the disk is full, read-only or failing. Other errors show a wrong path or a missing permission.
@@ -39,6 +48,13 @@ pub(crate) fn is_broken(error: &Error) -> bool {
             || source.raw_os_error() == Some(libc::EIO)
     };
     is_full(error) || matches!(error, Error::Io { source, .. } if has_failed(source))
+}
+
+/// The error of a disk that has failed. Its listings may still come from the kernel's cache.
+pub(crate) fn read_error(home: &Path) -> Option<Error> {
+    let disk = DiskTier::reader(home);
+    let read = |entry: &Entry| find_record(&disk, &format!("{ATTEMPTS}/{}", entry.name)).map(drop);
+    disk.list(ATTEMPTS).and_then(|all| all.first().map_or(Ok(()), read)).err().filter(is_broken)
 }
 
 /// Whether attempt records may be waiting in the run's RAM directory, because the disk has refused them.
@@ -54,7 +70,14 @@ fn may_fall_back(name: &str) -> bool {
 impl<T: Tier> FallbackTier<T> {
     /// Wraps `disk`. `ram_dir` is the run's directory in the RAM tier.
     pub(crate) fn new(disk: T, ram_dir: &Path) -> Self {
-        Self { disk, ram: MemoryTier::reader(&ram_dir.join(FALLBACK)) }
+        Self { disk, ram: MemoryTier::reader(&ram_dir.join(FALLBACK)), was_read: false.into() }
+    }
+
+    fn is_unreadable(&self) -> bool {
+        if !self.was_read.load(Relaxed) && read_error(self.disk.address().as_ref()).is_none() {
+            self.was_read.store(true, Relaxed);
+        }
+        !self.was_read.load(Relaxed)
     }
 
     /// The disk alone, for a record that must survive a power cut. The earlier records go there first.
@@ -108,6 +131,9 @@ impl<T: Tier> Tier for FallbackTier<T> {
         if self.ram.open(name).is_ok() {
             return Ok(Created::Exists);
         }
+        if self.is_unreadable() {
+            return self.ram.create(name, bytes);
+        }
         match self.disk.create(name, bytes) {
             // The disk may have the file, and have failed only to sync its directory.
             Err(e) if is_broken(&e) => match find_record(&self.disk, name) {
@@ -121,13 +147,18 @@ impl<T: Tier> Tier for FallbackTier<T> {
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         match may_fall_back(name).then(|| self.ram.open(name)) {
             Some(Ok(source)) => Ok(source),
+            _ if self.is_unreadable() => {
+                Err(Error::NotFound { what: format!("{name} on a disk that has failed") })
+            }
             _ => self.disk.open(name),
         }
     }
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let mut entries = if may_fall_back(dir) { self.ram.list(dir)? } else { Vec::new() };
-        entries.extend(self.disk.list(dir)?);
+        if !self.is_unreadable() {
+            entries.extend(self.disk.list(dir)?);
+        }
         entries.sort();
         entries.dedup();
         Ok(entries)
@@ -151,9 +182,7 @@ impl<T: Tier> Tier for FallbackTier<T> {
         self.ram.delete(name)?;
         match self.disk.delete(name) {
             // A read-only disk also refuses to delete what it does not have.
-            Err(e) if is_broken(&e) && self.disk.open(name).is_err_and(|e| e.is_not_found()) => {
-                Ok(())
-            }
+            Err(e) if is_broken(&e) && self.open(name).is_err_and(|e| e.is_not_found()) => Ok(()),
             other => other,
         }
     }

@@ -116,7 +116,7 @@ fn rollback_or_starting_over_is_refused_while_the_disk_is_not_writable() {
 }
 
 #[test]
-fn allowing_an_older_step_on_a_read_only_disk_fails_only_if_a_rollback_is_needed() {
+fn fallback_works_on_a_read_only_disk_and_abandons_nothing() {
     let Some(_time) = simulated_time() else { return };
     let world = World::without_disk_replicas(&ALL);
     for (node, step) in [("a", 1), ("b", 2)] {
@@ -127,8 +127,7 @@ fn allowing_an_older_step_on_a_read_only_disk_fails_only_if_a_rollback_is_needed
     cut_power(&world);
     break_disk(&world, "a", Health::ReadOnly);
     disconnect(&world, &["b"]);
-    let error = begin(leader(&world, "a", 1, 1), &accept_older()).unwrap_err().chain();
-    assert!(error.contains("the disk of a cannot record that"), "{error}");
+    assert_eq!(begin(leader(&world, "a", 1, 1), &accept_older()).unwrap(), Some(1));
     world.cut.lock().unwrap().clear();
     assert_eq!(begin(leader(&world, "a", 1, 1), &accept_older()).unwrap(), Some(2));
 }

@@ -35,7 +35,7 @@ fn assert_refused(world: &World, parts: &[&str]) {
 }
 
 /// The job on a gets to step 9 while it is cut off. Its replacement on c gets to `step`.
-fn replaced(step: u64) -> Arc<World> {
+pub(super) fn replaced(step: u64) -> Arc<World> {
     let world = World::new(&ALL);
     let old = train(&world, "a", 0, 2);
     disconnect(&world, &["a"]);

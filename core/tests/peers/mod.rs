@@ -50,6 +50,7 @@ mod slow_links;
 mod start_over;
 mod timeline;
 mod two_jobs;
+mod unattended;
 mod world;
 
 use std::{sync::atomic::Ordering, time::Duration};

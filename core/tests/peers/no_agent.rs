@@ -93,7 +93,7 @@ fn restart_without_an_agent_does_not_start_over_while_other_nodes_have_replicas(
     let world = World::new(&ALL);
     resume_and_train(&start(&world, "run", &["a"], |_| ()), 0, Level::Peer);
     let (config, _disk) = without_agent(&world, "a");
-    let error = begin(config, &accept_older()).unwrap_err().chain();
+    let error = begin(config, &StartOptions::default()).unwrap_err().chain();
     assert!(
         error.contains("replicas of the last start") && error.contains("fresh=True"),
         "{error}"

@@ -299,7 +299,7 @@ fn steps_on_the_lost_nodes_of_a_moved_job_are_reported_by_the_status_and_the_nex
             || world.machine("a").host.health(Scope::Node, false).runs.remove(0).findings;
         let first = findings().remove(0);
         assert!(first.text.ends_with("cannot be restored without b"), "{first:?}");
-        assert!(first.advice.contains("step 2 with accept_older"), "{first:?}");
+        assert!(first.advice.contains("resume from step 2"), "{first:?}");
         let error = begin(leader(&world, "a", 1, 0), &StartOptions::default()).unwrap_err();
         assert_eq!(error.hint(), Some(tierkeep::Hint::AcceptOlder), "{}", error.chain());
         for options in [accept_older(), StartOptions::default()] {

@@ -61,7 +61,7 @@ pub(crate) struct FolderJob {
     /// For a run in a bucket: also keep checkpoints below this directory of the node
     #[arg(long, value_name = "DIR")]
     pub(crate) disk: Option<PathBuf>,
-    /// Continue if a bucket or a node that may have a newer step does not answer
+    /// Resume from any older step if the bucket or the nodes with a newer one do not answer
     #[arg(long)]
     pub(crate) accept_older: bool,
     /// The number of nodes that run this command [default: for `run`, the launcher's; else 1]

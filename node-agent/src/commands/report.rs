@@ -92,6 +92,16 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
     notes.extend(
         (!is_complete).then(|| "a file in _timeline/ is damaged or could not be read".into()),
     );
+    // Records without a process were rebuilt from copied steps.
+    for record in attempts.records().iter().filter(|it| it.pid != 0) {
+        let number = record.attempt.number;
+        notes.extend(
+            record
+                .passed_over
+                .iter()
+                .map(|why| format!("start {number} skipped {}", text::safe(why))),
+        );
+    }
     let (starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
     let unsaved = starts.last().filter(|it| it.end != Some(End::Closed) && it.last_step > saved);
     notes.extend(unsaved.map(|it| {

@@ -8,8 +8,7 @@ use std::{
 };
 
 use tierkeep::{
-    Checkpointer, Config, Hint, Level, Save, StartOptions,
-    catalog::resume_point::SILENT_TIER,
+    Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
     config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
@@ -23,7 +22,7 @@ use tierkeep::{
 use super::{
     agents::Planner,
     group::Group,
-    launcher::{Position, variable},
+    launcher::Position,
     listing::{Entry, Listing, last_modified_ns, leaves_step, list},
     messages::{Result, error, failure, info, warn},
     shard::{self, Index},
@@ -77,7 +76,7 @@ pub(super) struct Rank {
     handle: Checkpointer,
     planner: Option<Planner>,
     logger: JoinHandle<()>,
-    accepts_older: bool,
+    fallback: Fallback,
     /// The newest step that this attempt has resumed from or may have published.
     newest: Option<u64>,
     save: Option<Save>,
@@ -117,10 +116,8 @@ impl Rank {
                 }
             }
         });
-        let is_on = |value: String| parse::boolean(&value) == Some(true);
-        let accepts_older =
-            job.accept_older || variable(&["TIERKEEP_ACCEPT_OLDER"]).is_some_and(is_on);
-        Ok(Self { group, owners, handle, planner, logger, accepts_older, newest: None, save: None })
+        let fallback = if job.accept_older { Fallback::AnyStep } else { Fallback::of(None)? };
+        Ok(Self { group, owners, handle, planner, logger, fallback, newest: None, save: None })
     }
 
     /// Whether this node is the first of those that share its folder.
@@ -139,24 +136,16 @@ impl Rank {
 
     /// Begins an attempt. Returns this node's shard of the newest checkpoint.
     pub(super) fn resume(&mut self) -> Result<Option<ShardReader>> {
-        let found = self.begin(StartOptions::default(), self.accepts_older)?;
-        let mut skipped = self.handle.attempt().into_iter().flat_map(|record| record.passed_over);
-        match skipped.find(|why| found.is_none() && why.contains(SILENT_TIER)) {
-            Some(tier) => Err(failure(format!(
-                "no checkpoint was found, and --accept-older does not start at step 0 without {tier}"
-            ))),
-            None => Ok(found),
-        }
+        self.begin(&StartOptions::default(), self.fallback)
     }
 
-    fn begin(&mut self, mut options: StartOptions, older: bool) -> Result<Option<ShardReader>> {
+    fn begin(&mut self, options: &StartOptions, fallback: Fallback) -> Result<Option<ShardReader>> {
         if let Some(save) = &self.save {
             // A new attempt stops the copies of the last one.
             let _ = save.poll(self.last_level(), false, CLOSE_ALONE);
         }
         self.group.gather(())?;
-        options.wish.accept_older = older;
-        let found = self.handle.begin(&options).map_err(|e| match e.hint() {
+        let found = self.handle.begin_with(options, fallback).map_err(|e| match e.hint() {
             Some(Hint::AcceptOlder) => {
                 let hint = "--accept-older resumes from the newest step in reach, if there is one";
                 Failure::own(FAILED, e.chain(), hint)
@@ -197,7 +186,10 @@ impl Rank {
         borrowed: &Listing,
     ) -> Result<bool> {
         if self.newest >= Some(step) {
-            drop(self.begin(StartOptions::replacing(Step(step)), true)?.map(ShardRestore::of));
+            drop(
+                self.begin(&StartOptions::replacing(Step(step)), Fallback::AnyTier)?
+                    .map(ShardRestore::of),
+            );
         }
         self.planner.iter_mut().for_each(|planner| planner.send("saving"));
         let modified_ms = last_modified_ns(&index.entries).unsigned_abs() / 1_000_000;

@@ -33,7 +33,7 @@ from tierkeep._run._optimizer_guard import FENCE_SECONDS
 from tierkeep._run._rank_check import RankCheck
 from tierkeep._run._saves import Saves
 from tierkeep._run._session import Session
-from tierkeep._settings._checks import count, switch
+from tierkeep._settings._checks import count
 from tierkeep._state import _tree
 from tierkeep._state._left_out import LeftOut
 from tierkeep._state._missing import MissingState
@@ -41,7 +41,7 @@ from tierkeep._state._paths import Exclude, Include
 from tierkeep._state._script import Script
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _fsdp1
-from tierkeep.errors import InvalidError, TierkeepError, UnavailableError
+from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -272,7 +272,7 @@ class Restorer:
         *,
         rollback: bool = False,
         read_only: bool = False,
-        accept_older: bool = False,
+        accept_older: bool | None = None,
         fresh: bool = False,
     ) -> Found | None:
         """Chooses a checkpoint. Unless `read_only`, begins an attempt that resumes from it."""
@@ -284,22 +284,17 @@ class Restorer:
             return self._session.reader().choose_for(self._session.rank, step, attempt)
         if rollback and step is None:
             raise InvalidError("rollback=True needs the step to go back to: add step=")
-        by_variable = not accept_older and switch("TIERKEEP_ACCEPT_OLDER")
-        how = "rollback" if rollback else "older" if accept_older or by_variable else "newest"
+        how = "rollback" if rollback else "newest"
         if fresh or self._fresh:
             if step is not None or attempt is not None:
                 raise InvalidError(
                     "fresh=True starts at step 0: leave out step= and attempt=, or fresh=True"
                 )
             how = "fresh"
-        found = self._session.begin(how, step, attempt)
+        accept_older = None if accept_older is None else bool(accept_older)
+        found = self._session.begin(how, step, attempt, accept_older)
         if found is None and how == "newest" and self._session.rank == 0:
             self._session.check_own_folder()
-        if found is None and by_variable and (tier := self._session.handle.skipped_tier()):
-            raise UnavailableError(
-                f"no checkpoint was found, but the restore skipped {tier}. TIERKEEP_ACCEPT_OLDER "
-                "does not start at step 0 without that tier: restore(accept_older=True) does"
-            )
         self._resume_from(found)
         return found
 

@@ -91,7 +91,7 @@ class Session:
         self.state_bytes = 0
         self.closed = False
         self._has_begun = False
-        self._begun_with: tuple[str, int | None, int | None] = ("newest", None, None)
+        self._begun_with: tuple[Any, ...] = ("newest",)
         self._numa_node: int | None = None
         #: Functions that are called with every event.
         self.callbacks: list[Callback] = []
@@ -184,12 +184,18 @@ class Session:
         self._dispatcher = EventDispatcher(handle.events(), rank, world, self.callbacks)
         return handle
 
-    def begin(self, how: str, step: int | None = None, attempt: int | None = None) -> Found | None:
+    def begin(
+        self,
+        how: str,
+        step: int | None = None,
+        attempt: int | None = None,
+        accept_older: bool | None = None,
+    ) -> Found | None:
         """Starts an attempt. If an agent starts while the rank waits for its leader, uses it."""
         handle = self.handle
         self.nodes.check_memory(handle.settings, self.state_bytes)
         try:
-            found = handle.begin(how, step, attempt)
+            found = handle.begin(how, step, attempt, accept_older)
         except FencedError:
             if not self._has_begun and handle.settings["agent"] is not None:
                 # While the rank is taken, this node holds no replicas of the other job's rank.
@@ -204,8 +210,8 @@ class Session:
             logger.info("this node's agent has started: this rank uses it from now on")
             handle.close(_ABORT_SECONDS, True)
             self.opened = self._open()
-            found = self.opened.begin(how, step, attempt)
-        self._has_begun, self._begun_with = True, (how, step, attempt)
+            found = self.opened.begin(how, step, attempt, accept_older)
+        self._has_begun, self._begun_with = True, (how, step, attempt, accept_older)
         self.handle.note_process_age(_process_age())
         return found
 

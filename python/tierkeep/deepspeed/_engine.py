@@ -75,7 +75,7 @@ def resume(
     load_dir: str | os.PathLike[str],
     tag: str | None = None,
     *,
-    accept_older: bool = False,
+    accept_older: bool | None = None,
     **how: Any,
 ) -> tuple[str | None, Any]:
     """Loads the newest complete checkpoint with `engine.load_checkpoint`, then restores each rank's
@@ -273,7 +273,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         return tags
 
     def begin(
-        self, load_dir: str, tag: str | None = None, *, accept_older: bool = False
+        self, load_dir: str, tag: str | None = None, *, accept_older: bool | None = None
     ) -> str | None:
         """Decides with the other ranks which checkpoint the job resumes from, and writes the files
         that DeepSpeed looks for into `load_dir`. Returns the tag for `load_checkpoint`; None if

@@ -32,9 +32,13 @@ use crate::{
         operator_socket,
         query::{DETAILS, Details, FolderId, Query, decode, folder_id},
     },
-    catalog::{attempt::Attempts, last_start::LastStart, nodes::names, pointer::Pointer},
+    catalog::{
+        attempt::Attempts, last_start::LastStart, nodes::names, pointer::Pointer,
+        resume::OtherNodes,
+    },
     cluster::{
         Peers,
+        answers::NodeAnswers,
         inventory::{Inventory, PeersTier},
         remote_tier::list_places,
     },
@@ -45,9 +49,8 @@ use crate::{
     restore::{
         cluster::unavailable,
         reader::Reader,
-        view::{Change, Cluster, ClusterView, Nodes, Objection},
+        view::{Change, Cluster, ClusterView, Nodes},
     },
-    session::start::preview::Preview,
     tier::{Tier, TierKind, disk::DiskTier, object::address::Options},
     util::{env, lock::Holder},
 };
@@ -205,7 +208,6 @@ impl Cluster for Run {
                 None => {}
             }
         }
-        let bucket = local.local.iter().find(|tier| tier.kind() == TierKind::Object).cloned();
         let (details, own_folder) = (details_of(&inventory)?, folder_id(destination));
         let mut seen = BTreeSet::new();
         let folder_of = |node: &String| (node.clone(), details.get(node).and_then(|it| it.folder));
@@ -218,18 +220,18 @@ impl Cluster for Run {
             id.map_or_else(|| !disk.is_shared(), |id| Some(id) != own_folder)
         };
         let doubt = runs::doubt_about(&tunnel, destination, &peers, &silent);
-        let preview = Preview::new(peers, (inventory.clone(), silent), bucket)?;
+        let answers = NodeAnswers::new(peers, (inventory.clone(), silent), &[])?;
         let mut view = ClusterView {
             tiers: PeersTier::both(&inventory)
                 .map(|tier| Arc::new(tier.for_reader()) as Arc<dyn Tier>),
-            absent: preview.absent()?,
+            absent: answers.absent()?,
             folders: folders.len(),
             is_live: details.values().any(|node| node.is_in_use || node.is_copying)
                 || folders.iter().any(|(_, id)| id.is_none()), // An older agent does not report that.
             is_spread: destination.is_absolute() && folders.iter().any(|(_, id)| is_other(*id)),
             sizes: BTreeMap::new(),
             nodes: Box::new(Answers {
-                preview,
+                answers,
                 doubt,
                 folders: folders.into_iter().map(|it| it.0).collect(),
             }),
@@ -282,22 +284,18 @@ fn failures_of(query: &Query, peers: &Peers, nodes: &[String]) -> Result<Vec<(St
 struct Answers {
     /// Why this may be the run of another tenant than the intended one.
     doubt: Option<String>,
-    preview: Preview,
+    answers: NodeAnswers,
     /// One node for each folder of the run.
     folders: Vec<String>,
 }
 
 impl Nodes for Answers {
-    fn objection(
-        &self,
-        attempts: &Attempts,
-        chosen: Option<&CheckpointKey>,
-    ) -> Result<Option<Objection>> {
-        self.preview.objection(attempts, chosen)
+    fn answers(&self) -> &dyn OtherNodes {
+        &self.answers
     }
 
     fn holders(&self, key: &CheckpointKey, rank: Rank) -> Vec<Arc<dyn Tier>> {
-        let Preview { peers, inventory, .. } = &self.preview;
+        let NodeAnswers { peers, inventory, .. } = &self.answers;
         let places = inventory.places(key).remove(&rank.0).unwrap_or_default();
         let copies =
             list_places(peers, &places, Some(key)).0.into_iter().map(|it| it as Arc<dyn Tier>);
@@ -305,7 +303,7 @@ impl Nodes for Answers {
     }
 
     fn directories(&self, local: &[Arc<dyn Tier>]) -> Result<Vec<Arc<dyn Tier>>> {
-        let Preview { peers, inventory, .. } = &self.preview;
+        let NodeAnswers { peers, inventory, .. } = &self.answers;
         let rams = inventory
             .nodes_with(TierKind::Ram)
             .into_iter()
@@ -333,7 +331,7 @@ impl Nodes for Answers {
         }
         check_all(
             "change the run",
-            &failures_of(&Query::Change(change), &self.preview.peers, &self.folders)?,
+            &failures_of(&Query::Change(change), &self.answers.peers, &self.folders)?,
         )
     }
 }

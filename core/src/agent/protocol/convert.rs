@@ -17,6 +17,7 @@ pub(crate) use crate::cluster::convert::{
 use crate::{
     catalog::{
         copies::{BadCopy, ShardCopy},
+        resume::{Fallback, Request, Target},
         resume_point::ResumeRequest,
     },
     config::{Config, bucket::Bucket, extra::ExtraConfig},
@@ -187,14 +188,19 @@ const SLOTS_MAX: usize = 64;
 /// More replicas cost more than they save.
 const REPLICAS_MAX: u32 = 16;
 
-pub(crate) fn begin(options: &StartOptions) -> wire::Begin {
+pub(crate) fn begin(Request { target, fallback }: Request) -> wire::Begin {
+    let (step, attempt) = match target {
+        Target::Step(named) | Target::Rollback(named) => (named.step, named.attempt),
+        Target::Replace(step) => (Some(step), None),
+        _ => (None, None),
+    };
     wire::Begin {
-        step: options.wish.step.map(|step| step.0),
-        attempt: options.wish.attempt,
-        accept_older: options.wish.accept_older,
-        rollback: options.rollback,
-        fresh: options.fresh,
-        only_new: options.only_new,
+        step,
+        attempt,
+        accept_older: fallback >= Fallback::AnyStep,
+        rollback: matches!(target, Target::Rollback(_)),
+        fresh: target == Target::Fresh,
+        only_new: matches!(target, Target::New | Target::Replace(_)),
     }
 }
 

@@ -33,15 +33,18 @@ pub use self::report::{Finding, Health, Level, RunHealth, ShardPlace, Survives, 
 use self::{findings::Situation, known_runs::KnownRuns, locate::Located, nodes::RunReport};
 use super::{AgentServer, peers::PeerService};
 use crate::{
-    catalog::{attempt::Attempts, nodes::Roster, pointer::Pointer},
+    catalog::{
+        nodes::Roster,
+        pointer::Pointer,
+        resume::{Fallback, Refusal, preview},
+    },
     cluster::{
         Network, Peers, RunLocation,
+        answers::NodeAnswers,
         inventory::{Inventory, PeersTier},
     },
     error::Result,
     format::paths::CheckpointKey,
-    restore::view::Objection,
-    session::start::preview::Preview,
     tier::{TierKind, disk::DiskTier, memory::MemoryTier},
     util::{clock::Clock, notify::locked, parallel::parallel_map},
 };
@@ -230,7 +233,8 @@ impl Check<'_> {
         let Some(pointer) = pointers.into_iter().min_by_key(|it| it.is_in_ram) else {
             return Ok(None);
         };
-        Ok(would_wait(peers, inventory, newest)?.then_some(pointer))
+        let strict = refusal(peers, inventory, Fallback::Never)?;
+        Ok(matches!(strict, Some(Refusal::MissingNodes { .. })).then_some(pointer))
     }
 
     fn assess(&self, location: &RunLocation) -> Result<Option<RunHealth>> {
@@ -319,10 +323,17 @@ impl Check<'_> {
             run.findings.insert(0, finding);
         }
         let is_reported = run.findings.iter().any(|finding| finding.kind == "unrestorable");
-        if !(is_reported || run.is_running || run.lost_nodes.is_empty())
-            && would_wait(&peers, &inventory, claims.process.as_ref())?
+        if !is_reported
+            && !run.is_running
+            && let Some(why) = refusal(&peers, &inventory, Fallback::Never)?
         {
-            run.findings.extend(findings::start_waits(&run));
+            let finding = match why {
+                Refusal::MissingNodes { .. } if run.lost_nodes.is_empty() => None,
+                Refusal::MissingNodes { .. } => findings::start_waits(&run),
+                _ => refusal(&peers, &inventory, Fallback::Automatic)?
+                    .and_then(|why| findings::start_fails(location, why)),
+            };
+            run.findings.extend(finding);
         }
         run.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
         run.level = run.findings.first().map_or(Level::Ok, |worst| worst.level);
@@ -330,16 +341,15 @@ impl Check<'_> {
     }
 }
 
-/// Whether a start that can restore `newest` would wait for nodes, and then fail.
-fn would_wait(
+/// Why a start would fail, as far as the nodes show.
+fn refusal(
     peers: &Peers,
     inventory: &Arc<Inventory>,
-    newest: Option<&CheckpointKey>,
-) -> Result<bool> {
-    let [rams, disks] = PeersTier::both(inventory);
-    let preview = Preview::new(peers.clone(), (inventory.clone(), Vec::new()), None)?;
-    let objection = preview.objection(&Attempts::load(&[&rams, &disks])?, newest)?;
-    Ok(matches!(objection, Some(Objection::Absent { .. })))
+    fallback: Fallback,
+) -> Result<Option<Refusal>> {
+    let answers = NodeAnswers::new(peers.clone(), (inventory.clone(), Vec::new()), &[])?;
+    let sources = answers.sources();
+    Ok(preview(&sources, sources.attempts()?, fallback)?.1.err())
 }
 
 /// The newest step of each rank in each tier of each node, with the ranks of one place together.

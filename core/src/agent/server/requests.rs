@@ -20,6 +20,7 @@ use crate::{
     agent::protocol::convert,
     agent::protocol::program,
     catalog::attempt::AttemptRecord,
+    catalog::resume,
     error::{Context, Error, Result},
     format::{
         chunk::{CHUNK_BYTES, chunk_count},
@@ -108,14 +109,19 @@ impl Connection {
 
     fn call_on(self: &Arc<Self>, hosted: &Arc<HostedRank>, id: u64, call: Call) -> AnswerResult {
         let session = &hosted.session;
-        if matches!(call, Call::Begin(_) | Call::Restored(_) | Call::Lease(_)) {
+        let begin = |request| {
+            *crate::util::notify::locked(&self.last_fetch) = None;
+            let begun = self.begin(hosted, request);
+            notify::send_now(self, hosted); // The warnings of a start come before its result.
+            begun
+        };
+        if matches!(call, Call::Restored(_) | Call::Lease(_)) {
             *crate::util::notify::locked(&self.last_fetch) = None;
         }
         match call {
             Call::Begin(how) => {
-                let begun = self.begin(hosted, &how);
-                notify::send_now(self, hosted); // The warnings of a start come before its result.
-                begun
+                let options = convert::start_options_of(&how);
+                begin(options.request(options.fallback()))
             }
             Call::Prepare(prepare) => session.prepare(prepare.bytes).and_then(|()| done()),
             Call::Slots(_) => self.slots(hosted),
@@ -167,7 +173,11 @@ impl Connection {
                 other_ranks::read(self, hosted, &hosted.attempt()?.record, &read.name)
             }
             Call::List(list) if list.tier == extension::TIER => {
-                answer(hosted, &hosted.attempt()?, &list.dir)
+                match serde_json::from_str(&list.dir) {
+                    Ok(extension::StartRequest::CanBegin) => done(),
+                    Ok(extension::StartRequest::Begin(request)) => begin(request),
+                    Err(_) => answer(hosted, &hosted.attempt()?, &list.dir),
+                }
             }
             Call::List(list) => {
                 let entries = tier(hosted, list.tier)?.list(&list.dir)?.into_iter();
@@ -248,6 +258,7 @@ impl Connection {
                 let mut session =
                     host.session((config, convert::extra(open)), &self.peer.who, start, nonce)?;
                 session.storage.job = self.job.get().cloned().unwrap_or_default();
+                session.storage.has_job_agent = host.node.job.is_some();
                 let hosted = Arc::new(HostedRank::new(session, open, self.id, self.peer.clone()));
                 if let Some(back) = open.back.as_ref().filter(|back| !back.record.is_empty()) {
                     // This trainer may be of an old start, whose leader is gone, and the next one waits.
@@ -298,11 +309,9 @@ impl Connection {
         }
     }
 
-    fn begin(&self, hosted: &HostedRank, how: &wire::Begin) -> AnswerResult {
+    fn begin(&self, hosted: &HostedRank, request: resume::Request) -> AnswerResult {
         let quiet = || Ok(()); // The trainer has waited for its copies before it asked.
-        let found = hosted
-            .session
-            .begin(&convert::start_options_of(how), &quiet, &|| hosted.forget_saves())?;
+        let found = hosted.session.begin(request, &quiet, &|| hosted.forget_saves())?;
         let record = hosted.attempt()?.record;
         // Not earlier, because the slots belong to the earlier attempt until this one has started.
         self.remember(hosted);

@@ -39,6 +39,11 @@ impl ListedAttempts {
     }
 }
 
+/// Whether a tier has the record of any attempt.
+pub(crate) fn has_records(tier: &dyn Tier) -> Result<bool> {
+    Ok(!ListedAttempts::of(&[tier])?.records.is_empty())
+}
+
 impl Attempts {
     /// Reads each record from the first of `tiers` that has a good copy. The other tiers serve as backups,
     /// because without the records the lineage is unknown.
@@ -62,9 +67,14 @@ impl Attempts {
         }
     }
 
+    /// The attempts as the shards in `tiers` show them, whatever the records say.
+    pub(crate) fn of_manifests(tiers: &[&dyn Tier]) -> Result<Self> {
+        Ok(Self { are_copied: true, ..Self::of(copied::records_of(tiers)?) })
+    }
+
     fn read_listed(tiers: &[&dyn Tier], listed: &ListedAttempts) -> Result<Self> {
         if listed.records.is_empty() {
-            return Ok(Self { are_copied: true, ..Self::of(copied::records_of(tiers)?) });
+            return Self::of_manifests(tiers);
         }
         let mut all = Self::default();
         let mut left: Vec<u32> = listed.records.iter().copied().collect();

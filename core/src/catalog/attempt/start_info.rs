@@ -9,7 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttemptRecord, Attempts, store_once};
+use super::{AttemptRecord, Attempts, read, store_once};
 use crate::{
     config::job::JobNames,
     error::{Error, Result},
@@ -27,9 +27,12 @@ pub(crate) struct StartInfo {
     /// With other nodes: the newest attempts that the leader knew.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) knew: Vec<AttemptRef>,
-    /// With other nodes: the leader took the parent for the newest checkpoint, and gave up no other one.
+    /// The parent was the newest checkpoint in reach, and nobody has chosen to give up another one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) took_newest: bool,
+    /// The bucket did not answer, so it may have another attempt with this number.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) without_bucket: bool,
 }
 
 impl StartInfo {
@@ -78,7 +81,34 @@ impl StartInfo {
 }
 
 impl Attempts {
+    /// Attempts that have each taken the newest step in reach.
+    #[cfg(test)]
+    pub(crate) fn of_plain_starts(records: Vec<AttemptRecord>, joined: Vec<u32>) -> Self {
+        let info = StartInfo { took_newest: true, ..StartInfo::default() };
+        let starts = records.iter().map(|record| (record.attempt, info.clone())).collect();
+        Self { starts, ..Self::of(records).with_joined(joined) }
+    }
+
     pub(crate) fn start_info(&self, attempt: &AttemptRef) -> Option<&StartInfo> {
         self.starts.get(attempt)
+    }
+
+    /// Whether the first start has taken the run for a new one, because the bucket did not answer.
+    pub(crate) fn began_without_bucket(&self) -> bool {
+        self.starts
+            .first_key_value()
+            .is_some_and(|(first, info)| first.number == 1 && info.without_bucket)
+    }
+
+    /// Whether the bucket has given another start the number of an attempt that began without it.
+    pub(crate) fn contradict(&self, bucket: &dyn Tier) -> Result<bool> {
+        for (own, _) in self.starts.iter().filter(|(_, info)| info.without_bucket) {
+            match read(&[bucket], own.number) {
+                Ok((record, _)) if record.attempt != *own => return Ok(true),
+                Ok(_) | Err(Error::NotFound { .. } | Error::Damaged { .. }) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(false)
     }
 }

@@ -39,7 +39,18 @@ impl BucketLane {
             return Ok(());
         }
         let here: [&dyn Tier; 2] = [&*self.context.disk, &*self.context.ram];
-        attempt::keep_missing(&Attempts::load(&here)?, &here, &*self.tier)?;
+        let attempts = Attempts::load(&here)?;
+        if attempts.contradict(&*self.tier)? {
+            let why = "another start has continued this run in the bucket, which did not answer when this \
+                       job began: start the job again to resume from that one";
+            self.context.event_log.error("fenced", None, why);
+            self.context.lifecycle.fence(false);
+            let error = Error::Fenced { why: why.into() };
+            self.shards.fail_all(Some(&error));
+            self.fail_all(Some(&error));
+            return Err(error);
+        }
+        attempt::keep_missing(&attempts, &here, &*self.tier)?;
         locked(&self.state).has_records = true;
         Ok(())
     }

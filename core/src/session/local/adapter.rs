@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::LocalSession;
 use crate::{
+    catalog::resume,
     catalog::{attempt::AttemptRecord, notes},
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
@@ -15,7 +16,6 @@ use crate::{
         CancelCheck, CloseMode, FilledSlot, RunningAttempt, Session, SlotLease,
         context::SessionContext,
         extension::{Reply, Request},
-        start::StartOptions,
     },
     tier::{
         Tier,
@@ -37,11 +37,11 @@ impl Session for Arc<LocalSession> {
 
     fn begin(
         &self,
-        options: &StartOptions,
+        request: resume::Request,
         quiet: &dyn Fn() -> Result<()>,
         forget: &dyn Fn(),
     ) -> Result<Option<ShardReader>> {
-        LocalSession::begin(self, options, quiet, forget)
+        LocalSession::begin(self, request, quiet, forget)
     }
 
     fn running_attempt(&self) -> Option<Arc<dyn RunningAttempt>> {

@@ -13,10 +13,14 @@ use crate::{
     error::{Error, Result},
     ids::Id,
     session::context::RankStorage,
-    util::notify::locked,
+    util::{
+        lock::{is_held, start_lock_path},
+        notify::locked,
+    },
 };
 
 const FAILED: &str = "failed-";
+const WAITS: &str = "waits-";
 
 fn applies(storage: &RankStorage) -> bool {
     storage.peers.is_none() && storage.config.attempt_id.is_some() && !storage.config.is_lone()
@@ -31,11 +35,13 @@ pub(super) fn recording<T>(storage: &RankStorage, start: impl FnOnce() -> Result
     for name in messages.names(FAILED).unwrap_or_default() {
         let _ = messages.forget(&name);
     }
-    start().inspect_err(|e| {
+    let result = start().inspect_err(|e| {
         let text = format!("{} {:.900}", convert::failure(e).kind, e.chain());
         let record = |id| messages.record(&format!("{FAILED}{}-{id}", storage.start), &text);
         let _ = Id::random().and_then(record); // Else the ranks wait until their deadline.
-    })
+    });
+    let _ = messages.forget(&format!("{WAITS}{}", storage.start));
+    result
 }
 
 /// For another rank: fails with that error.
@@ -55,4 +61,18 @@ pub(super) fn check(storage: &RankStorage) -> Result<()> {
         return Err(Error::Shared { kind, message });
     }
     Ok(())
+}
+
+/// For the leader: lets the ranks wait for as long as its start takes.
+pub(super) fn record_wait(storage: &RankStorage) {
+    if applies(storage) {
+        let _ = messages(storage).record(&format!("{WAITS}{}", storage.start), "yes");
+    }
+}
+
+/// For another rank: whether a live leader has recorded that.
+pub(super) fn leader_waits(storage: &RankStorage) -> bool {
+    applies(storage)
+        && matches!(messages(storage).get(&format!("{WAITS}{}", storage.start)), Ok(Some(_)))
+        && matches!(is_held(&start_lock_path(&storage.config.home(), &storage.start)), Ok(true))
 }

@@ -8,7 +8,7 @@ use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 use super::{
     KnownReplicas, ParentDurability, Started, check_same,
     fetch::{KnownLocations, places_of},
-    identity, locate_shard,
+    locate_shard,
     long_fetch::EarlyFetch,
     other_job,
 };
@@ -108,7 +108,7 @@ pub(super) fn join_elsewhere(
 }
 
 fn check_same_job(storage: &RankStorage, led: &LeaderInfo) -> Result<()> {
-    identity::check_leader(storage, StartInfo::of(&led.bytes).as_ref())?;
+    other_job::check_leader(storage, StartInfo::of(&led.bytes).as_ref())?;
     check_same(storage, &led.record)
 }
 

@@ -14,17 +14,16 @@ use std::{
 };
 
 use super::{
-    KnownReplicas, StartOptions,
-    around::LeaderView,
-    choice::{Choice, choose},
-    without_peers::has_had_peers,
+    KnownReplicas,
+    choice::{Choice, Round, choose},
 };
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts, StartInfo},
         commit::TierListing,
         nodes::marked_on_peers,
-        resume_point::{ResumePoint, ResumeRequest, answering, complete_before, lineage_of},
+        resume::{Checked, Facts, Fallback, OtherNodes, Plan, Refusal, Request, Target},
+        resume_point::{complete_before, lineage_of},
         seal_notes::SealNotes,
         survey::{InBucket, in_bucket, survey},
     },
@@ -61,160 +60,135 @@ pub(super) fn own_record(storage: &RankStorage, decision: u32) -> Option<Attempt
 /// nodes.
 pub(super) fn record_decision(
     storage: &RankStorage,
-    options: &StartOptions,
+    request: Request,
     decision: u32,
-) -> Result<(AttemptRecord, KnownReplicas)> {
-    let (around, choice) = choose(storage, options, decision)?;
-    let Choice {
-        attempts,
-        decided,
-        mut restorable,
-        absent_run,
-        numbers_used,
-        is_deleted,
-        deleted_step,
-        goes_back,
-        takes_newest,
-        identity,
-        conflict,
-        ..
-    } = choice;
-    let rollback = deleted_step.as_ref().and_then(|step| step.rollback(options));
-    let options = &rollback.unwrap_or_else(|| options.fresh_if(is_deleted));
-    let is_only_in_memory = is_only_in_memory(storage, options, &decided);
-    attempts.keep_copied(&around.deciding())?;
-    if conflict.is_none() {
-        keep_records(&attempts, &around.durable_first(), &around.own())?;
-    }
-    let (tiers, replaces) = (around.nearest_first(), options.replaces().is_some());
-    let parent = decided.parent.map(|parent| parent.key());
-    let mut seen = match around.inventory.as_ref().zip(around.remotes.as_ref()) {
-        Some((inventory, [other_rams, _])) => {
-            let rams = [&*storage.ram, other_rams as &dyn Tier];
-            let on_peers = marked_on_peers(&rams)?;
-            // Replicas may have failed for several steps.
-            let mut before = parent.clone().filter(|parent| !on_peers.contains(parent));
-            while let Some(later) = before.take_if(|key| !on_peers.contains(key)) {
-                if on_peers.first().is_some_and(|oldest| *oldest < later) {
-                    before = complete_before(&tiers, &attempts, &later, &mut restorable)?;
-                }
-            }
-            let places =
-                parent.filter(|_| !options.fresh).map(|key| places(storage, inventory, &key));
-            KnownReplicas {
-                fallback: before,
-                holders: inventory.ram_holders(),
-                places: places.transpose()?.unwrap_or_default(),
-                inventory: Some(inventory.clone()),
-                ..KnownReplicas::default()
-            }
-        }
-        None => KnownReplicas::default(),
+) -> Result<Result<(AttemptRecord, KnownReplicas), Refusal>> {
+    let mut choice = match choose(storage, request, decision)? {
+        Ok(choice) => choice,
+        Err(why) => return Ok(Err(why)),
     };
-    let found = decided.clone();
-    let decided = if options.fresh { ResumePoint { parent: None, ..decided } } else { decided };
-    let newest = attempts.newest();
+    choice.plan.warnings.extend(only_in_memory(storage, &choice.plan));
+    choice.facts.attempts.keep_copied(&choice.round.deciding())?;
+    if choice.facts.conflict.is_none() {
+        keep_records(&choice.round, &choice.facts.attempts)?;
+    }
+    let mut seen = known_replicas(&mut choice)?;
+    let record = create_record(&choice, decision)?;
+    let Choice { round, facts, plan, .. } = choice;
+    if let Some(previous) = facts.attempts.newest()
+        && !storage.config.is_bucket_only()
+    {
+        let notes = |attempt| SealNotes::new(&storage.config, attempt);
+        let resumed = record.parent.map(|parent| parent.key());
+        notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
+    }
+    report(&round, &facts, &plan);
+    if let Some(answers) = &round.answers
+        && plan.is_deleted
+    {
+        delete_pointers(&answers.peers, &answers.inventory, &*storage.disk);
+    }
+    if let Some(conflict) = &facts.conflict {
+        let round = round.set_all_aside(conflict)?;
+        keep_records(&round, &round.sources().attempts()?)?;
+        seen.inventory = round.inventory().cloned();
+    }
+    Ok(Ok((record, seen)))
+}
+
+fn known_replicas(Choice { round, facts, plan, .. }: &mut Choice<'_>) -> Result<KnownReplicas> {
+    let Some(answers) = &round.answers else { return Ok(KnownReplicas::default()) };
+    let (storage, inventory, tiers) = (round.storage, &answers.inventory, round.sources().tiers);
+    let on_peers = marked_on_peers(&[&*storage.ram, answers.tiers()[0]])?;
+    // Replicas may have failed for several steps.
+    let mut before = plan.found.key().filter(|parent| !on_peers.contains(parent));
+    while let Some(later) = before.take_if(|key| !on_peers.contains(key)) {
+        if on_peers.first().is_some_and(|oldest| *oldest < later) {
+            before = complete_before(&tiers, &facts.attempts, &later, &mut facts.restorable)?;
+        }
+    }
+    let places = plan.parent().map(|parent| places(storage, inventory, &parent.key()));
+    Ok(KnownReplicas {
+        fallback: before,
+        holders: inventory.ram_holders(),
+        places: places.transpose()?.unwrap_or_default(),
+        inventory: Some(inventory.clone()),
+        ..KnownReplicas::default()
+    })
+}
+
+fn create_record(
+    Choice { round, facts, plan, highest }: &Choice<'_>,
+    decision: u32,
+) -> Result<AttemptRecord> {
+    let (storage, sources, attempts) = (round.storage, round.sources(), &facts.attempts);
+    let (config, bucket) = (&storage.config, sources.bucket());
+    let parent_in_bucket = storage.bucket.as_ref().and(plan.parent()).map(|parent| {
+        let seen =
+            bucket.and_then(|bucket| in_bucket(bucket, &parent.key(), &plan.found.savers).ok());
+        seen.unwrap_or(InBucket::Incomplete)
+    });
     let mut draft = AttemptRecord {
         format: record::FORMAT,
-        required_features: AttemptRecord::features(&storage.config.savers),
-        run_id: newest.map(|r| r.run_id).or(absent_run).map_or_else(Id::random, Ok)?,
-        attempt: AttemptRef {
-            number: newest.map_or(0, |r| r.attempt.number).max(numbers_used) + 1,
-            id: storage.start,
-        },
+        required_features: AttemptRecord::features(&config.savers),
+        run_id: facts.run().0.map_or_else(Id::random, Ok)?,
+        attempt: AttemptRef { number: highest + 1, id: storage.start },
         decision,
-        parent: decided.parent,
-        parent_in_bucket: parent_in_bucket(&around, &decided),
-        rollback: options.rollback || (options.fresh && decided.has_history),
+        parent: plan.parent(),
+        parent_in_bucket,
+        rollback: matches!(plan.target, Target::Rollback(_))
+            || (plan.target == Target::Fresh && facts.has_history()),
         withdraws: None,
-        replaces,
-        savers: storage.config.savers.clone(),
-        replicated: !storage.config.replicated.is_empty(),
-        never_skips: storage.config.never_skips,
+        replaces: matches!(plan.target, Target::Replace(_)),
+        savers: config.savers.clone(),
+        replicated: !config.replicated.is_empty(),
+        never_skips: config.never_skips,
         host: host(),
         pid: std::process::id(),
         created_unix_ms: storage.clock.unix_ms(),
-        passed_over: decided.passed_over,
+        passed_over: plan.skipped.clone(),
         summary: None,
     };
     // Release 0.1 refuses a run that has a summary.
-    let may_have_older = around.inventory.as_ref().is_some_and(|all| all.may_have_older);
     if attempts.is_summary_due()
-        && conflict.is_none()
-        && !may_have_older
+        && facts.conflict.is_none()
+        && round.inventory().is_none_or(|all| !all.may_have_older)
         && !storage.has_older_trainer.load(Ordering::Relaxed)
     {
-        attempts
-            .summarize(&survey(&answering(&tiers, &options.wish, &mut Vec::new())?)?, &mut draft);
+        attempts.summarize(&survey(&sources.tiers)?, &mut draft);
     }
     storage.check_closed()?;
-    let may_stay_in_ram =
-        storage.peers.is_some() && around.bucket.is_none() && !storage.config.is_bucket_only();
-    let mut info = StartInfo { job: identity.job, ..StartInfo::default() };
-    if storage.peers.is_some() {
-        info.knew = attempts.newest_first().take(StartInfo::KNEW_MAX).collect();
-    }
-    // A start without its agent does not see the steps of other nodes either.
-    if storage.peers.is_some() || has_had_peers(storage) {
-        info.took_newest = takes_newest && !goes_back;
-    }
-    let record = match (draft.rollback || goes_back) && may_stay_in_ram {
-        true => create_on_disk(storage, &info, draft)?,
-        false => info.create(&around.deciding(), draft)?,
+    let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
+    let info = StartInfo {
+        job: plan.job.clone(),
+        knew: attempts.newest_first().take(known).collect(),
+        took_newest: plan.takes_newest,
+        without_bucket: storage.bucket.is_some() && bucket.is_none(),
     };
-    let resumed = record.parent.map(|parent| parent.key());
-    if let Some(previous) = newest.filter(|_| !storage.config.is_bucket_only()) {
-        let notes = |attempt| SealNotes::new(&storage.config, attempt);
-        notes(record.attempt).renew(&notes(previous.attempt), resumed.as_ref());
+    let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();
+    match draft.rollback && !plan.takes_newest && may_stay_in_ram {
+        true => create_on_disk(storage, &info, draft),
+        false => info.create(&round.deciding(), draft),
     }
-    if let Some((deleted, resumed)) = deleted_step.zip(resumed) {
-        deleted.report(storage, &resumed);
-    }
-    let step = found.parent.map(|parent| parent.step);
-    let path = storage.config.destination.display();
-    if is_deleted && step.is_some() {
-        let text = format!("{path} was deleted: this job does not resume from what is left in RAM");
-        storage.event_log.warn("deleted", None, text);
-    }
-    if let Some(step) = step.filter(|_| is_only_in_memory) {
-        let text = format!(
-            "{path} did not exist or was empty, but this machine's memory still has the run: it resumes \
-             from step {step}. To start over at step 0, use Checkpointer(..., fresh=True)"
-        );
-        storage.event_log.warn("only_in_memory", Some(step), text);
-    }
-    identity.warning.into_iter().for_each(|text| storage.event_log.warn("other_job", step, text));
-    report_choice(&around, options, &attempts, &found);
-    if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref())
-        && is_deleted
-    {
-        delete_pointers(peers, inventory, &*storage.disk);
-    }
-    if let Some(conflict) = conflict {
-        let around = conflict.enforce(around, &options.wish)?;
-        keep_records(&around.attempts(&options.wish)?, &around.durable_first(), &around.own())?;
-        seen.inventory = around.inventory.clone();
-    }
-    Ok((record, seen))
 }
 
-/// Reports what the user may not expect of a start that is recorded. `found` is what the run had.
-fn report_choice(
-    around: &LeaderView<'_>,
-    options: &StartOptions,
-    attempts: &Attempts,
-    found: &ResumePoint,
-) {
-    let storage = around.storage;
-    if let Err(e) = report_parent(storage, options, &around.deciding(), attempts, found) {
+/// Reports what the user may not expect of a start that is recorded.
+fn report(round: &Round<'_>, facts: &Facts, plan: &Plan) {
+    let storage = round.storage;
+    for (kind, step, text) in &plan.warnings {
+        storage.event_log.warn(kind, *step, text.clone());
+    }
+    if let Err(e) = report_parent(storage, plan, &round.deciding(), &facts.attempts) {
         // The check only gives advice, so its failure must not stop the resume.
         tracing::warn!("could not check whether older steps have NaN or infinity: {}", e.chain());
     }
-    if !options.fresh {
-        report_savers(storage, found);
+    if plan.target != Target::Fresh {
+        report_savers(storage, &plan.found);
     }
-    for why in &found.passed_over {
-        storage.event_log.warn("passed_over", None, format!("the restore skipped {why}"));
+    if !plan.skipped.is_empty() {
+        let text = format!("the restore skipped {}", plan.skipped.join(". It also skipped "));
+        let kind = if facts.conflict.is_some() { "other_history" } else { "passed_over" };
+        storage.event_log.warn(kind, None, text);
     }
 }
 
@@ -248,11 +222,11 @@ fn create_on_disk(
 /// before the rollback, so that checkpoint stays pinned.
 pub(super) fn withdraw(
     storage: &RankStorage,
-    request: &ResumeRequest,
+    fallback: Fallback,
     record: &AttemptRecord,
 ) -> Result<()> {
-    let around = LeaderView::find(storage, request, ANSWER_WITHIN)?;
-    let attempts = around.attempts(request)?;
+    let round = Round::ask(storage, fallback, record.decision, ANSWER_WITHIN)?;
+    let attempts = round.sources().attempts()?;
     let before = attempts.records().iter().rev().find(|r| r.attempt.number < record.attempt.number);
     let number = record.attempt.number + 1;
     let draft = AttemptRecord {
@@ -272,7 +246,7 @@ pub(super) fn withdraw(
     };
     storage.check_closed()?;
     // If this number is taken, another start of the job has begun. Do not end that one for this.
-    let text = match attempt::create_once(&around.deciding(), &draft)? {
+    let text = match attempt::create_once(&round.deciding(), &draft)? {
         true => "is withdrawn because its target checkpoint is gone: the run abandons no step",
         false => "could not be withdrawn because another start came after it",
     };
@@ -286,7 +260,7 @@ pub(super) fn withdraw(
 }
 
 /// Withdraws a rollback whose leader, on this host, died before it could withdraw it.
-pub(super) fn withdraw_dead(storage: &RankStorage, request: &ResumeRequest) -> Result<()> {
+pub(super) fn withdraw_dead(storage: &RankStorage, fallback: Fallback) -> Result<()> {
     let Some(record) = Attempts::load(&[&*storage.disk])?.newest().cloned() else { return Ok(()) };
     let Some(parent) = record.parent.filter(|_| record.rollback && record.host == host()) else {
         return Ok(());
@@ -301,16 +275,9 @@ pub(super) fn withdraw_dead(storage: &RankStorage, request: &ResumeRequest) -> R
         TierListing::of(&***tier, &parent.key()).is_ok_and(|listing| listing.deleted)
     };
     if tiers.into_iter().flatten().any(|tier| is_deleted(&tier)) {
-        withdraw(storage, request, &record)?;
+        withdraw(storage, fallback, &record)?;
     }
     Ok(())
-}
-
-/// How much of the chosen checkpoint the bucket has, if there are both.
-fn parent_in_bucket(around: &LeaderView<'_>, decided: &ResumePoint) -> Option<InBucket> {
-    let key = around.storage.bucket.as_ref().and(decided.parent)?.key();
-    let seen = around.bucket.and_then(|bucket| in_bucket(bucket, &key, &decided.savers).ok());
-    Some(seen.unwrap_or(InBucket::Incomplete))
 }
 
 /// For each rank, where its shard of `key` is, on this node and on others.
@@ -334,43 +301,50 @@ fn places(
 }
 
 /// Copies what other nodes know about the run's attempts to the tiers of this node.
-fn keep_records(attempts: &Attempts, all: &[&dyn Tier], own: &[&dyn Tier]) -> Result<()> {
+fn keep_records(round: &Round<'_>, attempts: &Attempts) -> Result<()> {
+    let (all, own) = (round.sources().durable_first(), round.own());
     if all.len() == own.len() {
         return Ok(());
     }
     for record in attempts.records() {
-        let (_, bytes) = attempt::read(all, record.attempt.number)?;
+        let (_, bytes) = attempt::read(&all, record.attempt.number)?;
         own.iter().try_for_each(|tier| attempt::keep(*tier, record, &bytes))?;
     }
     let joined = attempts.joined().iter();
     joined.copied().try_for_each(|number| attempt::join_number(own[0], number))
 }
 
-/// Whether only this machine's memory has the run, because a person has deleted its directory. With other
-/// nodes an empty directory is normal: every replacement node has one.
-fn is_only_in_memory(storage: &RankStorage, options: &StartOptions, decided: &ResumePoint) -> bool {
-    let Some(parent) = decided.parent.filter(|_| storage.peers.is_none() && !options.fresh) else {
-        return false;
-    };
+/// The warning if only this machine's memory has the run, because a person has deleted its directory. With
+/// other nodes an empty directory is normal: every replacement node has one.
+fn only_in_memory(
+    storage: &RankStorage,
+    plan: &Plan,
+) -> Option<(&'static str, Option<u64>, String)> {
+    let parent = plan.parent()?;
     let is_empty = |tier: &Arc<dyn Tier>| {
         tier.list(ATTEMPTS).is_ok_and(|names| names.is_empty())
             && TierListing::of(&**tier, &parent.key()).is_ok_and(|found| found.manifests.is_empty())
     };
-    is_empty(&storage.disk) && storage.bucket.iter().all(is_empty)
+    let (path, step) = (storage.config.destination.display(), parent.step);
+    let text = format!(
+        "{path} did not exist or was empty, but this machine's memory still has the run: it resumes from \
+         step {step}. To start over at step 0, use Checkpointer(..., fresh=True)"
+    );
+    (storage.peers.is_none() && is_empty(&storage.disk) && storage.bucket.iter().all(is_empty))
+        .then_some(("only_in_memory", Some(step), text))
 }
 
 /// Warns about a start that the user may not want: a fresh start of a run that has checkpoints, or a
 /// resume from a checkpoint with NaN or infinity. The event says how to go back.
 fn report_parent(
     storage: &RankStorage,
-    options: &StartOptions,
+    plan: &Plan,
     tiers: &[&dyn Tier],
     attempts: &Attempts,
-    decided: &ResumePoint,
 ) -> Result<()> {
-    let Some(parent) = decided.parent else { return Ok(()) };
+    let Some(parent) = plan.found.parent else { return Ok(()) };
     let (step, attempt, key) = (parent.step, parent.attempt.number, parent.key());
-    if options.fresh {
+    if plan.target == Target::Fresh {
         let text = format!(
             "the run starts over: step {step} and all older steps stay until `tierkeep gc \
              --abandoned`; to go back, call restore(state, step={step}, attempt={attempt}, \
@@ -404,7 +378,7 @@ fn report_parent(
 
 /// Reports that other ranks save now than those that saved the checkpoint. Sharded tensors are put
 /// together from all shards. Other values come from the nearest rank.
-fn report_savers(storage: &RankStorage, decided: &ResumePoint) {
+fn report_savers(storage: &RankStorage, decided: &Checked) {
     let Some(parent) = decided.parent.filter(|_| decided.savers != storage.config.savers) else {
         return;
     };

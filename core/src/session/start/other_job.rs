@@ -19,7 +19,7 @@ use std::{
 
 use super::waiting::AGAIN;
 use crate::{
-    catalog::attempt,
+    catalog::attempt::{self, StartInfo},
     cluster::{
         Peers,
         inventory::{Inventory, LiveLeader},
@@ -135,4 +135,23 @@ fn refusal(storage: &RankStorage, node: &str) -> String {
          nodes: give this job a path of its own, or stop the other job first",
         storage.config.destination.display()
     )
+}
+
+/// Checks that a rank may follow the leader that has recorded `start`.
+///
+/// # Errors
+/// The leader belongs to another job.
+pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> Result<()> {
+    // A rank that knows the id of its start finds no other leader than its own.
+    let start = start.filter(|_| storage.config.attempt_id.is_none());
+    let Some(other) = start.filter(|start| storage.job.contradict(&start.job)) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "{} is in use by {}, and this rank belongs to {}: give each job a path of its own, and all \
+         ranks of a job the same job= or TIERKEEP_JOB",
+        storage.config.destination.display(),
+        other.job.describe(),
+        storage.job.describe(),
+    )))
 }

@@ -10,16 +10,17 @@
 //!
 //! - A job on one node never waits here, and neither does a job whose newest step is on disk.
 //! - Nothing is copied unless every shard was found. It does not matter which rank finds it.
-//! - A complete step is skipped only with a warning, and only if it is lost or damaged, or if the caller
-//!   accepts an older one. A rank that does not answer is an error.
+//! - A complete step is skipped only with a warning, and only if it is lost or damaged, cannot be
+//!   written, or needs a rank that has not answered in time.
 
 use std::collections::BTreeMap;
 
-use super::{POLL, StartOptions, waiting::LATE_PART};
+use super::{LATE_PART, POLL};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
+        resume::{Fallback, Request, Target},
         survey::InBucket,
     },
     cluster::decisions::{Decisions, local::LocalDecisions},
@@ -70,41 +71,36 @@ pub(super) fn messages(storage: &RankStorage) -> LocalDecisions {
 }
 
 /// For the leader: copies the checkpoint to resume from to disk, if the last attempt ran on several nodes
-/// and left it in their RAM. Adds complete steps that are lost to `skipped`. Returns whether that attempt
-/// ran on several nodes: then the leader must not choose a step that needs its own RAM.
+/// and left it in their RAM. Returns the complete steps that are lost, or `None` if that attempt ran on one
+/// node. Only then may the leader choose a step that needs its own RAM.
 pub(super) fn lead(
     storage: &RankStorage,
-    options: &StartOptions,
+    Request { target, fallback }: Request,
     decision: u32,
     attempts: &Attempts,
-    skipped: &mut Vec<String>,
-) -> Result<bool> {
-    let Some(last) = attempts.newest().filter(|_| storage.peers.is_none()) else {
-        return Ok(false);
-    };
-    let decisions = decisions_of(storage, last);
-    if options.fresh || (options.only_new && options.replaces().is_none()) {
-        return Ok(false); // Nothing is restored.
-    }
+) -> Result<Option<Vec<String>>> {
+    let applies = storage.peers.is_none() && !matches!(target, Target::Fresh | Target::New);
+    let (Some(last), true) = (attempts.newest(), applies) else { return Ok(None) };
+    let (decisions, mut skipped) = (decisions_of(storage, last), Vec::new());
     match decisions.has_several_nodes() {
         Ok(true) => {}
-        Err(e) if !options.wish.accept_older => return Err(e.with_hint(Hint::AcceptOlder)),
-        _ => return Ok(false),
+        Err(e) if fallback < Fallback::AnyStep => return Err(e.with_hint(Hint::AcceptOlder)),
+        _ => return Ok(None),
     }
-    for key in candidates(last, &decisions, options)? {
+    for key in candidates(last, &decisions, target)? {
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
         let round = Round { storage, messages: messages(storage), id: Id::random()?, key };
-        let lost = round.lead(decision, &saved.savers, options.wish.accept_older);
+        let lost = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
         round.clear();
         let why = match lost {
             Ok(None) => break,
             Ok(Some(why)) => why,
-            Err(e) if options.wish.accept_older => e.chain(),
+            Err(e) if fallback > Fallback::Never => e.chain(),
             Err(e) => return Err(e.with_hint(Hint::AcceptOlder)),
         };
         skipped.push(format!("{}: {why}", round.key));
     }
-    Ok(true)
+    Ok(Some(skipped))
 }
 
 /// The checkpoints that the start wants and that RAM may still have, newest first. The list ends with the
@@ -112,19 +108,16 @@ pub(super) fn lead(
 fn candidates(
     last: &AttemptRecord,
     decisions: &Decisions,
-    options: &StartOptions,
+    target: Target,
 ) -> Result<Vec<CheckpointKey>> {
     let in_bucket = matches!(last.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete));
     let parent = last.parent.filter(|_| !in_bucket).map(|parent| (parent.key(), true));
     let own = decisions.complete_in_ram(&last.savers)?.into_iter().rev();
     let own = own.map(|(step, known)| (CheckpointKey::new(Step(step), &last.attempt), known));
-    let is_wanted = |key: &CheckpointKey| match options.replaces() {
-        Some(step) => key.step < step,
-        None if options.rollback => {
-            options.wish.step.is_none_or(|step| step == key.step)
-                && options.wish.attempt.is_none_or(|number| number == key.attempt.number)
-        }
-        None => true,
+    let is_wanted = |key: &CheckpointKey| match target {
+        Target::Replace(step) => key.step.0 < step,
+        Target::Rollback(named) => named.matches(key),
+        _ => true,
     };
     let mut keys = Vec::new();
     for (key, was_known) in own.chain(parent).filter(|(key, _)| is_wanted(key)) {

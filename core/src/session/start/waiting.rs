@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use super::{LATE_PART, failure};
 use crate::{
+    catalog::resume::Waited,
     cluster::{ANSWER_WITHIN, notice::Notice},
-    error::{Error, Result},
+    error::Result,
     persist::shards::absent::REPORT_AFTER,
     session::context::RankStorage,
     util::clock::Deadline,
@@ -13,10 +15,6 @@ use crate::{
 
 /// Pause before agents are asked again that are alive but did not answer.
 pub(super) const AGAIN: Duration = Duration::from_millis(250);
-
-/// Nodes on which nothing durable depends get this part of `attempt_wait`: 10 s of the default 120 s. An
-/// agent that restarts is back by then.
-pub(super) const LATE_PART: u32 = 12;
 
 /// How long a node may take at first to say what it has. Most often the others prove that a slower one is
 /// not needed. If they do not, it is asked again and gets more time.
@@ -38,62 +36,57 @@ pub(super) struct ResumeWait<'a> {
 impl<'a> ResumeWait<'a> {
     pub(super) fn new(storage: &'a RankStorage) -> Self {
         let (clock, wait) = (&*storage.clock, storage.config.attempt_wait);
+        let begun = clock.monotonic();
         Self {
             storage,
-            begun: clock.monotonic(),
+            begun,
             deadline: Deadline::after(clock, wait),
             late: Deadline::after(clock, wait / LATE_PART),
             within: FIRST_ANSWER_WITHIN,
-            round_begun: clock.monotonic(),
+            round_begun: begun,
             is_announced: false,
             is_reported: false,
         }
     }
 
-    /// Whether the short wait is over.
-    pub(super) fn is_late(&self) -> bool {
-        self.late.left(&*self.storage.clock).is_none()
+    pub(super) fn waited(&self) -> Waited {
+        match [self.late, self.deadline].map(|end| end.left(&*self.storage.clock)) {
+            [_, None] => Waited::Long,
+            [None, _] => Waited::Short,
+            _ => Waited::None,
+        }
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.deadline.left(&*self.storage.clock).is_none()
-    }
-
-    /// Pauses before all agents are asked again, each time for longer.
+    /// Pauses before the next round, each time for longer. Reports a long wait to the other ranks, so that
+    /// they wait as long.
     ///
     /// # Errors
     /// The handle was closed.
-    pub(super) fn pause(&mut self) -> Result<()> {
-        let clock = &*self.storage.clock;
-        if clock.monotonic() >= self.round_begun + self.within {
+    pub(super) fn pause(&mut self, until: Waited, who: &str) -> Result<()> {
+        let (storage, clock) = (self.storage, &*self.storage.clock);
+        let [waited, round] =
+            [self.begun, self.round_begun].map(|since| clock.monotonic().saturating_sub(since));
+        let end = if until == Waited::Long { self.deadline } else { self.late };
+        let left = end.left(clock).unwrap_or_default();
+        let text = format!("the restore waits for an answer from {who}");
+        if self.round_begun == self.begun {
+            storage.event_log.info("waiting", None, text.clone());
+        }
+        if until == Waited::Long {
+            failure::record_wait(storage);
+            if !std::mem::replace(&mut self.is_announced, true) {
+                notify_ranks(storage, Notice::Waiting { left: left + round });
+            }
+            if waited >= REPORT_AFTER && !std::mem::replace(&mut self.is_reported, true) {
+                storage.event_log.warn("waiting", None, text);
+            }
+        }
+        if round >= self.within {
             self.within = ANSWER_WITHIN.min(2 * self.within);
         }
-        let waited = clock.monotonic().saturating_sub(self.begun);
-        let left = self.deadline.left(clock).unwrap_or_default();
         clock.pause(AGAIN.max((waited / 8).min(left)));
         self.round_begun = clock.monotonic();
-        self.storage.check_closed()
-    }
-
-    /// The same in a wait that may last until the deadline. Reports it, also to the other ranks, so that they
-    /// wait as long.
-    pub(super) fn pause_for(&mut self, who: &str) -> Result<()> {
-        let storage = self.storage;
-        if !std::mem::replace(&mut self.is_announced, true) {
-            let left = self.deadline.left(&*storage.clock).unwrap_or_default();
-            notify_ranks(storage, Notice::Waiting { left });
-        }
-        if !self.is_reported && storage.clock.monotonic() >= self.begun + REPORT_AFTER {
-            self.is_reported = true;
-            let text = format!("the restore waits for an answer from {who}");
-            storage.event_log.warn("waiting", None, text);
-        }
-        self.pause()
-    }
-
-    /// The error after the deadline.
-    pub(super) fn timed_out(&self, who: String) -> Error {
-        self.deadline.passed("an answer from every node that may hold a newer checkpoint", who)
+        storage.check_closed()
     }
 }
 

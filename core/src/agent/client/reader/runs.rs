@@ -21,12 +21,12 @@ use crate::{
     catalog::{attempt::Attempts, nodes::names, pointer::Pointer},
     cluster::{
         Peers, RunLocation,
+        answers::NodeAnswers,
         inventory::{Inventory, PeersTier},
     },
     config,
     error::{Error, ErrorKind, Result},
     restore::cluster::unavailable,
-    session::start::preview::Preview,
     tier::TierKind,
     util::clock::{Clock, SystemClock},
 };
@@ -132,8 +132,8 @@ impl Access {
         if attempts.is_empty() && inventory.newest_attempt().is_none() {
             return Err(Error::NotFound { what: format!("run {path} (no node has it)") });
         }
-        let preview = Preview::new(peers.clone(), (inventory.clone(), silent), None)?;
-        if let Some(nodes) = preview.unreachable_job()?.filter(|_| !force) {
+        let answers = NodeAnswers::new(peers.clone(), (inventory.clone(), silent), &[])?;
+        if let Some(nodes) = answers.unreachable_job()?.filter(|_| !force) {
             let message = format!(
                 "a job may still use {path}, because there is no answer from {}, where it last \
                  ran: try again later, or pass --force if the job has ended",
@@ -141,7 +141,7 @@ impl Access {
             );
             return Err(Error::Shared { kind: ErrorKind::Fenced, message });
         }
-        let absent = preview.absent()?;
+        let absent = answers.absent()?;
         let removal = Removal { attempts, unix_ms: SystemClock.unix_ms() };
         let query = Query::Remove { removal, is_late: false };
         // All nodes get it, because any of them may be asked to store a copy.

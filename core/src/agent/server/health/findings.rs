@@ -20,8 +20,8 @@ use super::{
     survival::Exposure,
 };
 use crate::{
-    catalog::pointer::Pointer, cluster::RunLocation, format::paths::ranks,
-    util::failed_saves::Stage,
+    catalog::pointer::Pointer, catalog::resume::Refusal, cluster::RunLocation,
+    format::paths::ranks, util::failed_saves::Stage,
 };
 
 const MINUTE_MS: u64 = 60_000;
@@ -85,7 +85,7 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
     };
     let nodes = list(&pointer.nodes);
     let otherwise = match older {
-        Some(older) => format!("resume from step {} with accept_older=True", older.step),
+        Some(older) => fall_back(older.step),
         None => {
             "restore a backup, start over with fresh=True, or run `tierkeep rm --force RUN`".into()
         }
@@ -104,9 +104,20 @@ pub(super) fn needs_lost_nodes(pointer: &Pointer, older: Option<Survivor>) -> Op
 /// For a run whose lost nodes may have newer steps than the others know of.
 pub(super) fn start_waits(run: &RunHealth) -> Option<Finding> {
     let (nodes, step) = (list(&run.lost_nodes), run.survives.process?.step);
-    let text = format!("a restart waits for {nodes}, which may have newer steps, and then fails");
-    let advice = format!("bring {nodes} back, or resume from step {step} with accept_older=True");
+    let text = format!("a restart waits for {nodes}, which may have newer steps");
+    let advice = format!("bring {nodes} back, or {}", fall_back(step));
     finding(Warning, "unrestorable", text, advice)
+}
+
+pub(super) fn start_fails(location: &RunLocation, why: Refusal) -> Option<Finding> {
+    let error = why.into_error(&location.destination.display().to_string(), Default::default());
+    finding(Critical, "unrestorable", "a restart would fail".into(), error.chain())
+}
+
+fn fall_back(step: u64) -> String {
+    format!(
+        "start the job to resume from step {step} (a step far behind needs TIERKEEP_ACCEPT_OLDER=1)"
+    )
 }
 
 pub(super) fn of_certificates(expiry: &BTreeMap<String, u64>, now: u64) -> Option<Finding> {
@@ -200,7 +211,7 @@ impl Situation<'_> {
             None => return None,
         };
         let otherwise = match (self.newest(), &self.run.bucket) {
-            (Some(step), _) => format!("resume from step {step} with accept_older=True"),
+            (Some(step), _) => fall_back(step),
             (None, Some(url)) => format!("look for a checkpoint in {url} with `tierkeep ls`"),
             (None, None) => {
                 "restore a backup, start over with fresh=True, or run `tierkeep rm RUN`".into()

@@ -10,7 +10,8 @@ use crate::{
     cluster::{
         Peers, RunLocation,
         inventory::{
-            DELETED, LiveLeader, NO_TRAINER, check_reply, deleted_after_name, ranks_of, tier_report,
+            DELETED, LiveLeader, NO_TRAINER, TRAINER, check_reply, deleted_after_name, ranks_of,
+            tier_report,
         },
         key_of,
         relay::{RELAYED_MAX, may_relay},
@@ -33,6 +34,7 @@ impl PeerService {
         let deleted = deleted_after(&self.ram_dir(location), &self.home(location));
         signs.extend(deleted.as_deref().map(deleted_after_name));
         signs.extend((!self.may_have_trainer(location)).then(|| NO_TRAINER.into()));
+        signs.extend((!self.live_ranks_of(location).is_empty()).then(|| TRAINER.into()));
         let mut tiers = Vec::new();
         for kind in [TierKind::Ram, TierKind::Disk] {
             let Some(tier) = self.tier_of(location, kind) else { continue };

@@ -18,16 +18,17 @@ use std::{
 use crate::{
     agent::server::peers::PeerService,
     catalog::{
-        attempt::{self, Attempts},
+        attempt,
         commit::TierListing,
         copies::copies,
-        resume_point::{ResumeRequest, decide},
+        resume::{Fallback, preview},
         survey::CheckpointListing,
     },
     cluster::{
         Peers, RunLocation,
+        answers::NodeAnswers,
         fetch::fetch,
-        inventory::{Inventory, PeersTier},
+        inventory::Inventory,
         remote_tier::{PeerTier, list_all},
         replica::OfferResult,
     },
@@ -139,19 +140,19 @@ impl PeerService {
         let ram = MemoryTier::open(&dir, budget)?;
         let disk = DiskTier::reader(&self.home(&peers.location));
         let own: [&dyn Tier; 2] = [&ram, &disk];
-        let (inventory, _) = Inventory::of_others(peers);
-        let others = PeersTier::both(&inventory);
-        let far = others.iter().map(|tier| tier as &dyn Tier);
-        let tiers: Vec<&dyn Tier> = own.into_iter().chain(far).collect();
-        let attempts = Attempts::load(&tiers)?;
-        let parent = decide(&tiers, &disk, &attempts, &ResumeRequest::default())?.parent;
+        let answers = NodeAnswers::new(peers.clone(), Inventory::of_others(peers), &own)?;
+        let (mut sources, inventory) = (answers.sources(), answers.inventory.clone());
+        sources.tiers.splice(0..0, own);
+        sources.own = own.into();
+        let (facts, plan) = preview(&sources, sources.attempts()?, Fallback::AnyStep)?;
+        let (parent, attempts) = (plan.ok().and_then(|plan| plan.parent()), facts.attempts);
         let (Some(parent), Some(newest)) = (parent, attempts.newest()) else {
             return Ok((None, silent));
         };
         let run_id = newest.run_id;
         Origin::name(&dir, &peers.location.destination)?;
         for record in attempts.records() {
-            let (_, bytes) = attempt::read(&tiers, record.attempt.number)?;
+            let (_, bytes) = attempt::read(&sources.tiers, record.attempt.number)?;
             attempt::keep(&ram, record, &bytes)?;
         }
         let joined = attempts.joined().iter();

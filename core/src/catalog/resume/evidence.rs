@@ -6,18 +6,18 @@
 
 use std::collections::BTreeSet;
 
-use super::around::ResumeTiers;
+use super::sources::Sources;
 use crate::{
     catalog::{
-        attempt::Attempts,
-        nodes::{marked_on_disks, marked_on_peers},
+        attempt::{Attempts, has_records},
+        disk_replicas::DISK_REPLICAS,
+        nodes::{ROSTER, marked_on_disks, marked_on_peers},
         pointer::Pointer,
-        resume_point::ResumeRequest,
         survey::{CheckpointListing, lost_payloads, survey},
     },
     error::Result,
-    format::paths::{ATTEMPTS, COMPLETE_MARK, CheckpointKey},
-    tier::find_record,
+    format::paths::{COMPLETE_MARK, CheckpointKey},
+    tier::{TierKind, find_record},
 };
 
 /// See the module's documentation.
@@ -41,13 +41,16 @@ pub(super) struct Evidence {
     pub(super) on_lost_drive: Vec<CheckpointKey>,
     /// Some disk has attempt records, so the run was not deleted.
     pub(super) has_records_on_disk: bool,
+    pub(super) has_seal_on_disk: bool,
 }
 
 impl Evidence {
     /// # Errors
     /// A tier did not answer.
-    pub(super) fn gather(around: &ResumeTiers<'_>, request: &ResumeRequest) -> Result<Self> {
-        let ([rams, disks], nodes) = (around.on_nodes(request)?, &around.nodes);
+    pub(super) fn gather(sources: &Sources<'_>) -> Result<Self> {
+        let [rams, disks] = [TierKind::Ram, TierKind::Disk].map(|kind| sources.on_nodes(kind));
+        let alone = Default::default();
+        let nodes = sources.others.map_or(&alone, |others| others.liveness());
         let mut all = Self::default();
         for found in survey(&[&disks[..], &rams[..]].concat())? {
             if found.deleted() {
@@ -57,13 +60,14 @@ impl Evidence {
             if found.listings[..disks.len()].iter().any(|listing| !listing.manifests.is_empty()) {
                 all.begun_on_disks.insert(found.key.clone());
             }
+            all.has_seal_on_disk |= found.listings[..disks.len()].iter().any(|at| at.sealed);
             // Without agents, only the mark of a node-local disk shows that other nodes have shards.
             let mark = || {
                 disks.first().map_or(Ok(None), |d| find_record(*d, &found.key.file(COMPLETE_MARK)))
             };
             if found.sealed()
                 && has_shards(&found)
-                && (around.remotes.is_some() || mark()?.is_some())
+                && (sources.others.is_some() || mark()?.is_some())
             {
                 all.sealed.insert(found.key.clone());
             }
@@ -96,16 +100,27 @@ impl Evidence {
                     || !pointer.nodes.iter().all(answers)
             }
         });
-        if around.remotes.is_some() {
+        if sources.others.is_some() {
             all.sealed.extend(marked_on_disks(&disks)?);
             all.on_peers = marked_on_peers(&rams)?;
             all.has_roster_in_ram =
                 nodes.roster.as_ref().map_or(Ok(false), |r| r.is_in_any(&rams))?;
         }
         for disk in disks {
-            all.has_records_on_disk |= !disk.list(ATTEMPTS)?.is_empty();
+            all.has_records_on_disk |= has_records(disk)?;
         }
         Ok(all)
+    }
+
+    /// Whether an agent that gossips has written to the run's folder.
+    pub(super) fn has_node_files(sources: &Sources<'_>) -> bool {
+        let exists = |name| sources.dirs.as_ref().is_some_and(|(_, home)| home.join(name).exists());
+        exists(ROSTER) || exists(DISK_REPLICAS)
+    }
+
+    /// Whether the nodes have a shard of `key` for each of its ranks.
+    pub(super) fn has_all(&self, attempts: &Attempts, key: &CheckpointKey) -> bool {
+        self.lacking(attempts, key).is_some_and(|lacking| lacking.is_empty())
     }
 
     pub(super) fn listing(&self, key: &CheckpointKey) -> Option<&CheckpointListing> {

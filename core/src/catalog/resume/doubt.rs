@@ -1,32 +1,27 @@
-//! Whether the leader may start from the newest checkpoint that the tiers and nodes that answer can restore.
+//! Whether nodes that do not answer may have a newer complete checkpoint than the others can restore.
 //!
-//! The first save of a start abandons all newer checkpoints. So there is one rule: **a start that may leave a
-//! complete checkpoint behind waits for the missing nodes, and then fails.** It may do so if
-//!
-//! - there is evidence of a newer checkpoint (`evidence`), or
-//! - so many nodes are missing that the others would not have that evidence.
+//! The doubt is serious if there is evidence of such a checkpoint (`evidence`), or if so many nodes are
+//! missing that the others would not have that evidence. `rules` decides what follows.
 //!
 //! # Invariants
 //!
-//! - Such a start resumes from an older checkpoint only with `accept_older`, and begins at step 0 only with
-//!   `fresh`.
-//! - Any other node that does not answer costs a short wait and one warning, and no wait if a node of the
-//!   last attempt shows that no newer step was saved. A lost node whose replicas are there costs no wait.
+//! - Any other node that does not answer is a minor doubt, and worth no wait if a node of the last attempt
+//!   shows that no newer step was saved. A lost node whose replicas are there is no doubt.
 //! - A step that was only in RAM is not missed if all nodes answer and an older one is left: that is what a
 //!   power cut costs.
 
 use super::{
-    around::{NodeLiveness, names},
     evidence::{Evidence, has_shards},
+    sources::NodeLiveness,
 };
 use crate::{
     catalog::{
         attempt::Attempts,
-        nodes::Roster,
+        last_start::LastStart,
+        nodes::{Roster, names},
         pointer::Pointer,
         survey::{CheckpointListing, InBucket},
     },
-    error::{Error, Hint},
     format::paths::{CheckpointKey, ranks},
 };
 
@@ -42,54 +37,26 @@ pub(super) enum Doubt {
 }
 
 /// A complete checkpoint may be left behind.
-pub(super) struct Risk {
+#[derive(Debug, Default)]
+pub(crate) struct Risk {
     /// For messages: the missing nodes, or why no wait helps.
-    pub(super) who: String,
+    pub(crate) who: String,
     /// Whether the shards may appear if the start waits.
-    pub(super) may_appear: bool,
+    pub(crate) may_appear: bool,
     /// The checkpoint at stake, if it is known.
-    pub(super) key: Option<CheckpointKey>,
-    /// The newest checkpoint that can be restored now.
-    pub(super) older: Option<CheckpointKey>,
+    pub(crate) key: Option<CheckpointKey>,
+    /// The newest one at stake that had reached the disks.
+    pub(super) durable: Option<CheckpointKey>,
+    /// The run may have gone on for any time, without a trace on the nodes that answer.
+    pub(super) is_unbounded: bool,
 }
 
 impl Risk {
-    /// For a start without agents, if `nodes` may have a newer checkpoint.
-    pub(super) fn of_unasked(nodes: &str, older: Option<CheckpointKey>) -> Self {
-        Self { who: not_asked(nodes), may_appear: false, key: None, older }
+    pub(crate) fn reason(&self) -> String {
+        format!("{}{}", if self.may_appear { "there is no answer from " } else { "" }, self.who)
     }
 
-    /// Makes an error of the risk and of what the user can do.
-    pub(super) fn advise(&self, error: impl FnOnce(String) -> Error) -> Error {
-        let again = if self.may_appear { ". Start the job again when they are back" } else { "" };
-        let who = format!("{}{again}", self.who);
-        match (&self.older, &self.key) {
-            (Some(older), _) => error(format!(
-                "{who}. The newest checkpoint that can be restored now is {older}, and a resume \
-                 from it abandons {}",
-                self.at_stake()
-            ))
-            .with_hint(Hint::AcceptOlder),
-            (None, Some(key)) => error(format!(
-                "{who}. No older checkpoint can be restored either, so accept_older=True does not \
-                 help. If {} is lost for good, start over at step 0 with fresh=True",
-                key.step
-            )),
-            (None, None) => error(format!(
-                "{who}. The nodes that answer have no checkpoint, so accept_older=True does not \
-                 help. If the others have none either, or are lost for good, start at step 0 with \
-                 fresh=True"
-            )),
-        }
-    }
-
-    /// For the warning of a start that takes the risk.
-    pub(super) fn accepted(&self, older: &CheckpointKey) -> String {
-        let (at_stake, who) = (self.at_stake(), &self.who);
-        format!("{at_stake} and goes back to {older}, because accept_older is set. Missing: {who}")
-    }
-
-    fn at_stake(&self) -> String {
+    pub(super) fn at_stake(&self) -> String {
         self.key.as_ref().map_or("any newer step on those nodes".into(), |key| key.step.to_string())
     }
 }
@@ -108,8 +75,41 @@ impl Situation<'_> {
     pub(super) fn doubt(&self) -> Option<Doubt> {
         let complete = self.complete_ahead().into_iter().filter_map(|key| self.risk_of(&key));
         let pointed = self.evidence.pointers.iter().filter_map(|pointer| self.risk_at(pointer));
-        let newest = pointed.chain(complete).max_by_key(|risk| risk.key.clone());
-        newest.map(Doubt::Serious).or_else(|| self.doubt_of_nodes())
+        let risks: Vec<Risk> = pointed.chain(complete).collect();
+        let durable = risks.iter().filter_map(|risk| risk.durable.clone()).max();
+        let newest = risks.into_iter().max_by_key(|risk| risk.key.clone());
+        newest
+            .map(|risk| Doubt::Serious(Risk { durable, ..risk }))
+            .or_else(|| self.doubt_of_nodes())
+    }
+
+    /// The doubt about a start that cannot ask other nodes.
+    pub(super) fn doubt_without_agent(
+        &self,
+        last: &LastStart,
+        misses_agent: bool,
+    ) -> Option<Doubt> {
+        let (nodes, is_unbounded) = match last {
+            LastStart::WithoutPeers => return None,
+            LastStart::Elsewhere { number, host } => {
+                (format!("the nodes of attempt {number} (its leader ran on {host})"), true)
+            }
+            LastStart::Here { had_replicas: true } if misses_agent || self.chosen.is_none() => {
+                ("the nodes with the replicas of the last start".into(), false)
+            }
+            LastStart::Here { .. } => {
+                let why = "the other nodes, which may have a newer step: the job last ran with \
+                           connected agents, and now has none";
+                return Some(Doubt::Minor { why: why.into(), waits: false });
+            }
+        };
+        let durable = self.parent_on_nodes().filter(|key| self.is_ahead(key));
+        Some(Doubt::Serious(Risk {
+            who: not_asked(&nodes),
+            durable,
+            is_unbounded,
+            ..Risk::default()
+        }))
     }
 
     /// The doubt about a start that says itself which checkpoints it leaves behind.
@@ -146,12 +146,16 @@ impl Situation<'_> {
                 unheard > nodes.answering.len()
             }
         };
-        // If most live nodes are out of reach, the fault is here, and the run may have gone on there.
-        let is_cut_off = nodes.silent.len() > nodes.answering.len();
         let who = nodes.who();
-        if is_blind || is_cut_off || nodes.is_unsettled {
-            let older = chosen.cloned();
-            return Some(Doubt::Serious(Risk { who, may_appear: true, key: None, older }));
+        if is_blind || nodes.is_cut_off() {
+            let is_unbounded =
+                nodes.is_cut_off() || roster.is_none() || !evidence.has_records_on_disk;
+            return Some(Doubt::Serious(Risk {
+                who,
+                may_appear: true,
+                is_unbounded,
+                ..Risk::default()
+            }));
         }
         // The nodes with the run's pointers may be lost too.
         let may_be_on_lost =
@@ -215,8 +219,7 @@ impl Situation<'_> {
             return false;
         };
         let is_on_nodes = |chosen: &CheckpointKey| {
-            let lacking = || evidence.lacking(attempts, chosen);
-            chosen.attempt == key.attempt && lacking().is_some_and(|lacking| lacking.is_empty())
+            chosen.attempt == key.attempt && evidence.has_all(attempts, chosen)
         };
         let has_replicas = evidence.has_roster_in_ram && roster.may_lose(nodes.missing.len());
         let lacks_leader = || {
@@ -293,10 +296,12 @@ impl Situation<'_> {
                 names(&pointer.nodes)
             );
             // Its disk replicas may be on a node that is late.
-            return Some(self.risk(&key, why, self.nodes.may_grow()));
+            return Some(self.risk(&key, why, self.nodes.is_incomplete()));
         }
         let mut risk = self.needs(&key, &away);
         if pointer.is_in_ram {
+            risk.is_unbounded |=
+                self.chosen.is_none() && key.attempt.number > 1 && attempts.newest().is_none();
             (risk.who, risk.key) =
                 (format!("{} (where the run had steps in RAM)", names(&away)), None);
         }
@@ -318,7 +323,14 @@ impl Situation<'_> {
     }
 
     fn risk(&self, key: &CheckpointKey, who: String, may_appear: bool) -> Risk {
-        Risk { who, may_appear, key: Some(key.clone()), older: self.chosen.cloned() }
+        let points_to = |pointer: &Pointer| !pointer.is_in_ram && pointer.checkpoint.key() == *key;
+        // A start writes the step that it resumes from to disk at once.
+        let is_durable = self.evidence.sealed.contains(key)
+            || (self.evidence.begun_on_disks.contains(key) && self.may_hide_mark(key))
+            || self.evidence.pointers.iter().any(points_to)
+            || self.parent_on_nodes().as_ref() == Some(key);
+        let (durable, is_unbounded) = (is_durable.then(|| key.clone()), self.nodes.is_cut_off());
+        Risk { who, may_appear, key: Some(key.clone()), durable, is_unbounded }
     }
 
     /// Whether the start would resume from `key` if it were restorable.

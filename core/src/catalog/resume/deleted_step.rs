@@ -7,18 +7,22 @@
 //!   older one. In any other case it resumes as usual, with a warning.
 //! - It goes back by a rollback, so that later starts and other nodes need no note.
 
-use super::{StartOptions, around::LeaderView, rescue::decisions_of};
+use std::path::PathBuf;
+
+use super::{
+    request::{Named, Target},
+    sources::Sources,
+};
 use crate::{
     catalog::{
         attempt::Attempts,
-        resume_point::{ResumeRequest, answering, decide, lineage_of},
+        resume_point::{decide, lineage_of},
         seal_notes::{Absence, SealNotes},
         survey::{CheckpointListing, survey},
     },
     error::{ErrorKind, Result},
     format::paths::{ATTEMPTS, CheckpointKey},
-    session::context::RankStorage,
-    tier::{Tier, TierKind},
+    tier::TierKind,
 };
 
 /// The newest step that was sealed on this node's disk, and that is now only elsewhere.
@@ -28,38 +32,36 @@ pub(super) struct DeletedStep {
     older: Option<CheckpointKey>,
     /// Why the start does not go back to `older`.
     doubt: Option<&'static str>,
-}
-
-fn request_for(key: &CheckpointKey) -> ResumeRequest {
-    ResumeRequest { step: Some(key.step), attempt: Some(key.attempt.number), accept_older: false }
+    home: PathBuf,
 }
 
 impl DeletedStep {
     /// # Errors
     /// A tier did not answer.
     pub(super) fn find(
-        around: &LeaderView<'_>,
-        options: &StartOptions,
+        sources: &Sources<'_>,
         attempts: &Attempts,
+        target: Target,
     ) -> Result<Option<Self>> {
-        let storage = around.storage;
-        let Some(last) = attempts.newest().filter(|_| !options.fresh && !options.rollback) else {
+        let abandons = matches!(target, Target::Fresh | Target::Rollback(_));
+        let (Some(last), Some((ram_dir, home)), false) =
+            (attempts.newest(), sources.dirs.clone(), abandons)
+        else {
             return Ok(None);
         };
-        let notes = SealNotes::new(&storage.config, last.attempt);
+        let notes = SealNotes::at(ram_dir, home.clone(), last.attempt);
         let is_recent = |key: &CheckpointKey| last.parent.is_none_or(|parent| parent.key() <= *key);
         let Some(key) = notes.keys().pop_last().filter(is_recent) else { return Ok(None) };
         let Some(absence) = notes.absence(&key) else { return Ok(None) };
-        if storage.disk.list(ATTEMPTS)?.is_empty() {
-            return Ok(None); // The whole run is gone from this disk: see `deleted`.
+        if sources.home.list(ATTEMPTS)?.is_empty() {
+            return Ok(None); // The whole run is gone from this disk.
         }
-        let mut silent = around.skipped.clone();
-        let tiers = answering(&around.nearest_first(), &options.wish, &mut silent)?;
-        let mut found = survey(&tiers)?;
-        let lineage = lineage_of(&tiers, &found, attempts)?;
+        let tiers = &sources.tiers;
+        let mut found = survey(tiers)?;
+        let lineage = lineage_of(tiers, &found, attempts)?;
         found.retain(|found| lineage.contains(&found.key) && !found.deleted());
-        // `around.remotes` are the RAM and the disks of other nodes, both of the kind `Peer`.
-        let other_disks = around.remotes.as_ref().map(|[_, disks]| disks.address());
+        // The RAM and the disks of other nodes are both of the kind `Peer`.
+        let other_disks = sources.others.map(|others| others.tiers()[1].address());
         let kinds = Vec::from_iter(tiers.iter().map(|tier| {
             if Some(tier.address()) == other_disks { TierKind::Disk } else { tier.kind() }
         }));
@@ -72,10 +74,10 @@ impl DeletedStep {
             return Ok(None);
         }
         let restorable = |found: &CheckpointListing| match decide(
-            &tiers,
-            &*storage.disk,
+            tiers,
+            sources.home,
             attempts,
-            &request_for(&found.key),
+            &Named::of(&found.key).request(),
         ) {
             Ok(_) => Some(Ok(found.key.clone())),
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => None,
@@ -86,47 +88,42 @@ impl DeletedStep {
         let older = left.rev().find_map(restorable).transpose()?;
         // Nodes that only share a folder do not see each other's shards in RAM.
         let has_newer = newer.iter().find_map(restorable).transpose()?.is_some()
-            || (!newer.is_empty() && decisions_of(storage, last).has_several_nodes()?);
-        let is_requested = |older: &CheckpointKey| {
-            !options.only_new
-                && options.wish.step.is_none_or(|step| step == older.step)
-                && options.wish.attempt.is_none_or(|number| number == older.attempt.number)
-        };
+            || (!newer.is_empty()
+                && sources.starter.map_or(Ok(false), |it| it.has_several_nodes(last))?);
+        let is_node_away = sources.others.is_some_and(|others| others.liveness().is_incomplete());
         let doubts = [
             (absence == Absence::Unknown, "the folder may have been replaced by an older copy"),
             (has_newer, "a newer step was saved after it"),
             (own.iter().any(|own| is_in(own, TierKind::Object)), "the bucket still has it"),
             (own.iter().any(|own| is_in(own, TierKind::Disk)), "other nodes still have it on disk"),
-            (around.nodes.may_grow() || !silent.is_empty(), "a node or a tier does not answer"),
+            (is_node_away || !sources.silent.is_empty(), "a node or a tier does not answer"),
             (
                 older.is_none()
                     || !before.iter().any(|it| it.sealed() && is_in(it, TierKind::Disk)),
                 "no older step is left on disk",
             ),
-            (!older.as_ref().is_some_and(is_requested), "the job has asked for this step"),
+            (
+                !older.as_ref().is_some_and(|key| target.accepts(key)),
+                "the job has asked for this step",
+            ),
         ];
         let doubt = doubts.into_iter().find_map(|(applies, why)| applies.then_some(why));
-        Ok(Some(Self { key, older, doubt }))
+        Ok(Some(Self { key, older, doubt, home }))
     }
 
-    /// The options of the start, if it goes back.
-    pub(super) fn rollback(&self, options: &StartOptions) -> Option<StartOptions> {
-        let older = self.older.as_ref().filter(|_| self.doubt.is_none())?;
-        let request =
-            ResumeRequest { accept_older: options.wish.accept_older, ..request_for(older) };
-        Some(StartOptions { wish: request, rollback: true, ..StartOptions::default() })
+    pub(super) fn goes_back_to(&self) -> Option<&CheckpointKey> {
+        self.older.as_ref().filter(|_| self.doubt.is_none())
     }
 
-    /// Logs what the start, which resumes from `parent`, has done about the step.
-    pub(super) fn report(&self, storage: &RankStorage, parent: &CheckpointKey) {
-        let (step, resumed, home) = (self.key.step, parent.step, storage.config.home());
-        let path = home.display();
-        let text = match self.doubt {
+    /// What a start that resumes from `parent` has done about the step.
+    pub(super) fn warning(&self, parent: &CheckpointKey) -> Option<String> {
+        let (step, resumed, path) = (self.key.step, parent.step, self.home.display());
+        Some(match self.doubt {
             None => format!(
                 "{step} was deleted from {path}, so the run resumes from {resumed} and abandons the \
                  copy of {step} in memory"
             ),
-            Some(_) if *parent < self.key => return,
+            Some(_) if *parent < self.key => return None,
             Some(why) => {
                 let way_back = match &self.older {
                     Some(older) => format!(
@@ -140,7 +137,6 @@ impl DeletedStep {
                      {way_back}"
                 )
             }
-        };
-        storage.event_log.warn("deleted_step", Some(step.0), text);
+        })
     }
 }

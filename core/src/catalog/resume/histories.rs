@@ -1,9 +1,9 @@
-//! What the leader does if the nodes have several histories under the run's path (`catalog::history`).
+//! Finds the histories under a run's path (`catalog::history`), and chooses one.
 //!
 //! # Invariants
 //!
-//! - If more than one history has a complete checkpoint, the start fails and names them. Only a rollback to a
-//!   step of one of them, or `fresh`, chooses.
+//! - The history in the bucket continues, because all clusters see it. Without one, the most recent start
+//!   does. Between different runs, only a rollback or `fresh` chooses.
 //! - Two attempts are of different histories if their ancestors contradict each other, or if the one with the
 //!   higher number started without knowing the other. A higher number alone decides nothing.
 //! - A history without a complete checkpoint gives way. One with a checkpoint is set aside only after the
@@ -14,31 +14,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    StartOptions,
-    around::{LeaderView, ResumeTiers, names},
     evidence::{Evidence, has_shards},
+    refusal::Refusal,
+    request::{Fallback, Named, Request, Target},
+    sources::{OtherNodes, Sources},
 };
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts, StartInfo},
         history::History,
-        resume_point::ResumeRequest,
+        nodes::names,
         survey::survey,
     },
-    cluster::{
-        ANSWER_WITHIN, Peers,
-        inventory::{Inventory, PeersTier},
-        notice::Notice,
-    },
-    error::{Error, Result},
+    error::Result,
     format::paths::{AttemptDir, CheckpointKey},
     ids::AttemptRef,
     tier::TierKind,
 };
-
-/// How often a start sets aside the records of other histories. A record that was on its way to a node may
-/// arrive after the first time.
-pub(super) const SET_ASIDE_MAX: u32 = 3;
 
 /// How many nodes are asked for the record of one attempt.
 const ASKED_MAX: usize = 3;
@@ -90,6 +82,8 @@ struct Branch {
     complete: BTreeMap<CheckpointKey, bool>,
     /// The nodes that have shards of its newest attempt.
     nodes: BTreeSet<String>,
+    /// When that attempt began. The numbers of different histories cannot be compared.
+    began_unix_ms: u64,
 }
 
 impl Branch {
@@ -113,43 +107,52 @@ impl Branch {
 }
 
 /// The history that the run goes on with, while the nodes have records of others too.
-pub(super) struct Conflict {
-    chosen: History,
+pub(crate) struct Conflict {
+    pub(crate) chosen: History,
     /// The other histories that have checkpoints.
     given_up: Vec<String>,
-    /// The records of the chosen history, if there are such others.
-    attempts: Option<Attempts>,
+    /// If there are such: the records to decide from, until the others are set aside.
+    pub(super) attempts: Option<Attempts>,
 }
 
 impl Conflict {
-    /// `attempts` has one record for each number, from whichever node had one first.
+    pub(super) fn left_behind(&self) -> impl Iterator<Item = String> {
+        self.given_up.iter().map(|other| format!("another history of this run: {other}"))
+    }
+}
+
+/// The histories of a path whose records may contradict each other.
+pub(super) struct Histories {
+    branches: Vec<Branch>,
+    /// The records in the bucket, which are never set aside.
+    in_bucket: Attempts,
+}
+
+impl Histories {
+    /// `attempts` has one record for each number, from whichever tier had one first.
     ///
     /// # Errors
-    /// Several histories have checkpoints and `options` chooses none, or a node no longer answers.
+    /// A node or the bucket no longer answers.
     pub(super) fn find(
-        around: &ResumeTiers<'_>,
+        sources: &Sources<'_>,
         evidence: &Evidence,
         attempts: &Attempts,
-        options: &StartOptions,
     ) -> Result<Option<Self>> {
-        let (Some(peers), Some(inventory), Some(newest)) =
-            (around.peers, &around.inventory, attempts.newest())
-        else {
-            return Ok(None);
-        };
-        let with_shards = || evidence.found.iter().filter(|found| has_shards(found));
-        let dirs: BTreeSet<&AttemptDir> = with_shards().map(|found| &found.key.attempt).collect();
-        if attempts.records().iter().all(|record| record.run_id == newest.run_id)
+        let Some(newest) = attempts.newest() else { return Ok(None) };
+        let with_shards = evidence.found.iter().filter(|found| has_shards(found));
+        let dirs: BTreeSet<&AttemptDir> = with_shards.map(|found| &found.key.attempt).collect();
+        let nodes_agree = attempts.records().iter().all(|record| record.run_id == newest.run_id)
             && dirs.iter().all(|dir| attempts.find_or_rebuild(dir).is_some())
-            && is_one_line(evidence, attempts)
+            && is_one_line(evidence, attempts);
+        if (nodes_agree || sources.others.is_none())
+            && !sources.bucket().map_or(Ok(false), |bucket| attempts.contradict(bucket))?
         {
             return Ok(None);
         }
-        let mut branches: Vec<Branch> = Vec::new();
-        let mut asked = BTreeMap::new();
+        let (mut branches, mut asked) = (Vec::<Branch>::new(), BTreeMap::new());
         for dir in dirs.into_iter().rev() {
-            let Some(found) = branch_of(around, (peers, inventory), evidence, dir, &mut asked)?
-            else {
+            let Some(others) = sources.others else { break };
+            let Some(found) = branch_of(sources, others, evidence, dir, &mut asked)? else {
                 continue;
             };
             let fits = branches.iter_mut().position(|known| {
@@ -163,80 +166,83 @@ impl Conflict {
                 None => branches.push(found),
             }
         }
-        let mut records = None;
-        let chosen = match branches.len() {
-            0 => History::of(newest, attempts),
-            1 => branches.remove(0).history,
+        Ok(Some(Self { branches, in_bucket: Attempts::load(sources.bucket().as_slice())? }))
+    }
+
+    /// `None`: the records do not contradict each other after all. `me` is the leader's node.
+    pub(super) fn choose(
+        &self,
+        attempts: &Attempts,
+        request: Request,
+        me: &str,
+    ) -> Result<Option<Conflict>, Refusal> {
+        let Some(newest) = attempts.newest() else { return Ok(None) };
+        if request.fallback != Fallback::Never
+            && let Some(conflict) = self.by_bucket(attempts)
+        {
+            return Ok(Some(conflict));
+        }
+        let mut others: Vec<&Branch> = self.branches.iter().collect();
+        let describe = |all: &[&Branch]| Vec::from_iter(all.iter().map(|it| it.describe()));
+        let (chosen, records) = match others.len() {
+            0 => (History::of(newest, attempts), None),
+            1 => (others.remove(0).history.clone(), None),
             _ => {
-                let at = choose(&branches, options, &peers.network.me());
-                let mut chosen = branches.remove(at.ok_or_else(|| refusal(around, &branches))?);
-                for other in &branches {
-                    let missed = [chosen.first_missed(other), other.first_missed(&chosen)];
+                let at = self
+                    .wanted(request, me)
+                    .ok_or_else(|| Refusal::Histories(describe(&others)))?;
+                let branch = others.remove(at);
+                let mut chosen = branch.history.clone();
+                for other in &others {
+                    let missed = [branch.first_missed(other), other.first_missed(branch)];
                     if let Some(fork) = missed.into_iter().flatten().min() {
-                        chosen.history.reject(&other.history, fork);
+                        chosen.reject(&other.history, fork);
                     }
                 }
-                let foreign = chosen.history.foreign(chosen.attempts.records());
-                records = Some(chosen.attempts.without(&foreign));
-                chosen.history
+                let foreign = chosen.foreign(branch.attempts.records());
+                (chosen, Some(branch.attempts.clone().without(&foreign)))
             }
         };
-        let given_up: Vec<String> = branches.iter().map(Branch::describe).collect();
-        let is_conflict = !given_up.is_empty() || !chosen.foreign(attempts.records()).is_empty();
-        let conflict = Self { chosen, given_up, attempts: records };
-        match around.bucket.filter(|_| is_conflict) {
-            // Records in a bucket are not set aside.
-            Some(bucket) if !conflict.chosen.foreign_in(bucket)?.is_empty() => {
-                Err(conflict.unresolved(around))
+        if !chosen.foreign(self.in_bucket.records()).is_empty() {
+            return Err(Refusal::ForeignRecords);
+        }
+        let is_conflict = !others.is_empty() || !chosen.foreign(attempts.records()).is_empty();
+        Ok(is_conflict.then(|| Conflict { chosen, given_up: describe(&others), attempts: records }))
+    }
+
+    /// The bucket's history, if starts that could not reach it have used its attempt numbers again.
+    fn by_bucket(&self, attempts: &Attempts) -> Option<Conflict> {
+        let chosen = History::of_all(&self.in_bucket)?;
+        let mut foreign = BTreeSet::new();
+        for known in self.branches.iter().map(|branch| &branch.attempts).chain([attempts]) {
+            if known.records().iter().any(|record| record.run_id != chosen.run_id)
+                && !known.began_without_bucket()
+            {
+                return None; // Another experiment has the same folder on disk.
             }
-            _ => Ok(is_conflict.then_some(conflict)),
+            foreign.extend(chosen.foreign(known.records()));
         }
+        let given_up = vec![format!(
+            "the steps from {} on, which began while the bucket did not answer and had a later start",
+            foreign.first()?
+        )];
+        let is_consistent = chosen.foreign(self.in_bucket.records()).is_empty();
+        is_consistent.then(|| Conflict { chosen, given_up, attempts: Some(self.in_bucket.clone()) })
     }
 
-    /// If the choice abandons checkpoints: the records to decide from, until the others are set aside.
-    pub(super) fn take_attempts(&mut self) -> Option<Attempts> {
-        self.attempts.take()
-    }
-
-    /// Sets the other histories aside after the attempt was recorded. Returns what the nodes have then.
-    pub(super) fn enforce<'a>(
-        &self,
-        mut around: LeaderView<'a>,
-        request: &ResumeRequest,
-    ) -> Result<LeaderView<'a>> {
-        for other in &self.given_up {
-            let text = format!("this job abandons another history of this run: {other}");
-            around.storage.event_log.warn("other_history", None, text);
+    /// The index of the branch that `request` chooses among several.
+    fn wanted(&self, request: Request, me: &str) -> Option<usize> {
+        let all = &self.branches;
+        let is_one_run = all.iter().all(|branch| branch.history.run_id == all[0].history.run_id);
+        let is_restorable = |branch: &Branch| branch.complete.values().any(|has_all| *has_all);
+        match request.target {
+            Target::Fresh => Some(0), // Its record then abandons the checkpoints of this one too.
+            Target::Rollback(named) => with_step(all, named, me),
+            _ if request.fallback == Fallback::Never || !is_one_run => None,
+            _ => (0..all.len())
+                .rev()
+                .max_by_key(|at| (is_restorable(&all[*at]), all[*at].began_unix_ms)),
         }
-        for _ in 0..SET_ASIDE_MAX {
-            self.resolve(&around)?;
-            around = LeaderView::find(around.storage, request, ANSWER_WITHIN)?;
-            if self.chosen.foreign(around.attempts(request)?.records()).is_empty() {
-                return Ok(around);
-            }
-        }
-        Err(self.unresolved(&around))
-    }
-
-    /// Sets aside the records of the other histories, on all nodes that answer.
-    pub(super) fn resolve(&self, around: &LeaderView<'_>) -> Result<()> {
-        let storage = around.storage;
-        around.own().into_iter().try_for_each(|tier| self.chosen.set_others_aside(tier))?;
-        if let Some((peers, inventory)) = storage.peers.as_ref().zip(around.inventory.as_ref()) {
-            Notice::Chosen(self.chosen.clone()).send(peers, inventory.nodes());
-        }
-        Ok(())
-    }
-
-    /// The error if the conflict is still there after [`resolve`](Self::resolve).
-    pub(super) fn unresolved(&self, around: &ResumeTiers<'_>) -> Error {
-        Error::invalid(format!(
-            "{path} still has records of a job that diverged from run {}, in the bucket or on a \
-             node whose agent is too old or cannot write: upgrade the agents, or move {path} \
-             aside there",
-            self.chosen.run_id.short(),
-            path = around.destination.display(),
-        ))
     }
 }
 
@@ -259,19 +265,11 @@ fn is_one_line(evidence: &Evidence, attempts: &Attempts) -> bool {
     })
 }
 
-/// The records of one other node.
-fn records_on(peers: &Peers, node: &String) -> Result<Attempts> {
-    let (there, mut silent) = Inventory::take(peers, std::slice::from_ref(node));
-    silent.pop().map_or(Ok(()), |(_, e)| Err(e))?;
-    let [ram, disk] = PeersTier::both(&there);
-    Attempts::load(&[&disk, &ram])
-}
-
 /// The history of one attempt, by the records of a node that has its shards. `None`: the attempt has no
 /// complete checkpoint, or its record was set aside. `asked` has the records of the nodes asked so far.
 fn branch_of(
-    around: &ResumeTiers<'_>,
-    (peers, inventory): (&Peers, &Inventory),
+    sources: &Sources<'_>,
+    others: &dyn OtherNodes,
     evidence: &Evidence,
     dir: &AttemptDir,
     asked: &mut BTreeMap<String, Attempts>,
@@ -279,22 +277,22 @@ fn branch_of(
     let found =
         evidence.found.iter().filter(|found| found.key.attempt == *dir && has_shards(found));
     let keys: Vec<&CheckpointKey> = found.map(|found| &found.key).collect();
-    let places = keys.iter().flat_map(|key| inventory.places(key).into_values().flatten());
+    let places = keys.iter().flat_map(|key| others.places(key));
     // Disks first: the RAM of a node that has held replicas of both histories has the records of one.
     let mut places: Vec<_> = places.collect();
     places.sort_by_key(|(_, kind)| *kind != TierKind::Disk);
-    let own = Attempts::load(&around.own())?;
+    let own = Attempts::load(&Vec::from_iter(sources.own.iter().rev().copied()))?;
     let knows =
         |attempts: &Attempts| !attempts.are_copied() && attempts.find_or_rebuild(dir).is_some();
     let is_here =
-        survey(&around.own())?.iter().any(|own| own.key.attempt == *dir && has_shards(own));
+        survey(&sources.own)?.iter().any(|own| own.key.attempt == *dir && has_shards(own));
     let mut nodes = BTreeSet::new();
     places.retain(|(node, _)| nodes.insert(node.clone()));
     places.truncate(ASKED_MAX);
     let mut failure = None;
     for (node, _) in &places {
         if !asked.contains_key(node) {
-            match records_on(peers, node) {
+            match others.records_on(node) {
                 Ok(records) => drop(asked.insert(node.clone(), records)),
                 Err(e) => failure = Some(e),
             }
@@ -305,7 +303,7 @@ fn branch_of(
         return failure.map_or(Ok(None), Err);
     };
     let Some(record) = attempts.find_or_rebuild(dir) else { return Ok(None) };
-    nodes.extend(is_here.then(|| peers.network.me()));
+    nodes.extend(is_here.then(|| others.liveness().me.clone()));
     let complete =
         |key: &CheckpointKey| Some((key.clone(), completeness(evidence, attempts, key)?));
     let complete: BTreeMap<_, _> = keys.into_iter().filter_map(complete).collect();
@@ -313,19 +311,16 @@ fn branch_of(
     let views = views.map(|one| one.newest_first().collect()).collect();
     let starts = vec![Start::of(&record, attempts, views)];
     let history = History::of(&record, attempts);
-    let attempts = attempts.clone();
-    Ok((!complete.is_empty()).then_some(Branch { history, attempts, starts, complete, nodes }))
+    let (attempts, began_unix_ms) = (attempts.clone(), record.created_unix_ms);
+    let branch = Branch { history, attempts, starts, complete, nodes, began_unix_ms };
+    Ok((!branch.complete.is_empty()).then_some(branch))
 }
 
-/// The branch that the caller has chosen. If several have the step of a rollback, that is the one whose
-/// newest step it is, and then the one of this node.
-fn choose(branches: &[Branch], options: &StartOptions, me: &str) -> Option<usize> {
-    if options.fresh {
-        return Some(0); // Its record then abandons the checkpoints of this one too.
-    }
+/// The branch with the step of a rollback. If several have it, that is the one whose newest step it is, and
+/// then the one of this node.
+fn with_step(branches: &[Branch], named: Named, me: &str) -> Option<usize> {
     let is_wanted = |(key, has_all): (&CheckpointKey, &bool)| {
-        let is_of_attempt = options.wish.attempt.is_none_or(|number| number == key.attempt.number);
-        options.rollback && *has_all && options.wish.step == Some(key.step) && is_of_attempt
+        *has_all && named.step.is_some() && named.matches(key)
     };
     let rank = |branch: &Branch| {
         let is_newest = branch.newest().is_some_and(is_wanted);
@@ -334,18 +329,4 @@ fn choose(branches: &[Branch], options: &StartOptions, me: &str) -> Option<usize
     let best = branches.iter().filter_map(rank).max()?;
     let mut fitting = (0..branches.len()).filter(|at| rank(&branches[*at]) == Some(best));
     fitting.next().filter(|_| fitting.next().is_none())
-}
-
-fn refusal(around: &ResumeTiers<'_>, branches: &[Branch]) -> Error {
-    let all: Vec<String> = branches.iter().map(Branch::describe).collect();
-    Error::invalid(format!(
-        "{} has {} histories (diverged series of checkpoints), because a job started while the \
-         nodes of an earlier job were unreachable: {}. To resume from one and abandon the rest, \
-         call restore(state, step=N, rollback=True) once with its step, while all its nodes \
-         answer. If several have that step, run rank 0 on a node of the one that you want. To \
-         abandon all, use fresh=True",
-        around.destination.display(),
-        all.len(),
-        all.join("; ")
-    ))
 }

@@ -1,0 +1,52 @@
+//! Asks the agent to begin an attempt, in the form that its release knows.
+
+use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
+
+use super::{
+    FETCH,
+    connection::{AgentConnection, unexpected_answer},
+};
+use crate::{
+    agent::protocol::{convert, query::encode},
+    catalog::{
+        attempt::AttemptRecord,
+        resume::{Fallback, Refusal, Request, Target},
+        resume_point::SILENT_TIER,
+    },
+    config::Config,
+    error::{ErrorKind, Result},
+    session::extension::{StartRequest, TIER},
+};
+
+pub(super) fn ask(
+    connection: &AgentConnection,
+    config: &Config,
+    request: Request,
+) -> Result<(wire::Begun, AttemptRecord)> {
+    // The agent has shorter deadlines of its own, except when it fetches the shard from other nodes.
+    let away = config.attempt_wait;
+    let ask = |call| connection.ask_long(call, away + FETCH, away);
+    let ask_newer =
+        |it: StartRequest| ask(Call::List(wire::List { tier: TIER, dir: encode(&it)? }));
+    let is_newer = match ask_newer(StartRequest::CanBegin) {
+        Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
+        answer => answer.is_ok(),
+    };
+    let answer = if is_newer {
+        ask_newer(StartRequest::Begin(request))
+    } else {
+        ask(Call::Begin(convert::begin(request)))
+    };
+    let (Answer::Begun(begun), _) = answer? else { return Err(unexpected_answer("Begin")) };
+    let record = convert::record_of(&begun.record)?;
+    // An older agent has taken `AnyStep` for `AnyTier`.
+    if !is_newer
+        && (request.fallback, request.target, record.parent)
+            == (Fallback::AnyStep, Target::Newest, None)
+        && let Some(tier) = record.passed_over.iter().find(|why| why.contains(SILENT_TIER))
+    {
+        let why = Refusal::SilentTier { tier: tier.clone(), needs: Some(Fallback::AnyTier) };
+        return Err(why.into_error(&config.destination.display().to_string(), away));
+    }
+    Ok((begun, record))
+}

@@ -1,0 +1,251 @@
+//! Reads what the rules of a resume depend on.
+//!
+//! # Invariants
+//!
+//! - A read that fails is an error. A tier or a node that has not answered is a fact of its own. Neither is
+//!   taken for an empty one.
+//! - Shards are checked only for the targets that the rules ask for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    deleted_step::DeletedStep,
+    evidence::Evidence,
+    histories::{Conflict, Histories},
+    identity,
+    request::{Named, Target},
+    sources::{NodeLiveness, Sources, Starter},
+};
+use crate::{
+    catalog::{
+        attempt::{Attempts, Parent, has_records},
+        last_start::LastStart,
+        resume_point::{RestorableCache, ResumePoint, decide_before, decide_once, lineage_of},
+        survey::survey,
+    },
+    config::job::JobNames,
+    error::Result,
+    format::paths::CheckpointKey,
+    ids::{Id, Step},
+    tier::TierKind,
+};
+
+/// Plain data about a run, as one node has seen it.
+#[derive(Default)]
+pub(crate) struct Facts {
+    pub(super) path: String,
+    /// The job that starts. `None` for a reader.
+    pub(super) job: Option<JobNames>,
+    pub(crate) attempts: Attempts,
+    /// The highest attempt number of any history.
+    pub(super) highest: u32,
+    pub(super) nodes: NodeLiveness,
+    /// The tiers that do not answer, each with the reason.
+    pub(super) silent: Vec<String>,
+    /// The run has a bucket, and it answers.
+    pub(super) has_bucket: bool,
+    pub(super) has_node_disks: bool,
+    /// For a start without connected agents: what its disk shows.
+    pub(super) last_start: Option<LastStart>,
+    pub(super) misses_agent: bool,
+    pub(super) evidence: Evidence,
+    /// The nodes of the last attempt that have seen the deletion of the run, unless the bucket has it.
+    pub(super) deleted_on: BTreeSet<String>,
+    pub(super) deleted_step: Option<DeletedStep>,
+    /// Present if records may contradict each other, until the rules have chosen.
+    pub(super) histories: Option<Histories>,
+    /// That choice.
+    pub(crate) conflict: Option<Conflict>,
+    pub(super) checked: BTreeMap<Target, Checked>,
+    /// The result of [`Starter::share_ram`].
+    pub(super) lost_in_ram: Option<Vec<String>>,
+    pub(crate) restorable: RestorableCache,
+}
+
+/// The checkpoint that can be restored for a target.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Checked {
+    pub(crate) parent: Option<Parent>,
+    pub(crate) savers: Vec<u32>,
+    /// Newer ones that cannot be restored, one sentence each.
+    pub(super) broken: Vec<String>,
+    /// Why there is none, although one was committed.
+    pub(super) damage: Option<String>,
+    pub(super) has_history: bool,
+    /// For messages: its nodes.
+    pub(super) place: String,
+    /// The path itself leads to the run, without other nodes.
+    pub(super) is_here: bool,
+}
+
+impl Checked {
+    pub(crate) fn key(&self) -> Option<CheckpointKey> {
+        self.parent.map(|parent| parent.key())
+    }
+}
+
+impl Facts {
+    pub(super) fn gather(
+        sources: &Sources<'_>,
+        attempts: Attempts,
+        target: Target,
+    ) -> Result<Self> {
+        let starter = sources.starter;
+        let mut facts = Self {
+            path: sources.path.clone(),
+            job: starter.map(|starter| starter.job().clone()),
+            highest: attempts.newest().map_or(0, |last| last.attempt.number),
+            silent: sources.silent.clone(),
+            has_bucket: sources.bucket().is_some(),
+            has_node_disks: starter
+                .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
+            deleted_step: DeletedStep::find(sources, &attempts, target)?,
+            attempts,
+            ..Self::default()
+        };
+        if let Some(others) = sources.others {
+            facts.nodes = others.liveness().clone();
+            facts.evidence = Evidence::gather(sources)?;
+            facts.deleted_on = facts.deletions(sources)?;
+        } else if starter.is_some() && Evidence::has_node_files(sources) {
+            facts.last_start = Some(LastStart::on(sources.home)?);
+            facts.misses_agent = starter.is_some_and(Starter::misses_agent);
+        }
+        if target != Target::New {
+            facts.histories = Histories::find(sources, &facts.evidence, &facts.attempts)?;
+        }
+        Ok(facts)
+    }
+
+    fn deletions(&self, sources: &Sources<'_>) -> Result<BTreeSet<String>> {
+        let last = self.attempts.newest().map(|last| last.attempt.dir());
+        let own = sources.starter.and_then(Starter::deleted_after);
+        let mut seen = Vec::from_iter(sources.others.iter().flat_map(|others| others.deletions()));
+        seen.extend(own.as_deref().map(|attempt| (attempt, self.nodes.me.as_str())));
+        seen.retain(|(attempt, _)| Some(*attempt) == last.as_deref());
+        if !seen.is_empty() && sources.bucket().map_or(Ok(false), has_records)? {
+            seen.clear();
+        }
+        Ok(seen.into_iter().map(|(_, node)| node.into()).collect())
+    }
+
+    /// Goes on with the records of one history.
+    pub(super) fn follow(
+        &mut self,
+        sources: &Sources<'_>,
+        mut conflict: Conflict,
+        target: Target,
+    ) -> Result<()> {
+        if let Some(attempts) = conflict.attempts.take() {
+            self.deleted_step = DeletedStep::find(sources, &attempts, target)?;
+            self.attempts = attempts;
+        }
+        (self.histories, self.conflict) = (None, Some(conflict));
+        Ok(())
+    }
+
+    /// Finds the checkpoint for `target`, and checks its shards.
+    pub(super) fn check(&mut self, sources: &Sources<'_>, target: Target) -> Result<()> {
+        let (attempts, home, mut tiers) = (&self.attempts, sources.home, sources.tiers.clone());
+        if let Some(starter) = sources.starter
+            && self.checked.is_empty()
+        {
+            self.lost_in_ram = starter.share_ram(attempts, target)?;
+        }
+        if self.lost_in_ram.is_some() {
+            tiers.retain(|tier| tier.kind() != TierKind::Ram);
+        }
+        let cache = &mut self.restorable;
+        let ResumePoint { parent, savers, passed_over, has_history } = match target {
+            Target::Replace(step) => decide_before(&tiers, home, attempts, Step(step), cache)?,
+            Target::Step(named) | Target::Rollback(named) => {
+                decide_once(&tiers, home, attempts, &named.request(), cache)?
+            }
+            _ => decide_once(&tiers, home, attempts, &Named::default().request(), cache)?,
+        };
+        let place = parent.map(|parent| sources.place_of(&parent.key())).unwrap_or_default();
+        let mut checked = Checked {
+            parent,
+            savers,
+            broken: passed_over,
+            has_history,
+            place,
+            ..Checked::default()
+        };
+        if let Some(starter) = sources.starter {
+            // Most starts without agents need no second listing.
+            let is_plain =
+                parent.is_some() && checked.broken.is_empty() && self.last_start.is_none();
+            if sources.others.is_none() && self.checked.is_empty() && !is_plain {
+                self.evidence = Evidence::gather(sources)?;
+            }
+            checked.is_here = identity::is_here(sources, attempts, parent)?;
+            if parent.is_none() && !target.goes_back() {
+                checked.damage = self.damage(sources, starter, &checked.broken)?;
+            }
+        }
+        self.checked.insert(target, checked);
+        Ok(())
+    }
+
+    /// For a run without a restorable checkpoint: what has become of one that was committed.
+    fn damage(
+        &self,
+        sources: &Sources<'_>,
+        starter: &dyn Starter,
+        broken: &[String],
+    ) -> Result<Option<String>> {
+        let Some(last) = self.attempts.newest() else { return Ok(None) };
+        let found = survey(&sources.tiers)?;
+        let lineage = lineage_of(&sources.tiers, &found, &self.attempts)?;
+        for it in found.iter().rev().filter(|it| !it.deleted() && lineage.contains(&it.key)) {
+            let key = &it.key;
+            let is_on_lost_node =
+                self.evidence.sealed.contains(key) && !self.evidence.has_all(&self.attempts, key);
+            let awaits_upload =
+                self.has_bucket && it.listings.last().is_some_and(|bucket| !bucket.sealed);
+            if is_on_lost_node && awaits_upload {
+                continue;
+            }
+            if it.sealed() && !broken.is_empty() {
+                return Ok(Some(broken.join("; ")));
+            }
+            // Several ranks also record a commit beside the checkpoint, which shows that its seal was lost.
+            if key.attempt.is(&last.attempt) && starter.was_sealed(last, key.step.0)? {
+                return Ok(Some(format!(
+                    "{} was committed, but files of it are missing",
+                    key.step
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether every node can read the run's most durable tier: a bucket or a shared folder.
+    pub(super) fn has_common_tier(&self) -> bool {
+        self.has_bucket || (self.silent.is_empty() && !self.has_node_disks)
+    }
+
+    /// Whether the last start has resumed from a checkpoint, or has completed one.
+    pub(super) fn had_checkpoint(&self) -> bool {
+        self.attempts.newest().is_some_and(|last| {
+            last.parent.is_some() || self.attempts.joined().contains(&last.attempt.number)
+        })
+    }
+
+    /// The run's id and its highest attempt number, also those of absent nodes. A start that continues both
+    /// leaves one history when those nodes return.
+    pub(crate) fn run(&self) -> (Option<Id>, u32) {
+        let pointer = self.evidence.pointers.iter().max_by_key(|pointer| pointer.age());
+        let last = self.attempts.newest().map(|last| (last.run_id, last.attempt.number));
+        let mut known =
+            last.into_iter().chain(pointer.map(|it| (it.run_id, it.checkpoint.attempt.number)));
+        let highest = known.clone().map(|(_, number)| number).fold(self.highest, u32::max);
+        (known.next().map(|(id, _)| id), highest)
+    }
+
+    /// Whether the path has any attempt or checkpoint.
+    pub(crate) fn has_history(&self) -> bool {
+        !self.evidence.pointers.is_empty() || self.checked.values().any(|it| it.has_history)
+    }
+}

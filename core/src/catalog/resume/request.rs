@@ -1,0 +1,115 @@
+//! What the caller of a resume decision wants, and how long it has waited.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    catalog::resume_point::ResumeRequest,
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    ids::Step,
+    util::{env::word, parse::boolean},
+};
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(crate) target: Target,
+    pub(crate) fallback: Fallback,
+}
+
+/// What a start does if a node or a tier that may have a newer step is away. Each value allows what those
+/// before it allow.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Fallback {
+    /// It fails. `accept_older=False`.
+    Never,
+    /// It resumes from the newest step that it can restore, unless that is far behind a durable one.
+    #[default]
+    Automatic,
+    /// It also resumes from such a step. `TIERKEEP_ACCEPT_OLDER=1`.
+    AnyStep,
+    /// It also takes the run for a new one if the bucket does not answer. `accept_older=True`.
+    AnyTier,
+}
+
+impl Fallback {
+    /// By the argument `accept_older`, and by `TIERKEEP_ACCEPT_OLDER`. A yes of either counts.
+    pub fn of(accept_older: Option<bool>) -> Result<Self> {
+        const NAME: &str = "TIERKEEP_ACCEPT_OLDER";
+        let wrong = |text| Error::invalid(format!("{NAME} = {text:?}: must be 1 or 0"));
+        let variable =
+            || word(NAME).map(|text| boolean(&text).ok_or_else(|| wrong(text))).transpose();
+        if accept_older == Some(true) {
+            return Ok(Self::AnyTier);
+        }
+        Ok(match variable()?.or(accept_older) {
+            Some(true) => Self::AnyStep,
+            Some(false) => Self::Never,
+            None => Self::Automatic,
+        })
+    }
+}
+
+/// Where the run is to continue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Target {
+    #[default]
+    Newest,
+    /// At this checkpoint, which must be the newest.
+    Step(Named),
+    /// At this checkpoint. Newer ones are abandoned.
+    Rollback(Named),
+    /// At step 0. All checkpoints are abandoned.
+    Fresh,
+    /// At step 0 of a path that has no run.
+    New,
+    /// Before this step, to save it again.
+    Replace(u64),
+}
+
+impl Target {
+    /// Whether the caller says itself which checkpoints it leaves behind.
+    pub(super) fn goes_back(self) -> bool {
+        matches!(self, Self::Rollback(_) | Self::Fresh | Self::Replace(_))
+    }
+
+    /// Whether the caller wants the newest checkpoint, and accepts `key` as that.
+    pub(super) fn accepts(self, key: &CheckpointKey) -> bool {
+        self == Self::Newest || matches!(self, Self::Step(named) if named.matches(key))
+    }
+}
+
+/// A checkpoint as users name it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Named {
+    pub(crate) step: Option<u64>,
+    pub(crate) attempt: Option<u32>,
+}
+
+impl Named {
+    pub(super) fn of(key: &CheckpointKey) -> Self {
+        Self { step: Some(key.step.0), attempt: Some(key.attempt.number) }
+    }
+
+    pub(crate) fn matches(self, key: &CheckpointKey) -> bool {
+        self.step.is_none_or(|step| step == key.step.0)
+            && self.attempt.is_none_or(|number| number == key.attempt.number)
+    }
+
+    pub(crate) fn request(self) -> ResumeRequest {
+        ResumeRequest { step: self.step.map(Step), attempt: self.attempt, accept_older: false }
+    }
+}
+
+/// Which wait is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Waited {
+    None,
+    /// Long enough for an agent to restart.
+    Short,
+    /// Long enough for a node to boot: `attempt_wait`.
+    Long,
+}

@@ -1,0 +1,435 @@
+//! The rules of a resume, as a pure function of the facts.
+//!
+//! # Invariants
+//!
+//! - A start resumes from the newest checkpoint that it can restore, and names what it leaves behind.
+//! - A fallback abandons nothing on purpose. A step that it has left behind counts again if it returns while
+//!   no later start has a checkpoint of its own.
+//! - A start waits only for what can come, and never after [`Waited::Long`].
+//! - With a bucket or a shared folder that answers, no missing node refuses a start.
+//! - What one [`Fallback`] allows, the later ones allow too.
+
+use super::{
+    doubt::{Doubt, Risk, Situation},
+    facts::{Checked, Facts},
+    histories::Conflict,
+    identity,
+    refusal::Refusal,
+    request::{Fallback, Named, Request, Target, Waited},
+};
+use crate::{
+    catalog::{attempt::Parent, availability::is_missing, nodes::names},
+    config::job::JobNames,
+    format::paths::CheckpointKey,
+};
+
+pub(crate) enum Verdict {
+    Start(Plan),
+    /// Ask again. `who` may come until the end of this wait.
+    Wait {
+        until: Waited,
+        who: String,
+    },
+    /// Set the records of other histories aside, and ask again.
+    SetAside(Conflict),
+    Refuse(Refusal),
+}
+
+/// How a start begins.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Plan {
+    /// The request's target, or the one that a rule has put in its place.
+    pub(crate) target: Target,
+    /// The checkpoint to resume from. With [`Target::Fresh`], the one that is abandoned.
+    pub(crate) found: Checked,
+    /// What the start leaves behind, and why.
+    pub(crate) skipped: Vec<String>,
+    /// Other things that the user may not expect: the kind of event, its step, and its text.
+    pub(crate) warnings: Vec<(&'static str, Option<u64>, String)>,
+    /// Nobody has chosen to give up a step.
+    pub(crate) takes_newest: bool,
+    /// The user has deleted the run.
+    pub(crate) is_deleted: bool,
+    /// The names for the new record.
+    pub(crate) job: JobNames,
+}
+
+impl Plan {
+    /// The checkpoint that the ranks restore.
+    pub(crate) fn parent(&self) -> Option<Parent> {
+        if self.target == Target::Fresh { None } else { self.found.parent }
+    }
+}
+
+/// A verdict, or what has to be read for one.
+pub(super) enum Stop {
+    Verdict(Box<Verdict>),
+    /// The checkpoint for this target.
+    Check(Target),
+    /// The same, if it need not exist.
+    Try(Target),
+    /// The records of this history.
+    Follow(Box<Conflict>),
+}
+
+impl From<Verdict> for Stop {
+    fn from(verdict: Verdict) -> Self {
+        Self::Verdict(verdict.into())
+    }
+}
+
+fn refuse(why: Refusal) -> Result<(), Stop> {
+    Err(Verdict::Refuse(why).into())
+}
+
+/// A fallback is far if it repeats more than one in so many of the run's steps.
+const FAR: u64 = 10;
+
+pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
+    let rules = [
+        Decision::deleted_run,
+        Decision::one_history,
+        Decision::deleted_step,
+        Decision::newest_restorable,
+        Decision::silent_tier,
+        Decision::missing_nodes,
+        Decision::same_job,
+        Decision::other_branch,
+        Decision::step_zero,
+    ];
+    let plan = Plan { target: request.target, ..Plan::default() };
+    let mut decision = Decision { facts, request, waited, plan, head: None };
+    let passed = rules.iter().try_for_each(|rule| rule(&mut decision));
+    passed.err().unwrap_or_else(|| Verdict::Start(decision.plan).into())
+}
+
+struct Decision<'a> {
+    facts: &'a Facts,
+    request: Request,
+    waited: Waited,
+    plan: Plan,
+    /// The checkpoint that the attempt records lead to, even if the plan has a better one.
+    head: Option<CheckpointKey>,
+}
+
+impl<'a> Decision<'a> {
+    /// A run that the user has deleted starts over, although RAM still has it.
+    fn deleted_run(&mut self) -> Result<(), Stop> {
+        let Facts { deleted_on, nodes, evidence, attempts, silent, .. } = self.facts;
+        let Some(last) = attempts.newest() else { return Ok(()) };
+        let is_unnamed = matches!(self.plan.target, Target::Newest | Target::New);
+        if deleted_on.is_empty() || !is_unnamed || !silent.is_empty() {
+            return Ok(());
+        }
+        let roster = nodes.roster.as_ref().filter(|roster| roster.is_of(last.attempt.number));
+        let have_all_seen =
+            roster.map_or(last.savers.len() == 1, |all| all.missing(deleted_on).is_empty());
+        let may_be_elsewhere =
+            nodes.is_incomplete() && (self.facts.has_node_disks || self.is_strict());
+        let away = match (evidence.has_records_on_disk || evidence.has_seal_on_disk, have_all_seen)
+        {
+            (true, false) => return Ok(()), // Some nodes have lost their copies.
+            (true, true) => None,
+            (false, false) if may_be_elsewhere => Some(nodes.who()),
+            (false, _) => {
+                (self.plan.target, self.plan.is_deleted) = (Target::Fresh, true);
+                return Ok(());
+            }
+        };
+        if self.facts.job.is_none() {
+            return Ok(()); // What is left can still be read.
+        }
+        away.iter().try_for_each(|who| self.wait_for_nodes(Waited::Long, who))?;
+        refuse(Refusal::PartlyDeleted { nodes: names(deleted_on), away })
+    }
+
+    /// If records contradict each other, the run goes on with one history.
+    fn one_history(&mut self) -> Result<(), Stop> {
+        let Facts { histories, attempts, nodes, conflict, .. } = self.facts;
+        self.plan.skipped.extend(conflict.iter().flat_map(Conflict::left_behind));
+        let Some(histories) = histories else { return Ok(()) };
+        let request = Request { target: self.plan.target, ..self.request };
+        match histories.choose(attempts, request, &nodes.me) {
+            Err(why) => refuse(why),
+            Ok(None) => Ok(()),
+            Ok(Some(conflict)) => {
+                if nodes.is_unsettled {
+                    self.wait(Waited::Long, &nodes.who())?;
+                }
+                match conflict.attempts.is_none() && self.facts.job.is_some() {
+                    true => Err(Verdict::SetAside(conflict).into()),
+                    false => Err(Stop::Follow(conflict.into())),
+                }
+            }
+        }
+    }
+
+    /// A step that the user has deleted from disk is not resumed from RAM.
+    fn deleted_step(&mut self) -> Result<(), Stop> {
+        let Some(deleted) = &self.facts.deleted_step else { return Ok(()) };
+        if let Some(older) = deleted.goes_back_to() {
+            self.plan.target = Target::Rollback(Named::of(older));
+        }
+        let resumed = self.checked(self.plan.target)?.key();
+        let text = resumed.and_then(|resumed| deleted.warning(&resumed));
+        self.plan
+            .warnings
+            .extend(text.map(|text| ("deleted_step", Some(deleted.key.step.0), text)));
+        Ok(())
+    }
+
+    /// Only a rollback resumes from another checkpoint than the newest. Else the newer ones would not be
+    /// abandoned, and still the first save would reuse their slots.
+    fn newest_restorable(&mut self) -> Result<(), Stop> {
+        let target = self.plan.target;
+        let newest = self.checked(if target.goes_back() || target == Target::New {
+            target
+        } else {
+            Target::Newest
+        })?;
+        if target == Target::New && newest.has_history {
+            return refuse(Refusal::NotNew);
+        }
+        (self.head, self.plan.found) = (newest.key(), newest.clone());
+        self.plan.takes_newest = !target.goes_back();
+        self.plan
+            .skipped
+            .extend(self.facts.lost_in_ram.iter().flatten().chain(&newest.broken).cloned());
+        if !self.is_strict()
+            && !target.goes_back()
+            && let Some((key, returned)) = self.left_behind(self.head.as_ref())?
+            && self.head.as_ref().is_none_or(|head| head.attempt.number <= key.attempt.number)
+            && target.accepts(key)
+        {
+            (self.plan.target, self.plan.found) =
+                (Target::Rollback(Named::of(key)), returned.clone());
+        } else if matches!(target, Target::Step(_)) {
+            self.plan.found = self.checked(target)?.clone();
+            self.head = self.plan.found.key();
+            if let Some((named, newest)) = self.head.clone().zip(newest.key())
+                && named != newest
+            {
+                return refuse(Refusal::NotNewest { named, newest });
+            }
+        }
+        Ok(())
+    }
+
+    /// A start does without a tier if the others have what the last start had. The tier may be back soon,
+    /// and show that the run has gone on elsewhere.
+    fn silent_tier(&mut self) -> Result<(), Stop> {
+        let Some(tier) = self.facts.silent.first() else { return Ok(()) };
+        let (fallback, found) = (self.request.fallback, self.plan.found.parent);
+        let last = self.facts.attempts.newest().and_then(|last| last.parent);
+        // Its record would be missing there, so the abandoned steps could return.
+        let abandons = matches!(self.request.target, Target::Fresh | Target::Rollback(_));
+        let needs = match found {
+            _ if abandons => Some(Fallback::AnyStep),
+            Some(found) if last.is_none_or(|last| last.step <= found.step) => {
+                Some(Fallback::Automatic)
+            }
+            Some(_) => Some(Fallback::AnyStep),
+            None if self.facts.has_bucket => Some(Fallback::Automatic),
+            None if self.plan.target.goes_back() => Some(Fallback::AnyStep),
+            None if self.facts.had_checkpoint() => None,
+            None => Some(Fallback::AnyTier),
+        };
+        if needs.is_none_or(|needs| fallback < needs) {
+            if !self.is_strict() {
+                self.wait(Waited::Long, tier)?;
+            }
+            return refuse(Refusal::SilentTier { tier: tier.clone(), needs });
+        }
+        if fallback == Fallback::Automatic && !self.facts.has_bucket {
+            self.wait(Waited::Short, tier)?;
+        }
+        self.plan.skipped.splice(0..0, self.facts.silent.clone());
+        Ok(())
+    }
+
+    /// A start waits for nodes that may have a newer step, and then does without them.
+    fn missing_nodes(&mut self) -> Result<(), Stop> {
+        let Facts { nodes, evidence, attempts, last_start, misses_agent, .. } = self.facts;
+        let situation = Situation { nodes, evidence, attempts, chosen: self.head.as_ref() };
+        let without_agent = || situation.doubt_without_agent(last_start.as_ref()?, *misses_agent);
+        let doubt = match self.plan.takes_newest {
+            true => situation.doubt().or_else(without_agent),
+            false => situation.doubt_of_nodes(),
+        };
+        let why = match doubt {
+            None => return Ok(()),
+            Some(Doubt::Minor { why, waits }) => {
+                self.wait_for_nodes(
+                    if waits { Waited::Short } else { Waited::None },
+                    &nodes.who(),
+                )?;
+                why
+            }
+            Some(Doubt::Serious(risk)) if self.plan.target == Target::Fresh => {
+                self.wait_for_nodes(Waited::Short, &risk.who)?;
+                format!("nodes that do not answer: {}", risk.who)
+            }
+            Some(Doubt::Serious(risk)) => self.fall_back(risk)?,
+        };
+        self.plan.skipped.insert(0, why);
+        Ok(())
+    }
+
+    fn fall_back(&mut self, risk: Risk) -> Result<String, Stop> {
+        if risk.may_appear {
+            // A node that boots brings back only its disk.
+            let is_long =
+                self.facts.has_node_disks || self.facts.nodes.is_cut_off() || self.is_strict();
+            self.wait_for_nodes(if is_long { Waited::Long } else { Waited::Short }, &risk.who)?;
+        }
+        let older = self.plan.found.key();
+        let is_explained = self.facts.has_common_tier() || !self.may_be_far(&risk, older.as_ref());
+        let is_accepted = self.request.fallback >= Fallback::AnyStep && older.is_some();
+        if self.is_strict() || !(is_explained || is_accepted) {
+            let has_waited = risk.may_appear && self.waited == Waited::Long;
+            return Err(Verdict::Refuse(Refusal::MissingNodes {
+                risk: risk.into(),
+                older,
+                has_waited,
+            })
+            .into());
+        }
+        self.plan.takes_newest &= !is_accepted;
+        self.plan.skipped.retain(|why| !why.split("; ").all(is_missing)); // The risk says it better.
+        let outcome =
+            older.map_or("starts at step 0".into(), |older| format!("goes back to {older}"));
+        Ok(format!("{} and {outcome}. Missing: {}", risk.at_stake(), risk.who))
+    }
+
+    /// For a run that is only on its nodes' disks: whether `older` may be just a leftover of an early start.
+    fn may_be_far(&self, risk: &Risk, older: Option<&CheckpointKey>) -> bool {
+        risk.is_unbounded
+            || risk.durable.as_ref().is_some_and(|durable| {
+                older.is_none_or(|older| {
+                    older.attempt != durable.attempt
+                        && !self.facts.evidence.on_peers.contains(older)
+                        && older.step.0 < durable.step.0 - durable.step.0 / FAR
+                })
+            })
+    }
+
+    /// A job does not resume the run of another one.
+    fn same_job(&mut self) -> Result<(), Stop> {
+        let Facts { job: Some(job), attempts, nodes, path, .. } = self.facts else { return Ok(()) };
+        let (found, is_fresh) = (&self.plan.found, self.plan.target == Target::Fresh);
+        let mut former = nodes.roster.iter().flat_map(|roster| roster.nodes());
+        let may_join =
+            !self.is_strict() && former.clone().any(|node| nodes.answering.contains(node));
+        let has_joined = may_join && former.any(|node| nodes.training.contains(node));
+        let check = |is_here| {
+            let stored =
+                identity::Stored { path, parent: found.parent, place: &found.place, is_here };
+            identity::check(job, attempts, &stored, is_fresh)
+        };
+        match check(found.is_here || has_joined) {
+            Ok((job, warning)) => {
+                let step = found.parent.map(|parent| parent.step);
+                let warning = warning.filter(|_| !nodes.answering.is_empty());
+                self.plan.warnings.extend(warning.map(|text| ("other_job", step, text)));
+                self.plan.job = job;
+                Ok(())
+            }
+            Err(why) => {
+                if may_join && check(true).is_ok() {
+                    self.wait(Waited::Short, "this job's ranks on the run's former nodes")?;
+                }
+                refuse(why)
+            }
+        }
+    }
+
+    /// If an earlier start has got further, the most recent one continues.
+    fn other_branch(&mut self) -> Result<(), Stop> {
+        if self.request.target.goes_back() || self.plan.is_deleted {
+            return Ok(());
+        }
+        // The user has not chosen between two jobs by deleting a step.
+        let deleted = self.facts.deleted_step.as_ref().filter(|it| it.goes_back_to().is_some());
+        let own = deleted.map(|it| it.key.clone()).or(self.plan.found.key());
+        let Some((key, other)) = self.left_behind(own.as_ref())? else { return Ok(()) };
+        if self.is_strict() {
+            let own = self.plan.found.key().map(|own| (own, self.plan.found.place.clone()));
+            return refuse(Refusal::Overtaken {
+                other: (key.clone(), other.place.clone()).into(),
+                own,
+            });
+        }
+        self.plan.skipped.push(format!(
+            "{key}{}, because a later start could not reach it and has saved steps of its own",
+            other.place
+        ));
+        Ok(())
+    }
+
+    /// A run that had a checkpoint never begins at step 0 silently, and not at all because of damage.
+    fn step_zero(&mut self) -> Result<(), Stop> {
+        let (plan, path) = (&mut self.plan, &self.facts.path);
+        if let Some(why) = &plan.found.damage {
+            return refuse(Refusal::AllDamaged(why.clone()));
+        }
+        if plan.found.parent.is_some() {
+            let text =
+                || format!("{path} was deleted: this job does not resume from what is left in RAM");
+            plan.warnings.extend(plan.is_deleted.then(|| ("deleted", None, text())));
+        } else if plan.takes_newest && plan.skipped.is_empty() && self.facts.had_checkpoint() {
+            let text = format!(
+                "the last start of {path} had a checkpoint, but no tier has it now, so training starts at \
+                 step 0. It was deleted, or it was only in the RAM of nodes that have lost power or are away"
+            );
+            plan.warnings.push(("no_checkpoint_left", None, text));
+        }
+        Ok(())
+    }
+
+    /// The highest restorable step beyond `own` that later starts have left behind without meaning to.
+    fn left_behind(
+        &self,
+        own: Option<&CheckpointKey>,
+    ) -> Result<Option<(&'a CheckpointKey, &'a Checked)>, Stop> {
+        let Facts { attempts, evidence, checked, .. } = self.facts;
+        let lineage = attempts.lineage(own);
+        let beyond = evidence.found.iter().rev().map(|found| &found.key);
+        for key in beyond.take_while(|key| own.is_none_or(|own| own.step < key.step)) {
+            let mut later =
+                attempts.newest_first().take_while(|one| one.number > key.attempt.number);
+            if lineage.head().is_some_and(|head| key.attempt.number < head.number)
+                && !lineage.contains(key)
+                && (evidence.sealed.contains(key) || evidence.on_peers.contains(key))
+                && evidence.has_all(attempts, key)
+                && later.all(|one| attempts.start_info(&one).is_some_and(|info| info.took_newest))
+            {
+                let target = Target::Rollback(Named::of(key));
+                let found = checked.get(&target).ok_or(Stop::Try(target))?;
+                if found.parent.is_some() {
+                    return Ok(Some((key, found)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn checked(&self, target: Target) -> Result<&'a Checked, Stop> {
+        self.facts.checked.get(&target).ok_or(Stop::Check(target))
+    }
+
+    fn is_strict(&self) -> bool {
+        self.request.fallback == Fallback::Never
+    }
+
+    fn wait(&self, until: Waited, who: &str) -> Result<(), Stop> {
+        if self.waited < until {
+            Err(Verdict::Wait { until, who: who.into() }.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    fn wait_for_nodes(&self, until: Waited, who: &str) -> Result<(), Stop> {
+        if self.facts.nodes.may_grow() || self.is_strict() { self.wait(until, who) } else { Ok(()) }
+    }
+}

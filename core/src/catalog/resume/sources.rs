@@ -1,0 +1,160 @@
+//! The tiers and nodes that a resume decision reads, and those that do not answer.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use super::request::Target;
+use crate::{
+    catalog::{
+        attempt::{AttemptRecord, Attempts},
+        commit::TierListing,
+        nodes::{Roster, names},
+    },
+    config::job::JobNames,
+    error::Result,
+    format::paths::CheckpointKey,
+    tier::{Tier, TierKind},
+};
+
+/// All tiers here have just answered.
+pub(crate) struct Sources<'a> {
+    /// For messages.
+    pub(crate) path: String,
+    /// Every tier that a restore could read, nearest first.
+    pub(crate) tiers: Vec<&'a dyn Tier>,
+    /// The RAM and the disk of this node, unless `others` has them too.
+    pub(crate) own: Vec<&'a dyn Tier>,
+    /// The run's folder on this node.
+    pub(crate) home: &'a dyn Tier,
+    /// The run's directories in RAM and on disk, for `seal_notes`.
+    pub(crate) dirs: Option<(PathBuf, PathBuf)>,
+    pub(crate) others: Option<&'a dyn OtherNodes>,
+    /// The tiers that do not answer, each with the reason.
+    pub(crate) silent: Vec<String>,
+    /// `None` for a reader.
+    pub(crate) starter: Option<&'a dyn Starter>,
+}
+
+/// What connected agents have answered.
+pub(crate) trait OtherNodes {
+    fn liveness(&self) -> &NodeLiveness;
+    /// Their RAM, and their disks.
+    fn tiers(&self) -> [&dyn Tier; 2];
+    /// The places that have shards of `key`.
+    fn places(&self, key: &CheckpointKey) -> Vec<(String, TierKind)>;
+    /// Asks one node for its records.
+    fn records_on(&self, node: &str) -> Result<Attempts>;
+    /// The nodes that have seen the deletion of the run, each after the directory name of its last attempt.
+    fn deletions(&self) -> Vec<(&str, &str)>;
+}
+
+/// What only the leader of a job knows, or can do.
+pub(crate) trait Starter {
+    fn job(&self) -> &JobNames;
+    /// Whether nodes keep steps on disks that other nodes cannot mount.
+    fn has_node_disks(&self, attempts: &Attempts) -> bool;
+    /// Whether this node's agent is down, and not turned off.
+    fn misses_agent(&self) -> bool;
+    /// If this node has seen the deletion of the run: its last attempt here.
+    fn deleted_after(&self) -> Option<String>;
+    /// Whether the ranks of an attempt have recorded that they share this folder from several nodes.
+    fn has_several_nodes(&self, attempt: &AttemptRecord) -> Result<bool>;
+    /// Whether they have recorded the commit of a step.
+    fn was_sealed(&self, attempt: &AttemptRecord, step: u64) -> Result<bool>;
+    /// If the ranks cannot read each other's RAM: has them copy the step that `target` needs to the folder.
+    /// Returns the steps that are lost then.
+    fn share_ram(&self, attempts: &Attempts, target: Target) -> Result<Option<Vec<String>>>;
+}
+
+impl<'a> Sources<'a> {
+    /// For a caller that has only the answers of all nodes, its own included.
+    pub(crate) fn of_nodes(path: String, all: &'a dyn OtherNodes) -> Self {
+        let (own, dirs, silent, starter) = Default::default();
+        let (tiers, home) = (all.tiers().into(), all.tiers()[1]);
+        Self { path, tiers, own, home, dirs, others: Some(all), silent, starter }
+    }
+
+    pub(crate) fn bucket(&self) -> Option<&'a dyn Tier> {
+        self.tiers.iter().copied().find(|tier| tier.kind() == TierKind::Object)
+    }
+
+    /// The RAM or the disks of all nodes that answer.
+    pub(super) fn on_nodes(&self, kind: TierKind) -> Vec<&'a dyn Tier> {
+        let others = self.others.map(|all| all.tiers()[usize::from(kind == TierKind::Disk)]);
+        self.own.iter().copied().filter(|tier| tier.kind() == kind).chain(others).collect()
+    }
+
+    /// The order in which records are read.
+    pub(crate) fn durable_first(&self) -> Vec<&'a dyn Tier> {
+        let others = self.others.into_iter().flat_map(OtherNodes::tiers);
+        self.own.iter().rev().copied().chain(others).chain(self.bucket()).collect()
+    }
+
+    pub(crate) fn attempts(&self) -> Result<Attempts> {
+        Attempts::load(&self.durable_first())
+    }
+
+    /// For messages: " on" and the nodes that have shards of `key`, if any are known.
+    pub(super) fn place_of(&self, key: &CheckpointKey) -> String {
+        let Some(others) = self.others else { return String::new() };
+        let has_shards = |tier| TierListing::of(tier, key).is_ok_and(|at| !at.manifests.is_empty());
+        let me = self.own.iter().copied().any(has_shards).then(|| others.liveness().me.clone());
+        let nodes: BTreeSet<_> = others.places(key).into_iter().map(|at| at.0).chain(me).collect();
+        if nodes.is_empty() { String::new() } else { format!(" on {}", names(&nodes)) }
+    }
+}
+
+/// Which nodes answer. Without an agent that gossips, all lists are empty.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeLiveness {
+    pub(crate) me: String,
+    /// The newest roster that any node has.
+    pub(crate) roster: Option<Roster>,
+    /// The nodes that answer, this one included.
+    pub(crate) answering: BTreeSet<String>,
+    /// Those on which a trainer has opened the run.
+    pub(crate) training: BTreeSet<String>,
+    /// The nodes of the roster that do not answer.
+    pub(crate) missing: Vec<String>,
+    /// The nodes whose agents are alive and do not answer, each with the reason.
+    pub(crate) silent: Vec<(String, String)>,
+    /// The nodes whose agents this one has seen, and that are gone.
+    pub(crate) lost: Vec<String>,
+    /// This agent has just started, and may not know all others yet.
+    pub(crate) is_unsettled: bool,
+    /// The job has started the agents, so none will ever run on another node.
+    pub(crate) are_of_job: bool,
+}
+
+impl NodeLiveness {
+    /// Whether a node that may have a part of the run has not answered.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.is_unsettled || !self.missing.is_empty() || !self.silent.is_empty()
+    }
+
+    /// Whether waiting can bring more answers.
+    pub(crate) fn may_grow(&self) -> bool {
+        !self.are_of_job || self.is_unsettled || !self.silent.is_empty()
+    }
+
+    /// If most live nodes are out of reach, the fault is here, and the run may have gone on there.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.is_unsettled || self.silent.len() > self.answering.len()
+    }
+
+    /// For messages: the nodes that do not answer, and the reason of one that is alive.
+    pub(crate) fn who(&self) -> String {
+        let mut parts = Vec::new();
+        if !self.missing.is_empty() {
+            parts.push(format!("{} (part of the last start)", names(&self.missing)));
+        } else if !self.lost.is_empty() {
+            parts.push(format!("{} (lost)", names(&self.lost)));
+        }
+        if let Some((_, why)) = self.silent.first() {
+            parts.push(format!("{}: {why}", names(self.silent.iter().map(|(node, _)| node))));
+        }
+        if self.is_unsettled {
+            parts.push("agents that have not been discovered yet".into());
+        }
+        parts.join("; ")
+    }
+}
