@@ -1,12 +1,14 @@
-"""A Trainer script that a signal stops does not pass for a finished one."""
+"""A Trainer script that a signal stops does not pass for a finished one, nor the reverse."""
 
 import signal
+import time
 
 import pytest
 import torch
 from processes import ended, python
 from safetensors.torch import save_model
-from test_transformers import STEPS, all_of, make
+from same import fingerprint
+from test_transformers import STEPS, all_of, data, make
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 from tierkeep._hosts import _unfinished
@@ -70,6 +72,72 @@ def test_stop_within_an_epoch_leaves_the_trainers_checkpoints_alone(run, tmp_pat
     train(keeper := CheckpointCallback(run, every=100), tmp_path / "out", STEPS + 2, **options)
     assert [path.name for path in tmp_path.glob("out/*")] == [f"checkpoint-{STEPS}"]
     assert all_of(train(keeper, tmp_path / "out", **options)) == expected
+
+
+class StopAt(TrainerCallback):
+    def __init__(self, at):
+        self.at = at
+
+    def on_step_end(self, args, state, control, **more):
+        control.should_training_stop |= state.global_step == self.at
+
+
+class TimeLimit(TrainerCallback):
+    def __init__(self, seconds):
+        self.seconds = seconds
+
+    def on_train_begin(self, args, state, control, **more):
+        self.begun = time.monotonic()
+
+    def on_step_end(self, args, state, control, **more):
+        control.should_training_stop |= time.monotonic() - self.begun >= self.seconds
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(data())
+
+
+BEST = {"save_strategy": "steps", "save_steps": 2, "load_best_model_at_end": True}
+#: The callbacks and the arguments of a job that ends later for a greater `n`.
+ENDINGS = {
+    "max_steps": lambda n: ([], {"max_steps": 5 + n}),
+    "epochs": lambda n: ([], {"num_train_epochs": n / 2}),
+    "patience": lambda n: ([EarlyStoppingCallback(n, 100), TimeLimit(1e9)], {}),
+    "best model": lambda n: ([EarlyStoppingCallback(n, 100)], BEST),
+    "callback": lambda n: ([StopAt(4 + n)], {"restore_callback_states_from_checkpoint": False}),
+    "stream": lambda n: ([StopAt(1 + n)], {"max_steps": 9}),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplog, ending):
+    def job(n, keeper=None):
+        callbacks, options = ENDINGS[ending](n)
+        trainer = make(tmp_path / ("out" if keeper else f"plain-{n}"), 0, *callbacks, **options)
+        if ending == "stream":
+            trainer.train_dataset = Stream()
+        trainer.train(resume_from_checkpoint=keeper and keeper.newest(trainer))
+        return trainer.state.global_step, fingerprint([trainer.model, torch.get_rng_state()])
+
+    expected = job(1)
+    for _ in range(5 if ending == "max_steps" else 2):
+        assert job(1, CheckpointCallback(run, every=100)) == expected
+    assert "in a row" not in caplog.text
+    assert job(3, CheckpointCallback(run, every=100))[0] == job(3)[0] > expected[0]
+
+
+def test_early_stop_is_recognized_in_the_trainers_own_checkpoint(run, tmp_path):
+    (first := make(tmp_path / "out", 0, EarlyStoppingCallback(1, 100), **BEST)).train()
+    early = EarlyStoppingCallback(1, 100)
+    again = train(CheckpointCallback(run), tmp_path / "out", None, early, **BEST)
+    assert again.state.global_step == first.state.global_step
+
+
+def test_job_that_its_time_limit_has_stopped_continues(run, tmp_path):
+    for step in (1, 2):
+        trainer = train(CheckpointCallback(run), tmp_path / "out", None, TimeLimit(0))
+        assert trainer.state.global_step == step
 
 
 @pytest.mark.parametrize(

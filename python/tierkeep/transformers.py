@@ -38,7 +38,7 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
 from tierkeep import _versions
@@ -55,6 +55,7 @@ from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._hosts import _accelerate_common, _unfinished
 from tierkeep._hosts._accelerate_common import Order, RankState, State
+from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
@@ -63,13 +64,17 @@ from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import before_best_model, running_loss
+from tierkeep._versions.transformers import before_best_model, running_loss, skip_epochs_if
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
 #: With the loss, the sums since the Trainer has last logged. It keeps them in none of its files.
 _SINCE_LOGGED = ("_globalstep_last_logged", "current_flos")
+
+#: Our entry in `stateful_callbacks["TrainerControl"]`, which the Trainer ignores:
+#: `StopRules.record` if the job has finished early, else None.
+_FINISHED = "tierkeep_finished"
 
 
 class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
@@ -83,6 +88,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     After SIGTERM all ranks save the same step and stop, and `train` returns. See
     `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
     the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
+
+    A finished job that is started again does not train, also if a callback has stopped it early.
 
     With `capture="overlap"` the optimizer waits for the copy before it steps. So does the end of an
     epoch, because other weights may follow (`load_best_model_at_end`). A callback that writes to
@@ -109,6 +116,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._open: dict[str, Any] = {"destination": destination, "every": every, **options}
         self._trainable_only = trainable_only
         self._log = Log()
+        self._rules = StopRules()
         self._trainer: Trainer | None = None
         self._held: RankState | None = None
         self._exclude: Iterable[str] | None = None
@@ -164,6 +172,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._resumes = self._unsaved = self._stopped = False
         if self not in trainer.callback_handler.callbacks:
             trainer.add_callback(self)
+        limits = trainer.args.max_steps, trainer.args.num_train_epochs
+        self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
+        skip_epochs_if(trainer, self._is_finished)
         self.ckpt = ckpt = Checkpointer(**self._open)
         theirs: tuple[int, str] | None = None
         if ckpt.rank == 0 and not flag(self._open.get("fresh")):
@@ -184,12 +195,32 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._folder = tempfile.TemporaryDirectory(prefix="tierkeep-")
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields["log_history"])
+        for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
+            saved["args"] = callback.state()["args"]  # The script may have raised the patience.
         path = os.path.join(self._folder.name, f"{PREFIX_CHECKPOINT_DIR}-{found.step}")
         os.mkdir(path)
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
             json.dump(fields, file, default=plain)
         _without_weights(trainer, path)
         return path
+
+    def _is_finished(self, path: str, max_steps: int) -> bool:
+        """Whether a job that resumes from the checkpoint at `path` has nothing left to train."""
+        assert self._trainer is not None
+        state = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
+        if state.global_step >= max_steps:
+            return True
+        control = state.stateful_callbacks.get("TrainerControl", {})
+        if _FINISHED in control:
+            is_finished = bool(control[_FINISHED] == self._rules.record)
+        else:  # The Trainer or an earlier release has written it.
+            is_finished = any(
+                _has_no_patience(callback, saved)
+                for callback, saved in _early_stopping(self._trainer, state.stateful_callbacks)
+            )
+        if is_finished and self._trainer.is_world_process_zero():
+            log_finished(state.global_step)
+        return is_finished
 
     # -- events of the Trainer ---------------------------------------------------------------
 
@@ -341,6 +372,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._folder is not None:
             self._folder.cleanup()
         ckpt.close()
+        if self._resumes:  # No step was left.
+            self._epoch_rng.put_back()
+            self._rng.put_back()
         if self._is_cut_short(state):
             assert self._trainer is not None
             if ckpt.rank == 0:
@@ -354,13 +388,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _is_cut_short(self, state: TrainerState) -> bool:
         """Whether the training would have continued without the signal."""
+        return self._stopped and not self._stops_early() and state.global_step < state.max_steps
+
+    def _stops_early(self) -> bool:
         assert self._trainer is not None
-        stops_early = any(
-            isinstance(callback, EarlyStoppingCallback)
-            and callback.early_stopping_patience_counter >= max(callback.early_stopping_patience, 1)
-            for callback in self._trainer.callback_handler.callbacks
+        return any(
+            isinstance(one, EarlyStoppingCallback) and _has_no_patience(one, one.state())
+            for one in self._trainer.callback_handler.callbacks
         )
-        return self._stopped and not stops_early and bool(state.global_step < state.max_steps)
 
     def _save_last(self, state: TrainerState) -> None:
         """Saves the newest step between two epochs, because the next epoch may never begin."""
@@ -374,13 +409,16 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             # beginning of the epoch.
             self._epoch_rng.note()
             self._rng.forget()
-        self._save(state)
+        is_final = self._stops_early() or not (self._stopped or self._rules.may_pause)
+        self._save(state, has_finished_early=is_final and state.global_step < state.max_steps)
         self.ckpt.fence()
 
-    def _save(self, state: TrainerState) -> None:
+    def _save(self, state: TrainerState, has_finished_early: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
-        log = self._log.stored(state.log_history)
-        self._held.saved["trainer"].update(_exported(self._trainer, state, log))
+        exported = _exported(self._trainer, state, self._log.stored(state.log_history))
+        control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
+        control[_FINISHED] = self._rules.record if has_finished_early else None
+        self._held.saved["trainer"].update(exported)
         self.ckpt.save(state.global_step, self._held.saved)
 
 
@@ -421,6 +459,19 @@ def _step_of(found: Found | None) -> int:
 
 def _is_between_epochs(state: TrainerState) -> bool:
     return float(state.epoch).is_integer()
+
+
+def _early_stopping(trainer: Trainer, states: State) -> Iterator[tuple[Any, State]]:
+    """Each `EarlyStoppingCallback` of `trainer`, with its entry in the saved `states`."""
+    for name, saved in states.items():
+        named = (one for one in trainer.callback_handler.callbacks if type(one).__name__ == name)
+        early = (one for one in named if isinstance(one, EarlyStoppingCallback))
+        yield from zip(early, saved if isinstance(saved, list) else [saved], strict=False)
+
+
+def _has_no_patience(callback: Any, state: State) -> bool:
+    waited = state.get("attributes", {}).get("early_stopping_patience_counter", 0)
+    return bool(waited >= max(callback.early_stopping_patience, 1))
 
 
 def _exported(trainer: Trainer, state: TrainerState, log: Any) -> State:

@@ -1,6 +1,6 @@
 """Keeps a script from taking a training run that a signal has stopped for a finished one.
 
-`Trainer.train` returns in both cases, and the next lines usually write the final model. So until
+`train` or `fit` returns in both cases, and the next lines usually write the final model. So until
 the script shows that it knows of the stop, the process exits with 143: at its end, or as soon as it
 would write the model or train it in another run.
 """
@@ -58,7 +58,7 @@ def will_train(run: str) -> None:
 def _exit(*_: object, **__: object) -> NoReturn:
     logger.warning(
         "exiting with %d before the script uses the half-trained model. To handle the stop in the "
-        "script, read keeper.stopped right after train()",
+        "script, read the callback's `stopped` right after training",
         EXIT_CODE,
     )
     raise SystemExit(EXIT_CODE)

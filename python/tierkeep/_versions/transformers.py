@@ -30,12 +30,29 @@ def running_loss(trainer: Any) -> Any:
     """The tensor with the sum of the losses since the last log, or None. Call it from a callback:
     in older releases it is a local variable of the training loop.
     """
-    if hasattr(trainer, "_tr_loss"):
-        return trainer._tr_loss
+    return trainer._tr_loss if hasattr(trainer, "_tr_loss") else _loop_variable("tr_loss")
+
+
+def _loop_variable(name: str) -> Any:
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != "_inner_training_loop":
         frame = frame.f_back
-    return None if frame is None else frame.f_locals.get("tr_loss")
+    return None if frame is None else frame.f_locals.get(name)
+
+
+def skip_epochs_if(trainer: Any, is_finished: Callable[[str, int], bool]) -> None:
+    """Gives the next `train` no epochs if `is_finished(checkpoint, max_steps)`. A callback cannot
+    do that, because the Trainer reads `should_training_stop` only after a step.
+    """
+    plan = trainer.set_initial_training_values
+
+    def plan_once(*args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        trainer.set_initial_training_values = plan
+        epochs, *rest, max_steps = plan(*args, **kwargs)
+        path = _loop_variable("resume_from_checkpoint")
+        return (0 if path and is_finished(path, max_steps) else epochs, *rest, max_steps)
+
+    trainer.set_initial_training_values = plan_once
 
 
 def before_best_model(trainer: Any, callback: Callable[[], None]) -> None:

@@ -14,7 +14,8 @@ from typing import Any, Literal
 from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._hosts._unfinished import EXIT_CODE
+from tierkeep._hosts import _unfinished
+from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep.errors import InvalidError
@@ -46,7 +47,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
     ranks.
 
-    `fit(ckpt_path=...)` is ignored once the run has a checkpoint.
+    `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
+    again does not train, also if `trainer.should_stop` has ended it early.
 
     As in Lightning's own checkpoints, the state does not include the metrics of an unfinished
     epoch, gradients, or the RNG state of data loader workers. Lightning prefetches one batch from a
@@ -56,7 +58,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         destination: the run, as in `tierkeep.Checkpointer`.
         every: the number of optimizer steps between saves, or `"auto"`.
         stop_on_sigterm: after a SIGTERM all ranks save the same step and stop, and `fit` returns.
-            Without it, the process exits with 143.
+            The process then writes no final model and exits with 143, unless the script reads
+            `stopped`. Without this option, it exits with 143 at once.
         trainable_only: as in `tierkeep.torch.training_state`.
         options: passed to `tierkeep.Checkpointer`.
 
@@ -88,6 +91,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._rng: dict[str, Any] | None = None
         self._handler: Any = None
         self._stopped = False
+        # Whether `trainer.should_stop` is set only because of the signal, with steps left.
+        self._is_cut_short = False
+        self._rules = StopRules()
         self._loaders: list[dict[str, Any]] = []
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
@@ -99,11 +105,20 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """The handle on the run while `fit` runs: `pin`, `steps`, `last_error`."""
         return self._ckpt
 
+    @property
+    def stopped(self) -> bool:
+        """Whether a signal has ended `fit`. A script that reads this after `fit` decides itself
+        whether to write the model, and with which code to exit.
+        """
+        _unfinished.acknowledge()
+        return self._stopped
+
     # -- start of fit ------------------------------------------------------------------------
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Orders the callbacks: `_First` comes before all others, and this one after them."""
         if stage == "fit":
+            _unfinished.will_train(os.fspath(self._destination))
             ours = [self, *(c for c in trainer.callbacks if getattr(c, "owner", None) is self)]
             others = [c for c in trainer.callbacks if c not in ours]
             # Make a new list, because Lightning is iterating over the old one.
@@ -120,7 +135,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._ckpt = ckpt = Checkpointer(self._destination, **self._options)
         if self._stopped:
             _stop.forget()
-            self._stopped = False
+            self._stopped = self._is_cut_short = False
+        self._rules = StopRules(
+            [*trainer.callbacks, pl_module], trainer.max_steps, trainer.max_epochs
+        )
         if self._stop_on_sigterm and threading.current_thread() is threading.main_thread():
             ckpt.stop_requested()  # Installs our signal handler before Lightning's.
             self._handler = signal.getsignal(signal.SIGTERM)
@@ -148,6 +166,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._seen = trainer.global_step
         self._rng = Rng().state_dict()
         loop = trainer.fit_loop
+        if self._rest.finished == self._rules.record:
+            trainer.should_stop = True
+            if loop._can_stop_early and trainer.is_global_zero:
+                log_finished(trainer.global_step)
         self._loaders = loop._combined_loader_states_to_load
         loop._combined_loader_states_to_load = []
         if self._rest.at_epoch_start:
@@ -215,12 +237,16 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             return  # The batch has only accumulated gradients.
         self._seen = driver(self._ckpt).note_step(step)
         is_due = driver(self._ckpt).is_scheduled(step, before)
+        ends_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
         is_last = 0 < trainer.max_steps <= step
+        is_last |= ends_epoch and 0 < trainer.max_epochs <= trainer.current_epoch + 1
+        is_last |= bool(trainer.should_stop) and trainer.fit_loop._can_stop_early
         if self._stop_on_sigterm and self._ckpt.stop_requested():
+            self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
         if is_last or is_due:
             self._is_due = True
-            if not trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+            if not ends_epoch:
                 self._save(trainer)
 
     def save_epoch(self, trainer: Any) -> None:
@@ -242,25 +268,48 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def _save(self, trainer: Any) -> None:
         is_due, self._is_due = self._is_due, False
-        if self._ckpt is not None and is_due:
+        if self._ckpt is not None and self._rest is not None and is_due:
+            self._rest.finished = self._rules.record if self._has_finished_early(trainer) else None
             # Use the current step, because hooks may have stepped since the save became due.
             self._ckpt.save(trainer.global_step, self._state)
 
+    def _has_finished_early(self, trainer: Any) -> bool:
+        early = trainer.early_stopping_callbacks
+        has_no_patience = any(one.wait_count >= max(one.patience, 1) for one in early)
+        is_final = has_no_patience or not (self._is_cut_short or self._rules.may_pause)
+        return bool(trainer.should_stop and is_final)
+
     # -- end of fit --------------------------------------------------------------------------
+
+    def repeat_end(self, trainer: Any, pl_module: Any) -> None:
+        """Lightning skips `on_train_end` if no step is left. But a callback may make the final
+        model from its state there, as weight averaging does.
+        """
+        if self._rng is None:
+            return
+        Rng().load_state_dict(self._rng)
+        for callback in trainer.callbacks:
+            if callback not in trainer.checkpoint_callbacks and callback.state_dict():
+                callback.on_train_end(trainer, pl_module)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
         if isinstance(exception, SystemExit) and trainer.received_sigterm and not exception.args:
-            exception.code = EXIT_CODE  # Lightning would exit with 0, as a finished job does.
+            exception.code = _unfinished.EXIT_CODE  # Lightning would exit with 0.
         ckpt = self._forget()
         if ckpt is not None:
             driver(ckpt).abort()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Waits until the newest checkpoint is on disk, and in the bucket where it goes there."""
+        is_unfinished = self._is_cut_short and self._rest is not None and not self._rest.finished
         ckpt = self._forget()
         if ckpt is not None:
             ckpt.close()
+        if is_unfinished:
+            if trainer.is_global_zero:
+                logger.warning("a signal has stopped training: start the same command again")
+            _unfinished.guard(os.fspath(self._destination), pl_module.modules())
 
     def _forget(self) -> Checkpointer | None:
         ckpt, self._ckpt = self._ckpt, None
@@ -282,3 +331,6 @@ class _First(_host.Callback):  # type: ignore[misc]
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self.owner.save_end(trainer)
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        self.owner.repeat_end(trainer, pl_module)

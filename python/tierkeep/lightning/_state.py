@@ -77,6 +77,8 @@ class LightningState:
         #: The generators of samplers that cannot be saved themselves, as they were at the
         #: beginning of the epoch.
         self.orders: list[Any] = []
+        #: `StopRules.record`, if a callback or the module has ended the job.
+        self.finished: str | None = None
         self._warned: set[str] = set()
 
     def state_dict(self) -> dict[str, Any]:
@@ -96,6 +98,8 @@ class LightningState:
             del dump["state_dict"]  # No hook has replaced them, as WeightAveraging does.
         dump = without_code(dump, self._allow_pickle, self._warned)
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
+        if self.finished is not None:
+            dump["tierkeep_finished"] = self.finished
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": self.orders}
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:
@@ -103,8 +107,11 @@ class LightningState:
         trainer = self._trainer
         connector = trainer._checkpoint_connector
         self.at_epoch_start, self.orders = tree.pop("at_epoch_start"), tree.pop("orders")
+        self.finished = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
+        for callback in trainer.early_stopping_callbacks:  # The script may have raised it.
+            tree["callbacks"].get(callback.state_key, {})["patience"] = callback.patience
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
         connector._loaded_checkpoint = {

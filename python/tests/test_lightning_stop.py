@@ -1,0 +1,64 @@
+"""A Lightning job that a signal stops does not pass for a finished one, nor the reverse."""
+
+import signal
+
+import pytest
+import test_lightning
+from lightning.pytorch.callbacks import EarlyStopping
+from same import fingerprint
+from test_lightning import STEPS, Counts, fit
+
+from tierkeep._run import _stop
+
+pytestmark = test_lightning.pytestmark
+
+
+def test_no_final_model_is_written_after_sigterm_until_the_script_has_read_stopped(run, tmp_path):
+    def stopped_in(step):
+        asked = (step - 1, lambda: signal.raise_signal(signal.SIGTERM))
+        _stop.forget()
+        return fit(run, asked, keeps={"stop_on_sigterm": True}, max_epochs=1)[2]
+
+    trains = stopped_in(2)
+    with pytest.raises(SystemExit, match="143"):
+        trains.save_checkpoint(tmp_path / "final")
+    assert not (tmp_path / "final").exists()
+    assert trains.callbacks[-1].stopped
+    trains.save_checkpoint(tmp_path / "partial")
+    stopped_in(STEPS).save_checkpoint(tmp_path / "final")
+
+
+class StopAt(Counts):
+    """Also makes the final model from its state, as weight averaging does."""
+
+    def __init__(self, at):
+        super().__init__()
+        self.at = at
+
+    def on_train_batch_end(self, trainer, *_):
+        trainer.should_stop |= trainer.global_step == self.at
+
+    def on_train_end(self, trainer, pl_module):
+        pl_module.net[0].bias.data += self.validations
+
+
+def impatient(n):
+    return [lambda: EarlyStopping("val", min_delta=100, patience=n)]
+
+
+#: The options of a job that ends later for a greater `n`.
+ENDINGS = {
+    "epochs": lambda n: {"max_epochs": n, "callbacks": [lambda: StopAt(0)]},
+    "patience": lambda n: {"max_epochs": 9, "callbacks": impatient(n), "max_time": {"days": 1}},
+    "within an epoch": lambda n: {"val_check_interval": 1, "callbacks": impatient(n)},
+    "callback": lambda n: {"callbacks": [lambda: StopAt(n)], "keeps": {"every": 100}},
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_finished_job_trains_again_only_with_a_higher_limit(run, ending):
+    first, again, longer = (fit(run / "same", **ENDINGS[ending](n))[2] for n in (1, 1, 3))
+    assert not again.model.seen
+    assert fingerprint(again.model) == fingerprint(first.model)
+    undisturbed = fit(run / "other", **ENDINGS[ending](3))[2]
+    assert longer.global_step == undisturbed.global_step > first.global_step

@@ -1,0 +1,66 @@
+"""Decides whether a job that a callback has stopped is finished.
+
+Trainers forget such a stop, and would train on at the next start. So the last checkpoint records
+the limits under which the job has ended, and a start with the same limits does not train.
+
+A callback may also stop a job so that it is queued again, as before the end of its allocation. It
+sets the same flag, so only its code shows the difference: it reads a clock, a signal or a file.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import re
+from collections.abc import Iterable
+
+logger = logging.getLogger("tierkeep")
+
+_FLAGS = {"should_training_stop", "should_stop"}
+_OUTSIDE_EVENT = re.compile(
+    r"time(?!s)|monotonic|perf_counter|elapsed|deadline"
+    r"|signal|sigterm|sigusr|preempt|requeue|request|is_set|exists|is_?file",
+    re.IGNORECASE,
+)
+
+
+class StopRules:
+    """The `limits` of a trainer, and the numeric settings of the `callbacks` that can stop it.
+    Create it before the callbacks are restored.
+    """
+
+    def __init__(self, callbacks: Iterable[object] = (), *limits: float | None) -> None:
+        stoppers = [one for one in callbacks if _names(one)]
+        pausers = [one for one in stoppers if any(map(_OUTSIDE_EVENT.search, _names(one)))]
+        #: Whether a stop may be meant to last only until the next start.
+        self.may_pause = bool(pausers)
+        settings = sorted(_settings(one) for one in stoppers if one not in pausers)
+        #: What the checkpoint of a finished job stores.
+        self.record = json.dumps([limits, settings], default=float)
+
+
+def log_finished(step: int) -> None:
+    """Explains why a start does not train although it has steps left."""
+    logger.warning(
+        "this run has stopped early at step %d, so it does not train again. To continue it, raise "
+        "the number of steps or epochs, or change the callback that stopped it",
+        step,
+    )
+
+
+def _names(callback: object) -> set[str]:
+    """The globals and attributes used by those classes of `callback` that name a stop flag."""
+    classes = (cls for cls in type(callback).__mro__ if not cls.__module__.startswith("tierkeep."))
+    return {name for names in map(_names_in, classes) if names & _FLAGS for name in names}
+
+
+def _names_in(cls: type) -> set[str]:
+    methods = filter(inspect.isfunction, vars(cls).values())
+    codes = (getattr(inspect.unwrap(one), "__code__", one.__code__) for one in methods)
+    return {name for code in codes for name in code.co_names}
+
+
+def _settings(callback: object) -> tuple[str, list[tuple[str, float]]]:
+    numbers = [row for row in vars(callback).items() if type(row[1]) in (int, float)]
+    return type(callback).__name__, sorted(numbers)
