@@ -19,7 +19,7 @@ logger = logging.getLogger("tierkeep")
 
 _FLAGS = {"should_training_stop", "should_stop"}
 _OUTSIDE_EVENT = re.compile(
-    r"time(?!s)|monotonic|perf_counter|elapsed|deadline"
+    r"(?<!run)time(?!s)|monotonic|perf_counter|elapsed|deadline"
     r"|signal|sigterm|sigusr|preempt|requeue|request|is_set|exists|is_?file",
     re.IGNORECASE,
 )
@@ -35,7 +35,7 @@ class StopRules:
         pausers = [one for one in stoppers if any(map(_OUTSIDE_EVENT.search, _names(one)))]
         #: Whether a stop may be meant to last only until the next start.
         self.may_pause = bool(pausers)
-        settings = sorted(_settings(one) for one in stoppers if one not in pausers)
+        settings = sorted(_settings(one, one in pausers) for one in stoppers)
         #: What the checkpoint of a finished job stores.
         self.record = json.dumps([limits, settings], default=float)
 
@@ -50,9 +50,12 @@ def log_finished(step: int) -> None:
 
 
 def _names(callback: object) -> set[str]:
-    """The globals and attributes used by those classes of `callback` that name a stop flag."""
+    """The globals and attributes that `callback` uses, up to its last base with a stop flag."""
     classes = (cls for cls in type(callback).__mro__ if not cls.__module__.startswith("tierkeep."))
-    return {name for names in map(_names_in, classes) if names & _FLAGS for name in names}
+    used = list(map(_names_in, classes))
+    while used and not used[-1] & _FLAGS:
+        used.pop()
+    return set().union(*used)
 
 
 def _names_in(cls: type) -> set[str]:
@@ -61,6 +64,8 @@ def _names_in(cls: type) -> set[str]:
     return {name for code in codes for name in code.co_names}
 
 
-def _settings(callback: object) -> tuple[str, list[tuple[str, float]]]:
+def _settings(callback: object, may_pause: bool) -> tuple[str, list[tuple[str, float]]]:
     numbers = [row for row in vars(callback).items() if type(row[1]) in (int, float)]
+    if may_pause:  # A deadline is different at each start.
+        numbers = [row for row in numbers if "patience" in row[0]]
     return type(callback).__name__, sorted(numbers)
