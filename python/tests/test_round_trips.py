@@ -78,6 +78,10 @@ VALUES = {
     "array": (lambda: np.zeros(3), lambda x: x + 1),
     "dates": (lambda: np.zeros(2, "datetime64[D]"), lambda x: x + 1),
     "growing tensor": (lambda: torch.ones(1), lambda x: torch.cat([x, x + 1])),
+    "growing array": (lambda: np.ones(1), lambda x: np.append(x, x + 1)),
+    "promoted array": (lambda: np.arange(4).reshape(2, 2), lambda x: x / 2),
+    "shrinking list": (lambda: [torch.ones(n) * n for n in range(1, 6)], lambda x: x[1:]),
+    "growing list": (lambda: [np.ones(2)], lambda x: [*x, x[-1] + 1]),
     "pickle": (lambda: Pickled(np.zeros(2)), lambda x: Pickled(x.mean + 1)),
     "allowed object": (lambda: InPickle(n=0), lambda x: InPickle(n=x.n + 1)),
     "config": (config, next_epoch),
@@ -156,6 +160,29 @@ def test_variable_of_the_script_gets_the_scalar_that_replaced_its_array(run):
     old, mean = {"mean": np.zeros(())}, np.zeros(())
     resumed(run, old, {"mean": mean}, lambda: old.update(mean=old["mean"] + 2))
     assert mean == 2
+
+
+def test_variable_that_keeps_a_replaced_array_is_reported(run, caplog):
+    old, history = {"seen": np.zeros(1)}, np.zeros(1)
+    new = resumed(run, old, {"seen": history}, lambda: old.update(seen=np.ones(2)))
+    assert new["seen"].tolist() == [1, 1]
+    assert "`history`" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("create", "size"),
+    [
+        (np.zeros, 4),
+        (lambda n: [torch.ones(1) for _ in range(n)], 4),
+        (lambda n: torch.ones(n).numpy(), 3),
+        (lambda n: [torch.ones(1, requires_grad=True) for _ in range(n)], 3),
+        (lambda n: [torch.nn.Linear(1, 1) for _ in range(n)], 3),
+    ],
+)
+def test_other_size_is_refused_for_a_changed_script_and_for_a_model(run, create, size):
+    old = {"x": create(3)}
+    with pytest.raises(tierkeep.MismatchError):
+        resumed(run, old, {"x": create(size)}, lambda: old.update(x=create(2)))
 
 
 def test_config_is_restored_in_place_and_its_secrets_are_not_stored(run, monkeypatch, caplog):

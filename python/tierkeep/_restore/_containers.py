@@ -145,6 +145,8 @@ class Containers:
                 return _arguments.planned(self._context, saved, live, keys)
         if is_changed or self._context.copies.replaces_empty(saved, live, keys):
             make = self._builder.make_tensor(saved, keys)
+            if is_changed and saved.lib == "numpy" and live.size:
+                _replaced.warn_of_variables(self._context, live, keys)
             if not hasattr(live, "detach") or id(live) in self._context.resized:
                 return make
             self._context.resized.add(id(live))
@@ -154,14 +156,16 @@ class Containers:
         return lambda: live
 
     def _is_changed(self, saved: _markers.Tensor, live: Any, keys: Keys) -> bool:
-        """Whether `saved` does not fit `live`, and can replace it without leaving a stale alias."""
+        """Whether `saved` does not fit `live`, and can replace it without leaving a stale view."""
         facts = facts_of(live, keys)
         fits = (facts["dtype"], facts["shape"]) == self._builder.entry(saved, keys)
         if (fits and facts.get("writable", True)) or self._context.copies.may_cast:
             return False
         if hasattr(live, "detach"):
             return saved.lib == "torch" and _tensors.owns_memory(live)
-        return saved.lib == "jax" or _jax.is_array(live)
+        if saved.lib == "jax" or _jax.is_array(live):
+            return True
+        return saved.lib == "numpy" and not fits and _replaced.owns_memory(live)
 
     def _match_key(self, impl: str, data: Any, live: Any, keys: Keys) -> Make:
         make = self.match(data, _jax.key_data(live), keys, True)
@@ -321,17 +325,21 @@ class Containers:
         current: Sequence[Any] = live if is_live else ()
         if type(current) is not tuple:
             self._context.loads.backup.add_container(current)
-        items = own(items, len(current))
+        is_resized = (
+            included and len(own(items, 0)) != len(current) and self._may_resize(live, keys)
+        )
+        items = own(items, 0 if is_resized else len(current))
         is_flat = included and self._builder.is_flat(items, keys) and _tree.are_scalars(current)
         makes: list[Make] = []
         for index, value in enumerate(() if is_flat else items):
             below = (*keys, index)
             there = current[index] if index < len(current) else MISSING
             wanted = included or self._context.include(below)
-            if there is MISSING and current and wanted and self._unexpected(value, below):
+            is_extra = there is MISSING and current and not is_resized
+            if is_extra and wanted and self._unexpected(value, below):
                 continue
             makes.append(self.match(value, there, below, wanted))
-        if included:
+        if included and not is_resized:
             self._differences.lacks = self._differences.lacks or len(items) < len(current)
             for index in () if is_flat else range(len(items), len(current)):
                 self._missing(current[index], (*keys, index))
@@ -362,6 +370,17 @@ class Containers:
             return live
 
         return make
+
+    def _may_resize(self, live: Any, keys: Keys) -> bool:
+        """Whether training explains another length of `live`: it has the tensors that the script
+        created for the saved job too, and no parameter or object.
+        """
+        as_created = self._context.job.as_created
+        paths = _trained(live) if as_created and keys and type(live) in _tree.SEQUENCES else []
+        return bool(paths) and all(
+            (*keys, *at) in as_created and not getattr(_tree.at(live, at), "requires_grad", False)
+            for at in paths
+        )
 
     def _match_fields(
         self, saved: _markers.NamedTuple | _markers.Dataclass, live: Any, keys: Keys, included: bool

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from typing import Any
 
 from tierkeep import _jax
 from tierkeep._restore._builder import Make
 from tierkeep._restore._context import Context
-from tierkeep._state import _markers
-from tierkeep._state._paths import Keys
+from tierkeep._state import _markers, _variables
+from tierkeep._state._paths import Keys, place
 
 
 def planned(context: Context, saved: Any, live: Any, keys: Keys) -> Make:
@@ -38,6 +39,22 @@ def planned(context: Context, saved: Any, live: Any, keys: Keys) -> Make:
                 return lambda: value
     context.differences.add(keys, f"saved as {_markers.kind(saved)}, a tensor in the state")
     return lambda: live
+
+
+def owns_memory(array: Any) -> bool:
+    """Whether a NumPy array is no view of memory that something else uses."""
+    if type(array.base) is type(array) and sys.getrefcount(array.base) <= 2:  # As after `reshape`.
+        array = array.base
+    return array.base is None
+
+
+def warn_of_variables(context: Context, array: Any, keys: Keys) -> None:
+    """NumPy cannot resize an array safely, so a variable of the script keeps the replaced one."""
+    if name := next((name for name, value in _variables.variables() if value is array), None):
+        context.differences.warnings.append(
+            f"{place(keys)} was saved with another shape or dtype, so the state gets a new array. "
+            f"The variable `{name}` still has the old one: read it from the state after restore"
+        )
 
 
 def _update_replaced(context: Context, live: Any, number: Any) -> None:
