@@ -16,7 +16,7 @@ from tierkeep.torch import training_state
 @pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.float64])
 def test_hash_depends_on_values_and_positions_but_not_on_sharding(monkeypatch, dtype):
     def total(tensor):
-        return _shard_sums.summarize(tensor, None)[0]
+        return _trained._sha256({"w": tensor}, {}, True)
 
     tensor = (torch.arange(2 * 1100).view(2, 1100) % 97).to(dtype)
     totals = [total(one) for one in (tensor, -tensor, tensor.flip(0), tensor.roll(1, 1))]
@@ -42,7 +42,11 @@ def base(seed=0):
 def test_ranks_hash_a_sharded_base_without_gathering_it(run):
     with tierkeep.Checkpointer(run) as ckpt:
         ckpt.save(1, training_state(base(), trainable_only=True))
-    job(__file__, run, world=2)
+    weights = base().state_dict()
+    torch.save(weights, f"{run}-same.pt")
+    weights["0.weight"][-1, -1] += 1
+    torch.save(weights, f"{run}-other.pt")
+    job(__file__, run, world=4)
     with tierkeep.Checkpointer(run) as ckpt:
         with pytest.raises(tierkeep.MismatchError, match="frozen weights"):
             ckpt.restore(training_state(base(1), trainable_only=True), read_only=True)
@@ -53,14 +57,30 @@ def rank_main(run):
     from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
     torch.distributed.init_process_group("gloo")
-    mesh, model = torch.distributed.init_device_mesh("cpu", (2,)), base()
-    placements = iter([Shard(1), Shard(0), Shard(0), Replicate()])
+    mesh, model = torch.distributed.init_device_mesh("cpu", (2, 2)), base()
+    placements = zip(
+        [Shard(1), Shard(0), Replicate(), Replicate()],
+        [Shard(0), Replicate(), Shard(0), Replicate()],
+        strict=True,
+    )
     for layer in model:
         for name, value in list(layer.named_parameters()):
-            sharded = distribute_tensor(value, mesh, [next(placements)])
+            sharded = distribute_tensor(value, mesh, next(placements))
             setattr(layer, name, nn.Parameter(sharded, requires_grad=False))
-    with mock.patch.object(DTensor, "full_tensor", None):
+    with (
+        mock.patch.object(DTensor, "full_tensor", None),
+        mock.patch.object(torch.distributed, "all_reduce", None),
+    ):
         state = training_state(model, trainable_only=True)
+        with tierkeep.Checkpointer(f"{run}-same", init_from=f"{run}-same.pt") as ckpt:
+            ckpt.restore(state)
+        with (
+            tierkeep.Checkpointer(f"{run}-other", init_from=f"{run}-other.pt") as ckpt,
+            pytest.raises(tierkeep.MismatchError, match=r"0\.weight: frozen"),
+        ):
+            ckpt.restore(state)
+    with mock.patch.object(torch.distributed, "get_backend", lambda: "mpi"):
+        assert _trained.Trained(model).base.sha256 == state["model_base"].sha256
     assert state["model"].probes == _trained.Trained(base()).probes
     with tierkeep.Checkpointer(run) as ckpt:
         assert ckpt.restore(state).step == 1

@@ -1,4 +1,4 @@
-"""Sends a small value from rank 0 to all ranks, through the store of torch's process group.
+"""Exchanges small values between ranks, through the store of torch's process group.
 
 A collective would use the current GPU, which is the same on all ranks of a script that never calls
 `torch.cuda.set_device`.
@@ -15,10 +15,11 @@ rank therefore draws a ticket, and reads the value only after rank 0 has served 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from tierkeep.errors import DeadlineError
@@ -54,6 +55,40 @@ def barrier(dist: Any, topic: str) -> None:
     """Rank 0 sends the second value only after all ranks have read the first."""
     for _ in range(2):
         broadcast(dist, topic)
+
+
+def reduce(dist: Any, ranks: Sequence[int], value: Any, merge: Callable[[list[Any]], Any]) -> Any:
+    """Returns `merge` of the values of `ranks`, which must all call this. The first of them has
+    the role of rank 0.
+    """
+    rank, size = dist.get_rank(), len(ranks)
+    if dist.get_backend() == "fake":
+        return merge([value])
+    if dist.get_backend() == "mpi":
+        return merge([_swap(dist, other, value) for other in ranks])
+    store = dist.distributed_c10d._get_default_store()
+    key = f"tierkeep/reduce-{hashlib.sha256(str(ranks).encode()).hexdigest()}"
+    if rank != ranks[0]:
+        store.set(f"{_receive(store, key, rank, size)}/{rank}", json.dumps(value))
+        return _receive(store, key, rank, size)
+    _send(store, key, inbox := f"{key}/{uuid.uuid4().hex}", size)
+    values = [value]
+    for other in ranks[1:]:
+        values.append(json.loads(store.get(f"{inbox}/{other}")))
+        store.delete_key(f"{inbox}/{other}")
+    _send(store, key, result := merge(values), size)
+    return result
+
+
+def _swap(dist: Any, other: int, value: Any) -> Any:
+    theirs = [value]
+    if dist.get_rank() < other:
+        dist.send_object_list([value], other)
+    if dist.get_rank() != other:
+        dist.recv_object_list(theirs, other)
+    if dist.get_rank() > other:
+        dist.send_object_list([value], other)
+    return theirs[0]
 
 
 def _send(store: Any, key: str, value: Any, size: int) -> None:

@@ -7,16 +7,22 @@ Checkpoints store a hash of these sums: the numbers must never change.
 
 from __future__ import annotations
 
+import array
 import functools
 import hashlib
 import math
 import sys
+import zlib
+from collections.abc import Callable
 from typing import Any
 
+from tierkeep._settings._broadcast import reduce
 from tierkeep._state import _sharded, _types
 
 # Elements that are summed at a time. Each takes 8 bytes of temporary memory.
 _BLOCK_ELEMENTS = 1 << 22
+# Tensors in one exchange. A value in torch's store can have 8 MiB.
+_BATCH = 128
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -28,28 +34,66 @@ def is_sharded(tensor: Any) -> bool:
     )
 
 
-def summarize(tensor: Any, step: int | None) -> tuple[int, Any]:
-    """The checksum, and every `step`-th element as float32. All ranks of a DTensor must call it."""
+def boxes_of(tensor: Any) -> list[tuple[tuple[int, ...], Any]]:
+    """The offset and the elements of each part that this rank holds, with one dimension or more."""
+    sharded, torch = _sharded.look(tensor), sys.modules["torch"]
+    boxes = [box[:2] for box in sharded.boxes] if sharded else [((0,) * tensor.ndim, tensor)]
+    return [(at or (0,), torch.atleast_1d(box.detach())) for at, box in boxes if box.numel()]
+
+
+def holders(tensor: Any) -> tuple[int, ...]:
+    """The ranks that together with this one hold each element once. Empty for a plain tensor."""
+    if not is_sharded(tensor):
+        return ()
+    places = zip(tensor.placements, tensor.device_mesh.get_coordinate(), strict=True)
+    index = tuple(at if placement.is_replicate() else slice(None) for placement, at in places)
+    return tuple(sorted(tensor.device_mesh.mesh[index].flatten().tolist()))
+
+
+def merged(
+    parts: dict[str, tuple[tuple[int, ...], Any]], merge: Callable[[Any], Any]
+) -> dict[str, Any]:
+    """Takes the `holders` and this rank's result for each tensor. Returns `merge` of the results
+    of all its holders, which must call this too.
+    """
+
+    def merge_each(rows: list[Any]) -> list[Any]:
+        return [merge(column) for column in zip(*rows, strict=True)]
+
+    results: dict[str, Any] = {}
+    dist = sys.modules["torch"].distributed
+    for ranks in sorted({ranks for ranks, _ in parts.values()}):
+        names = sorted(name for name in parts if parts[name][0] == ranks)
+        for first in range(0, len(names), _BATCH):
+            batch = names[first : first + _BATCH]
+            own = [parts[name][1] for name in batch]
+            values = reduce(dist, ranks, own, merge_each) if len(ranks) > 1 else merge_each([own])
+            results.update(zip(batch, values, strict=True))
+    return results
+
+
+def summarize(tensor: Any, step: int | None) -> tuple[int, list[int], list[int]]:
+    """This rank's part of the checksum, and of every `step`-th element: their numbers, and their
+    bits as float32.
+    """
     torch, shape = sys.modules["torch"], tuple(tensor.shape) or (1,)
-    sharded = _sharded.look(tensor)
-    boxes = [box[:2] for box in sharded.boxes] if sharded else [((0,) * len(shape), tensor)]
-    indices = torch.arange(0, tensor.numel() if step else 0, step or 1, device="cpu")
-    totals = torch.zeros(1 + len(indices), dtype=torch.int64, device="cpu")
-    for offset, local in boxes if tensor.numel() else ():
-        box, start = torch.atleast_1d(local.detach()), offset or (0,)
-        totals[0] += _sum(box, start).cpu()
+    total, numbers, bits = 0, [], []
+    for start, box in boxes_of(tensor):
+        total += int(_sum(box, start))
         if step:
+            indices = torch.arange(0, tensor.numel(), step, device="cpu")
             at = [indices // math.prod(shape[d + 1 :]) % n - start[d] for d, n in enumerate(shape)]
             is_here = torch.stack([(i >= 0) & (i < box.shape[d]) for d, i in enumerate(at)]).all(0)
-            values = box[tuple(i[is_here] for i in at)].cpu().float()
-            totals[1:][is_here] = values.view(torch.int32).long()
-    for dim, placement in enumerate(tensor.placements if sharded else ()):
-        if not placement.is_replicate():
-            # The current device may be another rank's. An offloaded shard is on the CPU.
-            kind, own = tensor.device_mesh.device_type, tensor.to_local().device
-            totals = totals.to(own if own.type == kind else kind)
-            torch.distributed.all_reduce(totals, group=tensor.device_mesh.get_group(dim))
-    return int(totals[0]), totals[1:].cpu().int().view(torch.float32)
+            numbers += (indices[is_here] // step).tolist()
+            bits += box[tuple(i[is_here] for i in at)].cpu().float().view(torch.int32).tolist()
+    return total, numbers, bits
+
+
+def add_up(summaries: Any) -> tuple[int, int]:
+    """The checksum of a tensor as an int64, and the CRC of its sampled elements."""
+    total = (sum(total for total, _, _ in summaries) + 2**63) % 2**64 - 2**63
+    samples = sorted(row for _, *columns in summaries for row in zip(*columns, strict=True))
+    return total, zlib.crc32(array.array("i", [bits for _, bits in samples]))
 
 
 def _sum(box: Any, offset: tuple[int, ...]) -> Any:

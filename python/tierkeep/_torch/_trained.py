@@ -162,6 +162,14 @@ def _probe_step(tensor: Any) -> int:
     return int(tensor.numel()) // 1024 | 1
 
 
+def _has_probe(tensor: Any) -> bool:
+    return bool(tensor.is_floating_point() and tensor.element_size() > 1)
+
+
+def _summary(tensor: Any) -> Any:
+    return _shard_sums.summarize(tensor, _probe_step(tensor) if _has_probe(tensor) else None)
+
+
 def _hash_again(model: Any, names: set[str], of_sums: bool) -> str:
     state, wanted = _modules.module_state(model), _wrappers.plain(dict.fromkeys(names))
     frozen = {
@@ -172,27 +180,33 @@ def _hash_again(model: Any, names: set[str], of_sums: bool) -> str:
 
 def _sha256(tensors: dict[str, Any], probes: dict[str, int], of_sums: bool) -> str:
     digest, torch = hashlib.sha256(), sys.modules["torch"]
-    for plain, name in sorted(_wrappers.plain(tensors).items()):
-        tensor = tensors[name].detach()
-        if _tensors.lacks_storage(getattr(tensor, "_local_tensor", tensor)):
+    for name, tensor in tensors.items():
+        if _tensors.lacks_storage(getattr(tensor, "_local_tensor", tensor).detach()):
             raise InvalidError(
                 f"cannot hash the frozen tensor {name}: its storage was freed or is too small. "
                 "Load the tensor back before you create the state"
             )
-        if hasattr(tensor, "full_tensor") and not (of_sums and _shard_sums.is_sharded(tensor)):
+    sharded = {
+        name: (_shard_sums.holders(tensor), _summary(tensor))
+        for name, tensor in tensors.items()
+        if of_sums and _shard_sums.is_sharded(tensor)
+    }
+    sums = _shard_sums.merged(sharded, _shard_sums.add_up)
+    for plain, name in sorted(_wrappers.plain(tensors).items()):
+        tensor = tensors[name].detach()
+        if hasattr(tensor, "full_tensor") and name not in sums:
             tensor = tensor.full_tensor()
         if _encoded.is_composite(tensor):
             parts = _tree.leaves(_encoded.encode(tensor))
             inner = {f"{plain}{keys}": t for keys, t in parts if _is_tensor(t)}
             digest.update(_sha256(inner, {}, of_sums).encode())
             continue
-        has_probe = tensor.is_floating_point() and tensor.element_size() > 1
         digest.update(f"{plain} {tensor.dtype} {list(tensor.shape)}\n".encode())
         if of_sums:
-            total, some = _shard_sums.summarize(tensor, _probe_step(tensor) if has_probe else None)
+            total, crc = sums.get(name) or _shard_sums.add_up([_summary(tensor)])
             digest.update(f"{total}\n".encode())
         else:
             digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
-        if has_probe:
-            probes[name] = zlib.crc32(some.numpy().tobytes()) if of_sums else probe(tensor)
+        if _has_probe(tensor):
+            probes[name] = crc if of_sums else probe(tensor)
     return digest.hexdigest() + (_OF_SUMS if of_sums else "")

@@ -9,7 +9,7 @@ from typing import Any
 from tierkeep._restore._context import Context
 from tierkeep._restore._modules import ModulePlan
 from tierkeep._state._paths import Keys
-from tierkeep._torch import _modules
+from tierkeep._torch import _modules, _shard_sums
 from tierkeep._torch._trained import Trained
 from tierkeep._weights._matching import Match
 from tierkeep._weights._view import View
@@ -71,7 +71,7 @@ def unloaded_frozen(view: View, found: Match, live: Trained) -> list[str]:
     """The names of the frozen tensors that have other values in the source. Filling them would not
     help, because checkpoints leave them out and a resumed run does not read the source.
     """
-    differ = []
+    parts = {}
     for key, tensor in _modules.module_state(live.model).items():
         if key not in live.frozen or key not in found.names:
             continue
@@ -79,13 +79,14 @@ def unloaded_frozen(view: View, found: Match, live: Trained) -> list[str]:
         # Quantized weights have another shape or dtype, and cannot be compared.
         if shape[1:] != tuple(tensor.shape[1:]) or 0 in shape or not tensor.is_floating_point():
             continue
-        ours = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
-        theirs = view.tensor(found.names[key]).to(tensor.dtype)
-        count = min(ours.numel(), theirs.numel())  # The vocabulary may have grown.
-        if (
-            not theirs.flatten()[:count]
-            .float()
-            .equal(ours.detach().flatten()[:count].cpu().float())
-        ):
-            differ.append(key)
-    return differ
+        must_gather = hasattr(tensor, "full_tensor") and not _shard_sums.is_sharded(tensor)
+        ours = tensor.full_tensor() if must_gather else tensor
+        theirs = view.tensor(found.names[key]).to(tensor.dtype).reshape(shape or (1,))
+        differs = False
+        for start, box in _shard_sums.boxes_of(ours):
+            part = theirs[tuple(slice(at, at + n) for at, n in zip(start, box.shape, strict=True))]
+            # The vocabulary may have grown.
+            differs |= not part.float().equal(box[: len(part)].cpu().float())
+        parts[key] = _shard_sums.holders(ours), differs
+    differ = _shard_sums.merged(parts, any)
+    return [key for key in parts if differ[key]]
