@@ -124,6 +124,41 @@ def test_a_job_that_its_newest_slot_has_killed_survives_the_restart(run, limit):
     assert train(group, run, peaks=[260], crashes=True, **how) == (2, 1)
 
 
+@pytest.mark.long
+def test_a_jobs_own_agent_moves_the_slot_that_has_killed_the_job(run, limit, monkeypatch):
+    monkeypatch.setenv("TIERKEEP_AGENT", "job")
+    group = limit(560)
+    [first], [second] = (start(group, run, mib=20, peaks=it) for it in ([0, 0, 410], [410]))
+    assert (first[0], *second[:2]) == (-9, 0, "2\n"), (first, second)
+
+
+@pytest.fixture
+def new_pod(run, ram, tmp_path, limit, monkeypatch):
+    """Starts a job of which only the bucket is left."""
+
+    def started(mib, /, **how):
+        for folder in (*ram.glob("*/"), *tmp_path.glob("tierkeep-*")):
+            shutil.rmtree(folder, ignore_errors=True)
+        return start(limit(mib), f"file://{run}", object_every=3, **how)[0]
+
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    return started
+
+
+@pytest.mark.long
+def test_a_bucket_job_that_its_slot_kills_finishes_in_a_new_pod(run, new_pod):
+    codes, _, logs = zip(*(new_pod(560, mib=20, peaks=[0, 420, 0]) for _ in range(3)), strict=True)
+    assert codes == (-9, -9, 0) and logs[-1].count(WARNING) == 1, logs
+    assert tierkeep.load(run, 3)["model"]["0"].eq(3).all()
+
+
+def test_only_killed_starts_without_a_checkpoint_cause_warnings(new_pod):
+    assert new_pod(1000, mib=1) == (0, "0\n", "")
+    for crashes in (False, False, True, True):
+        assert new_pod(1000, mib=1, peaks=[], crashes=crashes) == (0, "3\n", "")
+    assert WARNING in new_pod(1000, mib=1)[2]
+
+
 def test_ranks_with_a_small_dev_shm_survive_the_loss_of_links_or_files(
     run: Path, small_shm: Path
 ) -> None:

@@ -168,9 +168,6 @@ impl LocalSession {
             notifier.clone(),
             mapped,
         );
-        if mapped && let Err(e) = pool.evict_after_shortage() {
-            tracing::warn!("could not move the last step from memory to a file: {}", e.chain());
-        }
         pool.adopt()?;
         let (closed, is_awaited, has_agent_now) = Default::default();
         let pid = std::process::id();
@@ -258,6 +255,8 @@ impl LocalSession {
             // checkpoint that it resumes from to the other tiers.
             let newer = Error::Fenced { why: "a newer start of this run has begun".into() };
             old.stop(storage, Some(&newer), storage.config.slot_wait)?;
+        } else {
+            self.avoid_earlier_shortage(&started.record)?;
         }
         let keep = started.record.parent.map(|p| p.key());
         if !storage.is_hosted && storage.config.leads() {

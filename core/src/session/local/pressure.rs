@@ -14,7 +14,10 @@ use std::{
 
 use super::LocalSession;
 use crate::{
-    catalog::attempt::AttemptRecord,
+    catalog::{
+        attempt::AttemptRecord,
+        timeline::{End, Start, Timeline},
+    },
     error::{Context, Result},
     format::paths::CheckpointKey,
     persist::Persister,
@@ -27,29 +30,66 @@ const BYTES_PER_MS: u64 = 8 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// One start that is killed before its first upload is an ordinary preemption.
+const KILLED_STARTS: u32 = 2;
+
 /// The thread, which ends when the sender is dropped.
 pub(super) struct Watcher(mpsc::Sender<()>, JoinHandle<()>);
 
 impl LocalSession {
+    /// Uses files from the start, also for the resumed step, if earlier starts may have lacked memory.
+    /// Otherwise a job that grows too suddenly for the thread would be killed each time.
+    pub(super) fn avoid_earlier_shortage(&self, record: &AttemptRecord) -> Result<()> {
+        let pool = &self.storage.pool;
+        let Some(overflow) = pool.budget().overflow() else { return Ok(()) };
+        let limits: Vec<_> = pool.budget().groups().iter().map(|group| group.high).collect();
+        let why = if let Some(&limit) = limits.iter().find(|&&limit| overflow.had_shortage(limit)) {
+            reason("an earlier start", limit)
+        } else if let Some(&limit) = limits.iter().min().filter(|_| self.keeps_being_killed(record))
+        {
+            format!(
+                "the last {KILLED_STARTS} starts were killed and left no checkpoint, possibly by the \
+                 memory limit of {}",
+                human(limit)
+            )
+        } else {
+            return Ok(());
+        };
+        let moved =
+            overflow.activate(&why, || pool.check_overflow()).and_then(|()| pool.move_to(overflow));
+        if let Err(e) = moved {
+            tracing::warn!("could not move checkpoints from memory to files: {}", e.chain());
+        }
+        pool.adopt_again()
+    }
+
+    /// Asks the bucket, because the note of a shortage is lost with a pod.
+    fn keeps_being_killed(&self, record: &AttemptRecord) -> bool {
+        let first = record.attempt.number.saturating_sub(KILLED_STARTS);
+        let is_stuck = !record.rollback && first > record.parent.map_or(0, |it| it.attempt.number);
+        let has_answered = record.parent.is_none() || record.parent_in_bucket.is_some();
+        let bucket = self.storage.bucket.as_deref().filter(|_| is_stuck && has_answered);
+        // The leader raises an exception if another rank is killed.
+        let was_not_killed = |start: &Start| match start.end {
+            Some(End::Failed) => self.storage.config.world == 1 || start.saves == 0,
+            end => end.is_some(),
+        };
+        let mut known = Timeline::new(record.run_id);
+        bucket.is_some_and(|bucket| known.read(bucket).unwrap_or(false))
+            && !known.starts.iter().filter(|start| start.attempt >= first).any(was_not_killed)
+    }
+
     pub(super) fn watch_memory(
         &self,
         record: &AttemptRecord,
         persister: Weak<Persister>,
     ) -> Result<()> {
         let (pool, config) = (Arc::clone(&self.storage.pool), &self.storage.config);
-        let Some(overflow) = pool.budget().overflow().filter(|_| config.saves()) else {
-            return Ok(());
-        };
-        let groups = pool.budget().groups();
-        if groups.is_empty() {
-            return Ok(());
-        }
-        // Otherwise a job that grows too suddenly for the thread would be killed at each start.
-        if let Some(group) = groups.iter().find(|group| overflow.had_shortage(group.high))
-            && let Err(e) =
-                overflow.activate(&reason("an earlier start", group.high), || pool.check_overflow())
+        if pool.budget().overflow().is_none()
+            || !config.saves()
+            || pool.budget().groups().is_empty()
         {
-            tracing::debug!("{}", e.chain());
+            return Ok(());
         }
         let (attempt, parent, slots) = (record.attempt.number, record.parent, config.slots);
         // An only slot, and the steps that a rollback abandons, give way only to a save.

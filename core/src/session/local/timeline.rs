@@ -78,6 +78,11 @@ impl LocalSession {
         // Those starts may have run on other nodes.
         let read = |number| Some(attempt::read(&[&*storage.ram, &*storage.disk], number).ok()?.0);
         known.add_attempts(&between.filter_map(read).collect::<Vec<_>>());
+        if let Some(bucket) =
+            storage.bucket.as_deref().filter(|_| record.parent_in_bucket.is_some())
+        {
+            known.read(bucket).ok()?; // A new node does not know which of them had nothing left to train.
+        }
         let starts = known.starts_from((parent.attempt.number, parent.step), number);
         if starts < STUCK_STARTS {
             return None;

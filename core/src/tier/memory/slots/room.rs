@@ -93,13 +93,8 @@ impl SlotPool {
         self.probe(1)
     }
 
-    /// Moves the steps that a killed process has left in memory to files, if it came close to this memory
-    /// limit. The job would be killed at the same point again. Call it before [`SlotPool::adopt`].
-    pub(crate) fn evict_after_shortage(&self) -> Result<()> {
-        let Some(files) = self.budget.overflow() else { return Ok(()) };
-        if !self.budget.groups().iter().any(|group| files.had_shortage(group.high)) {
-            return Ok(());
-        }
+    /// Moves the steps in memory to files. Call [`SlotPool::adopt_again`] next, also after an error.
+    pub(crate) fn move_to(&self, files: &overflow::Overflow) -> Result<()> {
         for (key, path) in self.find_own()? {
             if key.is_some() && overflow::target(&path).is_none() {
                 let link = slot_path(&self.root, self.rank);
