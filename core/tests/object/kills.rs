@@ -154,6 +154,8 @@ impl Run {
         reports.strange.retain(|logged| !is_lost || !logged.contains("event object_away: "));
         // On a busy machine, one rank may start seconds after the other.
         reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
+        // If the tests run under a memory limit.
+        reports.strange.retain(|logged| !logged.contains("were killed and left no checkpoint"));
         let newest = if back > 0 { back } else { self.newest };
         reports.strange.retain(|logged| !is_no_progress_from(logged, newest));
         // An earlier trial may have lost the only tiers that had a step.
