@@ -32,7 +32,7 @@
 ##   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
 ##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
 ##                 and prints what happened, SEEDS=10000 runs so many (default 500);
-##                 NODES=10000 simulates large jobs (docs/simulation.md)
+##                 SCENARIO=requeue simulates requeued jobs, and NODES=10000 large ones (docs/simulation.md)
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
 ##   make test-released
@@ -80,6 +80,7 @@
 ##                          before a release
 ##   TIERKEEP_NODE_KILLS    test: how many times nodes of a lab are killed and wiped; default 4; 200
 ##                          before a release
+##   TIERKEEP_REQUEUES      test-long: how many times real jobs are requeued on random nodes; default 200
 ##   TIERKEEP_SIM_NODES     test: how many agents are simulated in one process; default 64, and 1,000
 ##                          with stand-ins
 ##   TIERKEEP_SIM_SEEDS     test: how many clusters have random faults; default 12
@@ -148,7 +149,7 @@ HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas resh
 
 # Tests with these words in their names start object stores or whole clusters: they run in `make test-system`.
 SYSTEM_TESTS := object:: thousand:: under_random_faults can_really_be_resumed simulation_is_deterministic \
-	a_large_job_saves
+	a_large_job_saves follows_the_resume_policy
 
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy.
@@ -493,6 +494,7 @@ long-rust: system-tools
 		TIERKEEP_MODEL_CASES=200 TIERKEEP_SWIM_AGENTS=300 PROPTEST_CASES=2000; \
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
+	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=requeue SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
 long-python: system-tools $(ZOO) compile wheel
@@ -551,7 +553,7 @@ endif
 sim:
 	$(if $(SEED),TIERKEEP_SIM_SEED=$(SEED)) $(if $(NODES),TIERKEEP_SIM_NODES=$(NODES)) \
 		TIERKEEP_SIM_SEEDS=$(or $(SEEDS),$(if $(NODES),20,500)) $(CARGO) test --quiet $(CARGO_FLAGS) \
-		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,under_random_faults)
+		--profile optimized --test sim -- --nocapture $(if $(NODES),a_large_job,$(or $(SCENARIO),under_random_faults))
 
 test-upgrade: $(SYSTEM) wheel lab-tools
 	old=$$($(BIN)/python python/tests/lab_release.py) && TIERKEEP_LAB=require \

@@ -10,3 +10,11 @@ pub mod hooked;
 pub mod parsers;
 #[doc(hidden)]
 pub mod ports;
+
+use crate::tier::{Receipt, TierKind};
+
+/// The receipt of a bucket that a test implements.
+#[doc(hidden)]
+pub fn bucket_receipt(name: &str, length: u64) -> Receipt {
+    Receipt { tier: TierKind::Object, name: name.into(), length }
+}

@@ -64,6 +64,17 @@ pub fn add_common(root: &Path) -> usize {
     number
 }
 
+/// Creates a directory that all machines see as NFS. It has no client caches, and never fails.
+pub fn add_file_server(root: &Path) {
+    fs::create_dir_all(root).unwrap();
+    with(|os| os.file_server = Some(root.into()));
+}
+
+pub(super) fn is_on_file_server(path: &CStr) -> bool {
+    let path = Path::new(OsStr::from_bytes(path.to_bytes()));
+    with(|os| os.file_server.as_ref().is_some_and(|root| path.starts_with(root)))
+}
+
 pub fn set_health(machine: usize, health: Health) {
     with(|os| os.disks[machine].health = health);
 }

@@ -245,6 +245,13 @@ hooks! {
         disk::stall();
         change(AT_FDCWD, path, || real::symlink(text, path))
     }
+    fn statfs64(path: *const c_char, about: *mut libc::statfs64) -> c_int {
+        let result = real::statfs64(path, about);
+        if result == 0 && disk::is_on_file_server(CStr::from_ptr(path)) {
+            (*about).f_type = libc::NFS_SUPER_MAGIC;
+        }
+        result
+    }
     fn opendir(path: *const c_char) -> *mut c_void {
         if super::below(8) == 0 {
             give_way();

@@ -83,6 +83,7 @@ struct Os {
     waiters: BTreeSet<(Event, Tid)>,
     sockets: sockets::Sockets,
     disks: Vec<disk::Disk>,
+    file_server: Option<std::path::PathBuf>,
     /// The process of the next new thread, if that is not the process of its parent.
     forks: Option<Pid>,
     turns_now: u64,
@@ -115,6 +116,7 @@ pub fn boot(seed: u64) {
         waiters: BTreeSet::new(),
         sockets: sockets::Sockets::default(),
         disks: Vec::new(),
+        file_server: None,
         forks: None,
         turns_now: 0,
         fingerprint: 0,

@@ -36,7 +36,8 @@ impl<S: Send + Sync + 'static> Process<S> {
     pub fn spawn(machine: usize, main: impl FnOnce() -> S + Send + 'static) -> Self {
         let inbox = Arc::new(Inbox { queue: Mutex::default(), filled: Condvar::new() });
         let pid = with(|os| {
-            os.processes.push(ProcessState { machine: Some(machine), ..Default::default() });
+            let skew = os.processes[0].skew;
+            os.processes.push(ProcessState { machine: Some(machine), skew, ..Default::default() });
             *os.forks.insert(os.processes.len() - 1)
         });
         let own = inbox.clone();
@@ -145,7 +146,7 @@ pub fn thaw(pids: &[Pid]) {
     }
 }
 
-/// Sets their wall clocks so many seconds ahead.
+/// Sets their wall clocks so many seconds ahead. New processes get the clock of process 0.
 pub fn skew(pids: &[Pid], seconds: i64) {
     with(|os| pids.iter().for_each(|pid| os.processes[*pid].skew = seconds));
 }

@@ -10,6 +10,7 @@ use std::{
 use tierkeep::{
     agent::server::{AgentServer, Settings},
     cluster::placement::Node,
+    config::{job::agent_dir, ram_dir},
 };
 
 pub use crate::os::host_name as name;
@@ -34,6 +35,8 @@ pub type Agent = Process<Arc<AgentServer>>;
 #[derive(Default)]
 pub struct Machine {
     pub agent: Option<Agent>,
+    /// The start that its agent belongs to, unless that is installed.
+    pub job: Option<u64>,
     pub rack: usize,
     /// Since when its agent does not gossip.
     pub silent_since: Option<Duration>,
@@ -65,6 +68,25 @@ pub struct State {
     /// `ram_bytes_max` and `idle` of all agents.
     pub ram_bytes_max: u64,
     pub idle: Duration,
+    /// The shared folder or the bucket that has the runs, if the nodes' own disks do not.
+    pub common_root: Option<PathBuf>,
+    pub agents: Agents,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Agents {
+    #[default]
+    Installed,
+    /// Each job of this run starts its own.
+    OfJob(&'static str),
+    None,
+}
+
+impl State {
+    /// Whether the agents of two nodes have the same key.
+    pub fn are_peers(&self, a: usize, b: usize) -> bool {
+        self.machines[a].job == self.machines[b].job
+    }
 }
 
 pub struct Cluster {
@@ -98,7 +120,14 @@ impl Cluster {
 
     /// A run's directory. Real machines would all have the same path.
     pub fn destination(&self, node: usize, run: impl AsRef<Path>) -> PathBuf {
-        self.disk(node).join(run)
+        self.state().common_root.clone().unwrap_or_else(|| self.disk(node)).join(run)
+    }
+
+    /// From now on, runs are stored in a folder that all nodes share.
+    pub fn share_folder(&self) {
+        let folder = self.root.join("shared");
+        disk::add_file_server(&folder);
+        self.state().common_root = Some(folder);
     }
 
     /// The nodes whose agents run.
@@ -122,17 +151,28 @@ impl Cluster {
         self.state().machines[node].agent.clone().expect("an agent")
     }
 
-    pub fn start_agent(&'static self, node: usize) {
-        let ram = self.ram(node);
-        fs::create_dir_all(&ram).unwrap();
+    pub fn power_on(&self, node: usize) {
+        fs::create_dir_all(self.ram(node)).unwrap();
         fs::create_dir_all(self.disk(node)).unwrap();
+        self.state().machines[node].is_off = false;
+    }
+
+    pub fn start_agent(&'static self, node: usize) {
+        self.power_on(node);
+        let (ram, agents) = (self.ram(node), self.state().agents);
         let settings = {
             let State { ram_bytes_max, idle, .. } = *self.state();
             Settings { ram_bytes_max: Some(ram_bytes_max), idle, ..common::settings(&ram) }
         };
-        let state_dir = self.disk(node).join("agent");
         let agent = Process::spawn(node, move || {
-            let (agent, listener) = AgentServer::open(settings).unwrap();
+            let (opened, state_dir) = match agents {
+                Agents::OfJob(run) => {
+                    let run = self.destination(node, run);
+                    (AgentServer::open_for_job(settings, &run), agent_dir(&ram_dir(&ram, &run)))
+                }
+                _ => (AgentServer::open(settings), self.disk(node).join("agent")),
+            };
+            let (agent, listener) = opened.unwrap();
             agent.meet(Arc::new(Link { cluster: self, node, since: os::now() }));
             agent.list_runs_in(state_dir).unwrap();
             let serving = agent.clone();
@@ -140,7 +180,7 @@ impl Cluster {
             agent
         });
         let machine = &mut self.state().machines[node];
-        (machine.agent, machine.silent_since, machine.is_off) = (Some(agent), None, false);
+        (machine.agent, machine.silent_since) = (Some(agent), None);
     }
 
     fn falls_silent(&self, node: usize) {
@@ -193,7 +233,8 @@ impl Cluster {
             name: name(node),
             domains: vec![machine.rack.to_string(), name(node)],
         };
-        let all = state.machines.iter().enumerate();
+        let all =
+            state.machines.iter().enumerate().filter(|(node, _)| state.are_peers(from, *node));
         all.filter(|(node, machine)| is_alive(*node, machine) == alive).map(member).collect()
     }
 }

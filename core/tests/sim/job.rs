@@ -16,7 +16,7 @@ use tierkeep::{
 };
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Agents, Cluster},
     common::{self, Model},
     os::{
         self,
@@ -75,13 +75,13 @@ fn sizes(bytes: usize) -> [usize; 2] {
 }
 
 /// Reads a shard and checks every bit.
-fn read(shard: &ShardReader) -> tierkeep::Result<()> {
+pub fn read(shard: &ShardReader) -> tierkeep::Result<()> {
     let bytes = shard.tensors().map(|tensor| tensor.shape[0] as usize).sum();
     common::read_all(shard, &sizes(bytes)).map(drop)
 }
 
 impl Rank {
-    fn call<T: Send + 'static>(
+    pub fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Checkpointer) -> tierkeep::Result<T> + Send + 'static,
     ) -> Pending<Outcome<T>> {
@@ -119,23 +119,29 @@ impl Job {
         Self { cluster, config, shard_bytes, ranks: Vec::new() }
     }
 
-    /// Starts a rank on a node.
-    pub fn add(&mut self, number: u32, node: usize) -> &Rank {
+    /// The settings of a rank on a node.
+    pub fn config_of(&self, number: u32, node: usize) -> Config {
+        let has_agent = self.cluster.state().agents != Agents::None;
         let run = self.config.destination.file_name().unwrap();
-        let config = Config {
+        Config {
             destination: self.cluster.destination(node, run),
-            agent: Some(self.cluster.ram(node).join("agent.sock")),
+            agent: has_agent.then(|| self.cluster.ram(node).join("agent.sock")),
             ram_root: self.cluster.ram(node),
             rank: number,
             ..self.config.clone()
-        };
+        }
+    }
+
+    /// Starts a rank on a node.
+    pub fn add(&mut self, number: u32, node: usize) -> &Rank {
+        let config = self.config_of(number, node);
         let trainer = Process::spawn(node, || Checkpointer::open(config).map_err(|e| e.chain()));
         let (bytes, last_save) = (self.shard_bytes, Arc::default());
         self.ranks.push(Rank { number, node, trainer, bytes, last_save });
         self.ranks.last().unwrap()
     }
 
-    fn each<T: Send + 'static>(
+    pub fn each<T: Send + 'static>(
         &self,
         work: impl Fn(&Checkpointer) -> tierkeep::Result<T> + Copy + Send + 'static,
     ) -> Calls<T> {

@@ -14,6 +14,7 @@ macro_rules! happens {
     ($($text:tt)*) => { note!("happens: {}", format!($($text)*)) };
 }
 
+mod bucket;
 mod claims;
 mod cluster;
 #[path = "../common/mod.rs"]
@@ -24,6 +25,7 @@ mod large;
 mod stand_in;
 mod network;
 mod oracle;
+mod requeue;
 mod run;
 mod seeds;
 mod setup;
@@ -41,6 +43,11 @@ fn job_resumes_from_an_acknowledged_step_under_random_faults() {
         // These have found faults that no other test covers.
         seeds::replay(&[661, 715, 1439, 1504, 1902], trial::run);
     }
+}
+
+#[test]
+fn requeued_job_follows_the_resume_policy() {
+    seeds::check(12, usize::MAX, requeue::run);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tierkeep::{
 use tierkeep_proto::peer::{self as wire, request::Ask};
 
 use crate::{
-    cluster::{Cluster, GOSSIP, name, number},
+    cluster::{Agents, Cluster, GOSSIP, name, number},
     common, os, stand_in,
 };
 
@@ -113,7 +113,8 @@ impl Link {
         let deadline = os::now() + within;
         let trip = || {
             let silent_since = self.cluster.state().machines[to].silent_since;
-            if silent_since.is_some_and(|since| os::now() >= since + GOSSIP) {
+            let is_known = self.cluster.state().are_peers(self.node, to);
+            if !is_known || silent_since.is_some_and(|since| os::now() >= since + GOSSIP) {
                 return Err(ErrorKind::HostUnreachable);
             }
             if silent_since.is_some() && self.cluster.state().machines[to].agent.is_none() {
@@ -191,7 +192,8 @@ impl Network for Link {
     }
 
     fn is_settled(&self) -> bool {
-        os::now() >= self.since + GOSSIP
+        // A job's own agents know which nodes to expect.
+        self.cluster.state().agents != Agents::Installed || os::now() >= self.since + GOSSIP
     }
 
     fn fan_out(&self) -> usize {

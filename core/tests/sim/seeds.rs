@@ -86,7 +86,8 @@ pub fn check(count: u64, at_once: usize, trial: Trial) {
     println!("{count} seeds in {took} s, {} violations; faults: {faults:?}", failed.len());
     assert!(
         failed.is_empty(),
-        "replay with `make sim SEED=...`, and NODES for a large job: {failed:?}"
+        "replay with `make sim SCENARIO={} SEED=...`, and NODES for a large job: {failed:?}",
+        test_name()
     );
 }
 

@@ -41,7 +41,10 @@ mod s3_settings;
 mod settings;
 mod upload;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use backon::BlockingRetryable;
 use object_store::{
@@ -85,11 +88,18 @@ pub struct ObjectTier {
     stalled: Duration,
 }
 
+/// The simulation's bucket, which [`open`] returns for its address.
+#[doc(hidden)]
+pub static SIMULATED: OnceLock<Arc<dyn Tier>> = OnceLock::new();
+
 /// Opens the tier at `url`: a bucket, or a directory that several nodes share (`file://`).
 ///
 /// # Errors
 /// `url` is not a valid address, or the options do not fit it.
 pub fn open(url: &str, options: &Options) -> Result<Arc<dyn Tier>> {
+    if let Some(bucket) = SIMULATED.get().filter(|bucket| bucket.address() == url) {
+        return Ok(bucket.clone());
+    }
     if let Some(path) = url.strip_prefix("file://") {
         if !path.starts_with('/') {
             return Err(Error::invalid(format!(

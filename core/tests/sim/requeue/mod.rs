@@ -1,0 +1,363 @@
+//! The life of a run under a scheduler: its job ends in some way, and is started again with the same command
+//! on whichever nodes are free. Nobody intervenes.
+
+mod ledger;
+mod policy;
+mod scheduler;
+mod setup;
+
+use std::{sync::Arc, thread::JoinHandle, time::Duration};
+
+use tierkeep::{
+    StartOptions,
+    agent::client::reader::Access,
+    catalog::resume_point::ResumeRequest,
+    checkpointer::Checkpointer,
+    format::paths::CheckpointKey,
+    ids::{Rank, Step},
+    persist::save::Level,
+    restore::reader::Reader,
+    tier::{Tier, disk::DiskTier},
+};
+
+use self::{
+    ledger::{Ledger, Reach},
+    policy::Start,
+    setup::{DISK_EVERY, Disks, OBJECT_EVERY, RUN, Setup},
+};
+use crate::{
+    bucket::{self, Bucket, Health},
+    cluster::{Agents, Cluster, NEVER},
+    dice::Dice,
+    job::{self, Calls, Job, NO_ANSWER, Outcome},
+    oracle::Nodes,
+    os::{self, process::Process},
+    run::SAVE_WITHIN,
+    setup::ATTEMPT_WAIT,
+};
+
+const REQUEUES: usize = 3;
+
+/// A step's thousands count the saves of its history, its tens the starts, and its last digit decides on
+/// its tiers. So the bytes of a step belong to one start.
+const SAVE: u64 = 1000;
+
+/// After this time, a start hangs.
+const START_WITHIN: Duration = ATTEMPT_WAIT.saturating_mul(3);
+
+struct Trial {
+    dice: Dice,
+    cluster: &'static Cluster,
+    setup: Setup,
+    bucket: Arc<Bucket>,
+    ledger: Ledger,
+    /// The last start, and its nodes by rank.
+    job: Job,
+    nodes: Vec<usize>,
+    starts: u64,
+    frozen: Option<scheduler::Frozen>,
+    /// The nodes that work, and those that are off and may come back with their disks.
+    up: Nodes,
+    away: Nodes,
+}
+
+/// Runs the trial of a seed. The error is the rule that did not hold.
+pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut dice = Dice::new(seed);
+    let setup = Setup::choose(&mut dice);
+    note!("{setup:?}");
+    // Files have real times. With a later clock, a rank would take the new files of another for leftovers.
+    os::process::skew(&[0], -100_000_000);
+    cluster.state().agents = setup.agents;
+    cluster.state().fan_out = 64;
+    match setup.disks {
+        Disks::None => cluster.state().common_root = Some(bucket::ROOT.into()),
+        Disks::Shared => cluster.share_folder(),
+        Disks::Local => {}
+    }
+    let mut trial = Trial {
+        dice,
+        cluster,
+        setup,
+        bucket: Bucket::create(RUN, setup.bucket_latency),
+        ledger: Ledger::new(setup),
+        job: setup.job(cluster, 1),
+        nodes: (0..setup.job_size).collect(),
+        starts: 0,
+        frozen: None,
+        up: Nodes::new(),
+        away: Nodes::new(),
+    };
+    trial.live().inspect_err(|e| happens!("Violation of {}", e.split(':').next().unwrap()))
+}
+
+impl Trial {
+    fn live(&mut self) -> Outcome<()> {
+        (0..self.setup.cluster_size).for_each(|_| self.add_node());
+        self.wait_for_gossip();
+        self.start_own_agents();
+        self.start(Health::default())?;
+        for _ in 0..REQUEUES {
+            self.train()?;
+            self.thaw();
+            self.requeue()?;
+            self.check_nothing_is_destroyed()?;
+            if !self.restart()? {
+                return Ok(());
+            }
+        }
+        self.save(0)?;
+        self.check_nothing_is_destroyed()
+    }
+
+    fn reach(&self, has_bucket: bool) -> Reach {
+        let nodes = match self.setup.agents {
+            Agents::Installed => self.up.clone(),
+            _ => self.nodes.iter().copied().collect(),
+        };
+        Reach { job: self.nodes.clone(), nodes, has_bucket }
+    }
+
+    /// Starts the job, perhaps while the bucket is down. If it is rightly refused, everything that can come
+    /// back does, and it starts again. False if the run is lost.
+    fn restart(&mut self) -> Outcome<bool> {
+        let mut health = Health::default();
+        match self.dice.below(12) {
+            0 if self.setup.has_bucket => {
+                happens!("StartInLongOutage");
+                health.down_until = NEVER;
+            }
+            1 if self.setup.has_bucket => {
+                happens!("StartInShortOutage");
+                health.down_until =
+                    os::now() + bucket::RETRIED_FOR * (1 + self.dice.below(3) as u32);
+            }
+            2 => {
+                happens!("StartKilled");
+                let mut job = self.setup.job(self.cluster, self.nodes.len());
+                (0..).zip(&self.nodes).for_each(|(rank, node)| _ = job.add(rank, *node));
+                job.resume();
+                self.pause(Duration::from_millis(400));
+                job.kill();
+            }
+            _ => {}
+        }
+        if self.start(health)? {
+            return Ok(true);
+        }
+        happens!("Refused");
+        self.job.kill();
+        self.thaw();
+        self.away.clone().into_iter().for_each(|node| self.boot(node));
+        self.wait_for_gossip();
+        self.start(Health::default())
+    }
+
+    /// Starts the job with default options, and checks the result. False if it is rightly refused.
+    fn start(&mut self, health: Health) -> Outcome<bool> {
+        self.starts += 1;
+        self.bucket.set_health(health);
+        self.job = self.setup.job(self.cluster, self.nodes.len());
+        let (mut reach, is_down) =
+            (self.reach(health.down_until < NEVER), health.down_until > os::now());
+        let may_boot =
+            self.setup.agents == Agents::Installed && self.up.len() < self.cluster.size();
+        let late =
+            (may_boot && !self.dice.once_in(4)).then(|| self.boot_late(&mut reach)).flatten();
+        let reads = late.is_none()
+            && !is_down
+            && self.ledger.is_visible_from_one_node()
+            && self.dice.once_in(2);
+        let read = reads.then(|| self.read_newest());
+        let start = launch(&mut self.job, &self.nodes);
+        self.bucket.set_health(Health::default());
+        late.into_iter().for_each(|booting| booting.join().unwrap());
+        let result = start.result()?;
+        match &result {
+            Ok(step) => start.check_resume(*step, &self.setup, &self.ledger, &reach)?,
+            Err(error) => policy::check_refusal(error, &self.setup, &self.ledger, &reach)?,
+        }
+        start.check_wait(is_down || may_boot)?;
+        let step = result.clone().unwrap_or(0);
+        if let Some(read) = read.filter(|read| read.clone().unwrap_or(0) != step) {
+            return Err(format!("agreement, a reader and the resume differ: {read:?}, {result:?}"));
+        }
+        if result.is_ok() {
+            happens!("{}", if step < self.ledger.head { "FellBack" } else { "Resumed" });
+            self.ledger.resumed(step, &reach);
+        }
+        Ok(result.is_ok())
+    }
+
+    /// A node boots during the start, if the others know that a newer step needs its disk.
+    fn boot_late(&mut self, reach: &mut Reach) -> Option<JoinHandle<()>> {
+        let (node, known) = (*self.away.first()?, self.ledger.known_from_a_disk(reach)?);
+        let mut later = self.reach(reach.has_bucket);
+        later.nodes.insert(node);
+        let [now, then] = [&*reach, &later].map(|it| self.ledger.floor(it).map(|floor| floor.0));
+        if then != Some(known) || now == then {
+            return None;
+        }
+        happens!("NodeLate");
+        *reach = later;
+        self.away.remove(&node);
+        self.up.insert(node);
+        let (cluster, after) = (self.cluster, ATTEMPT_WAIT * self.dice.below(50) as u32 / 100);
+        Some(std::thread::spawn(move || {
+            os::sleep(after);
+            cluster.start_agent(node);
+        }))
+    }
+
+    /// Lets some time pass: short times are as likely as long ones.
+    fn pause(&mut self, longest: Duration) {
+        let longest = longest.as_micros() as usize >> self.dice.below(8);
+        os::sleep(Duration::from_micros(self.dice.below(longest) as u64));
+    }
+
+    /// The step that `tierkeep.load` reads on rank 0's node.
+    fn read_newest(&self) -> Outcome<u64> {
+        let config = self.job.config_of(0, self.nodes[0]);
+        self.as_reader(move || {
+            let agent = config.agent.clone().map_or("off".into(), Into::into);
+            let reader = Access::of(&config, Some(agent))
+                .attach(Checkpointer::look(&config)?, &config.destination);
+            let (reader, (key, ..)) = reader.choose_now(&ResumeRequest::default())?;
+            job::read(&reader.shard(&key, Rank(0))?).map(|()| key.step.0)
+        })
+    }
+
+    fn as_reader<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> tierkeep::Result<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let process = Process::spawn(self.nodes[0], || ());
+        let result =
+            process.call(|()| read().map_err(|e| e.chain())).until(os::now() + START_WITHIN);
+        os::process::kill(&[process.pid]);
+        result.expect("a reader hangs")
+    }
+
+    /// The steps that starts have left behind must be readable from the bucket and all disks together.
+    fn check_nothing_is_destroyed(&self) -> Outcome<()> {
+        for step in self.ledger.left_behind() {
+            happens!("StepLeftBehind");
+            let mut tiers: Vec<Arc<dyn Tier>> = vec![self.bucket.clone()];
+            for node in (0..self.cluster.size()).filter(|_| self.setup.disks != Disks::None) {
+                tiers.push(Arc::new(DiskTier::reader(&self.cluster.destination(node, RUN))));
+            }
+            let ranks = Vec::from_iter((0..step.savers.len() as u32).map(Rank));
+            let key = step.key.clone();
+            self.as_reader(move || {
+                Reader::of(tiers).shards(&key, &ranks)?.iter().try_for_each(job::read)
+            })
+            .map_err(|e| format!("rule 2, a step left behind is destroyed: {e}"))?;
+        }
+        Ok(())
+    }
+
+    fn train(&mut self) -> Outcome<()> {
+        // Each tier is often ahead of the next one.
+        for digit in [0, DISK_EVERY, 1] {
+            if self.dice.once_in(2) {
+                self.save(digit)?;
+            }
+        }
+        match self.dice.below(16) {
+            0 | 1 if self.setup.has_bucket => self.train_with_bad_bucket(),
+            2 if self.setup.agents == Agents::Installed
+                || (self.setup.agents == Agents::None && self.setup.disks == Disks::Shared) =>
+            {
+                self.check_second_job_is_refused()
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Steps get to the other tiers meanwhile. The bucket recovers when the job has ended.
+    fn train_with_bad_bucket(&mut self) -> Outcome<()> {
+        let (name, health) = *self.dice.pick(&[
+            ("BucketDown", Health { down_until: NEVER, refusals: 0 }),
+            ("BucketRefuses", Health { down_until: Duration::ZERO, refusals: 10 }),
+        ]);
+        happens!("{name}");
+        self.bucket.set_health(health);
+        for _ in 0..2 {
+            self.save_up_to(0, Level::Disk)?;
+            let _ = self.wait(Level::Object, Duration::from_millis(500));
+        }
+        Ok(())
+    }
+
+    fn check_second_job_is_refused(&mut self) -> Outcome<()> {
+        happens!("SamePath");
+        let free =
+            Vec::from_iter(self.up.iter().copied().filter(|it| !self.nodes.contains(it)).take(2));
+        if free.is_empty() {
+            return Ok(());
+        }
+        let mut second = self.setup.job(self.cluster, free.len());
+        let result = launch(&mut second, &free).result()?;
+        second.kill();
+        match result {
+            Ok(step) => Err(format!("rule 4, a second job starts beside a live one: step {step}")),
+            Err(_) => self.save(1),
+        }
+    }
+
+    /// The next step that ends in `digit`.
+    fn next_key(&self, digit: u64) -> CheckpointKey {
+        let step = (self.ledger.head / SAVE + 1) * SAVE + self.starts * OBJECT_EVERY + digit;
+        let attempt = self.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt));
+        CheckpointKey::new(Step(step), &attempt.until(NEVER).unwrap().unwrap())
+    }
+
+    fn begin_save(&mut self, digit: u64) -> Calls<bool> {
+        self.ledger.save_begins(self.next_key(digit), self.reach(true));
+        let step = self.ledger.head;
+        note!("step {step} begins");
+        self.job.save(step, None, Level::Staged, SAVE_WITHIN)
+    }
+
+    fn save(&mut self, digit: u64) -> Outcome<()> {
+        self.save_up_to(digit, Level::Object)
+    }
+
+    /// Saves a step, which must get to the tiers up to `last` that it is due for.
+    fn save_up_to(&mut self, digit: u64, last: Level) -> Outcome<()> {
+        let outcomes = self.begin_save(digit).within(SAVE_WITHIN);
+        if outcomes.iter().any(|outcome| *outcome != Ok(true)) {
+            return Err(format!("progress, a save fails: {outcomes:?}"));
+        }
+        let mut levels =
+            self.setup.levels(digit).into_iter().filter(|level| *level as u8 <= last as u8);
+        levels.try_for_each(|level| self.wait(level, SAVE_WITHIN))
+    }
+
+    /// Waits until the last step has reached `level`. One rank's acknowledgement is a promise.
+    fn wait(&mut self, level: Level, time: Duration) -> Outcome<()> {
+        let outcomes = self.job.wait(level, time).within(2 * time);
+        note!("  to {level:?}: {outcomes:?}");
+        if outcomes.contains(&Ok(true)) {
+            self.ledger.acknowledged(level);
+        }
+        match outcomes.iter().all(|outcome| *outcome == Ok(true)) {
+            true => Ok(()),
+            false => Err(format!("progress, a step does not get to {level:?}: {outcomes:?}")),
+        }
+    }
+}
+
+/// Starts a rank on each node, and waits until all have restored or failed.
+fn launch(job: &mut Job, nodes: &[usize]) -> Start {
+    note!("a job starts on nodes {nodes:?}");
+    let begun = os::now();
+    let begin = |(rank, node): (u32, &usize)| job.add(rank, *node).begin(StartOptions::default());
+    let calls = Vec::from_iter((0..).zip(nodes).map(begin));
+    let results = calls.iter().map(|call| call.until(begun + START_WITHIN));
+    let timed = |result: Option<_>| (result.unwrap_or(Err(NO_ANSWER.into())), os::now() - begun);
+    let start = Start { ranks: results.map(timed).collect(), events: job.events().concat() };
+    start.events.iter().for_each(|event| note!("  {}: {}", event.kind, event.text));
+    note!("it resumes from {:?}", start.ranks);
+    start
+}
