@@ -11,6 +11,17 @@ from lab import HUB, Lab
 from lab_jobs import needs_lab
 from processes import python_on_node
 
+#: The destination, the disk, and whether the nodes have a folder in common.
+PLACES = {
+    "shared-folder": ("{shared}/gpt", None, True),
+    "own-disks": ("{local}/gpt", None, False),
+    "file-url": ("file://{shared}/gpt", None, True),
+    "file-url+own-disks": ("file://{shared}/gpt", "{local}", False),
+    "s3": ("s3://{bucket}/gpt", None, False),
+    "s3+own-disks": ("s3://{bucket}/gpt", "{local}", False),
+    "s3+shared-folder": ("s3://{bucket}/gpt", "{shared}", True),
+}
+
 _PORTS = itertools.count(21_000)
 
 
@@ -52,7 +63,7 @@ def assert_nothing_is_left(nodes):
 class Job:
     """Rank i runs on `nodes[i]`."""
 
-    def __init__(self, nodes, **variables):
+    def __init__(self, nodes, script="nodes_rank.py", **variables):
         common = {
             "MASTER_ADDR": nodes[0].address,
             "MASTER_PORT": str(next(_PORTS)),
@@ -61,29 +72,35 @@ class Job:
             "TIERKEEP_STATE_DIR": str(nodes[0].lab.root / "home"),
             **variables,
         }
-        script = Path(__file__).with_name("nodes_rank.py")
         self.ranks = [
             python_on_node(
                 node.pid,
-                script,
+                Path(__file__).with_name(script),
                 RANK=str(rank),
                 **{"LOCAL_WORLD_SIZE": str(nodes.count(node))} | common,
             )
             for rank, node in enumerate(nodes)
         ]
 
-    def _ask(self, expression):
+    def send(self, expression):
         for rank in self.ranks:
             print(expression, file=rank.stdin, flush=True)
+
+    def _answers(self):
         return [json.loads(rank.stdout.readline()) for rank in self.ranks]
 
     def each(self, expression):
-        answers = self._ask(expression)
+        self.send(expression)
+        return self.values()
+
+    def values(self):
+        answers = self._answers()
         assert all("value" in answer for answer in answers), answers
         return [answer["value"] for answer in answers]
 
     def errors(self, expression):
-        answers = self._ask(expression)
+        self.send(expression)
+        answers = self._answers()
         assert all("error" in answer for answer in answers), answers
         return [answer["error"] for answer in answers]
 

@@ -1,19 +1,8 @@
 """Every way to set up two nodes either resumes after a power cut, or is refused on all ranks."""
 
 import pytest
-from nodes_job import Job, agents, cluster, store
+from nodes_job import PLACES, Job, agents, cluster, store
 from servers import BUCKET
-
-#: The destination, the disk, and whether the nodes have a folder in common.
-PLACES = {
-    "shared-folder": ("{shared}/gpt", None, True),
-    "own-disks": ("{local}/gpt", None, False),
-    "file-url": ("file://{shared}/gpt", None, True),
-    "file-url+own-disks": ("file://{shared}/gpt", "{local}", False),
-    "s3": ("s3://{bucket}/gpt", None, False),
-    "s3+own-disks": ("s3://{bucket}/gpt", "{local}", False),
-    "s3+shared-folder": ("s3://{bucket}/gpt", "{shared}", True),
-}
 
 
 @pytest.fixture(scope="module")

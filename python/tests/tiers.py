@@ -27,6 +27,7 @@ SYSTEM_FILES |= {
     "test_orbax", "test_torch_checkpointing",
 }  # fmt: skip
 LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
+LONG_FILES |= {"test_requeues"}
 #: CI runs this one on the oldest libraries only.
 LONG_FILES |= {"test_killed_adapters"}
 
