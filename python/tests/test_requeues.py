@@ -8,14 +8,16 @@ import os
 import random
 import signal
 import statistics
+import subprocess
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import pytest
 from lab import Lab, Node
-from nodes_job import PLACES, Job, cluster, store
+from nodes_job import PLACES, Job, cluster, store, until
 from seeds import SEED
 from servers import BUCKET
 
@@ -34,7 +36,7 @@ class Setup:
     def options(self, lab: Lab, name: str, keys: dict[str, str]) -> dict[str, Any]:
         """The places and the schedule. All else is the default."""
         run, disk, _ = PLACES[self.place]
-        roots = {"shared": lab.root, "local": lab.here / "disk", "bucket": BUCKET}
+        roots = {"shared": lab.root / "shared", "local": lab.here / "disk", "bucket": BUCKET}
         roots = {key: f"{root}/{name}" for key, root in roots.items()}
         options = {
             "run": run.format(**roots),
@@ -54,6 +56,22 @@ SETUPS = [Setup("shared-folder", replicas=1)] + [
     for place in PLACES
     if place != "own-disks"
 ]
+
+
+@contextlib.contextmanager
+def shared_folder(lab: Lab) -> Iterator[None]:
+    """One FUSE mount for the nodes that are added later. Installed agents do not expect other
+    nodes on a local file system.
+    """
+    server, shared = lab.root / "server", lab.root / "shared"
+    server.mkdir()
+    shared.mkdir()
+    with subprocess.Popen(["bindfs", "-f", server, shared]) as mount:
+        try:
+            until(shared.is_mount, "bindfs mounts the folder")
+            yield
+        finally:
+            mount.terminate()
 
 
 def undisturbed(steps: int) -> list[int]:
@@ -174,7 +192,8 @@ def test_requeued_jobs_end_with_the_weights_of_an_undisturbed_run(
 ) -> None:
     restore_s: list[float] = []
     failed: list[int] = []
-    with cluster(5) as lab, store(lab) as keys, capsys.disabled():
+    with cluster(0) as lab, shared_folder(lab), store(lab) as keys, capsys.disabled():
+        lab.add(5)
         for number, left in enumerate(range(REQUEUES, 0, -REQUEUES_A_RUN), FIRST_RUN):
             try:
                 Run(lab, number, dict(keys)).live(min(left, REQUEUES_A_RUN), restore_s)
