@@ -58,8 +58,15 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     trial.run.nodes = trial.any_nodes(trial.run.nodes.len());
     os::sleep(GOSSIP);
     let mut options = StartOptions::default();
-    options.wish.accept_older = true;
-    let found = match trial.run.try_start(&options, None)? {
+    options.wish.accept_older = trial.setup.is_strict;
+    let mut found = trial.run.try_start(&options, None)?;
+    if !trial.setup.is_strict && found.as_ref().is_err_and(|e| e.contains("TIERKEEP_ACCEPT_OLDER"))
+    {
+        happens!("NeedsAcceptOlder");
+        options.wish.accept_older = true;
+        found = trial.run.try_start(&options, None)?;
+    }
+    let found = match found {
         // The status reads no payloads, and does not choose between two histories.
         Err(e) if trial.run.damaged > 0 && e.contains("no tier has a good") => return Ok(()),
         Err(e) if e.contains("rollback=True") => return Ok(()),

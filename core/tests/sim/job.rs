@@ -6,7 +6,7 @@ use std::{
 };
 
 use tierkeep::{
-    Config, StartOptions,
+    Config, Fallback, StartOptions,
     checkpointer::Checkpointer,
     error::Hint,
     ids::{self, Id},
@@ -39,6 +39,7 @@ pub struct Rank {
     pub trainer: Process<Outcome<Checkpointer>>,
     /// The size of its state.
     pub bytes: usize,
+    is_strict: bool,
     last_save: Arc<Mutex<Option<Save>>>,
 }
 
@@ -46,6 +47,8 @@ pub struct Job {
     cluster: &'static Cluster,
     /// The settings of all ranks.
     pub config: Config,
+    /// It passes `accept_older=False`, unless the options of a start accept older steps.
+    pub is_strict: bool,
     shard_bytes: usize,
     pub ranks: Vec<Rank>,
 }
@@ -64,7 +67,7 @@ impl<T> Calls<T> {
 /// An error as the user reads it: Python and the command add the option that its hint stands for.
 fn message(error: &tierkeep::Error) -> String {
     match error.hint() {
-        Some(Hint::AcceptOlder) => error.chain() + " (accept_older)",
+        Some(Hint::AcceptOlder) => error.chain() + " (accept_older, TIERKEEP_ACCEPT_OLDER)",
         _ => error.chain(),
     }
 }
@@ -90,10 +93,15 @@ impl Rank {
 
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
     pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
-        let bytes = self.bytes;
+        let (bytes, is_strict) = (self.bytes, self.is_strict && !options.wish.accept_older);
         self.call(move |ckpt| {
             let (&Config { rank, world, .. }, mut step) = (ckpt.config(), 0);
-            if let Some(found) = ckpt.begin(&options)? {
+            let found = if is_strict {
+                ckpt.begin_with(&options, Fallback::Never)
+            } else {
+                ckpt.begin(&options)
+            };
+            if let Some(found) = found? {
                 read(&found)?;
                 let saved = found.manifest().identity.savers.len() as u32;
                 for other in (rank + world..saved).step_by(world as usize) {
@@ -116,7 +124,7 @@ impl Job {
             never_skips: true,
             ..Config::new(&cluster.destination(0, run)).unwrap()
         };
-        Self { cluster, config, shard_bytes, ranks: Vec::new() }
+        Self { cluster, config, is_strict: false, shard_bytes, ranks: Vec::new() }
     }
 
     /// The settings of a rank on a node.
@@ -137,7 +145,14 @@ impl Job {
         let config = self.config_of(number, node);
         let trainer = Process::spawn(node, || Checkpointer::open(config).map_err(|e| e.chain()));
         let (bytes, last_save) = (self.shard_bytes, Arc::default());
-        self.ranks.push(Rank { number, node, trainer, bytes, last_save });
+        self.ranks.push(Rank {
+            number,
+            node,
+            trainer,
+            bytes,
+            is_strict: self.is_strict,
+            last_save,
+        });
         self.ranks.last().unwrap()
     }
 

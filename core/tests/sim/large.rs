@@ -36,6 +36,7 @@ struct Large {
     /// The nodes of the job, in the order of their ranks, each with whether it is whole.
     nodes: Vec<(usize, bool)>,
     ranks_a_node: u32,
+    is_strict: bool,
     /// The threads of the stand-ins run here.
     crowd: Process<()>,
 }
@@ -49,6 +50,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
         dice: Dice::new(seed),
         nodes: Vec::new(),
         ranks_a_node: setting("TIERKEEP_SIM_RANKS", 8) as u32,
+        is_strict: seed.is_multiple_of(3),
         crowd: Process::spawn(usize::MAX, || ()),
     };
     trial.nodes = (0..count).map(|at| trial.add_node(at * real % count < real)).collect();
@@ -125,6 +127,7 @@ impl Large {
         };
         let ranks = nodes(true).flat_map(|(ranks, node)| ranks.map(move |rank| (rank, node)));
         let mut job = Job::new(cluster, RUN, self.nodes.len() as u32 * each, SHARD_BYTES);
+        job.is_strict = self.is_strict;
         ranks.for_each(|(rank, node)| _ = job.add(rank, node));
         let resumed = job.resume();
         let decided = job.ranks[0].trainer.call(|leader| {

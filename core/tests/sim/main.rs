@@ -40,8 +40,7 @@ static HEAP: os::heap::Counting = os::heap::Counting;
 fn job_resumes_from_an_acknowledged_step_under_random_faults() {
     seeds::check(12, usize::MAX, trial::run);
     if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
-        // These have found faults that no other test covers.
-        seeds::replay(&[661, 715, 1439, 1504, 1902], trial::run);
+        seeds::replay(trial::REPLAYED, trial::run);
     }
 }
 
@@ -122,13 +121,14 @@ fn a_run_directory_that_a_write_creates_survives_a_power_loss() {
 #[test]
 fn simulation_forbids_starting_over_after_a_power_cut_and_a_dead_node() {
     use oracle::{Nodes, Oracle, Permission};
-    for disk_replicas in [0, 1] {
-        let (mut oracle, nobody) = (Oracle::new(1, disk_replicas), Nodes::new());
+    for (disk_replicas, is_strict) in [(0, false), (0, true), (1, false), (1, true)] {
+        let (mut oracle, nobody) = (Oracle::new(1, disk_replicas, is_strict), Nodes::new());
         oracle.save_begins(64);
         oracle.acknowledged(tierkeep::persist::save::Level::Disk, [0, 1, 2].into());
         oracle.disks_have_caught_up(true);
         (0..3).for_each(|node| oracle.loses_ram(node));
         oracle.loses_disk(2);
+        oracle.has_warned = true;
         assert!(oracle.resumes(0, Permission::None, &nobody).is_err());
         assert!(oracle.resumes(0, Permission::AcceptOlder, &nobody).is_err());
         assert_eq!(oracle.may_refuse(Permission::AcceptOlder, &nobody), disk_replicas == 0);

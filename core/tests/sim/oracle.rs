@@ -4,8 +4,8 @@
 //!
 //! - It reads no file and asks no agent. So it cannot excuse a loss by what happens to be left.
 //! - An acknowledgement makes two promises. The step survives as many losses as the settings say. After more
-//!   losses than that, no start goes back behind it unasked while a node that got the acknowledgement
-//!   answers.
+//!   losses than that, no start goes back behind it without a warning while a node that got the
+//!   acknowledgement answers. A strict start then needs the user's permission.
 
 use std::collections::BTreeSet;
 
@@ -70,6 +70,10 @@ struct Step {
     has_left_ram: bool,
     /// The record of a start names it, which is evidence that it was complete.
     was_resumed: bool,
+    /// The user has allowed a start to leave it behind.
+    is_abandoned: bool,
+    /// How many starts there were before its save.
+    start: usize,
 }
 
 impl Step {
@@ -86,6 +90,11 @@ impl Step {
 pub struct Oracle {
     replicas: usize,
     disk_replicas: usize,
+    /// Jobs pass `accept_older=False`.
+    is_strict: bool,
+    /// The last start has logged that it leaves steps behind.
+    pub has_warned: bool,
+    starts: usize,
     /// In the order of their saves.
     steps: Vec<Step>,
     /// The step that the job has saved last, or resumed from.
@@ -99,8 +108,8 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    pub fn new(replicas: usize, disk_replicas: usize) -> Self {
-        Self { replicas, disk_replicas, ..Self::default() }
+    pub fn new(replicas: usize, disk_replicas: usize, is_strict: bool) -> Self {
+        Self { replicas, disk_replicas, is_strict, ..Self::default() }
     }
 
     /// The step that the job has saved last, or resumed from.
@@ -122,7 +131,7 @@ impl Oracle {
     }
 
     pub fn save_begins(&mut self, number: u64) {
-        self.steps.push(Step { number, parent: self.head, ..Step::default() });
+        self.steps.push(Step { number, parent: self.head, start: self.starts, ..Step::default() });
         self.head = Some(self.steps.len() - 1);
     }
 
@@ -282,8 +291,10 @@ impl Oracle {
             && self.history(self.head).into_iter().any(|step| self.steps[step].was_resumed);
         let is_in_doubt =
             is_unknown || starts_over || (!is_routine && newer.iter().any(may_be_missed));
+        // Within one start, an older step is as far behind as the job's schedule allows.
+        let may_be_far = floor.is_none_or(|floor| self.steps[floor].start < self.starts);
         match permission {
-            Permission::None => is_in_doubt,
+            Permission::None => is_in_doubt && (self.is_strict || is_unknown || may_be_far),
             Permission::AcceptOlder => floor.is_none(),
             Permission::Fresh => false,
         }
@@ -305,12 +316,17 @@ impl Oracle {
         }
         let known = self.steps.iter().rposition(|step| step.is_witnessed(away));
         if let Some(known) = known.filter(|known| !history.contains(known)) {
+            let falls_back = !self.is_strict && self.has_warned;
+            let was_on_disk = self.steps.iter().any(|step| !step.disk.witnesses.is_subset(away));
             let is_allowed = match step {
-                Some(step) if !self.history(Some(known)).contains(&step) => {
+                Some(step)
+                    if self.steps[step].is_abandoned
+                        && !self.history(Some(known)).contains(&step) =>
+                {
                     return Err(format!("{what}, which was abandoned"));
                 }
-                Some(_) => permission != Permission::None,
-                None => permission == Permission::Fresh,
+                Some(_) => permission != Permission::None || falls_back,
+                None => permission == Permission::Fresh || (falls_back && !was_on_disk),
             };
             if !is_allowed {
                 let known = self.steps[known].number;
@@ -326,21 +342,23 @@ impl Oracle {
             && self.head.is_some()
             && !away.is_empty();
         step.into_iter().for_each(|step| self.steps[step].was_resumed = true);
-        self.goes_back_to(step);
+        self.goes_back_to(step, self.is_strict || permission != Permission::None);
         Ok(())
     }
 
     /// The user rolls the run back to the step `number`.
     pub fn rolls_back(&mut self, number: u64) {
-        self.goes_back_to(self.steps.iter().position(|step| step.number == number));
+        self.goes_back_to(self.steps.iter().position(|step| step.number == number), true);
     }
 
     /// Ends the promises for all steps that do not lead to `head`.
-    fn goes_back_to(&mut self, head: Option<usize>) {
+    fn goes_back_to(&mut self, head: Option<usize>, abandons: bool) {
+        self.starts += 1;
         self.head = head;
         self.bystanders.retain(|_| head.is_some());
         let history = self.history(head);
         for (_, step) in self.steps.iter_mut().enumerate().filter(|(at, _)| !history.contains(at)) {
+            step.is_abandoned |= abandons;
             for copies in [&mut step.ram, &mut step.disk] {
                 (copies.may_lose, copies.witnesses) = (None, Nodes::new());
             }

@@ -74,7 +74,7 @@ impl Run {
             cluster,
             setup,
             name: name.into(),
-            oracle: Oracle::new(setup.replicas, setup.disk_replicas()),
+            oracle: Oracle::new(setup.replicas, setup.disk_replicas(), setup.is_strict),
             job: setup.job(cluster, name, nodes.len()),
             nodes,
             start: 0,
@@ -97,7 +97,7 @@ impl Run {
     pub fn launch(&mut self, options: &StartOptions, late: Option<Late>) -> Calls<u64> {
         note!("{} starts on nodes {:?}", self.name, self.nodes);
         self.job = self.setup.job(self.cluster, &self.name, self.nodes.len());
-        self.lacks_disk_replica = false;
+        (self.lacks_disk_replica, self.oracle.has_warned) = (false, false);
         let node_of = |rank: u32| self.nodes[rank as usize / self.setup.ranks_a_node];
         let spread = 1 + 10_usize.pow(os::below(7) as u32);
         let time_of = |node| match late {
@@ -356,6 +356,8 @@ impl Run {
                     self.disk_errors.push(rank);
                 }
                 self.lacks_disk_replica |= event.text.contains("no disk replica");
+                self.oracle.has_warned |=
+                    matches!(&*event.kind, "passed_over" | "other_history" | "no_checkpoint_left");
                 all.insert(format!("{}: {}", event.kind, event.text));
             }
         }

@@ -54,10 +54,12 @@ pub struct Setup {
     pub has_stale_node: bool,
     /// A second job with another path runs on the same nodes.
     pub has_neighbor: bool,
+    /// Jobs pass `accept_older=False`.
+    pub is_strict: bool,
 }
 
 impl Setup {
-    pub fn choose(dice: &mut Dice) -> Self {
+    pub fn choose(dice: &mut Dice, is_strict: bool) -> Self {
         let is_large = dice.once_in(200);
         let nodes = if is_large { 7 + dice.below(24) } else { *dice.pick(&[2, 3, 3, 3, 4, 4, 5]) };
         let replicas = *dice.pick(&[0, 1, 1, 1, 1, 1, if nodes > 3 { 2 } else { 1 }]);
@@ -90,6 +92,7 @@ impl Setup {
             has_launcher: !dice.once_in(3),
             has_older_agents,
             has_stale_node: dice.once_in(16),
+            is_strict,
             has_neighbor: !is_large && dice.once_in(8),
         }
     }
@@ -131,6 +134,7 @@ impl Setup {
             SMALL_SHARD
         };
         let mut job = Job::new(cluster, run, (nodes * self.ranks_a_node) as u32, bytes);
+        job.is_strict = self.is_strict;
         let config = &mut job.config;
         config.attempt_id = config.attempt_id.filter(|_| self.has_launcher);
         (config.attempt_wait, config.peer_wait) = (ATTEMPT_WAIT, PEER_WAIT);
