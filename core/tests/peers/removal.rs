@@ -136,3 +136,23 @@ fn rm_does_not_delete_user_files_or_a_different_run_at_the_same_path() {
     remove(&world).unwrap();
     assert!(files.iter().all(|file| file.exists()) && !own.join("attempts").exists());
 }
+
+#[test]
+fn rm_during_the_start_of_a_job_removes_everything_or_nothing() {
+    let Some(_time) = simulated_time() else { return };
+    let outcomes = [500, 1500].map(|delay_ms| {
+        let world = trained();
+        world.slow_queries.store(true, std::sync::atomic::Ordering::Relaxed);
+        let (removed, job) = std::thread::scope(|scope| {
+            let removed = scope.spawn(|| remove(&world));
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            let job = start(&world, &["b"], "copies");
+            (removed.join().unwrap(), job)
+        });
+        drop(job);
+        std::thread::sleep(Duration::from_secs(10)); // A recorded removal would spread by now.
+        assert_eq!(has_run(&world)[0], removed.is_err(), "{removed:?}");
+        resume(&start(&world, &NODES[..3], "copies"))
+    });
+    assert_eq!(outcomes, [10, 0]);
+}

@@ -56,6 +56,10 @@ pub(crate) struct World {
     pub(crate) deaf: Mutex<BTreeSet<(String, String)>>,
     /// These take requests and never answer.
     pub(crate) hanging: Mutex<BTreeSet<String>>,
+    /// Requests to and from this node take their whole timeout, and fail.
+    pub(crate) unplugged: Mutex<Option<String>>,
+    /// The requests of `tierkeep rm` and `gc` need a second to arrive.
+    pub(crate) slow_queries: AtomicBool,
     /// Of a thousand requests, so many are lost on their way, and as many answers.
     pub(crate) lossy: AtomicUsize,
     /// Counts requests, so that those that are lost depend on nothing else.
@@ -366,6 +370,17 @@ impl Network for Sim {
             drop(world);
             std::thread::sleep(within / HANGS_FASTER);
             return Err(out_of_reach(node));
+        }
+        let is_unplugged = |one: &str| world.unplugged.lock().unwrap().as_deref() == Some(one);
+        if is_unplugged(node) != is_unplugged(&self.me) {
+            drop(world);
+            std::thread::sleep(within);
+            return Err(out_of_reach(node));
+        }
+        if matches!(&request.ask, Some(Ask::Lead(lead)) if lead.record.starts_with(b"query "))
+            && world.slow_queries.load(Ordering::Relaxed)
+        {
+            std::thread::sleep(Duration::from_secs(1));
         }
         if node == self.me && matches!(request.ask, Some(Ask::TakeInventory(_))) {
             *world.inventories.lock().unwrap().entry(node.into()).or_default() += 1;

@@ -36,6 +36,11 @@ pub(crate) enum Query {
         named: Option<PathBuf>,
     },
     Change(Change),
+    /// Makes jobs wait that start with the run, or ends that wait. `id` identifies one `tierkeep rm`.
+    Hold {
+        id: crate::ids::Id,
+        is_on: bool,
+    },
     /// Deletes the run. `is_late`: another agent passes on a removal that this node may have missed.
     Remove {
         removal: Removal,

@@ -216,8 +216,17 @@ impl Connection {
         let open = &self.own(open)?;
         let config = convert::config(open, host.node.users.root_of(self.peer.who.uid))?;
         let (start, nonce) = (convert::id(&open.start)?, convert::id(&open.nonce)?);
-        let rank_entry = host.node.rank_entry(&config);
+        let mut rank_entry = host.node.rank_entry(&config);
         let mut taken = rank_entry.lock_for_trainer();
+        while open.back.is_none()
+            && host.node.is_being_removed(&config.destination)
+            && !self.is_over()
+        {
+            drop(taken);
+            host.clock.pause(Duration::from_millis(50));
+            rank_entry = host.node.rank_entry(&config);
+            taken = rank_entry.lock_for_trainer();
+        }
         if self.is_over() {
             // The trainer has given up this connection, and may have the rank through another one.
             return Err(Error::Fenced {

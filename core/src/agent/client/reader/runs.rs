@@ -5,6 +5,8 @@
 //! - A name that fits the runs of several tenants or users is an error that names them.
 //! - Nothing is removed if any node reports that the run is in use, has it under an older agent, or has
 //!   another run under its path. If no node of its last job answers, a removal must be forced.
+//! - From before these checks until the end, the agents let no job start. So no node refuses after another
+//!   one has deleted its part.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,6 +27,7 @@ use crate::{
     },
     config,
     error::{Error, ErrorKind, Result},
+    ids::Id,
     restore::cluster::unavailable,
     session::start::preview::Preview,
     tier::TierKind,
@@ -96,6 +99,7 @@ impl Access {
         let destination = &config::absolute(destination)?;
         let (tunnel, path) = (self.agent(Some(destination))?, destination.display());
         let peers = locate(&tunnel, destination)?;
+        let _hold = (!dry_run).then(|| Hold::take(&peers, tunnel.names())).transpose()?;
         let (inventory, mut silent) = Inventory::take(&peers, &tunnel.names());
         refusal(&inventory, &mut silent).map_or(Ok(()), Err)?;
         if let Some(why) = doubt_about(&tunnel, destination, &peers, &silent) {
@@ -158,6 +162,30 @@ impl Access {
         check_all(&format!("remove {path}"), &failures)?;
         let destination = peers.location.destination;
         Ok(Removed { destination, nodes: details.into_keys().collect(), absent })
+    }
+}
+
+/// Keeps jobs from starting with a run, until it is dropped.
+struct Hold {
+    peers: Peers,
+    nodes: Vec<String>,
+    id: Id,
+}
+
+impl Hold {
+    /// Leaves out older agents, and nodes that refuse or are silent: the checks that follow report those.
+    fn take(peers: &Peers, nodes: Vec<String>) -> Result<Self> {
+        let id = Id::random()?;
+        let answers = Query::Hold { id, is_on: true }.ask::<()>(peers, &nodes)?;
+        let nodes = nodes.into_iter().zip(answers).filter_map(|(node, it)| it.ok().map(|()| node));
+        Ok(Self { peers: peers.clone(), nodes: nodes.collect(), id })
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // On a node that misses this, the hold expires.
+        let _ = Query::Hold { id: self.id, is_on: false }.ask::<()>(&self.peers, &self.nodes);
     }
 }
 

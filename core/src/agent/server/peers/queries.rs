@@ -52,6 +52,11 @@ impl PeerService {
             Query::Change(change) => {
                 encode(&self.as_owner(location, || self.change(location, change))?)?
             }
+            Query::Hold { id, is_on } => {
+                self.as_owner(location, || Ok(()))?;
+                self.hold_starts(location, id, is_on);
+                encode(&())?
+            }
             Query::Remove { removal, is_late } => {
                 encode(&self.remove(location, &removal, is_late)?)?
             }

@@ -7,7 +7,7 @@
 //!
 //! - A node refuses copies of the removed attempts, and has ended its own, before it deletes a file. So the
 //!   nodes may delete in any order.
-//! - A run that a process uses on this node is not removed here.
+//! - A run that a process uses on this node is not removed here, and a refused removal is not recorded.
 //! - A removal that arrives late deletes only a run whose newest attempt it names, and that has got no record
 //!   or step since. A new run under the same path stays, and so does a restored backup.
 //! - Only files that tierkeep writes are deleted. The bucket is not touched.
@@ -35,7 +35,7 @@ use crate::{
     config::real,
     error::{Context, Error, ErrorKind, Result},
     format::paths::{ATTEMPTS, BAD, parse_step_dir},
-    ids::AttemptRef,
+    ids::{AttemptRef, Id},
     session::CloseMode,
     tier::{disk::DiskTier, memory::MemoryTier},
     util::{
@@ -55,6 +55,9 @@ const SUCCESSORS: usize = 3;
 
 /// The pause after a node has not taken a removal.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// How long jobs wait for a `tierkeep rm` that has died.
+const HELD_MAX: Duration = Duration::from_secs(60);
 
 /// What a run's folder has besides its steps.
 const OURS: [&str; 20] = [
@@ -85,6 +88,8 @@ const OURS: [&str; 20] = [
 pub(in crate::agent::server) struct Removals {
     known: Mutex<Vec<RemovalRecord>>,
     file: OnceLock<PathBuf>,
+    /// The real directories of runs that are about to be removed, with the id and the end of each hold.
+    held: Mutex<Vec<(PathBuf, Id, Duration)>>,
     /// Locked while a run is removed.
     removing: Mutex<()>,
     /// When removals are passed on next. `Duration::MAX` while a thread does that.
@@ -151,6 +156,23 @@ impl Removals {
 }
 
 impl NodeState {
+    /// Begins or ends a hold. When this returns, a trainer has its rank or will wait.
+    pub(super) fn hold_starts(&self, location: &RunLocation, id: Id, is_on: bool) {
+        let (dir, now) = (real(&location.destination), self.clock.monotonic());
+        locked(&self.removals.held).retain(|(_, other, until)| *other != id && now < *until);
+        if is_on {
+            locked(&self.removals.held).push((dir.clone(), id, now + HELD_MAX));
+            let ranks = self.rank_entries().into_iter().filter(|(place, _)| place.0 == dir);
+            ranks.for_each(|(_, entry)| drop(entry.lock_for_trainer()));
+        }
+    }
+
+    /// Whether a job that starts with this run has to wait for `tierkeep rm`.
+    pub(in crate::agent::server) fn is_being_removed(&self, destination: &Path) -> bool {
+        let (held, now) = (locked(&self.removals.held).clone(), self.clock.monotonic());
+        held.iter().any(|(dir, _, until)| now < *until && *dir == real(destination))
+    }
+
     /// Refuses a request that would store a part of a removed run.
     pub(super) fn check_not_removed(&self, location: &RunLocation, ask: &Ask) -> Result<()> {
         let removed = self.removals.of(location);
@@ -198,12 +220,17 @@ impl PeerService {
         is_late: bool,
     ) -> Result<()> {
         let _removing = locked(&self.removals.removing);
+        let id = Id::random()?;
         let removed = self.as_owner(location, || {
             if is_late && !self.has_missed(location, removal)? {
                 self.removals.add(location, removal);
                 return Ok(());
             }
-            self.delete_run(location, removal)
+            // A late removal comes without a hold.
+            self.hold_starts(location, id, true);
+            let deleted = self.delete_run(location, removal);
+            self.hold_starts(location, id, false);
+            deleted
         });
         if let Err(e) = self.removals.store() {
             tracing::warn!(
@@ -258,23 +285,23 @@ impl PeerService {
         if self.is_in_use(location) {
             return Err(in_use());
         }
-        self.removals.add(location, removal);
         for slot in &mut taken {
             slot.take_if(|hosted| hosted.who.uid == location.uid)
                 .inspect(|hosted| hosted.end(CloseMode::Now));
         }
         drop(taken);
         ranks.iter().for_each(|(place, entry)| self.forget(place, entry));
+        // A job may run without this agent. The ranks that have just ended had locks here too.
+        if entries(&home.join("_locks")).any(|(_, lock)| is_held(&lock).unwrap_or(false)) {
+            return Err(in_use());
+        }
+        self.removals.add(location, removal);
         let stores = locked(&self.replica_stores).clone().into_iter();
         for (place, _) in stores.filter(|(place, (of, _))| place.0 == dir && of.uid == location.uid)
         {
             self.release_replicas(&place, &ram_dir);
         }
         self.disk_replicas.remove(location)?;
-        // A job may have started meanwhile, or may run without this agent.
-        if entries(&home.join("_locks")).any(|(_, lock)| is_held(&lock).unwrap_or(false)) {
-            return Err(in_use());
-        }
         self.cluster.forget(location);
         self.ram.forget(location);
         let mut ours: Vec<_> = entries(&home).filter(|(name, _)| is_ours(name)).collect();
