@@ -111,7 +111,7 @@ pub struct Config {
     /// The bucket that checkpoints also go to, if there is one.
     pub bucket: Option<Bucket>,
     /// True if every save waits for a free slot. If this holds for rank 0, no rank asks it before a save
-    /// whether all skip the step.
+    /// whether all skip the step. A save with `skip_if_busy` is then skipped only during an outage.
     pub never_skips: bool,
     /// How long the replicas of a step may take before they count as failed.
     pub peer_wait: Duration,

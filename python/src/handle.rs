@@ -428,6 +428,12 @@ impl Handle {
         py.detach(move || core.end_with(step));
     }
 
+    /// The same after an exception, which the other ranks may not have.
+    fn promote(&self, py: Python<'_>, step: u64) -> PyResult<()> {
+        let core = self.core();
+        py.detach(move || core.promote(step)).raise(py)
+    }
+
     /// Whether all ranks save `step`. `wish` says whether it is due by this rank's clock.
     fn is_due(&self, py: Python<'_>, step: u64, wish: bool) -> PyResult<bool> {
         let core = self.core();

@@ -284,3 +284,26 @@ def test_memory_without_room_for_replicas_is_refused_on_every_rank(lab):
     job.save(1, "disk")
     job.close()
     assert_nothing_is_left([a, b])
+
+
+def test_an_exception_on_one_rank_stores_the_newest_step_before_its_agent_is_killed(lab):
+    run, job = f"file://{lab.root}/gpt", Job(lab.nodes[:2])
+    assert job.restore(run, disk=f"{lab.here}/disk", disk_every=100, object_every=100) == 0
+    job.save(1, "peer")
+    job.each("rank and ckpt.__exit__(MemoryError, MemoryError(), None)")
+    for node in lab.nodes[:2]:
+        node.kill_all()
+    job.kill()
+    assert tierkeep.latest_step(run) == 1
+
+
+def test_an_outage_skips_scheduled_steps_and_a_wait_for_them_raises(lab):
+    job = started(lab.nodes[:2])
+    job.save(1, "peer")
+    lab.nodes[1].cut()
+    for saved, skipped in job.each("[ckpt.step(n, state).progress().skipped for n in (2, 3)]"):
+        assert saved is None and "does not answer" in skipped
+    lab.nodes[1].reconnect()
+    assert all("during an outage" in error for error in job.errors("ckpt.wait_all('ram')"))
+    job.save(3, "ram")
+    job.kill()

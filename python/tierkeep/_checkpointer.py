@@ -113,7 +113,7 @@ class Checkpointer:
         slots: how many snapshots RAM holds for this rank. With 1, saves wait for the disk.
         disk_every: steps divisible by this number go to disk.
         disk_replicas: also write those steps to another node's disk. Default: on, if the run has
-            replicas and no bucket or shared folder.
+            replicas and no shared folder.
         keep_last, keep_every: keep the newest `keep_last` checkpoints on disk (default: 2), and all
             steps that are multiples of `keep_every`.
         keep_best, metric, mode: also keep this many of the best checkpoints, on disk and in the
@@ -130,8 +130,9 @@ class Checkpointer:
         capture: `"now"` (the default): `save` returns after everything is copied. `"overlap"`:
             tierkeep copies the tensors of optimizers given to `guard` in the background, and the
             next step of these optimizers waits for the copy.
-        busy: what a save does while every slot is in use: `"wait"` (the default), or `"skip"` the
-            step, unless it is a multiple of `keep_every`. If rank 0 waits, all ranks do.
+        busy: what a save does while every slot is in use: `"wait"`, or `"skip"` the step, unless it
+            is a multiple of `keep_every`. If rank 0 waits, all ranks do. Default: wait, but `step`
+            skips while a node or a tier does not answer.
         fresh: start over at step 0, and abandon the checkpoints that are there.
         init_from: what `restore` loads at step 0 if this run has no checkpoint yet: another run's
             newest checkpoint (in a bucket too, with the same `storage_options`), `hf://org/model`,
@@ -219,7 +220,7 @@ class Checkpointer:
         pickled = names(allow_pickle)
         found = _ranks.detect(rank, world_size)
         savers = _ranks.savers(ranks, found)
-        settings = core_settings(arguments, (path, url), found, savers, policy.skip_if_busy)
+        settings = core_settings(arguments, (path, url), found, savers, policy.busy == "skip")
         origin = None if init_from is None else absolute(os.fsdecode(init_from))
         old = None if resume_from is None else absolute(os.fsdecode(resume_from))
         session = Session(path, settings, pickled, _agent.explicit_setting(agent), fresh)
@@ -233,7 +234,7 @@ class Checkpointer:
             publisher = Publisher(publish, runs, storage_options)
         self._session, self._ranks, self._policy = session, found, policy
         self._publisher = publisher if found.rank == min(savers) else None
-        self._saves = Saves()
+        self._saves = Saves(accepts_skips=policy.busy == "skip")
         self._restorer = Restorer(session, self._saves, fresh, origin, old, resume_step)
         self._saver = Saver(session, self._restorer, self._saves, policy, self._publisher)
         self._driver = Driver(session, self._restorer, self._saver)
@@ -559,7 +560,7 @@ class Checkpointer:
         Raises:
             DeadlineError: `timeout_s` has passed, or by default 30 minutes without progress. The
                 checkpoint stays in the tiers it has reached.
-            TierkeepError: the newest save failed.
+            TierkeepError: the newest save failed, or was skipped in an outage.
         """
         self._saver.close(None if timeout_s is None else seconds("timeout_s", timeout_s))
 

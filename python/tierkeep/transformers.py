@@ -278,6 +278,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._resumes = False
         elif step > self._begun_at and driver(self.ckpt).is_scheduled(step, step - 1):
             self._rng.note()
+            driver(self.ckpt).allow_skip()
             self._save(state)
 
     def on_pre_optimizer_step(

@@ -216,7 +216,9 @@ impl Shared {
         let clock = &*self.context.clock;
         let is_busy =
             state.busy || state.busy_until.is_some_and(|until| until.left(clock).is_some());
-        state.fenced.is_none() && (is_busy || state.saves.values().any(Save::is_open))
+        // The agent knows whether the replicas of a stored step can still come.
+        let is_open = |save: &Save| save.is_open() && !save.is_stored();
+        state.fenced.is_none() && (is_busy || state.saves.values().any(is_open))
     }
 
     fn check_fenced(&self) -> Result<()> {

@@ -56,7 +56,6 @@ impl Checkpointer {
     /// As [`save`](Self::save).
     unsafe fn save_in(&self, running: &dyn RunningAttempt, request: SaveRequest) -> Result<Save> {
         let record = running.record();
-        let has_metadata = !request.meta.metrics.is_empty() || !request.meta.tags.is_empty();
         if let Some(parent) = record.parent.filter(|parent| self.is_there(parent, request.step)) {
             return self.save_resumed(&parent.key(), &request.meta);
         }
@@ -67,7 +66,10 @@ impl Checkpointer {
             return Ok(save);
         }
         // With metrics or tags, or after the step was skipped once, the user wants this very step.
-        // Then wait for a slot.
+        // Then wait for a slot. During an outage, only the metric of `keep_best` is worth that.
+        let (config, meta) = (self.config(), &request.meta);
+        let counts = |name| !config.never_skips || config.metric.as_ref() == Some(name);
+        let has_metadata = meta.metrics.keys().any(counts) || !meta.tags.is_empty();
         let skip_if_busy = request.skip_if_busy && !has_metadata && !was_skipped;
         let request = SaveRequest { skip_if_busy, ..request };
         if record.parent.is_some_and(|p| request.step <= p.step) {

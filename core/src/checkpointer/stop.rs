@@ -19,6 +19,7 @@ use super::Checkpointer;
 use crate::{
     error::{Error, Result},
     ids::AttemptRef,
+    session::extension::Request,
     util::{events::EventLog, notify::locked},
 };
 
@@ -79,6 +80,16 @@ impl Checkpointer {
     #[doc(hidden)]
     pub fn end_with(&self, step: u64) {
         self.inner.owner.running_attempt().inspect(|running| running.stop_after(step));
+    }
+
+    /// The same for a rank whose script has failed. The agents of the other ranks follow by themselves.
+    ///
+    /// # Errors
+    /// This node's agent, or that of rank 0, did not answer.
+    #[doc(hidden)]
+    pub fn promote(&self, step: u64) -> Result<()> {
+        let running = self.inner.owner.running_attempt();
+        running.map_or(Ok(()), |it| it.request(Request::Promote { step }).map(drop))
     }
 }
 

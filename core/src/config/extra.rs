@@ -15,7 +15,7 @@ use crate::{
 #[non_exhaustive]
 pub struct ExtraConfig {
     /// Whether another node's disk gets a copy of each shard that goes to disk. `None`: if the run has
-    /// replicas and no bucket, and that disk has room. `TIERKEEP_DISK_REPLICAS`.
+    /// replicas, and that disk has room. `TIERKEEP_DISK_REPLICAS`.
     pub disk_replicas: Option<bool>,
     /// The names of the job. Only those of the leader count.
     pub job: JobNames,

@@ -17,6 +17,7 @@ mod elsewhere;
 mod failed;
 mod protected;
 mod replica;
+mod rescued;
 mod retention;
 
 use std::{
@@ -46,7 +47,7 @@ use crate::{
     error::{Error, Result},
     format::{
         manifest::replicated::differences_in_words,
-        paths::{ATTEMPTS, CheckpointKey, TOMBSTONE, parse_attempt_file, ranks},
+        paths::{ATTEMPTS, CheckpointKey, TOMBSTONE, parse_attempt_file},
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
@@ -84,6 +85,8 @@ struct DiskState {
     chosen: Option<u64>,
     /// The step that this rank saw sealed on disk last.
     sealed: Option<u64>,
+    /// The same for a step that the agents have sealed without a lost rank.
+    rescued: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
@@ -191,6 +194,11 @@ impl DiskLane {
     /// The step that is being copied to disk.
     pub(super) fn now(&self) -> Option<u64> {
         locked(&self.state).now.as_ref().map(|now| now.step)
+    }
+
+    /// True until this rank has written its shard of that step.
+    pub(super) fn is_writing(&self) -> bool {
+        locked(&self.state).now.as_ref().is_some_and(|now| !now.own_done)
     }
 
     /// The newest step that was ever chosen for disk.
@@ -498,17 +506,6 @@ impl DiskLane {
             self.was_sealed(step, key)?;
         }
         Ok(true)
-    }
-
-    /// Waits for the shards of other ranks until the deadline, and then fails the step for all.
-    fn wait_for(&self, step: u64, missing: &[u32], deadline: &Deadline) -> Result<bool> {
-        self.shards.set_waiting_for(step, missing);
-        match activity::time_left(&self.context, step, RankProgress::OnDisk, deadline) {
-            Some(_) => Ok(false),
-            None => {
-                self.give_up(step, &format!("{} did not write its shard in time", ranks(missing)))
-            }
-        }
     }
 
     /// Records for all ranks that the copy of `step` failed, and fails it here.

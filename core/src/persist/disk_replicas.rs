@@ -108,6 +108,11 @@ impl DiskReplicas {
         self.list.open(dir, found)
     }
 
+    /// Whether the newest step of a job that has lost a node is on its way to the disks.
+    pub(crate) fn is_rescuing(&self) -> bool {
+        locked(&self.runs).values().any(|run| run.repair.is_rescuing())
+    }
+
     /// The runs that this node knows.
     pub(crate) fn locations(&self) -> Vec<RunLocation> {
         locked(&self.runs).values().map(|run| run.location().clone()).collect()

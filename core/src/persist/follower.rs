@@ -89,7 +89,7 @@ impl Persister {
             return Ok(false);
         }
         let (step, decisions) = (save.step(), &self.context.decisions);
-        if decisions.was_saving(step)? == Some(Saving::Skip) {
+        if !self.context.record.never_skips && decisions.was_saving(step)? == Some(Saving::Skip) {
             save.skip("a saving rank had no free RAM buffer (every slot was in use)");
             return Ok(true);
         }

@@ -36,6 +36,7 @@ pub(crate) mod earlier;
 mod follower;
 pub(crate) mod kept;
 pub(crate) mod only_slot;
+pub(crate) mod outage;
 pub(crate) mod peers;
 mod planned;
 mod resume;
@@ -61,7 +62,7 @@ use self::{
 };
 use crate::{
     cluster::decisions::{Decisions, Lane, Saving, StepOutcome},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     ids::{Rank, Step},
 };
 
@@ -93,6 +94,7 @@ pub(crate) struct Persister {
     pace: Mutex<drain::Pace>,
     own_write: Mutex<only_slot::OwnWrite>,
     received: Mutex<slot_wait::DecisionUpdate>,
+    probe: Mutex<outage::Probe>,
 }
 
 impl std::fmt::Debug for Persister {
@@ -116,8 +118,9 @@ impl Persister {
         let lanes = (peers.clone(), bucket.clone());
         let disk = DiskLane::new(context.clone(), shards.clone(), lanes, start.parent_waits);
         let disk = disk.with_replicas(start.disk_replicas);
-        let (pace, own_write, received) = Default::default();
-        let persister = Self { context, shards, disk, peers, bucket, pace, own_write, received };
+        let (pace, own_write, received, probe) = Default::default();
+        let persister =
+            Self { context, shards, disk, peers, bucket, pace, own_write, received, probe };
         if persister.context.config.saves() {
             // An earlier owner of this start may have died in the middle of a copy. A rank that does not save
             // copies nothing, and closing would wait for a copy that never ends.
@@ -155,14 +158,24 @@ impl Persister {
     pub(crate) fn saving(&self, step: u64, proposal: Saving) -> Result<Saving> {
         match self.context.record.never_skips {
             true => Ok(Saving::Save),
-            false => self.context.decisions.saving(step, proposal),
+            false => self.or_alone(self.context.decisions.saving(step, proposal), Saving::Save),
         }
     }
 
     /// Whether all ranks save `step`, which is due by the clock. The first rank that asks decides. This rank
     /// proposes `proposal`, but always proposes to save the step that the job stops after.
     pub(crate) fn is_due_by_clock(&self, step: u64, proposal: bool) -> Result<bool> {
-        self.context.decisions.due(step, proposal || self.is_last(step))
+        let proposal = proposal || self.is_last(step);
+        self.or_alone(self.context.decisions.due(step, proposal), proposal)
+    }
+
+    /// The decision of all ranks, or `own` if the leader's agent does not answer. At worst the step is
+    /// incomplete then.
+    fn or_alone<T>(&self, decision: Result<T>, own: T) -> Result<T> {
+        match decision {
+            Err(e) if e.kind() == ErrorKind::Unavailable && self.decisions().is_spread() => Ok(own),
+            other => other,
+        }
     }
 
     /// The job stops after `step`, which all ranks know or will learn from the same record. That step and
@@ -318,6 +331,7 @@ impl Persister {
             self.watch_promoted(),
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
+            self.disk.watch_rescue(),
             self.disk.retry(),
             self.disk.join(),
             self.disk.watch(),
@@ -400,7 +414,7 @@ impl Persister {
             }
             moved = true;
         }
-        self.shards.report_missing(oldest)?;
+        self.shards.report_missing(oldest.filter(|_| self.outage().is_none()))?;
         if moved {
             self.context.notifier.notify();
         }

@@ -99,6 +99,8 @@ struct ReplicaProgress {
     trouble: bool,
     /// Nodes that may hold replicas of this rank's shards.
     holders: BTreeSet<String>,
+    /// The nodes that were last asked to take a replica.
+    asked: Vec<String>,
     /// The last step has parity, and no receipts.
     has_parity: bool,
     /// Set while the slot of `complete` may have the last copy.
@@ -358,6 +360,7 @@ impl PeerLane {
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
             let wanted = self.replicas - held.len();
             let next = self.next_holders(&first, &held, &refused, wanted);
+            locked(&self.state).asked.clone_from(&next);
             let sent = self.send_to(&next, shard, &manifest);
             for (node, sent) in next.into_iter().zip(sent) {
                 match sent {
@@ -384,7 +387,7 @@ impl PeerLane {
             self.context.lifecycle.check()?;
             let held: Vec<String> = receipts.iter().map(|r| r.node.clone()).collect();
             if self.next_holders(&first, &held, &refused, 1).is_empty() {
-                if patience.left(&*self.context.clock).is_none() {
+                if patience.left(&*self.context.clock).is_none() || self.has_lost_holders() {
                     self.set_trouble(true);
                 }
                 // All nodes were asked. Those that refused may have recovered.

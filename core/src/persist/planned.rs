@@ -34,6 +34,10 @@ impl Persister {
     /// Sends `step`, the newest one, to the tiers that its plan has left out. Every rank does so before it
     /// closes, so none has gone when the leader chooses the step.
     pub(crate) fn promote(&self, step: u64) -> Result<()> {
+        let has_lost_node = self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some());
+        if has_lost_node && self.disk.is_sealed(&self.context.key_of(step))? {
+            return Ok(()); // An upload needs all ranks.
+        }
         self.context.decisions.record_mark(step, Reason::Promoted.word())?;
         self.context.kept.add(step, Reason::Promoted);
         self.offer_promoted(step);
@@ -44,7 +48,9 @@ impl Persister {
     pub(super) fn watch_promoted(&self) -> Result<bool> {
         let (context, kept) = (&self.context, &self.context.kept);
         let Some(step) = self.newest().map(|key| key.step.0) else { return Ok(false) };
-        if context.config.leads() && kept.is_left_out(Lane::Bucket, step) {
+        // With agents, a rank whose script has failed promotes its step whatever the schedule is.
+        let may_be_promoted = kept.is_left_out(Lane::Bucket, step) || context.decisions.is_spread();
+        if context.config.leads() && may_be_promoted {
             context.read_marks()?;
             if kept.take_promoted(step) {
                 self.offer_promoted(step);

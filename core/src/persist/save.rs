@@ -442,6 +442,12 @@ impl Save {
             || [Level::Peer, Level::Disk, Level::Object].map(is_open).contains(&true)
     }
 
+    /// True if the checkpoint is in the bucket, or is on disk and not due for the bucket.
+    pub(crate) fn is_stored(&self) -> bool {
+        let last = if self.is_due(Level::Object) { Level::Object } else { Level::Disk };
+        matches!(self.lock().stage(last, false), Stage::Reached)
+    }
+
     /// True if the checkpoint is only in memory and will reach neither disk nor bucket.
     pub(crate) fn stays_in_memory(&self) -> bool {
         let stages = self.lock();
@@ -466,8 +472,9 @@ impl Save {
         self.skip(why);
     }
 
-    /// Skips the step by a decision of all ranks.
+    /// Skips the step by a decision of all ranks, or because of an outage.
     pub(crate) fn skip(&self, why: &str) {
+        self.lock().alone |= why.starts_with(super::outage::OUTAGE);
         self.lock().skipped = Some(why.into());
         let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.into() };
         self.reach(Level::Staged, false);

@@ -56,7 +56,11 @@ impl Persister {
         if is_complete && (self.may_go_to_disk(step) || self.may_go_to_bucket(step)) {
             return false;
         }
-        if self.peers.as_ref().is_some_and(|peers| peers.may_be_last_copy(key)) {
+        if self
+            .peers
+            .as_ref()
+            .is_some_and(|peers| peers.may_be_last_copy(key, self.outage().is_none()))
+        {
             return false;
         }
         let removed = {

@@ -7,11 +7,11 @@
 //!   step. A rank that never calls `save` sends none.
 //! - A write that fails again and again extends nothing.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use super::Persister;
+use super::{Persister, outage::OUTAGE};
 use crate::{
-    cluster::decisions::{Lane, RankProgress},
+    cluster::decisions::{Lane, RankProgress, Saving},
     config::SLOT_WAIT,
     util::notify::locked,
 };
@@ -56,7 +56,7 @@ impl Persister {
 
 /// The wait of one save.
 pub(crate) struct SlotWait<'a> {
-    persister: &'a Persister,
+    persister: &'a Arc<Persister>,
     step: u64,
     begun: Duration,
     /// How long other ranks may be silent about an older step.
@@ -64,21 +64,52 @@ pub(crate) struct SlotWait<'a> {
     /// The number of their heartbeats and of this step's, each with the time when it was seen.
     theirs: (usize, Duration),
     own: (usize, Duration),
+    has_warned: bool,
 }
 
 impl<'a> SlotWait<'a> {
-    pub(crate) fn begin(persister: &'a Persister, step: u64, bytes: u64) -> Self {
+    pub(crate) fn begin(persister: &'a Arc<Persister>, step: u64, bytes: u64) -> Self {
         let (config, begun) = (&persister.context.config, persister.context.clock.monotonic());
         let capture = Duration::from_secs(bytes / CAPTURE_BYTES_PER_SECOND);
         // The next save begins both waits again, so this one must end first. The rest of `slot_wait` is the
         // time to learn that another rank has given up the step.
         let patience =
             config.stragglers_wait.saturating_add(capture).min(config.slot_wait / 10 * 9);
-        Self { persister, step, begun, patience, theirs: (0, begun), own: (0, begun) }
+        Self {
+            persister,
+            step,
+            begun,
+            patience,
+            theirs: (0, begun),
+            own: (0, begun),
+            has_warned: false,
+        }
     }
 
     fn since(&self, time: Duration) -> Duration {
         self.persister.context.clock.monotonic().saturating_sub(time)
+    }
+
+    /// Why the save stops waiting, if a tier is away and it `may_skip`. Any other save logs what it waits for.
+    pub(crate) fn why_skip(&mut self, may_skip: bool) -> Option<String> {
+        let (persister, step) = (self.persister, self.step);
+        persister.probe_if_due(self.since(self.begun));
+        // With agents, a rank may reach all that it asks, and wait for a node that only others ask.
+        let others = Some(persister.decisions()).filter(|all| may_skip && all.is_spread());
+        let Some(away) = persister.outage() else {
+            let is_skipped = others?.was_saving(step).ok()? == Some(Saving::Skip);
+            return is_skipped.then(|| format!("{OUTAGE}: another rank has skipped the step"));
+        };
+        if let Some(all) = others {
+            let _ = all.saving(step, Saving::Skip);
+        } else if !may_skip && !std::mem::replace(&mut self.has_warned, true) {
+            let text = format!(
+                "step {step} waits for a free RAM buffer, because {away}. tierkeep does not skip a \
+                 step that is kept, that save() asks for, or that has busy=\"wait\""
+            );
+            persister.context.event_log.warn("waiting", Some(step), text);
+        }
+        may_skip.then(|| format!("{OUTAGE}: {away}"))
     }
 
     /// Whether `slot_wait` has passed.

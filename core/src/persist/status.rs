@@ -16,8 +16,11 @@ impl Persister {
         if self.is_fenced() {
             return false;
         }
+        let peers = self.peers.as_ref().filter(|peers| !peers.lacks_nodes());
         let waits = |shard: &Shard| {
-            let for_peers = shard.save.is_due(Level::Peer) && shard.save.is_pending(Level::Peer);
+            let for_peers = peers.is_some()
+                && shard.save.is_due(Level::Peer)
+                && shard.save.is_pending(Level::Peer);
             !shard.complete || for_peers || self.disk.may_be_chosen(shard.key.step.0)
         };
         let shards = self.shards.lock();
@@ -27,7 +30,7 @@ impl Persister {
             || self.disk.has_protected_work()
             || !self.context.backlog_for_disk().is_empty()
             || self.is_sending()
-            || self.peers.as_ref().is_some_and(|peers| peers.is_busy())
+            || peers.is_some_and(|peers| peers.is_busy())
     }
 
     /// This rank's shards will have `bytes`. A warning follows if their replicas do not fit.
@@ -74,6 +77,11 @@ impl Persister {
     /// The newest step that this rank knows to be sealed on disk.
     pub(crate) fn sealed(&self) -> Option<u64> {
         self.disk.sealed()
+    }
+
+    /// The newest step in RAM, if the agents have sealed it on their disks without the ranks of a lost node.
+    pub(crate) fn rescued(&self) -> Option<u64> {
+        self.newest().map(|key| key.step.0).filter(|step| self.disk.rescued() == Some(*step))
     }
 
     /// The newest step of which all ranks have their replicas on other nodes.

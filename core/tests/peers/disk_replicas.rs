@@ -434,14 +434,9 @@ fn hanging_replica_node_delays_no_save() {
 #[test]
 fn reason_for_missing_disk_replicas_is_logged_once() {
     let Some(_time) = simulated_time() else { return };
-    let bucket = tempfile::tempdir().unwrap();
-    for why in ["is False", "has a bucket", "has no room", "is too old"] {
+    for why in ["is False", "has no room", "is too old"] {
         let world = World::new(&["a", "b"]);
         match why {
-            "has a bucket" => {
-                *world.bucket.lock().unwrap() =
-                    Some(format!("file://{}/run", bucket.path().display()));
-            }
             "has no room" => {
                 let mut shares = Shares::default();
                 shares.run_disk_bytes_max = Some(1);
@@ -486,4 +481,33 @@ fn nodes_that_share_the_folder_make_no_disk_replicas() {
     let lines = messages(&job);
     assert!(lines.len() == 1 && lines[0].contains("share the run's folder"), "{lines:?}");
     assert!(!folder.join("_replicas").exists());
+}
+
+#[test]
+fn survivors_of_a_run_with_a_bucket_store_the_newest_step_and_drain_reports_that() {
+    let Some(_time) = simulated_time() else { return };
+    for (lost, has_bucket) in [("a", false), ("c", true)] {
+        let (world, bucket) = (World::new(&NODES), tempfile::tempdir().unwrap());
+        *world.bucket.lock().unwrap() =
+            has_bucket.then(|| format!("file://{}/run", bucket.path().display()));
+        let job = start(&world, &NODES, 0, |config| {
+            config.disk_every = 2;
+            config.bucket.iter_mut().for_each(|bucket| bucket.every = 100);
+        });
+        train(&job, [2], Level::Disk);
+        train(&job, [3], Level::Peer);
+        world.lose(lost);
+        drop(job);
+        std::thread::sleep(REPAIRED_WITHIN);
+        assert!(steps_on(&world, "b", 1).contains(&3));
+        for node in alive(&world) {
+            let drained = world.machine(&node).host.drain(Duration::from_secs(5));
+            assert!(drained[0].durable && drained[0].on_disk == Some(3), "{drained:?}");
+        }
+        settle();
+        assert!(!super::reading::open(&world, "b").is_live());
+        cut_power(&world, None, &[]);
+        world.begin("d");
+        start(&world, &["b", "d", "d"], 3, |_| ());
+    }
 }

@@ -33,6 +33,7 @@ mod no_agent;
 mod off_schedule;
 mod one_slot;
 mod only_ram;
+mod outage;
 mod parity;
 mod pins;
 mod pointers;

@@ -93,7 +93,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
     }
     context.warn_of_unreached(&reader);
     if plan.live {
-        print_line("note: a job is running, so gc kept its unfinished steps");
+        print_line("note: a job or its agents are still writing, so gc kept its unfinished steps");
     }
     if superseded {
         return Err(Failure::own(

@@ -122,7 +122,8 @@ impl Job {
             let count = |phase: Phase| {
                 others().filter(|member| member.labels.get(PHASE) == Some(&phase.label())).count()
             };
-            let JobWork { has_trainer, is_copying, holds_steps, .. } = host.job_work(is_over);
+            let JobWork { has_trainer, is_copying, is_rescuing, holds_steps, .. } =
+                host.job_work(is_over);
             let is_training = has_trainer || is_held(&lease).unwrap_or(false);
             let is_closed = self.dir.join("closed").exists();
             if is_training {
@@ -142,6 +143,7 @@ impl Job {
             // A copy never ends if it needs the shard of a lost node.
             let has_all = |job: Self| job.nodes.iter().all(|node| cluster.member(node).is_some());
             let is_copying = is_over && is_copying && Self::read(&self.dir).is_ok_and(has_all);
+            let is_copying = is_copying || is_rescuing;
             if !is_over || is_copying {
                 worked = now;
             }

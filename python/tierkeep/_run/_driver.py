@@ -38,7 +38,9 @@ class Driver:
         self.note_step = saver.note_step
         #: After `note_step`: whether `every` saves the step.
         self.is_scheduled = saver.is_scheduled
-        #: Closes within seconds, after an exception.
+        #: Before such a save, unless it is the last one: an outage may skip it.
+        self.allow_skip = saver.allow_skip
+        #: Closes after an exception.
         self.abort = saver.abort
 
     def find(

@@ -42,6 +42,9 @@ logger = logging.getLogger("tierkeep")
 
 # How long closing may take after an exception, when the process should end soon.
 _ABORT_SECONDS = 5.0
+# The same with the job's own agents: without progress, and in all. They need about 15 s to notice a
+# lost node and to begin writing its shards.
+_STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
 
 
 @dataclass(slots=True)
@@ -53,7 +56,8 @@ class Policy:
     auto: tuple[int, ...] | None
     pause_s: float
     capture: str
-    skip_if_busy: bool
+    #: None: scheduled saves wait for a slow tier, and are skipped during an outage.
+    busy: str | None
     max_failures: int
     stop_signals: frozenset[int] | None
     check_state: bool
@@ -65,13 +69,13 @@ class Policy:
         def named(name: str, default: int | str) -> tuple[str, int | str]:
             return name, setting(name, arguments[name], default)
 
-        auto = _auto.limits(arguments)
+        auto, busy = _auto.limits(arguments), setting("busy", arguments["busy"], "")
         return cls(
             1 if auto else at_least_one(*named("every", 1)),
             auto,
             60 * minutes_of(arguments["every_minutes"]),
             one_of(*named("capture", "now"), ("now", "overlap")),
-            one_of(*named("busy", "wait"), ("wait", "skip")) == "skip",
+            one_of("busy", busy, ("wait", "skip")) if busy != "" else None,
             at_least_one(*named("max_failures", sys.maxsize)),
             _stop.numbers(arguments["stop_signals"]),
             switch("TIERKEEP_CHECK_STATE", default=True)
@@ -154,6 +158,10 @@ class Saver:
         self._restorer.begin_if_new()
         return self._session.handle.auto_is_due(step, self._policy.auto)
 
+    def allow_skip(self) -> None:
+        """The next save is only due by the schedule, so an outage may skip it."""
+        self._is_asked = True
+
     def skip(self, state: Any, metrics: Mapping[str, float | None] | None) -> None:
         """Called in place of `save` for a step that is not due."""
         self._keeping.was_not_saved(self._restorer.newest_step, metrics)
@@ -172,14 +180,13 @@ class Saver:
         self._session.handle.will_save()
         metadata = (numbers(metrics), words("tags", tags))
         self._keeping.was_saved(number, metadata[0])
+        may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
         self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
         self._session.nodes.will_save()
-        save = self._session.handle.save(
-            number, beside, metadata, self._policy.skip_if_busy, guarded
-        )
+        save = self._session.handle.save(number, beside, metadata, may_skip, guarded)
         self.saves.add(save)
         self._restorer.missing.check(number, state)
         self._restorer.rank_check.after_step(number, state, is_saved=True)
@@ -239,7 +246,7 @@ class Saver:
         self.warn_of_unsaved_steps()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))
-        if newest is not None and not newest.progress().skipped:
+        if newest is not None and self.saves.is_expected(newest):
             error = failure(newest, most_durable(newest))
             if error is not None and not isinstance(error, FencedError):
                 run = self._session.run
@@ -277,7 +284,9 @@ class Saver:
         )
 
     def abort(self) -> None:
-        """Closes within seconds. Raises nothing, because there is an exception already."""
+        """Closes within seconds, unless the newest step would end with the job. Raises nothing,
+        because there is an exception already.
+        """
         self._restorer.missing.close()
         if self._publisher is not None:
             self._publisher.close(0)
@@ -285,9 +294,30 @@ class Saver:
             left = self._session.countdown(_ABORT_SECONDS)
             self._restorer.rank_check.close()
             self._session.fence(_ABORT_SECONDS)
-            self._session.close(left, _ABORT_SECONDS, failed=True)
+            if self._session.nodes.has_own_agents and self.saves.newest is not None:
+                self._store_and_close(self.saves.saved_step())
+            else:
+                self._session.close(left, _ABORT_SECONDS, failed=True)
         except TierkeepError as trouble:
             logger.error("closing the Checkpointer failed: %s", trouble)
+
+    def _store_and_close(self, step: int) -> None:
+        """A scheduler kills the job's agents when its trainers exit, and may delete their RAM."""
+        session = self._session
+        idle, total = (
+            session.countdown(None, _STORE_IDLE_SECONDS),
+            session.countdown(_STORE_SECONDS),
+        )
+        logger.info("storing step %d before the job ends, for up to %d s", step, _STORE_SECONDS)
+        try:
+            session.handle.promote(step)
+        finally:
+            if not session.close(lambda: min(idle(), total()), _ABORT_SECONDS, failed=True):
+                logger.warning(
+                    "step %d has not reached all its tiers: if the job's agents end with this "
+                    "process, the next start may resume from an older step",
+                    step,
+                )
 
     def _is_due(self, step: int) -> bool:
         """Whether `every_minutes` allows to save `step`. All ranks get the same answer."""

@@ -16,6 +16,9 @@ from tierkeep._notes import add_note
 from tierkeep._tierkeep import Save
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
+#: As in `core/src/persist/outage.rs`.
+_OUTAGE = "no RAM buffer is free during an outage"
+
 
 @dataclass(slots=True)
 class _Open:
@@ -29,7 +32,8 @@ class _Open:
 class Saves:
     """Keeps each save until its outcome is known."""
 
-    def __init__(self) -> None:
+    def __init__(self, accepts_skips: bool = False) -> None:
+        self._accepts_skips = accepts_skips
         self._open: list[_Open] = []
         self._lock = threading.Lock()
         self._in_ram = 0
@@ -44,6 +48,11 @@ class Saves:
         disk, whichever are more.
         """
         return max(self._in_ram, self._on_disk)
+
+    def is_expected(self, save: Save) -> bool:
+        """False if `busy="skip"` has skipped the save. No script has asked for an outage."""
+        why = save.progress().skipped
+        return not why or (why.startswith(_OUTAGE) and not self._accepts_skips)
 
     def add(self, save: Save) -> None:
         with self._lock:
@@ -101,7 +110,7 @@ class Saves:
                 # Failures of older saves are already logged. Only the newest save counts now.
                 with contextlib.suppress(UnavailableError):
                     _wait(save, level, end)
-        if newest is not None and not newest.progress().skipped:
+        if newest is not None and self.is_expected(newest):
             _wait(newest, level, end)
 
     def wait_for_uploads(self, end: float) -> None:

@@ -312,9 +312,11 @@ class Session:
             raise DeadlineError(f"the copy of the state did not end within {timeout_s} s")
         self.stager.settled()
 
-    def countdown(self, timeout_s: float | None) -> Callable[[], float]:
-        """Returns a function for the seconds that are left of `timeout_s`. Without a timeout, the
-        time counts from the last progress of any rank's copies.
+    def countdown(
+        self, timeout_s: float | None, idle_s: float | None = None
+    ) -> Callable[[], float]:
+        """Returns a function for the seconds that are left of `timeout_s`. Without a timeout,
+        `idle_s` counts from the last progress of any rank's copies.
         """
         begun = time.monotonic()
 
@@ -322,7 +324,7 @@ class Session:
             waited = time.monotonic() - begun
             if timeout_s is None and self.opened is not None:
                 waited = min(waited, self.opened.idle_s())
-            return max(0.0, (IDLE_SECONDS if timeout_s is None else timeout_s) - waited)
+            return max(0.0, (idle_s or IDLE_SECONDS if timeout_s is None else timeout_s) - waited)
 
         return left
 

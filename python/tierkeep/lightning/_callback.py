@@ -221,6 +221,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if is_last or is_due:
             self._is_due = True
             if not trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+                if not (is_last or trainer.should_stop):
+                    driver(self._ckpt).allow_skip()
                 self._save(trainer)
 
     def save_epoch(self, trainer: Any) -> None:

@@ -122,8 +122,9 @@ impl RunningAttempt for AgentAttempt {
         self.shared.follow(save);
         // An earlier try may have published this step.
         locked(&self.shared.state).published.remove(&step);
-        let may_skip =
-            skip_if_busy && locked(&self.shared.state).stop_after.is_none_or(|last| step < last);
+        let may_skip = skip_if_busy
+            && !self.shared.context.config.never_skips
+            && locked(&self.shared.state).stop_after.is_none_or(|last| step < last);
         let call = Call::Lease(wire::Lease { step, bytes: len, skip_if_busy });
         let config = &self.shared.context.config;
         let within = (config.slot_wait + SHORT, config.extends_slot_wait());

@@ -251,6 +251,8 @@ fn learn(shared: &Shared, update: wire::Told) {
     let known: Vec<_> = update
         .saves
         .into_iter()
+        // The answer to the lease has reported a skip, and the step may have a second save by now.
+        .filter(|reply| reply.skipped.is_empty() || !shared.context.config.saves())
         .filter_map(|reply| state.saves.get(&reply.step).map(|save| (save.clone(), reply)))
         .collect();
     drop(state);

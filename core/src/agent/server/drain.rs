@@ -46,7 +46,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(1);
 /// Flushes the ranks of one run. Only the leader chooses steps for disk, and it may be on another node.
 fn flush(hosted_ranks: &[Arc<HostedRank>]) {
     hosted_ranks.iter().for_each(|hosted| hosted.flush_now());
-    let waiting = hosted_ranks.iter().filter(|hosted| !hosted.is_durable());
+    let waiting = hosted_ranks.iter().filter(|hosted| !hosted.is_stored());
     let request = waiting.filter_map(|hosted| {
         let ((record, persister), storage) = (hosted.session.running()?, &hosted.session.storage);
         let peers = storage.peers.as_ref().filter(|_| persister.carrying().is_none())?;
@@ -163,13 +163,22 @@ impl HostedRank {
         }
     }
 
+    /// Whether the agents have sealed the newest step without the ranks of a lost node.
+    pub(super) fn is_rescued(&self) -> bool {
+        self.session.running().is_some_and(|(_, persister)| persister.rescued().is_some())
+    }
+
+    fn is_stored(&self) -> bool {
+        self.is_durable() || self.is_rescued()
+    }
+
     fn is_replaced(&self) -> bool {
         self.session.running().is_some_and(|(_, persister)| persister.is_fenced())
     }
 
     /// Whether a drain has nothing to wait for. A rank of an earlier start writes nothing.
     fn is_drained(&self) -> bool {
-        self.is_durable() || self.is_replaced()
+        self.is_stored() || self.is_replaced()
     }
 
     fn drained(&self) -> Drained {
@@ -181,14 +190,14 @@ impl HostedRank {
             destination: config.destination.clone(),
             rank: config.rank,
             in_ram: persister.and_then(|c| c.newest()).map(|key| key.step.0),
-            on_disk: persister.and_then(|c| c.sealed()),
-            durable: self.is_durable(),
+            on_disk: persister.and_then(|c| c.sealed().max(c.rescued())),
+            durable: self.is_stored(),
             trouble: self
                 .failed_saves()
                 .remove(&Stage::Disk)
                 .filter(|it| it.is_current)
                 .map(|it| it.reason)
-                .or_else(|| (self.is_replaced() && !self.is_durable()).then(|| replaced.into())),
+                .or_else(|| (self.is_replaced() && !self.is_stored()).then(|| replaced.into())),
         }
     }
 }

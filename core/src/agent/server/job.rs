@@ -64,6 +64,8 @@ pub struct JobWork {
     pub has_trainer: bool,
     /// A step is on its way to disk or to the bucket.
     pub is_copying: bool,
+    /// The agents write the newest step to their disks in place of a lost node.
+    pub is_rescuing: bool,
     /// RAM has shards or parity.
     pub holds_steps: bool,
 }
@@ -203,6 +205,7 @@ impl AgentServer {
         JobWork {
             has_trainer: ranks.iter().any(|rank| rank.trainer().is_some()),
             is_copying: ranks.iter().any(|rank| rank.is_busy() || rank.is_sending()),
+            is_rescuing: self.node.disk_replicas.is_rescuing(),
             holds_steps: !is_over || job.holds_steps().unwrap_or(true),
         }
     }

@@ -26,6 +26,12 @@ impl Decisions {
         }
     }
 
+    /// False if another node keeps the decisions, and its agent does not answer.
+    pub(crate) fn leader_answers(&self) -> bool {
+        let Backend::Home(remote) = &self.at else { return true };
+        remote.ask_for(&Topic::Stop.name()).is_ok() && !remote.is_silent()
+    }
+
     /// Reports a text under each of these topics, in their order.
     fn report(&self, rank: u32, entries: Vec<(Name, String)>) -> Result<()> {
         if let Backend::Home(remote) = &self.at {

@@ -10,6 +10,7 @@
 //!   node, not one a rank.
 //! - If the leader's agent does not answer, it is asked again for a while. An agent that is being upgraded
 //!   is back within seconds, and no step may fail because of that.
+//! - Training waits for one answer of that agent for [`SOON`] at most, and then for none until it answers again.
 //! - While somebody waits for the rank's session to end, nobody is asked again: the next start of the job
 //!   would be late.
 
@@ -19,12 +20,14 @@ use std::{
     sync::{
         Arc, Mutex, MutexGuard, TryLockError, Weak,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
     time::Duration,
 };
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
+use super::topic::Topic;
 use crate::{
     cluster::{Peers, unexpected_answer},
     error::{Context, Error, ErrorKind, Result},
@@ -37,6 +40,8 @@ use crate::{
 
 /// How long the leader's agent is asked again if it does not answer.
 const AWAY: Duration = Duration::from_secs(30);
+/// How long training waits for it.
+const SOON: Duration = Duration::from_secs(1);
 /// Pause between two tries. If nobody waits for the answer, it doubles each time, up to [`AGAIN_MAX`].
 const AGAIN: Duration = Duration::from_millis(200);
 const AGAIN_MAX: Duration = Duration::from_secs(2);
@@ -51,6 +56,8 @@ pub(crate) struct RemoteDecisions {
     line: Arc<DecisionFeed>,
     /// True while somebody waits for the rank's session to end.
     is_awaited: Arc<AtomicBool>,
+    /// An answer is overdue. The thread that waits for it clears this.
+    is_silent: Arc<AtomicBool>,
     /// Reports that did not get through in the background, each with its rank.
     unsent: Arc<Mutex<Vec<(u32, Entries)>>>,
 }
@@ -103,7 +110,8 @@ impl RemoteDecisions {
             ranks.push(Arc::downgrade(notifier));
         }
         DecisionFeed::begin(&line, is_awaited)?;
-        Ok(Self { line, unsent: Arc::default(), is_awaited: is_awaited.clone() })
+        let (unsent, is_silent) = Default::default();
+        Ok(Self { line, unsent, is_silent, is_awaited: is_awaited.clone() })
     }
 
     /// The recorded names that begin with `prefix`, sorted.
@@ -119,11 +127,47 @@ impl RemoteDecisions {
 
     /// The text that the leader's agent has now.
     pub(crate) fn ask_for(&self, name: &str) -> Result<Option<String>> {
-        self.line.decide(name, None, false, &self.is_awaited)
+        self.ask_soon(name, None)
+    }
+
+    /// Asks on another thread: a request travels with those of other ranks, and cannot be cancelled.
+    fn ask_soon(&self, name: &str, text: Option<&str>) -> Result<Option<String>> {
+        if !self.is_silent() {
+            let (line, is_awaited) = (self.line.clone(), self.is_awaited.clone());
+            let (name, text) = (name.to_owned(), text.map(str::to_owned));
+            let ((sender, answer), is_silent) =
+                (mpsc::sync_channel(0), Arc::downgrade(&self.is_silent));
+            let ask = move || {
+                if sender.send(line.decide(&name, text.as_deref(), false, &is_awaited)).is_ok() {
+                    return;
+                }
+                let is_needed =
+                    || is_silent.strong_count() > 0 && !is_awaited.load(Ordering::Acquire);
+                while is_needed() && line.try_decide(&Topic::Stop.name(), None, false).is_err() {
+                    line.clock.pause(AGAIN_MAX);
+                }
+                is_silent.upgrade().inspect(|it| it.store(false, Ordering::Release));
+            };
+            let thread = std::thread::Builder::new().name("tierkeep-decide".into());
+            thread.spawn(ask).with_context(|| "start a thread".into())?;
+            match answer.recv_timeout(SOON) {
+                Ok(answer) => return answer,
+                Err(_) => self.is_silent.store(true, Ordering::Release),
+            }
+        }
+        let why = format!("the agent of rank 0 on {} does not answer", self.line.node);
+        self.get(name).map(Some).ok_or_else(|| Error::unavailable(why))
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_silent.load(Ordering::Acquire)
     }
 
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
-        let reply = self.line.decide(name, Some(text), false, &self.is_awaited)?;
+        let reply = match Topic::of(name).is_some_and(Topic::delays_training) {
+            true => self.ask_soon(name, Some(text))?,
+            false => self.line.decide(name, Some(text), false, &self.is_awaited)?,
+        };
         reply.ok_or_else(|| unexpected_answer(&self.line.node))
     }
 

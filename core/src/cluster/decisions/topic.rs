@@ -129,6 +129,11 @@ fn row_of(name: &str) -> Option<&'static (Topic, &'static str, Expiry)> {
 }
 
 impl Topic {
+    /// Whether training waits while a rank records this, and can go on without the answer.
+    pub(super) fn delays_training(self) -> bool {
+        matches!(self, Self::Due | Self::Saving | Self::Plan | Self::Chosen(_) | Self::Heartbeat(_))
+    }
+
     /// `None` for a name of a newer release.
     pub(super) fn of(name: &str) -> Option<Self> {
         row_of(name).map(|row| row.0)

@@ -15,7 +15,7 @@ use crate::{
     catalog::nodes::mark_on_disks,
     cluster::decisions::RankProgress,
     error::Result,
-    format::paths::CheckpointKey,
+    format::paths::{CheckpointKey, ranks},
     persist::activity::time_left,
     util::{clock::Deadline, notify::locked},
 };
@@ -27,6 +27,17 @@ const REPLICAS_WITHIN: Duration = Duration::from_secs(30);
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
 
 impl DiskLane {
+    /// Waits for the shards of other ranks until the deadline, and then fails the step for all.
+    pub(super) fn wait_for(&self, step: u64, missing: &[u32], deadline: &Deadline) -> Result<bool> {
+        self.shards.set_waiting_for(step, missing);
+        match time_left(&self.context, step, RankProgress::OnDisk, deadline) {
+            Some(_) => Ok(false),
+            None => {
+                self.give_up(step, &format!("{} did not write its shard in time", ranks(missing)))
+            }
+        }
+    }
+
     /// Whether this rank leaves the seal of `step` in a shared directory to the leader. Otherwise each rank
     /// would read the manifests of all.
     pub(super) fn waits_for_leader(&self, step: u64, deadline: &Deadline) -> Result<bool> {

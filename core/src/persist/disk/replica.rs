@@ -98,9 +98,6 @@ impl DiskReplica {
             Some(false) => Some("disk_replicas is False"),
             _ if filesystem(&config.home()).is_ok_and(|found| found.is_network) => Some(SHARED),
             Some(true) => None,
-            None if config.bucket.is_some() && config.slots > 1 => {
-                Some("the run has a bucket (disk_replicas=True turns them on)")
-            }
             None if self.peers.replicas() == 0 => {
                 Some("replicas is 0 (disk_replicas=True turns them on)")
             }

@@ -77,6 +77,8 @@ struct State {
     job: JobWatch,
     /// The lost nodes whose last step needs no rescue any more.
     rescued: BTreeSet<String>,
+    /// The rescue for another one is running, or waits for [`REPAIR_AFTER`].
+    is_rescuing: bool,
     /// On the leader's node: the pins, and the nodes of the job that have them.
     spread: (Pins, BTreeSet<String>),
     /// A failure was logged, and no check has succeeded since.
@@ -96,6 +98,10 @@ impl Repair {
             (state.due, state.pause) = (Duration::ZERO, Duration::ZERO);
         }
         SystemClock.monotonic() >= state.due && !std::mem::replace(&mut state.is_running, true)
+    }
+
+    pub(super) fn is_rescuing(&self) -> bool {
+        locked(&self.0).is_rescuing
     }
 
     pub(super) fn postpone(&self) {
@@ -159,11 +165,12 @@ pub(super) fn check(run: &Arc<RunReplicas>) {
                 return;
             }
             state.pause = (2 * state.pause).clamp(PAUSE_MIN, PAUSE_MAX);
-            state.due = now + state.pause;
+            (state.due, state.is_rescuing) = (now + state.pause, false);
             (std::mem::take(&mut state.greets), state.pause == PAUSE_MAX)
         };
         let checked =
             Check::begin(run, greets).and_then(|check| check.map_or(Ok(()), |c| c.finish(is_idle)));
+        locked(&run.repair.0).is_rescuing &= checked.is_ok();
         let failure = checked.err().filter(|_| run.check_running().is_ok()).map(|e| e.chain());
         let was_logged = std::mem::replace(&mut locked(&run.repair.0).is_logged, failure.is_some());
         if let Some(why) = failure.filter(|_| !was_logged) {
@@ -328,13 +335,16 @@ impl<'a> Check<'a> {
         let savers =
             self.record.peers.iter().filter(|(_, saved_in)| **saved_in >= own.rules.attempt);
         lost.extend(savers.map(|(node, _)| node.clone()));
-        lost.retain(|node| !alive.contains(node) && repair.is_lost(node, REPAIR_AFTER));
-        lost.retain(|node| !locked(&repair.0).rescued.contains(node));
+        lost.retain(|node| !alive.contains(node) && !locked(&repair.0).rescued.contains(node));
+        locked(&repair.0).is_rescuing = !lost.is_empty();
+        lost.retain(|node| repair.is_lost(node, REPAIR_AFTER));
         if !lost.is_empty() {
             let active_at = locked(&self.run.repair.0).active_at;
             let since = active_at.map(|at| SystemClock.monotonic().saturating_sub(at));
             rescue(self.run, own, since.is_some_and(|since| since < RUNNING_FOR))?;
-            locked(&self.run.repair.0).rescued.extend(lost);
+            let mut state = locked(&repair.0);
+            state.rescued.extend(lost);
+            state.is_rescuing = false;
         }
         Ok(())
     }

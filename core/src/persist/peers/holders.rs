@@ -4,7 +4,7 @@
 //!
 //! - One rank of a node asks for the roster, once for an attempt, and stores it for all.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
@@ -22,6 +22,37 @@ use crate::{
 };
 
 impl PeerLane {
+    /// True if too few nodes are alive for the replicas, and this lane has stopped waiting for more.
+    pub(in crate::persist) fn lacks_nodes(&self) -> bool {
+        self.has_trouble() && self.peers.members().alive.len() <= self.replicas
+    }
+
+    /// True if too few nodes are alive because a holder outside the job is gone. Training can go on without it.
+    pub(super) fn has_lost_holders(&self) -> bool {
+        let alive = &self.peers.members().alive;
+        alive.len() <= self.replicas
+            && self.lost_node().is_none()
+            && !locked(&self.state).holders.is_subset(alive)
+    }
+
+    /// The nodes that take this rank's replicas, the next node of the job, and one that is gone.
+    pub(in crate::persist) fn awaited_nodes(&self) -> BTreeSet<String> {
+        let me = self.peers.network.me();
+        let ring =
+            self.node.nodes.get().into_iter().flat_map(|all| all.range(me.clone()..).chain(all));
+        let next = ring.map(|(node, _)| node.clone()).find(|node| *node != me);
+        let asked = locked(&self.state).asked.clone();
+        asked.into_iter().chain(next).chain(self.lost_node()).collect()
+    }
+
+    /// Whether the agent of `node` answers at all, to a request that all releases know.
+    pub(in crate::persist) fn answers(&self, node: &str) -> bool {
+        let (network, ask) = (&self.peers.network, Some(Ask::WhoLeads(wire::WhoLeads {})));
+        let request =
+            wire::Request { from: network.me(), site: Some(self.peers.location.wire()), ask };
+        network.ask(node, request, Duration::from_secs(2)).is_ok()
+    }
+
     /// For messages: how many replicas there are, and which nodes are alive or lost.
     pub(super) fn who_is_there(&self, has: usize, trouble: &[String]) -> String {
         let alive: Vec<String> = self.peers.others().into_iter().map(|node| node.name).collect();

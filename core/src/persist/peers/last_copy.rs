@@ -34,7 +34,7 @@ pub(super) struct Refusal {
 
 impl PeerLane {
     /// A node of the job whose agent is gone.
-    pub(super) fn lost_node(&self) -> Option<String> {
+    pub(in crate::persist) fn lost_node(&self) -> Option<String> {
         let members = self.peers.members();
         self.node.nodes.get()?.keys().find(|node| !members.alive.contains(*node)).cloned()
     }
@@ -45,8 +45,9 @@ impl PeerLane {
         gone.or_else(|| Some(locked(&self.state).refusal.as_ref()?.why.clone()))
     }
 
-    /// Whether `key` is the newest protected step, and a node that protects it has lost its RAM.
-    pub(in crate::persist) fn may_be_last_copy(&self, key: &CheckpointKey) -> bool {
+    /// Whether `key` is the newest protected step, and a node that protects it has lost its RAM. Without
+    /// `may_ask`, any such node may have.
+    pub(in crate::persist) fn may_be_last_copy(&self, key: &CheckpointKey, may_ask: bool) -> bool {
         let clock = &*self.context.clock;
         {
             let state = locked(&self.state);
@@ -58,6 +59,9 @@ impl PeerLane {
             }
         }
         let nodes = self.protectors();
+        if !may_ask {
+            return !nodes.is_empty();
+        }
         let lacks = parallel_map(nodes.len(), &nodes, |(node, at)| self.lacks_newer(node, at, key));
         let why = lacks.into_iter().flatten().next();
         let mut state = locked(&self.state);

@@ -90,7 +90,8 @@ impl PeerLane {
             let now: BTreeSet<String> = now.chain([self.peers.network.me()]).collect();
             copies.holders.difference(&now).cloned().collect()
         };
-        for node in before {
+        let members = self.peers.members();
+        for node in before.into_iter().filter(|node| members.alive.contains(node)) {
             let release = wire::Release {
                 rank: self.context.config.rank,
                 keep: vec![wire_key(key)],

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - All ranks share one decision on whether a due step is saved or skipped.
+//! - All ranks share one decision on whether a due step is saved or skipped. During an outage they cannot, so
+//!   a rank without a free slot skips the step by itself, and reports that later.
 //! - A slot stays busy until the persister knows its shard and the manifest is visible. So nobody can
 //!   take the slot in between.
 
@@ -91,18 +92,19 @@ impl LocalSession {
             acquire()
         })?;
         let may_skip = skip_if_busy && persister.may_skip(save.step());
-        let proposal = if filling.is_none() && may_skip { Saving::Skip } else { Saving::Save };
+        let skip = |why: &str| {
+            add(&storage.event_log.counters.saves_skipped, 1);
+            let text = format!("step {}: {why}", save.step());
+            storage.event_log.warn("skipped", Some(save.step()), text);
+            save.skip(why);
+            Ok(None)
+        };
+        let skips = filling.is_none() && may_skip && !storage.config.never_skips;
+        let proposal = if skips { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), proposal)? == Saving::Skip {
             let why =
                 "every slot is in use (no RAM buffer is free): the disk is slower than the saves";
-            add(&storage.event_log.counters.saves_skipped, 1);
-            storage.event_log.warn(
-                "skipped",
-                Some(save.step()),
-                format!("step {}: {why}", save.step()),
-            );
-            save.skip(why);
-            return Ok(None);
+            return skip(why);
         }
         let mut ask = Deadline::after(&*storage.clock, ASK);
         while filling.is_none() {
@@ -116,6 +118,9 @@ impl LocalSession {
                 ask = Deadline::after(&*storage.clock, ASK);
             }
             persister.take_slot_failure()?;
+            if let Some(why) = wait.why_skip(may_skip) {
+                return skip(&why);
+            }
             wait.beat();
             let is_over = wait.is_over();
             let is_late = is_over || wait.are_stragglers_late();

@@ -379,8 +379,8 @@ impl Situation<'_> {
         };
         // If newer steps have disk replicas, the older ones are being repaired or deleted.
         let level = if survives.power_and_node.is_some() { Level::Ok } else { level };
-        let advice =
-            "if this lasts, set disk_replicas=True and check the free disk space of all nodes";
+        let advice = "the agents make a second copy, unless the run has disk_replicas=False or \
+                      replicas=0. If this lasts, check the free disk space of all nodes";
         finding(level, "single_disk", text, advice)
     }
 }

@@ -127,7 +127,7 @@ impl PeerService {
             folder: folder_id(&self.home(location)),
             is_in_use: self.is_in_use(location),
             start_locks: start_locks(&self.home(location)),
-            is_copying: self.ranks_of(location).iter().any(|hosted| hosted.is_busy()),
+            is_copying: self.ranks_of(location).iter().any(|it| it.is_busy() && !it.is_rescued()),
             sizes: BTreeMap::new(),
         };
         for report in &mut *tiers {

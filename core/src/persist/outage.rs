@@ -1,0 +1,105 @@
+//! Tells a tier that is away from one that is slow, for a save that waits for a slot.
+//!
+//! A lack of progress proves nothing: a disk may be flushing its cache, or another rank may be slower. So a
+//! probe asks whatever the slots may be waiting for. It runs on its own thread, because a call to a file server
+//! that is away does not return.
+//!
+//! # Invariants
+//!
+//! - A rank has one probe at most, which ends when everything has answered. Only a waiting save starts one.
+//! - An outage delays one save. Later ones find the probe still running.
+//! - Each node asks the next one of the job, so some rank notices any node that is cut off.
+
+use std::{sync::Arc, time::Duration};
+
+use super::Persister;
+use crate::{
+    cluster::decisions::poll_interval, format::paths::ATTEMPTS, restore::probe::filesystem,
+    util::notify::locked,
+};
+
+/// The reason for a skipped save begins with this, if the rank has decided that by itself.
+pub(crate) const OUTAGE: &str = "no RAM buffer is free during an outage";
+
+/// How long a save waits before it starts a probe, and a probe before it asks again.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Whatever is silent for this long is away.
+const AWAY_AFTER: Duration = Duration::from_millis(1500);
+/// The same for a disk that answers the probe, while a write to it makes no progress.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Requests from the time of an outage may run into their timeouts for this long after its end.
+const RECOVERY_MAX: Duration = Duration::from_secs(15);
+
+const DISK: &str = "the run's directory";
+
+/// What the probes of one rank have found.
+#[derive(Debug, Default)]
+pub(super) struct Probe {
+    /// When the next one may start. `Duration::MAX` while one runs.
+    due: Duration,
+    /// Whose answer is missing, and since when.
+    asking: Option<(String, Duration)>,
+    /// Who was away last, and until when its lane may still be stuck.
+    recovering: Option<(String, Duration)>,
+}
+
+impl Persister {
+    /// What is away, as far as this rank knows. Never blocks.
+    pub(super) fn outage(&self) -> Option<String> {
+        let clock = &*self.context.clock;
+        let (probe, now) = (locked(&self.probe), clock.monotonic());
+        // A file server under load may answer late, while it takes this rank's bytes.
+        let is_moving = self.context.event_log.idle_for(clock) < AWAY_AFTER;
+        let silent = probe.asking.iter().filter(|(_, since)| now >= *since + AWAY_AFTER);
+        let mut away = silent.chain(probe.recovering.iter().filter(|(_, until)| now < *until));
+        let (who, _) = away.find(|(who, _)| !(who == DISK && is_moving))?;
+        Some(format!("{who} does not answer"))
+    }
+
+    /// Starts a probe for a save that has `waited` so long, if one is due.
+    pub(super) fn probe_if_due(self: &Arc<Self>, waited: Duration) {
+        let mut probe = locked(&self.probe);
+        if waited >= PAUSE && self.context.clock.monotonic() >= probe.due {
+            let (own, thread) = (self.clone(), std::thread::Builder::new());
+            if thread.name("tierkeep-probe".into()).spawn(move || own.run_probe(waited)).is_ok() {
+                probe.due = Duration::MAX;
+            }
+        }
+    }
+
+    fn run_probe(&self, waited: Duration) {
+        let (context, clock) = (&self.context, &*self.context.clock);
+        let idle = || context.event_log.idle_for(clock);
+        self.ask(DISK, || {
+            // An error is an answer too: the lane then fails its step. No client caches `statfs`.
+            let _ = (filesystem(&context.config.home()), context.disk.list(ATTEMPTS));
+            waited.min(idle()) < STUCK_AFTER || !self.disk.is_writing()
+        });
+        self.ask("the agent of rank 0", || context.decisions.leader_answers());
+        if let Some(peers) = &self.peers {
+            for node in peers.awaited_nodes() {
+                let is_replaced = || !peers.awaited_nodes().contains(&node);
+                self.ask(&format!("node {node}"), || is_replaced() || peers.answers(&node));
+            }
+        }
+        if context.is_bucket_only() {
+            self.ask("the bucket", || self.to_bucket().trouble.is_none() || !self.is_sending());
+        }
+        locked(&self.probe).due = clock.monotonic() + 100 * poll_interval(&context.config);
+    }
+
+    /// Returns when `who` has answered, or this rank has stopped.
+    fn ask(&self, who: &str, answers: impl Fn() -> bool) {
+        let (clock, since) = (&*self.context.clock, self.context.clock.monotonic());
+        locked(&self.probe).asking = Some((who.into(), since));
+        while !self.context.lifecycle.is_stopped() && !answers() {
+            clock.pause(PAUSE);
+        }
+        let (mut probe, now) = (locked(&self.probe), clock.monotonic());
+        probe.asking = None;
+        if now >= since + AWAY_AFTER {
+            probe.recovering =
+                Some((who.into(), now + now.saturating_sub(since).min(RECOVERY_MAX)));
+        }
+    }
+}
