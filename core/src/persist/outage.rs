@@ -1,8 +1,8 @@
 //! Tells a tier that is away from one that is slow, for a save that waits for a slot.
 //!
 //! A lack of progress proves nothing: a disk may be flushing its cache, or another rank may be slower. So a
-//! probe asks whatever the slots may be waiting for. It runs on its own thread, because a call to a file server
-//! that is away does not return.
+//! probe asks whatever the slots may be waiting for. It runs on its own thread, because a call to a file
+//! server that is away does not return.
 //!
 //! # Invariants
 //!

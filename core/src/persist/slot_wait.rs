@@ -90,7 +90,7 @@ impl<'a> SlotWait<'a> {
         self.persister.context.clock.monotonic().saturating_sub(time)
     }
 
-    /// Why the save stops waiting, if a tier is away and it `may_skip`. Any other save logs what it waits for.
+    /// Why the save stops waiting, if a tier is away and it `may_skip`. Other saves log why they wait.
     pub(crate) fn why_skip(&mut self, may_skip: bool) -> Option<String> {
         let (persister, step) = (self.persister, self.step);
         persister.probe_if_due(self.since(self.begun));

@@ -311,6 +311,8 @@ class Saver:
         logger.info("storing step %d before the job ends, for up to %d s", step, _STORE_SECONDS)
         try:
             session.handle.promote(step)
+        except FencedError:
+            pass  # The newer start stores its own steps.
         finally:
             if not session.close(lambda: min(idle(), total()), _ABORT_SECONDS, failed=True):
                 logger.warning(

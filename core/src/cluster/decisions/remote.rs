@@ -10,7 +10,7 @@
 //!   node, not one a rank.
 //! - If the leader's agent does not answer, it is asked again for a while. An agent that is being upgraded
 //!   is back within seconds, and no step may fail because of that.
-//! - Training waits for one answer of that agent for [`SOON`] at most, and then for none until it answers again.
+//! - Training waits for that agent for [`SOON`] at most, and then not at all until it answers again.
 //! - While somebody waits for the rank's session to end, nobody is asked again: the next start of the job
 //!   would be late.
 

@@ -27,7 +27,7 @@ impl PeerLane {
         self.has_trouble() && self.peers.members().alive.len() <= self.replicas
     }
 
-    /// True if too few nodes are alive because a holder outside the job is gone. Training can go on without it.
+    /// True if too few nodes are alive because a holder outside the job is gone.
     pub(super) fn has_lost_holders(&self) -> bool {
         let alive = &self.peers.members().alive;
         alive.len() <= self.replicas
