@@ -302,7 +302,7 @@ pub fn collect(
 }
 
 /// Whether the tier has the record of an attempt after `newest`. The names mostly show that it has none.
-fn has_newer(tier: &dyn Tier, newest: u32) -> Result<bool> {
+pub(crate) fn has_newer(tier: &dyn Tier, newest: u32) -> Result<bool> {
     Ok(tier.list(ATTEMPTS)?.iter().any(|entry| number_of(&entry.name) > Some(newest))
         && Attempts::load(&[tier])?.newest().is_some_and(|r| r.attempt.number > newest))
 }

@@ -75,6 +75,7 @@ impl SessionContext {
 /// The tiers and slots of one rank.
 pub(crate) struct RankStorage {
     pub(crate) context: Arc<SessionContext>,
+    pub(crate) ownership: Ownership,
     pub(crate) ram: Arc<dyn Tier>,
     pub(crate) disk: Arc<dyn Tier>,
     /// The bucket that checkpoints are uploaded to.

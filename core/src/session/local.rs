@@ -98,7 +98,6 @@ pub(crate) enum SessionMode {
 /// Owns one rank of a run. See the module's documentation.
 pub(crate) struct LocalSession {
     pub(crate) storage: RankStorage,
-    ownership: Ownership,
     /// A lock beside the slots, for a session without an agent. While it is held, other runs leave this
     /// memory alone.
     live: Option<Ownership>,
@@ -189,6 +188,7 @@ impl LocalSession {
         let is_hosted = !mapped;
         let storage = RankStorage {
             context,
+            ownership,
             ram,
             disk,
             bucket,
@@ -209,7 +209,6 @@ impl LocalSession {
         };
         Ok(Self {
             storage,
-            ownership,
             live,
             start_lock: Mutex::new(start_lock),
             running: Mutex::new(None),
@@ -223,7 +222,7 @@ impl LocalSession {
 
     /// The id of the rank's lock. It identifies an older session of the same rank.
     pub(crate) fn id(&self) -> FileId {
-        self.ownership.id()
+        self.storage.ownership.id()
     }
 
     /// Chooses the checkpoint to resume from, or reads the leader's choice, and claims the rank.
@@ -461,7 +460,8 @@ impl LocalSession {
     /// attempt.
     pub(crate) fn check_open(&self, begins: bool) -> Result<()> {
         self.storage.check_pid()?;
-        let superseded = !self.ownership.is_current();
+        self.storage.ownership.check()?;
+        let superseded = !self.storage.ownership.is_current();
         let fenced = locked(&self.running)
             .as_ref()
             .is_some_and(|r| r.persister.is_fenced() && !(begins && r.persister.is_fenced_by_us()));

@@ -1,7 +1,7 @@
 //! The lock that makes one live process the owner of a rank of a run.
 //!
 //! It is a POSIX lock (`F_SETLK`) on a file that this process opens once. A fork's child does not inherit
-//! it, and a process loses it when it dies. The pid in the file is for people only.
+//! it, and a process loses it when it dies. A rank's lock also has a `lease`.
 //!
 //! # Invariants
 //!
@@ -9,6 +9,9 @@
 //! - Within a process, a second request for a lock is refused, or takes the lock over
 //!   ([`Ownership::take_over`]). The first owner learns that from [`Ownership::is_current`].
 //! - Lock files are compared by device and inode, not by path. Two paths to one file are one lock.
+//! - A renewal that waits for a file server blocks no other lock of this process.
+
+pub(crate) mod lease;
 
 use std::{
     collections::HashMap,
@@ -16,34 +19,119 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{
-        Arc, LazyLock, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc, LazyLock, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use self::lease::{Lease, Liveness, NETWORK_LEASE, Watch};
 use crate::{
     error::{Context, Error, Result},
     ids::{Id, Rank},
     util::{
         clock::{Clock, Deadline},
-        files::make_dirs,
+        files::{make_dirs, remove, writer_suffix},
         free_name::mount_of,
-        notify::locked,
+        mount::is_on_file_server,
+        notify::{Notifier, locked},
         sys,
     },
 };
 
+const POLL: Duration = Duration::from_millis(20);
+/// A shorter wait is most often for a process that is exiting.
+const LOG_AFTER: Duration = Duration::from_millis(500);
+
 #[derive(Debug)]
 struct Owned {
-    /// Kept open but never read, because closing any descriptor of the file would drop the lock.
-    _file: File,
+    path: PathBuf,
+    id: FileId,
+    /// The only descriptor, because closing any would drop the lock. Locked before the table.
+    file: Mutex<Option<File>>,
+    /// Locked before `file`. `None` after the release.
+    lease: Mutex<Option<Lease>>,
+    released: Notifier,
+    /// The process that has taken over after the lease had expired.
+    successor: OnceLock<Lease>,
     /// The process that has the lock. A fork's child inherits this table, but not the locks.
     pid: u32,
     /// The generation of the current owner. Every [`Ownership`] has a reference, and compares it at each
     /// save. It does not lock the table for that, because the table is locked while a directory may be
     /// slow to answer.
-    generation: Arc<AtomicU64>,
+    generation: AtomicU64,
+}
+
+impl Owned {
+    fn is_ours(&self) -> bool {
+        self.pid == std::process::id() && self.successor.get().is_none()
+    }
+
+    /// Renews the lease, or finds out who has taken over.
+    fn renew(&self) -> Result<()> {
+        let mut lease = locked(&self.lease);
+        let Some(lease) = lease.as_mut().filter(|_| self.is_ours()) else { return Ok(()) };
+        let (path, mut file) = (&self.path, locked(&self.file));
+        lease.renewals += 1;
+        let _ = path.parent().map(std::fs::read_dir); // Makes an NFS client look the name up again.
+        let Some(id) = file_id(path)? else { return Ok(()) };
+        if let Some(open) = file.as_ref().filter(|_| id == self.id) {
+            let is_lost =
+                |e: &std::io::Error| matches!(e.raw_os_error(), Some(libc::EIO | libc::ESTALE));
+            match lease.write(open) {
+                // NFS 4 revokes the lock in a long outage. Take it again, unless another process has.
+                Err(e) if lease.is_remote() && is_lost(&e) => *file = None,
+                written => return written.at("write", path),
+            }
+        }
+        let table = (id != self.id).then(|| locked(&TABLE));
+        if table.as_ref().is_some_and(|table| table.owned.contains_key(&id)) {
+            return Ok(()); // This process has created the run again.
+        }
+        let open =
+            sys::open_regular(OpenOptions::new().read(true).write(true), path).at("open", path)?;
+        if let Some(other) = Lease::read(&open).filter(|other| other.memory != lease.memory) {
+            let _ = self.successor.set(other);
+        } else if id == self.id && sys::lock(&open).at("lock", path)? == sys::Lock::Taken {
+            lease.write(file.insert(open)).at("write", path)?;
+        }
+        Ok(())
+    }
+
+    fn keep_renewing(&self, interval: Duration) {
+        while self.released.seen() == 0 && self.successor.get().is_none() {
+            self.released.wait(0, interval);
+            if let Err(e) = self.renew() {
+                tracing::debug!("could not renew a lease: {}", e.chain());
+            }
+        }
+    }
+}
+
+/// The process that has a lock which this one wants.
+struct Rival {
+    /// Not positive if it is on another host or in another container.
+    pid: i32,
+    lease: Option<Lease>,
+}
+
+impl Rival {
+    fn refusal(&self, what: &str, path: &Path) -> Error {
+        let (who, otherwise) = match (&self.lease, self.pid) {
+            (Some(lease), _) => (format!("live {lease}"), ""),
+            (None, pid @ 1..) => (format!("live process {pid}"), ""),
+            (None, _) => (
+                "a process on another host or in another container".into(),
+                ". If its host is down, delete that file",
+            ),
+        };
+        let why = format!(
+            "{what} is owned by {who} ({}): stop that process, or give this one another rank or \
+             destination{otherwise}",
+            path.display()
+        );
+        Error::Fenced { why }
+    }
 }
 
 /// Device and inode of a file.
@@ -52,30 +140,27 @@ pub(crate) type FileId = (u64, u64);
 #[derive(Debug, Default)]
 struct Table {
     /// The inode of an entry cannot be reused for another file, because the file is open.
-    owned: HashMap<FileId, Owned>,
+    owned: HashMap<FileId, Arc<Owned>>,
     generations: u64,
 }
 
 static TABLE: LazyLock<Mutex<Table>> = LazyLock::new(Mutex::default);
 
-/// What a request does if this process has the lock already, and whether it writes the pid into the file.
+/// What a request does if this process has the lock already, and what it writes into the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LockMode {
+enum LockMode<'a> {
     Refused,
     TakesOver,
     TakesOverEmpty,
+    Leases(&'a Lease),
 }
 
 /// The right to write as one rank of a run. Dropping it releases the lock, unless another handle has
 /// taken it over.
 #[derive(Debug)]
 pub struct Ownership {
-    id: FileId,
+    lock: Arc<Owned>,
     generation: u64,
-    in_force: Arc<AtomicU64>,
-    pid: u32,
-    /// True after the lock was released. Another process may have it now.
-    released: AtomicBool,
 }
 
 impl Ownership {
@@ -108,60 +193,107 @@ impl Ownership {
         Self::wait_for(path, what, wait, clock, LockMode::TakesOverEmpty)
     }
 
+    /// As [`take_over`](Self::take_over), with the lease `own`. Waits beyond `wait` until it is known whether
+    /// the holder is alive. Calls `on_expiry` before it displaces a holder.
+    pub(crate) fn lease(
+        (path, own): (&Path, &Lease),
+        what: &str,
+        wait: Duration,
+        clock: &dyn Clock,
+        on_expiry: &dyn Fn() -> Result<()>,
+    ) -> Result<Self> {
+        make_dirs(path.parent().unwrap_or(path), false)?;
+        let (begun, mut watch, mut is_logged) = (clock.monotonic(), Watch::default(), false);
+        loop {
+            let rival = match Self::try_take(path, LockMode::Leases(own))? {
+                Ok(owned) => return Ok(owned),
+                Err(rival) => rival,
+            };
+            let waited = clock.monotonic().saturating_sub(begun);
+            let mut log = |who: &dyn std::fmt::Display, lease: Duration| {
+                if waited >= LOG_AFTER && !std::mem::replace(&mut is_logged, true) {
+                    let seconds = lease.as_secs();
+                    tracing::warn!(
+                        "{what} is locked by {who}: waiting up to {seconds} s for its lease to expire"
+                    );
+                }
+            };
+            let may_refuse = match &rival.lease {
+                Some(lease) if lease.memory != own.memory => {
+                    log(lease, lease.length());
+                    let liveness = watch.observe(lease, waited);
+                    if liveness == Liveness::Expired {
+                        tracing::warn!("taking over {what} from {lease}, which is dead or frozen");
+                        on_expiry().and_then(|()| remove(path))?;
+                    } else {
+                        check_writable(path, own)?;
+                    }
+                    liveness == Liveness::Renewed
+                }
+                // The holder is of an earlier release. If it is dead, an NFS 4 server frees its lock.
+                None if rival.pid <= 0 && is_on_file_server(path) => {
+                    log(&"a process on another host", NETWORK_LEASE);
+                    waited >= NETWORK_LEASE.saturating_add(wait)
+                }
+                _ => true,
+            };
+            if may_refuse && waited >= wait {
+                return Err(rival.refusal(what, path));
+            }
+            clock.pause((waited / 16).clamp(POLL, 25 * POLL));
+        }
+    }
+
     fn wait_for(
         path: &Path,
         what: &str,
         wait: Duration,
         clock: &dyn Clock,
-        how: LockMode,
+        how: LockMode<'_>,
     ) -> Result<Self> {
         make_dirs(path.parent().unwrap_or(path), false)?;
         let deadline = Deadline::after(clock, wait);
         loop {
             match Self::try_take(path, how)? {
                 Ok(owned) => return Ok(owned),
-                Err(pid) if deadline.left(clock).is_none() => {
-                    return Err(Error::Fenced {
-                        why: format!(
-                            "{what} is owned by live process {pid} ({}): stop that process, or give \
-                             this one another rank or destination",
-                            path.display()
-                        ),
-                    });
+                Err(rival) if deadline.left(clock).is_none() => {
+                    return Err(rival.refusal(what, path));
                 }
-                Err(_) => clock.pause(Duration::from_millis(20)),
+                Err(_) => clock.pause(POLL),
             }
         }
     }
 
-    /// Tries once. The inner `Err` has the pid of the process that has the lock.
-    fn try_take(path: &Path, how: LockMode) -> Result<Result<Self, i32>> {
+    fn try_take(path: &Path, how: LockMode<'_>) -> Result<Result<Self, Rival>> {
         let me = std::process::id();
         let mut table = locked(&TABLE);
         table.generations += 1;
         let generation = table.generations;
         // Check this before opening the file, because closing a second descriptor would drop the lock.
         if let Some(id) = file_id(path)?
-            && let Some(owned) = table.owned.get_mut(&id).filter(|o| o.pid == me)
+            && let Some(owned) = table.owned.get(&id).filter(|o| o.is_ours())
         {
             if how == LockMode::Refused {
-                return Ok(Err(me.cast_signed()));
+                return Ok(Err(Rival { pid: me.cast_signed(), lease: None }));
             }
             owned.generation.store(generation, Ordering::Release);
-            let in_force = owned.generation.clone();
-            return Ok(Ok(Self::new(id, generation, in_force)));
+            return Ok(Ok(Self { lock: owned.clone(), generation }));
         }
         let mut open = OpenOptions::new();
         open.read(true).write(true).create(true).truncate(false);
         let file = sys::open_regular(&mut open, path).at("open", path)?;
         if let sys::Lock::HeldBy(pid) = sys::lock(&file).map_err(|e| refused(e, path))? {
-            return Ok(Err(pid));
+            return Ok(Err(Rival { pid, lease: Lease::read(&file) }));
         }
         let id = id_of(&file.metadata().at("stat", path)?);
         if file_id(path)? != Some(id) {
-            return Ok(Err(0)); // Removed between the two calls: nobody else would use this file.
+            // Removed between the two calls: nobody else would use this file.
+            return Ok(Err(Rival { pid: 0, lease: None }));
         }
-        if how != LockMode::TakesOverEmpty {
+        let lease = if let LockMode::Leases(lease) = how { Some(lease) } else { None };
+        if let Some(lease) = lease {
+            lease.write(&file).at("write", path)?;
+        } else if how != LockMode::TakesOverEmpty {
             let text = format!("{me}\n");
             // An agent finds its own pid here. Truncating frees a block, which waits for a busy disk.
             let mut old = [0; 16];
@@ -171,43 +303,65 @@ impl Ownership {
                     .at("write", path)?;
             }
         }
-        let in_force = Arc::new(AtomicU64::new(generation));
-        let owned = Owned { _file: file, pid: me, generation: in_force.clone() };
+        let lock = Arc::new(Owned {
+            path: path.into(),
+            id,
+            file: Mutex::new(Some(file)),
+            lease: Mutex::new(lease.cloned()),
+            released: Notifier::default(),
+            successor: OnceLock::new(),
+            pid: me,
+            generation: generation.into(),
+        });
+        if let Some(interval) = lease.map(Lease::interval) {
+            let (lock, thread) =
+                (lock.clone(), std::thread::Builder::new().name("tierkeep-lease".into()));
+            thread.spawn(move || lock.keep_renewing(interval)).at("start a thread for", path)?;
+        }
         // A fork's child may find its parent's entry here. Closing that descriptor would drop the new lock.
-        std::mem::forget(table.owned.insert(id, owned));
-        Ok(Ok(Self::new(id, generation, in_force)))
-    }
-
-    fn new(id: FileId, generation: u64, in_force: Arc<AtomicU64>) -> Self {
-        let released = AtomicBool::new(false);
-        Self { id, generation, in_force, pid: std::process::id(), released }
+        std::mem::forget(table.owned.insert(id, lock.clone()));
+        Ok(Ok(Self { lock, generation }))
     }
 
     /// Device and inode of the lock file.
     pub(crate) fn id(&self) -> FileId {
-        self.id
+        self.lock.id
     }
 
-    /// True until another handle in this process takes the lock over. Always false in a fork's child.
+    /// True until another handle or process takes the lock over. Always false in a fork's child.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.pid == std::process::id() && self.in_force.load(Ordering::Acquire) == self.generation
+        self.lock.is_ours() && self.lock.generation.load(Ordering::Acquire) == self.generation
     }
-}
 
-impl Ownership {
+    /// Fails if a renewal has found that another process has taken over. Reads no file.
+    pub(crate) fn check(&self) -> Result<()> {
+        let Some(successor) = self.lock.successor.get() else { return Ok(()) };
+        let why = format!("a newer start of the job has taken over this run ({successor})");
+        Err(Error::Fenced { why })
+    }
+
+    /// The same after a renewal, because this process may have been frozen since the last one.
+    pub(crate) fn confirm(&self) -> Result<()> {
+        let _ = self.lock.renew(); // The caller's own write reports a broken disk.
+        self.check()
+    }
+
     /// Releases the lock now, although this value still exists. Another process can then take the rank.
     /// Does nothing if another handle of this process has taken the lock over.
     pub(crate) fn release(&self) {
-        if self.pid != std::process::id() {
+        let lock = &self.lock;
+        if lock.pid != std::process::id() {
             return;
         }
+        let (mut lease, mut file) = (locked(&lock.lease), locked(&lock.file));
         let mut table = locked(&TABLE);
-        let is_released = self.released.swap(true, Ordering::AcqRel);
-        if !is_released && self.in_force.load(Ordering::Acquire) == self.generation {
+        if lock.generation.load(Ordering::Acquire) == self.generation {
             // Close the file while the table is locked. Otherwise a thread that opens it meanwhile would
             // lose its new lock.
-            table.owned.remove(&self.id);
+            (*lease, *file) = (None, None);
+            table.owned.retain(|_, other| !Arc::ptr_eq(other, lock));
+            lock.released.notify();
         }
     }
 }
@@ -216,6 +370,13 @@ impl Drop for Ownership {
     fn drop(&mut self) {
         self.release();
     }
+}
+
+/// Writes beside the lock at `path`. This fails or waits if the holder's renewals do.
+fn check_writable(path: &Path, lease: &Lease) -> Result<()> {
+    let probe = path.with_file_name(format!("probe-{}", writer_suffix()));
+    let written = File::create_new(&probe).and_then(|file| lease.write(&file));
+    remove(&probe).and(written.at("write", &probe))
 }
 
 fn refused(source: std::io::Error, path: &Path) -> Error {
@@ -250,7 +411,7 @@ pub(crate) enum Holder {
 pub(crate) fn holder(path: &Path) -> Result<Option<Holder>> {
     let table = locked(&TABLE);
     let Some(id) = file_id(path)? else { return Ok(None) };
-    if table.owned.get(&id).is_some_and(|o| o.pid == std::process::id()) {
+    if table.owned.get(&id).is_some_and(|o| o.is_ours()) {
         return Ok(Some(Holder::ThisProcess));
     }
     match sys::open_regular(OpenOptions::new().read(true), path) {

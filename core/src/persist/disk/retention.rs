@@ -176,7 +176,13 @@ impl DiskLane {
         locked(&self.state).survey = survey;
         let seal_notes = self.seal_notes();
         victims.iter().for_each(|victim| seal_notes.remove(&victim.key));
-        retention::collect(disk, &victims, newest, retention::Grace::default())?;
+        for victim in victims.chunks(1) {
+            // This process may have been frozen since it made the plan, and a tombstone is final.
+            if retention::has_newer(disk, newest)? {
+                return Ok(());
+            }
+            retention::collect(disk, victim, newest, retention::Grace::default())?;
+        }
         notes::forget(disk, &found)
     }
 

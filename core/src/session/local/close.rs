@@ -156,10 +156,11 @@ impl LocalSession {
         let mut is_over = true;
         if let Some(running) = running {
             let persister = running.persister.clone();
-            let current = self.ownership.is_current();
+            let current = self.storage.ownership.is_current();
             // If a newer handle has taken the rank, it also copies the shards in RAM. Saves of this one
             // then fail.
             let fenced = (!current).then(|| Error::Fenced { why: TAKEN_OVER.into() });
+            let fenced = self.storage.ownership.check().err().or(fenced);
             match ending {
                 CloseMode::HandOver => persister.hand_over(),
                 CloseMode::Done | CloseMode::Failed | CloseMode::Now => {
@@ -213,7 +214,7 @@ impl LocalSession {
         // After Ctrl-C, a resume decision may still be running on its thread, and may still record an
         // attempt. Then keep the locks.
         if is_over && self.resume_decisions.try_lock().is_ok() {
-            if self.storage.is_hosted && self.ownership.is_current() {
+            if self.storage.is_hosted && self.storage.ownership.is_current() {
                 // The lock that replaces a broken disk's would mark the slots as those of a trainer without
                 // an agent, and the agent would never free them.
                 let config = &self.storage.config;
@@ -221,7 +222,7 @@ impl LocalSession {
                     crate::util::files::remove(&live_lock(&config.ram_dir(), Rank(config.rank)));
             }
             self.live.iter().for_each(Ownership::release);
-            self.ownership.release();
+            self.storage.ownership.release();
             if self.storage.config.is_lone() {
                 self.end_start(); // No other rank needs the lock.
             }
@@ -234,7 +235,9 @@ impl LocalSession {
     /// Releases the lock of this start of the job, so that no rank follows its attempt record any more.
     pub(crate) fn end_start(&self) {
         self.leading().has_ended.store(true, Ordering::Release);
-        if locked(&self.start_lock).take().is_some_and(|lock| lock.is_current()) {
+        if locked(&self.start_lock).take().is_some_and(|lock| lock.is_current())
+            && self.storage.ownership.check().is_ok()
+        {
             // The lock file is useless now. If it stayed, the next start would have to remove it.
             let path = start_lock_path(&self.storage.config.home(), &self.storage.start);
             let _ = crate::util::files::remove(&path);

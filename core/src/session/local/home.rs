@@ -24,7 +24,7 @@ use crate::{
         clock::SharedClock,
         files::{remove, staging_path},
         free_name::{is_by_program, mount_of},
-        lock::{Ownership, is_held, live_lock, rank_lock},
+        lock::{Ownership, is_held, lease::Lease, live_lock, rank_lock},
         mount::is_local,
     },
 };
@@ -88,13 +88,28 @@ impl Home {
         let (rank, wait) = (Rank(config.rank), config.lock_wait);
         let what = format!("{rank} of {}", config.destination.display());
         let mut path = rank_lock(&config.home(), rank);
+        // Agents that gossip find out by themselves which of them are dead.
+        let has_lease = node.is_none() && !config.is_bucket_only();
         if let Some(node) = node.filter(|_| self.is_locked_elsewhere(config).unwrap_or(false)) {
             path.as_mut_os_string().push(format!(".{node}"));
         }
-        let on_disk = Ownership::take_over(&path, &what, wait, &**clock);
+        let on_disk = if has_lease {
+            let lease = Lease::new(&path, &config.ram_root)?;
+            let on_expiry = || if config.leads() { self.remove_start_locks() } else { Ok(()) };
+            Ownership::lease((&path, &lease), &what, wait, &**clock, &on_expiry)
+        } else {
+            Ownership::take_over(&path, &what, wait, &**clock)
+        };
         let in_ram =
             || Ownership::beside_slots(&live_lock(&config.ram_dir(), rank), &what, wait, &**clock);
         self.tolerate(on_disk)?.map_or_else(in_ram, Ok)
+    }
+
+    /// Otherwise the start of a displaced leader would count as running.
+    fn remove_start_locks(&self) -> Result<()> {
+        let locks = self.disk.list("_locks")?;
+        let mut starts = locks.iter().filter(|lock| lock.name.starts_with("start-"));
+        starts.try_for_each(|lock| remove(&self.disk.root().join("_locks").join(&lock.name)))
     }
 
     /// Deletes what earlier processes of the rank have left half written. The caller has the rank's lock.

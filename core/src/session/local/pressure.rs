@@ -87,6 +87,9 @@ impl LocalSession {
         let config = &self.storage.config;
         if let Some(overflow) = self.storage.pool.budget().overflow()
             && overflow.exists()
+            // The files of a replacement have their links on another node.
+            && !persister.is_fenced()
+            && self.storage.ownership.confirm().is_ok()
             && persister.backlog().is_ok_and(|steps| steps.is_empty())
         {
             overflow

@@ -148,6 +148,7 @@ pub(super) fn record_decision(
             .summarize(&survey(&answering(&tiers, &options.wish, &mut Vec::new())?)?, &mut draft);
     }
     storage.check_closed()?;
+    storage.ownership.confirm()?;
     let may_stay_in_ram =
         storage.peers.is_some() && around.bucket.is_none() && !storage.config.is_bucket_only();
     let mut info = StartInfo { job: identity.job, ..StartInfo::default() };

@@ -1,0 +1,111 @@
+"""A job takes over from a frozen one, never from a live one. Each RAM tier stands for a node."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+RANK = """
+import logging, sys, numpy, tierkeep
+logging.basicConfig(stream=sys.stdout, format="log: %(message)s")
+state = {"w": numpy.zeros(100_000)}
+waits = {"lock_wait_s": float(sys.argv[2])}
+ckpt = tierkeep.Checkpointer(sys.argv[1], disk_every=2, timeouts_s=waits)
+def save(step, level):
+    state["w"][:] = step
+    ckpt.save(step, state).wait(level)
+    return step
+def restore(**how):
+    ckpt.restore(state, **how)
+    return int(state["w"].mean())
+for line in sys.stdin:
+    try:
+        print(eval(line))
+    except tierkeep.FencedError as error:
+        print("fenced:", error)
+"""
+
+
+class Trainer(subprocess.Popen[str]):
+    log = ""
+
+    def ask(self, expression: str) -> str:
+        assert self.stdout is not None
+        print(expression, file=self.stdin, flush=True)
+        while (line := self.stdout.readline()).startswith("log: "):
+            self.log += line
+        return line.strip()
+
+    def freeze(self) -> None:
+        self.send_signal(signal.SIGSTOP)
+        os.waitpid(self.pid, os.WUNTRACED)
+
+    def __str__(self) -> str:
+        return f"process {self.pid} on host {socket.gethostname()}"
+
+
+@pytest.fixture
+def start(run: Path) -> Iterator[Callable[..., Trainer]]:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, ExitStack() as stack:
+
+        def start(node: str, wait: float = 0) -> Trainer:
+            env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": "off"}
+            command, pipe = [sys.executable, "-uc", RANK, str(run), str(wait)], subprocess.PIPE
+            trainer = Trainer(command, env=env, stdin=pipe, stdout=pipe, text=True)
+            stack.callback(stack.enter_context(trainer).kill)
+            return trainer
+
+        yield start
+
+
+def set_lease(run: Path, seconds: int) -> None:
+    lock = run / "_locks/rank-000000"
+    lock.write_text(lock.read_text().replace('"seconds":20', f'"seconds":{seconds}'))
+
+
+@pytest.mark.parametrize("calls", [[], ["restore(step=2, rollback=True)", "save(4, 'disk')"]])
+def test_frozen_job_is_replaced_and_destroys_nothing_when_it_wakes_up(
+    run: Path, start: Callable[..., Trainer], calls: list[str]
+) -> None:
+    old, new, third = start("a"), start("b"), start("b")
+    assert old.ask("restore(), save(2, 'disk')") == "(0, 2)"
+    old.freeze()
+    set_lease(run, 1)
+    assert new.ask("restore(), save(3, 'ram')") == "(2, 3)"
+    assert f"locked by {old}: waiting up to 1 s" in new.log and f"from {old}" in new.log
+    assert len(list(run.glob("_locks/start-*"))) == 1
+    slot = run / "_slots/0_new.slot"  # Where the new job saves if its memory is short.
+    slot.parent.mkdir()
+    slot.touch()
+    old.send_signal(signal.SIGCONT)
+    for call in calls:
+        assert f"has taken over this run ({new})" in old.ask(call)
+    assert old.ask("ckpt.close()") == "None"
+    assert slot.exists()
+    new.kill()
+    new.wait()
+    assert third.ask("restore()") == "3"
+
+
+def test_holder_that_may_still_write_is_not_displaced(
+    run: Path, start: Callable[..., Trainer]
+) -> None:
+    old, elsewhere, beside = start("a"), start("b"), start("a", 0.2)
+    assert old.ask("restore()") == "0"
+    assert f"owned by live {old}" in elsewhere.ask("restore()")
+    old.freeze()
+    set_lease(run, 0)
+    assert f"owned by live {old}" in beside.ask("restore()")
+    (run / "_locks/rank-000000").write_text(f"{old.pid}\n")  # As earlier releases do.
+    assert f"owned by live process {old.pid}" in elsewhere.ask("restore()")
+    old.send_signal(signal.SIGCONT)
+    assert old.ask("save(2, 'disk')") == "2"
