@@ -83,7 +83,7 @@ def test_frozen_job_is_replaced_and_destroys_nothing_when_it_wakes_up(
     assert new.ask("restore(), save(3, 'ram')") == "(2, 3)"
     assert f"locked by {old}: waiting up to 1 s" in new.log and f"from {old}" in new.log
     assert len(list(run.glob("_locks/start-*"))) == 1
-    slot = run / "_slots/0_new.slot"  # Where the new job saves if its memory is short.
+    slot = run / "_overflow/0_new.slot"  # Where the new job saves if its memory is short.
     slot.parent.mkdir()
     slot.touch()
     old.send_signal(signal.SIGCONT)

@@ -101,6 +101,45 @@ def test_a_job_with_a_small_dev_shm_saves_through_files_on_nfs(
         node.root("umount --lazy /dev/shm")
 
 
+def test_training_continues_while_nfs_is_down(node: Guest, server: Guest, nfs: str) -> None:
+    arguments = "--pause 3 --steps 30"
+    jobs = [node.train(f"{nfs}/outage-1 {arguments}")]
+    for rank in (0, 1):
+        env = f"RANK={rank} WORLD_SIZE=2 LOCAL_WORLD_SIZE=2"
+        jobs.append(node.train(f"{nfs}/outage-2 {arguments}", env))
+    for job in jobs:
+        job.expect("^step 5 took")
+    server.cable(is_plugged=False)
+    try:
+        for job in jobs:
+            job.expect("^step 15 took").expect("does not answer")
+    finally:
+        server.cable(is_plugged=True)
+    for job in jobs:
+        print("seconds in each step():", *job.expect().matches(r"took (\S+)$"))
+    for ranks in (1, 2):
+        node.script(f"/lab/check.py {nfs}/outage-{ranks} 30 30").expect()
+
+
+def test_only_a_silent_node_loses_its_run_on_nfs(node: Guest, server: Guest, nfs: str) -> None:
+    run = f"{nfs}/lease"
+    old = node.train(f"{run} --pause 3").expect("^step 4 took")
+    node.cable(is_plugged=False)
+    try:
+        second = server.train(f"{run} --steps 0").expect("on host a: waiting")
+        time.sleep(30)
+        node.cable(is_plugged=True)
+        second.expect(r"owned by live process \d+ on host a")
+        node.cable(is_plugged=False)
+        new = server.train(f"{run} --steps 1 --wait").expect("^resumed [1-9]").expect()
+    finally:
+        node.cable(is_plugged=True)
+    old.expect("FencedError").wait()
+    (step,) = new.matches(r"^disk (\d+)$")
+    server.script(f"/lab/check.py {run} {step} {step}").expect()
+    node.train(f"{run} --steps 0").expect(f"^resumed {step}:").expect()
+
+
 def test_acknowledged_steps_survive_power_cuts(node: Guest) -> None:
     mount = "\n".join(f"mount -m -t {fs} {at} /mnt/{fs}" for fs, at in DEVICES.items())
     node.root("\n".join(f"mkfs.{fs} -q {at}" for fs, at in DEVICES.items()))

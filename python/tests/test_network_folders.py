@@ -2,14 +2,19 @@
 What bindfs cannot do is modelled by a library in front of libc.
 """
 
+import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from chart import ROOT
-from lab import COMMAND
+from lab import COMMAND, Lab
 from nodes_job import Job, cluster
 
 
@@ -124,3 +129,63 @@ def test_a_rank_touches_only_its_own_files_however_many_steps_are_kept():
     assert 0 < found["shards"] <= 10 * 8, found  # If each rank sealed, they would be 15 for each.
     few, many = (operations("--nodes", 1, "--ranks", 1, "--kept", kept) for kept in (10, 60))
     assert 0 < many["step folders"] <= few["step folders"] + 4, (few, many)
+
+
+@contextlib.contextmanager
+def outage(lab: Lab) -> Iterator[None]:
+    """Every call to the mounts blocks, as on NFS without its server."""
+    pids = [pid for node in lab.nodes for pid in node.pids()]
+    servers = [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "bindfs\n"]
+    assert len(servers) == len(lab.nodes)
+
+    def send(number: int) -> None:
+        for pid in servers:
+            os.kill(pid, number)
+
+    send(signal.SIGSTOP)
+    rescue = threading.Timer(30, send, [signal.SIGCONT])
+    rescue.start()
+    try:
+        yield
+        assert not rescue.finished.is_set(), "training has waited for the end of the outage"
+    finally:
+        rescue.cancel()
+        send(signal.SIGCONT)
+
+
+def long(*values: object) -> object:
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "options"),
+    [
+        ([0, 1], {}),
+        long([0], {}),
+        long([0], {"slots": 1}),
+        long([0, 0], {"busy": "skip"}),
+        long([0, 0], {"replicated": ["w"], "disk_every": 1000}),
+        long([0, 1], {"disk_every": 1000}),
+        long([0, 1], {"ranks": [0]}),
+        long([0, 1], {"every_minutes": 1e-6}),
+        long([0, 1], {"every": "auto"}),
+        long([0, 1], {"replicas": 1}),
+    ],
+    ids=str,
+)
+def test_training_continues_while_the_file_server_is_down(
+    lab: Lab, nodes: list[int], options: dict[str, object]
+) -> None:
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    job = Job([lab.nodes[node] for node in nodes])
+    assert job.restore(lab.run, **options) == 0
+
+    def train(steps: range) -> None:
+        for step in steps:
+            assert not any(job.each(f"(ckpt.step({step}, state), ckpt.stop_requested())[1]"))
+
+    train(range(1, 4))
+    with outage(lab):
+        train(range(4, 400))
+    job.each("ckpt.save(1000, state, tags=['last']).wait('disk', 60) and None")
+    job.close()

@@ -29,6 +29,7 @@ use crate::{
     util::{
         clock::{Deadline, SharedClock},
         events::{EventLog, add},
+        file_server::FileServer,
         notify::Notifier,
     },
 };
@@ -50,6 +51,7 @@ pub(crate) struct PersistContext {
     /// [`Config::ram_dir`], which asks the disk each time.
     pub(crate) ram_dir: PathBuf,
     pub(crate) disk: Arc<dyn Tier>,
+    pub(crate) file_server: Arc<FileServer>,
     pub(crate) decisions: Decisions,
     pub(crate) event_log: EventLog,
     pub(crate) clock: SharedClock,

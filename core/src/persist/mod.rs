@@ -169,11 +169,12 @@ impl Persister {
         self.or_alone(self.context.decisions.due(step, proposal), proposal)
     }
 
-    /// The decision of all ranks, or `own` if the leader's agent does not answer. At worst the step is
-    /// incomplete then.
+    /// The decision of all ranks, or `own` if the leader's agent or the file server does not answer. At worst
+    /// the step is incomplete then.
     fn or_alone<T>(&self, decision: Result<T>, own: T) -> Result<T> {
+        let is_remote = self.decisions().is_spread() || self.context.file_server.is_remote();
         match decision {
-            Err(e) if e.kind() == ErrorKind::Unavailable && self.decisions().is_spread() => Ok(own),
+            Err(e) if e.kind() == ErrorKind::Unavailable && is_remote => Ok(own),
             other => other,
         }
     }
@@ -230,6 +231,7 @@ impl Persister {
     /// Adds a shard that is about to be published in RAM, before anybody can see its manifest.
     pub(crate) fn announce(&self, shard: Shard) {
         self.context.resuming.end(); // A trainer that saves has finished its restore.
+        let _scope = self.limit_calls(false); // Only a kept step makes a call.
         self.mark_kept(&shard);
         self.mark_due(&shard.save);
         self.shards.lock().shards.insert(shard.key.step.0, shard);

@@ -19,7 +19,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    util::notify::locked,
+    util::{file_server::call, notify::locked},
 };
 
 /// The write of a shard that the disk lane has not brought to this node's disk.
@@ -73,7 +73,11 @@ impl Persister {
     pub(super) fn ensure_stored(&self, key: &CheckpointKey) -> bool {
         let (step, rank) = (Some(key.step.0), Rank(self.context.config.rank));
         let is_sealed = self.context.is_own(key) && self.sealed() == step;
-        let is_on_disk = || has_good_copy(&*self.context.disk, key, rank).unwrap_or(false);
+        let is_on_disk = || {
+            let (disk, key) = (self.context.disk.clone(), key.clone());
+            call(&self.context.config.destination, move |_| has_good_copy(&*disk, &key, rank))
+                .unwrap_or(false)
+        };
         if self.in_bucket() == step || (is_sealed && is_on_disk()) {
             return true;
         }

@@ -10,12 +10,17 @@
 //! - An outage delays one save. Later ones find the probe still running.
 //! - Each node asks the next one of the job, so some rank notices any node that is cut off.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use super::Persister;
 use crate::{
-    cluster::decisions::poll_interval, format::paths::ATTEMPTS, restore::probe::filesystem,
-    util::notify::locked,
+    cluster::decisions::poll_interval,
+    format::paths::ATTEMPTS,
+    restore::probe::filesystem,
+    util::{
+        file_server::{PATIENCE, Scope, call},
+        notify::locked,
+    },
 };
 
 /// The reason for a skipped save begins with this, if the rank has decided that by itself.
@@ -44,16 +49,23 @@ pub(super) struct Probe {
 }
 
 impl Persister {
+    /// Limits how long this thread waits for a file server. `is_optional`: training can do without the answers.
+    pub(crate) fn limit_calls(&self, is_optional: bool) -> Scope {
+        let limit =
+            if is_optional { PATIENCE } else { self.context.config.slot_wait.max(PATIENCE) };
+        self.context.file_server.within(limit)
+    }
+
     /// What is away, as far as this rank knows. Never blocks.
-    pub(super) fn outage(&self) -> Option<String> {
+    pub(crate) fn outage(&self) -> Option<String> {
         let clock = &*self.context.clock;
         let (probe, now) = (locked(&self.probe), clock.monotonic());
         // A file server under load may answer late, while it takes this rank's bytes.
         let is_moving = self.context.event_log.idle_for(clock) < AWAY_AFTER;
         let silent = probe.asking.iter().filter(|(_, since)| now >= *since + AWAY_AFTER);
         let mut away = silent.chain(probe.recovering.iter().filter(|(_, until)| now < *until));
-        let (who, _) = away.find(|(who, _)| !(who == DISK && is_moving))?;
-        Some(format!("{who} does not answer"))
+        let away = away.find(|(who, _)| !(who == DISK && is_moving));
+        self.context.file_server.outage().or(away.map(|(who, _)| format!("{who} does not answer")))
     }
 
     /// Starts a probe for a save that has `waited` so long, if one is due.
@@ -72,8 +84,10 @@ impl Persister {
         let idle = || context.event_log.idle_for(clock);
         self.ask(DISK, || {
             // An error is an answer too: the lane then fails its step. No client caches `statfs`.
-            let _ = (filesystem(&context.config.home()), context.disk.list(ATTEMPTS));
-            waited.min(idle()) < STUCK_AFTER || !self.disk.is_writing()
+            let (disk, _scope) = (context.disk.clone(), self.limit_calls(true));
+            let ask = move |home: &Path| Ok((filesystem(home), disk.list(ATTEMPTS)));
+            call(&context.config.home(), ask).is_ok()
+                && (waited.min(idle()) < STUCK_AFTER || !self.disk.is_writing())
         });
         self.ask("the agent of rank 0", || context.decisions.leader_answers());
         if let Some(peers) = &self.peers {

@@ -93,6 +93,8 @@ struct Stages {
     skipped: Option<String>,
     /// This rank skipped the step alone, without a decision that all ranks share.
     alone: bool,
+    /// An outage may skip the step.
+    is_optional: bool,
     /// [`Save::take_unreported`] has returned this failure, so that the other ranks learn of it.
     reported: bool,
     waiting_for: String,
@@ -479,6 +481,14 @@ impl Save {
         let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.into() };
         self.reach(Level::Staged, false);
         self.fail(Level::Ram, &error);
+    }
+
+    pub(crate) fn set_optional(&self, is_optional: bool) {
+        self.lock().is_optional = is_optional;
+    }
+
+    pub(crate) fn is_optional(&self) -> bool {
+        self.lock().is_optional
     }
 
     pub(crate) fn set_bytes(&self, bytes: u64) {

@@ -10,6 +10,7 @@ pub mod events;
 pub(crate) mod failed_saves;
 pub(crate) mod failures;
 pub mod fds;
+pub(crate) mod file_server;
 pub mod files;
 pub(crate) mod free_name;
 pub mod glob;

@@ -156,6 +156,10 @@ class Guest:
         self._qemu.wait()
         self._reader.join()
 
+    def cable(self, *, is_plugged: bool) -> None:
+        master = "master hub" if is_plugged else "nomaster"
+        host(f"ip -n {self._lab.network} link set tap-{self._name} {master}")
+
     def start(
         self, command: str, uid: int = USER, cgroup: str | None = None, *, is_python: bool = False
     ) -> Job:

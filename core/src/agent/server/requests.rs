@@ -457,7 +457,9 @@ impl Connection {
         let described = SlotDescription { manifest, chunks, words };
         let filled = FilledSlot { identity, len: bytes, described, save: save.clone() };
         hosted.session.publish(filling, filled, &persister)?;
-        hosted.was_saved(CheckpointKey::new(Step(step), &record.attempt));
+        if save.progress().skipped.is_none() {
+            hosted.was_saved(CheckpointKey::new(Step(step), &record.attempt));
+        }
         let took = self.host.clock.monotonic().saturating_sub(since);
         let counters = &hosted.session.storage.event_log.counters;
         add(&counters.stall_ns, u64::try_from(took.as_nanos()).unwrap_or(0));

@@ -7,7 +7,8 @@
 //!
 //! - A listener receives every change in order, or all decisions again.
 //! - If only this process writes to the directory, the decisions in its memory count, and the links are for
-//!   the next agent. A link that the disk refuses goes to RAM, so a broken disk stops no decision.
+//!   the next agent. A link that the disk refuses goes to RAM, so a broken disk stops no decision. Nor does a
+//!   file server that is down: it gets none of these links.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,8 +30,9 @@ use crate::{
     tier::fallback::is_broken,
     util::{
         clock::{Clock, Deadline},
+        file_server::call,
         files::{make_dirs, remove},
-        mount::{entries, uncached},
+        mount::{entries, is_local, uncached},
         notify::{Notifier, locked},
     },
 };
@@ -131,6 +133,10 @@ impl LocalDecisions {
         shared.join("_decisions").join(attempt.dir())
     }
 
+    fn journals(root: &Path, attempt: &AttemptRef) -> PathBuf {
+        root.join("_claims").join(attempt.dir()).join("reports")
+    }
+
     pub(crate) fn new(dir: PathBuf) -> Self {
         // The id only tells one value from another. Without randomness all have the same id, and a
         // listener may miss changes.
@@ -142,7 +148,12 @@ impl LocalDecisions {
     /// For decisions that only this process writes, and only through this value. `roots` are the run's
     /// directories on disk and in RAM.
     pub(crate) fn sole(roots: [&Path; 2], attempt: &AttemptRef, savers: usize) -> Self {
-        let reports = roots.map(|root| root.join("_claims").join(attempt.dir()).join("reports"));
+        // An agent of an earlier release may have begun on the file server.
+        let uses_disk = is_local(roots[0])
+            || Self::dir(roots[0], attempt).exists()
+            || Self::journals(roots[0], attempt).exists();
+        let roots = if uses_disk { roots } else { [roots[1]; 2] };
+        let reports = roots.map(|root| Self::journals(root, attempt));
         let [dir, fallback] = roots.map(|root| Self::dir(root, attempt));
         let sole = Some(SingleWriter { fallback, known: Mutex::default() });
         Self { sole, reports: Some((Reports::new(reports), savers)), ..Self::new(dir) }
@@ -197,7 +208,7 @@ impl LocalDecisions {
     /// The recorded names that begin with `prefix`, sorted.
     pub(crate) fn names(&self, prefix: &str) -> Result<Vec<String>> {
         let Some(sole) = &self.sole else {
-            let mut names = listed(&self.dir)?;
+            let mut names = call(&self.dir, listed)?;
             names.retain(|name| name.starts_with(prefix));
             names.sort();
             return Ok(names);
@@ -212,14 +223,17 @@ impl LocalDecisions {
     pub(crate) fn get(&self, name: &str) -> Result<Option<String>> {
         match &self.sole {
             Some(sole) => sole.with(&self.dir, |known| Ok(known.get(name).cloned())),
-            None => read(&self.dir.join(name)),
+            None => call(&self.dir.join(name), read),
         }
     }
 
     /// Records `text`, and returns the text that counts: if somebody recorded another one before, that one.
     pub(crate) fn record(&self, name: &str, text: &str) -> Result<String> {
         let earlier = match &self.sole {
-            None => link(&self.dir, name, text)?,
+            None => {
+                let (name, text) = (name.to_owned(), text.to_owned());
+                call(&self.dir, move |dir| link(dir, &name, &text))?
+            }
             Some(sole) => sole.with(&self.dir, |known| {
                 if let Some(earlier) = known.get(name) {
                     return Ok(Some(earlier.clone()));
@@ -255,7 +269,7 @@ impl LocalDecisions {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
-        let Some(sole) = &self.sole else { return remove(&self.dir.join(name)) };
+        let Some(sole) = &self.sole else { return call(&self.dir.join(name), remove) };
         sole.with(&self.dir, |known| {
             remove(&self.dir.join(name)).or_else(unless_broken)?;
             known.remove(name);

@@ -126,10 +126,13 @@ impl RunningAttempt for LocalAttempt {
     }
 
     fn is_due(&self, step: u64, proposal: bool) -> Result<bool> {
+        let _scope = self.persister.limit_calls(true);
         self.persister.is_due_by_clock(step, proposal)
     }
 
     fn stop(&self, proposal: Option<u64>) -> Result<Option<u64>> {
+        // A proposal that arrives late could stop the ranks at different steps.
+        let _scope = self.persister.limit_calls(proposal.is_none());
         self.persister.decisions().stop(proposal)
     }
 
@@ -150,6 +153,8 @@ impl RunningAttempt for LocalAttempt {
     }
 
     fn request(&self, request: Request) -> Result<Reply> {
+        let is_optional = matches!(request, Request::Plan { proposal, .. } if !proposal.stops);
+        let _scope = self.persister.limit_calls(is_optional);
         match request {
             Request::OpenProgress => return self.session.open_progress(&self.record),
             Request::FlushProgress => self.session.flush_progress(),

@@ -28,7 +28,7 @@ use crate::{
         context::RankStorage,
         start::{KnownReplicas, deleted},
     },
-    util::notify::locked,
+    util::{file_server::FileServer, notify::locked},
 };
 
 /// The running attempt.
@@ -108,6 +108,11 @@ impl LocalSession {
             ram: storage.ram.clone(),
             ram_dir: storage.config.ram_dir(),
             disk: storage.disk.clone(),
+            file_server: FileServer::new(
+                storage.config.home(),
+                storage.clock.clone(),
+                storage.event_log.clone(),
+            )?,
             decisions,
             event_log: storage.event_log.clone(),
             clock: storage.clock.clone(),

@@ -19,7 +19,7 @@ use crate::{
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
-    persist::{Persister, save::Save, shards::Shard, slot_wait::SlotWait},
+    persist::{Persister, outage::OUTAGE, save::Save, shards::Shard, slot_wait::SlotWait},
     session::{CancelCheck, FilledSlot},
     tier::memory::{
         budget::await_room,
@@ -65,6 +65,9 @@ impl LocalSession {
         persister: &Arc<Persister>,
     ) -> Result<Option<SlotGuard>> {
         let storage = &self.storage;
+        let may_skip = skip_if_busy && persister.may_skip(save.step());
+        save.set_optional(may_skip);
+        let _scope = persister.limit_calls(may_skip);
         let may_go = |key: &CheckpointKey| persister.release(key);
         let acquire = || {
             while let Some(slot) =
@@ -91,12 +94,8 @@ impl LocalSession {
             storage.check_closed()?;
             acquire()
         })?;
-        let may_skip = skip_if_busy && persister.may_skip(save.step());
         let skip = |why: &str| {
-            add(&storage.event_log.counters.saves_skipped, 1);
-            let text = format!("step {}: {why}", save.step());
-            storage.event_log.warn("skipped", Some(save.step()), text);
-            save.skip(why);
+            self.skip(save, why);
             Ok(None)
         };
         let skips = filling.is_none() && may_skip && !storage.config.never_skips;
@@ -138,6 +137,13 @@ impl LocalSession {
         Ok(filling)
     }
 
+    fn skip(&self, save: &Save, why: &str) {
+        add(&self.storage.event_log.counters.saves_skipped, 1);
+        let text = format!("step {}: {why}", save.step());
+        self.storage.event_log.warn("skipped", Some(save.step()), text);
+        save.skip(why);
+    }
+
     /// Publishes the filled slot in the ram tier: the payload gets its name first, then the manifest
     /// appears. The slot stays busy until the persister knows the shard and the manifest is visible.
     pub(crate) fn publish(
@@ -158,14 +164,20 @@ impl LocalSession {
             // An earlier try has published this step, and only its answer was lost. Keep that shard.
             return persister.resume_waiting(&save);
         }
-        let ram = &*self.storage.ram;
+        let (ram, _scope) = (&*self.storage.ram, persister.limit_calls(save.is_optional()));
         // Record the digests of replicated tensors before the manifest appears, because whoever sees
         // the manifest reads them. If this fails, publish nothing: digests of an earlier try could
         // remain, and would vouch for bytes that nobody compared.
         // On several nodes the digest goes with the report that the shard is in RAM.
         let has_digest = words != NOTHING || !self.storage.config.replicated.is_empty();
-        if has_digest && !persister.decisions().is_spread() {
-            persister.decisions().record_digest(identity.step, identity.rank, &words)?;
+        if has_digest
+            && !persister.decisions().is_spread()
+            && let Err(e) =
+                persister.decisions().record_digest(identity.step, identity.rank, &words)
+        {
+            let away = persister.outage().filter(|_| save.is_optional()).ok_or(e)?;
+            self.skip(&save, &format!("{OUTAGE}: {away}"));
+            return Ok(());
         }
         persister.announce(Shard {
             key: key.clone(),

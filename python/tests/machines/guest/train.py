@@ -4,6 +4,7 @@ import argparse
 import ast
 import os
 import signal
+import time
 
 import numpy as np
 
@@ -15,6 +16,7 @@ parser.add_argument("settings", nargs="*", help="NAME=VALUE, for the Checkpointe
 parser.add_argument("--steps", type=int, default=10**9, help="how many more steps")
 parser.add_argument("--mib", type=float, default=0.25)
 parser.add_argument("--wait", action="store_true", help="for the disk, after each save")
+parser.add_argument("--pause", type=float, help="seconds between calls of step()")
 parser.add_argument("--crash", action="store_true", help="after the last step")
 parser.add_argument("--hang", action="store_true", help="after the last step")
 args = parser.parse_intermixed_args()
@@ -28,6 +30,13 @@ with tierkeep.Checkpointer(args.run, **settings) as ckpt:
     print(f"resumed {first}: {ckpt}")
     for step in range(first + 1, first + 1 + args.steps):
         weights[:] = step * 100 + ckpt.rank
+        if args.pause:
+            time.sleep(args.pause - time.time() % args.pause)
+            begun = time.monotonic()
+            ckpt.step(step, {"w": weights})
+            ckpt.stop_requested()
+            print(f"step {step} took {time.monotonic() - begun:.3f}")
+            continue
         level = "disk" if args.wait else "ram"
         ckpt.save(step, {"w": weights}).wait(level)
         print(level, step)
