@@ -526,3 +526,30 @@ fn step_that_one_rank_never_saved_does_not_block_later_saves_with_a_short_timeou
     let error = lone.poll(Level::Disk, false, Duration::from_secs(20)).unwrap_err().chain();
     assert!(error.starts_with("step 2 was not saved: rank 1 did not save the step"), "{error}");
 }
+
+#[test]
+fn leader_that_was_frozen_during_retention_deletes_nothing_after_a_newer_start() {
+    use tierkeep::catalog::attempt::{Attempts, create};
+    let p = Places::new();
+    let (disk, mut config) = (Arc::new(DiskTier::open(&p.destination()).unwrap()), p.config());
+    config.keep_last = 1;
+    let around = |tier| -> Arc<dyn Tier> {
+        let disk = disk.clone();
+        // Retention reads the pins after the attempts.
+        Arc::new(Hooked::after(tier, move |call| {
+            if call.name == "_pins" && survey(&[&*disk])?.len() == 2 {
+                let mut newer = Attempts::load(&[&*disk])?.newest().unwrap().clone();
+                newer.attempt.number += 1;
+                create(&[&*disk], newer)?;
+            }
+            Ok(())
+        }))
+    };
+    let c = Checkpointer::open_wrapped(config, &around).unwrap();
+    resume(&c, &SMALL).unwrap();
+    train(&c, &SMALL, 1..=2);
+    close(&c);
+    assert_eq!(Attempts::load(&[&*disk]).unwrap().records().len(), 2);
+    let found = survey(&[&*disk]).unwrap();
+    assert_eq!(found.iter().filter(|it| it.sealed() && !it.deleted()).count(), 2);
+}

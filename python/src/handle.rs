@@ -60,6 +60,8 @@ const FENCE: Duration = Duration::from_secs(600);
 pub(crate) struct Handle {
     core: ManuallyDrop<Checkpointer>,
     extra: ExtraConfig,
+    /// Resolved once, because that asks the run's file system.
+    ram_dir: PathBuf,
     cache: Mutex<Cache>,
     allow_pickle: HashSet<String>,
     /// `tierkeep._cuda.Stager`.
@@ -176,6 +178,7 @@ impl Handle {
         let core =
             wait::apart(py, move || Checkpointer::find_with(config, asked, agent.as_deref()))?;
         Ok(Self {
+            ram_dir: core.config().ram_dir(),
             core: ManuallyDrop::new(core),
             extra,
             cache: Mutex::default(),
@@ -190,7 +193,7 @@ impl Handle {
     /// The settings in force, as a dict.
     #[getter]
     fn settings<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let settings = in_force(py, self.core.config(), &self.extra)?;
+        let settings = in_force(py, self.core.config(), &self.extra, &self.ram_dir)?;
         settings.set_item("attempt_id", self.core.start_id().to_string())?;
         Ok(settings)
     }

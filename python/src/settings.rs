@@ -62,7 +62,7 @@ pub(crate) fn settings_for<'py>(
     {
         config.agent = Some(socket);
     }
-    let found = in_force(py, &config, &extra)?;
+    let found = in_force(py, &config, &extra, &config.ram_dir())?;
     // This reports errors in a bucket's address or options now and not at the first save.
     wait::apart(py, {
         let config = config.clone();
@@ -99,6 +99,7 @@ pub(crate) fn in_force<'py>(
     py: Python<'py>,
     config: &Config,
     extra: &ExtraConfig,
+    ram_dir: &Path,
 ) -> PyResult<Bound<'py, PyDict>> {
     let settings = PyDict::new(py);
     settings.set_item("destination", config.destination.as_os_str())?;
@@ -107,7 +108,7 @@ pub(crate) fn in_force<'py>(
     settings.set_item("savers", &config.savers)?;
     let rules = config.replicated.iter().map(|rule| (&rule.pattern, &rule.ranks));
     settings.set_item("replicated", rules.collect::<Vec<_>>())?;
-    settings.set_item("ram_dir", config.ram_dir().as_os_str())?;
+    settings.set_item("ram_dir", ram_dir.as_os_str())?;
     settings.set_item("ram_bytes_max", config.ram_bytes_max)?;
     settings.set_item("slots", config.slots)?;
     settings.set_item("disk_every", config.disk_every)?;
