@@ -158,6 +158,7 @@ fn create_record(
         attempts.summarize(&survey(&sources.tiers)?, &mut draft);
     }
     storage.check_closed()?;
+    storage.ownership.confirm()?;
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
     let info = StartInfo {
         job: plan.job.clone(),
