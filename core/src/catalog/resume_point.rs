@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    catalog::attempt::{Attempts, Lineage, Parent},
+    catalog::attempt::{AttemptRecord, Attempts, Lineage, Parent},
     error::{Error, ErrorKind, Hint, Result},
     format::paths::CheckpointKey,
     ids::{Id, Step},
@@ -26,6 +26,11 @@ use super::{
 /// Part of the entry of [`ResumePoint::passed_over`] for a tier that was skipped.
 #[doc(hidden)]
 pub const SILENT_TIER: &str = "tier, which does not answer";
+
+/// The tier that an attempt has begun without, and why. Records of all releases have only this sentence.
+pub(crate) fn skipped_tier(record: &AttemptRecord) -> Option<&String> {
+    record.passed_over.iter().find(|why| why.contains(SILENT_TIER))
+}
 
 /// What the caller asks for.
 #[derive(Clone, Debug, Default)]

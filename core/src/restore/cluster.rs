@@ -16,6 +16,7 @@ use std::{
 };
 
 use super::{
+    find::Wanted,
     reader::{Reader, StepInfo},
     sources::MoreCopies,
     view::{Change, ClusterView},
@@ -24,15 +25,13 @@ use crate::{
     catalog::{
         attempt::Attempts,
         availability::{Availability, MISSING, is_missing},
-        commit::TierListing,
-        copies::copies,
         disk_replicas::{ReplicaRecord, user_mark},
         nodes::{Roster, marked_on_disks, marked_on_peers, names},
         pointer::Pointer,
         resume::{Facts, Fallback, Plan, Refusal, Sources, preview},
         resume_point::{ResumePoint, ResumeRequest, answering, decide},
         retention,
-        survey::{CheckpointListing, survey},
+        survey::survey,
     },
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, SEAL},
@@ -378,15 +377,15 @@ impl Reader {
         self.cluster.as_ref()?;
         let (reader, key) = (self.clone(), key.clone());
         Some(MoreCopies::new(move || {
-            let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
-            let found = CheckpointListing { key: key.clone(), listings };
             let (mut tiers, mut all) = (Vec::new(), Vec::new());
             for tier in
                 reader.refreshed()?.view.iter().flat_map(|view| view.nodes.holders(&key, rank))
             {
                 // One holder that fails must not hide the others.
-                if let Some(mut copy) =
-                    copies(&[&*tier], &found, rank, None).ok().and_then(|mut it| it.0.pop())
+                if let Some(mut copy) = Wanted(&key, rank, None)
+                    .open(tier.clone())
+                    .ok()
+                    .and_then(|mut it| it.good.pop())
                 {
                     copy.tier = tiers.len();
                     all.push(copy);

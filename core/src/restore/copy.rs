@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use crate::{
     catalog::{
         attempt,
-        commit::{Gathered, TierListing, gather, publish_shard},
+        commit::{Gathered, TierListing, gather},
         notes,
     },
     config,
@@ -33,7 +33,6 @@ use crate::{
             self,
             address::{Options, is_url},
         },
-        payload::ObservedPayload,
     },
     util::{clock::SystemClock, lock::Ownership, parallel::try_parallel_map},
 };
@@ -53,10 +52,7 @@ pub(crate) fn spill_shard(
         return Err(Error::Fenced { why: format!("{key} is being deleted at the destination") });
     }
     if !listing.has(rank) {
-        let shard = Reader::of(vec![ram]).shard(key, rank)?;
-        let identity = &shard.manifest().identity;
-        let receipt = disk.put(&key.file(&identity.payload_name()), &shard.payload())?;
-        publish_shard(disk, identity, shard.manifest_bytes(), receipt)?;
+        Reader::of(vec![ram]).shard(key, rank)?.copy_to(disk, |_, _| Ok(()))?;
     }
     disk.confirm(&key.dir()) // Another thread may have written the shard a moment ago.
 }
@@ -258,8 +254,7 @@ fn copy_shard(
         progress(bytes.len() as u64);
         Ok(())
     };
-    let receipt = place.put(&payload, &ObservedPayload::new(&shard.payload(), report))?;
-    publish_shard(&**place, &manifest.identity, shard.manifest_bytes(), receipt)?;
+    shard.copy_to(&**place, report)?;
     Ok(true)
 }
 

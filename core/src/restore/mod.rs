@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub mod copy;
 pub mod differing;
 pub mod fill;
+pub(crate) mod find;
 pub mod gather;
 pub mod gc;
 pub mod origin;

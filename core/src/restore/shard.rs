@@ -460,8 +460,7 @@ impl ShardReader {
             None if tier.kind() == TierKind::Ram => Ok(()),
             None => {
                 tier.delete(&name)?;
-                let receipt = tier.put(&name, &self.payload())?;
-                crate::catalog::commit::publish_shard(tier, &manifest.identity, bytes, receipt)
+                self.copy_to(tier, |_, _| Ok(()))
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     catalog::{
         attempt::AttemptRecord,
         resume::{Fallback, Refusal, Request, Target},
-        resume_point::SILENT_TIER,
+        resume_point::skipped_tier,
     },
     config::Config,
     error::{ErrorKind, Result},
@@ -43,7 +43,7 @@ pub(super) fn ask(
     if !is_newer
         && (request.fallback, request.target, record.parent)
             == (Fallback::AnyStep, Target::Newest, None)
-        && let Some(tier) = record.passed_over.iter().find(|why| why.contains(SILENT_TIER))
+        && let Some(tier) = skipped_tier(&record)
     {
         let why = Refusal::SilentTier { tier: tier.clone(), needs: Some(Fallback::AnyTier) };
         return Err(why.into_error(&config.destination.display().to_string(), away));

@@ -51,10 +51,8 @@ pub(super) fn repair_shard(hosted: &HostedRank, repair: &wire::Mend) -> Result<(
         found.repair(&damaged);
         return Ok(());
     }
-    let from_peers = storage
-        .peers
-        .as_ref()
-        .map(|peers| with_remotes(storage, peers, found)?.repair_all(&damaged));
+    let from_peers =
+        storage.peers.as_ref().map(|peers| with_remotes(peers, found)?.repair_all(&damaged));
     if matches!(from_peers, Some(Ok(()))) {
         return Ok(());
     }

@@ -23,17 +23,14 @@ use super::{
     spawn,
 };
 use crate::{
-    catalog::{
-        commit::{TierListing, mark_non_finite, publish_shard},
-        copies::copies,
-        survey::CheckpointListing,
-    },
+    catalog::commit::{TierListing, mark_non_finite},
     cluster::{ANSWER_WITHIN, remote_tier::PeerTier},
     error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
-    restore::{priority::RESTORES, shard::ShardReader},
-    tier::{Tier, TierKind, payload::ObservedPayload, read_manifest},
+    restore::find::Wanted,
+    restore::priority::RESTORES,
+    tier::{Tier, TierKind, read_manifest},
     util::{
         clock::{Deadline, SystemClock},
         events::EventLog,
@@ -225,15 +222,8 @@ pub(super) fn write_shard(
     (key, rank): (&CheckpointKey, Rank),
     bytes: &AtomicU64,
 ) -> Result<()> {
-    let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
-    let (good, bad) =
-        copies(&[&*source], &CheckpointListing { key: key.clone(), listings }, rank, None)?;
-    if good.is_empty() {
-        let why = bad.into_iter().map(|bad| bad.why).collect();
-        return Err(Error::Lost { step: key.step, rank, why });
-    }
     let is_remote = source.kind() == TierKind::Peer;
-    let shard = ShardReader::of(key.clone(), rank, vec![source], (good, bad), EventLog::default());
+    let shard = Wanted(key, rank, None).open(source)?.require(&EventLog::default())?;
     let giving_way = RESTORES.giving_way(Duration::MAX);
     let on_block = |_, block: &[u8]| {
         giving_way.wait(&SystemClock);
@@ -243,9 +233,5 @@ pub(super) fn write_shard(
         bytes.fetch_add(block.len() as u64, Ordering::Relaxed);
         run.check_running()
     };
-    let (disk, manifest) = (run.folder.writer()?, shard.manifest());
-    let payload = shard.payload();
-    let receipt =
-        disk.put(&key.file(&manifest.payload.file), &ObservedPayload::new(&payload, on_block))?;
-    publish_shard(&disk, &manifest.identity, shard.manifest_bytes(), receipt)
+    shard.copy_to(&run.folder.writer()?, on_block)
 }

@@ -12,12 +12,7 @@ use std::sync::Arc;
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    catalog::{
-        commit::{TierListing, publish_shard},
-        copies::copies,
-        retention::drop_shard,
-        survey::{CheckpointListing, listing_for},
-    },
+    catalog::{commit::TierListing, retention::drop_shard},
     cluster::decisions::RankProgress,
     cluster::{
         inventory::{Inventory, PeersTier},
@@ -28,8 +23,9 @@ use crate::{
     ids::Rank,
     persist::activity,
     persist::context::PersistContext,
+    restore::find::Wanted,
     restore::{priority::RESTORES, shard::ShardReader},
-    tier::{Tier, TierKind, payload::ObservedPayload},
+    tier::{Tier, TierKind},
     util::notify::locked,
 };
 
@@ -41,24 +37,7 @@ impl PersistContext {
         key: &CheckpointKey,
         rank: Rank,
     ) -> Result<Option<ShardReader>> {
-        let (mut having, mut listings, mut none) = (Vec::new(), Vec::new(), Ok(None));
-        for tier in tiers {
-            match listing_for(&*tier, key, rank) {
-                Ok(listing) if listing.has(rank) && !listing.deleted => {
-                    having.push(tier);
-                    listings.push(listing);
-                }
-                Ok(_) => {}
-                Err(e) => none = Err(e),
-            }
-        }
-        let borrowed: Vec<&dyn Tier> = having.iter().map(|tier| &**tier).collect();
-        let found = CheckpointListing { key: key.clone(), listings };
-        let found = copies(&borrowed, &found, rank, Some(&self.record.run_id))?;
-        if found.0.is_empty() {
-            return none;
-        }
-        Ok(Some(ShardReader::of(key.clone(), rank, having, found, self.event_log.clone())))
+        Wanted(key, rank, Some(&self.record.run_id)).find(tiers)?.reader(&self.event_log)
     }
 
     /// The shard in this node's RAM or on its disk.
@@ -185,9 +164,6 @@ impl PersistContext {
             giving_way.wait(&*self.clock);
             self.lifecycle.check()
         };
-        let (identity, payload) = (&shard.manifest().identity, shard.payload());
-        let name = shard.key.file(&identity.payload_name());
-        let receipt = tier.put(&name, &ObservedPayload::new(&payload, on_block))?;
-        publish_shard(tier, identity, shard.manifest_bytes(), receipt)
+        shard.copy_to(tier, on_block)
     }
 }

@@ -6,7 +6,7 @@ use super::LocalSession;
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord},
-        resume_point::SILENT_TIER,
+        resume_point::skipped_tier,
         timeline::{STUCK_STARTS, Timeline, advice},
     },
     error::Result,
@@ -78,9 +78,7 @@ impl LocalSession {
         // Those starts may have run on other nodes.
         let read = |number| Some(attempt::read(&[&*storage.ram, &*storage.disk], number).ok()?.0);
         known.add_attempts(&between.filter_map(read).collect::<Vec<_>>());
-        if let Some(bucket) =
-            storage.bucket.as_deref().filter(|_| record.parent_in_bucket.is_some())
-        {
+        if let Some(bucket) = storage.bucket.as_deref().filter(|_| skipped_tier(record).is_none()) {
             known.read(bucket).ok()?; // A new node does not know which of them had nothing left to train.
         }
         let starts = known.starts_from((parent.attempt.number, parent.step), number);
@@ -88,7 +86,7 @@ impl LocalSession {
             return None;
         }
         let mut tiers = self.tiers();
-        if record.passed_over.iter().any(|why| why.contains(SILENT_TIER)) {
+        if skipped_tier(record).is_some() {
             tiers.retain(|tier| tier.kind() != TierKind::Object);
         }
         Some(advice(starts, parent.step, Reader::of(tiers).step_before(parent.step).ok()?))

@@ -16,8 +16,6 @@ use crate::{
     catalog::{
         attempt::AttemptRecord,
         commit::{TierListing, publish_shard},
-        copies::{ShardCopy, copies},
-        survey::CheckpointListing,
     },
     cluster::{
         IncomingShard, Peers, convert,
@@ -30,11 +28,12 @@ use crate::{
     config::redundancy::Redundancy,
     error::{Error, ErrorKind, Result},
     format::{manifest::ShardManifest, paths::CheckpointKey},
-    ids::{Id, Rank},
+    ids::Rank,
     persist::{
         earlier::progress::{EarlierProgress, PROGRESS},
         only_slot::refusal,
     },
+    restore::find::{Found, Wanted},
     restore::{
         copy::spill_shard,
         shard::{READERS, ShardReader},
@@ -171,7 +170,8 @@ pub(super) fn fetch_shard(
             let (inventory, looked) = list_holders(peers, key, rank);
             tried = fetch_now(storage, peers, (record, seen), (key, rank), looked);
             if !matches!(tried, Ok(true)) {
-                tried = match from_parity(storage, &inventory, (key, rank), &record.run_id) {
+                let found = from_parity(&inventory, Wanted(key, rank, Some(&record.run_id)));
+                tried = match found.and_then(|found| found.reader(&storage.event_log)) {
                     Ok(Some(rebuilt)) => {
                         rebuild_here(storage, (record, seen), &rebuilt).map(|()| true)
                     }
@@ -209,20 +209,9 @@ fn list_holders(peers: &Peers, key: &CheckpointKey, rank: Rank) -> (Arc<Inventor
     (inventory, (found, silent))
 }
 
-/// A reader that rebuilds the shard from parity, if the nodes of `inventory` have enough for that.
-pub(super) fn from_parity(
-    storage: &RankStorage,
-    inventory: &Arc<Inventory>,
-    (key, rank): (&CheckpointKey, Rank),
-    run_id: &Id,
-) -> Result<Option<ShardReader>> {
-    let tier: Arc<dyn Tier> = Arc::new(PeersTier::of_parity(inventory));
-    let listings = vec![TierListing { manifests: vec![rank], ..TierListing::default() }];
-    let (good, bad) =
-        copies(&[&*tier], &CheckpointListing { key: key.clone(), listings }, rank, Some(run_id))?;
-    let event_log = storage.event_log.clone();
-    Ok((!good.is_empty())
-        .then(|| ShardReader::of(key.clone(), rank, vec![tier], (good, bad), event_log)))
+/// A copy that is rebuilt from parity, if the nodes of `inventory` have enough for that.
+pub(super) fn from_parity(inventory: &Arc<Inventory>, wanted: Wanted<'_>) -> Result<Found> {
+    wanted.open(Arc::new(PeersTier::of_parity(inventory)))
 }
 
 fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) -> Result<()> {
@@ -235,53 +224,10 @@ fn rebuild_here(storage: &RankStorage, start: Start<'_>, rebuilt: &ShardReader) 
 ///
 /// # Errors
 /// No other node has the shard.
-pub(crate) fn with_remotes(
-    storage: &RankStorage,
-    peers: &Peers,
-    here: &ShardReader,
-) -> Result<ShardReader> {
+pub(crate) fn with_remotes(peers: &Peers, here: &ShardReader) -> Result<ShardReader> {
     let (inventory, (remotes, _)) = list_holders(peers, &here.key, here.rank);
-    let far: Vec<&dyn Tier> = remotes.iter().map(|remote| &**remote as &dyn Tier).collect();
-    let listings =
-        far.iter().map(|tier| TierListing::of(*tier, &here.key)).collect::<Result<_>>()?;
-    let found = CheckpointListing { key: here.key.clone(), listings };
-    let run_id = here.manifest().identity.run_id;
-    let (mut good, _) = copies(&far, &found, here.rank, Some(&run_id))?;
-    good.retain(|copy| copy.bytes.as_slice() == here.manifest_bytes());
-    let rebuilt =
-        from_parity(storage, &inventory, (&here.key, here.rank), &run_id).unwrap_or_default();
-    let rebuilt = rebuilt.filter(|rebuilt| rebuilt.manifest_bytes() == here.manifest_bytes());
-    if good.is_empty() && rebuilt.is_none() {
-        let what = format!("{}'s shard of {} on another node", here.rank, here.key);
-        return Err(Error::NotFound { what });
-    }
-    let mut both = here.clone();
-    both.add_copies(remotes.into_iter().map(|remote| remote as Arc<dyn Tier>).collect(), good);
-    if let Some(rebuilt) = rebuilt {
-        both.add_copies(rebuilt.tiers, rebuilt.copies);
-    }
-    Ok(both)
-}
-
-/// Copies another rank's shard, which this rank only reads, to a separate file in the run's ram tier.
-/// The shard's own rank frees the file with the next attempt.
-fn copy_here(
-    storage: &RankStorage,
-    start: Start<'_>,
-    key: &CheckpointKey,
-    rank: Rank,
-    (remotes, copies): (&[Arc<PeerTier>], Vec<ShardCopy>),
-) -> Result<()> {
-    let tiers = remotes.iter().map(|remote| remote.clone() as Arc<dyn Tier>).collect();
-    let mut holders: Vec<&str> = copies.iter().map(|copy| &*remotes[copy.tier].node).collect();
-    holders.sort_unstable();
-    holders.dedup();
-    let copies = (copies, Vec::new());
-    let there = ShardReader::of(key.clone(), rank, tiers, copies, storage.event_log.clone());
-    let on_bytes = meter(storage, start, there.manifest().payload.length);
-    let bytes = publish_copy(storage, start.0, &there, &holders, &on_bytes)?;
-    add(&storage.event_log.counters.peer_fetched_bytes, bytes);
-    Ok(())
+    let rebuilt = from_parity(&inventory, here.wanted());
+    here.with([here.wanted().find_on(&remotes)?].into_iter().chain(rebuilt), "on another node")
 }
 
 /// Copies a shard that only the bucket has to this node: into a slot if it is this rank's shard, else
@@ -460,34 +406,27 @@ fn fetch_now(
     (key, rank): (&CheckpointKey, Rank),
     (remotes, silent): ListedTiers,
 ) -> Result<bool> {
-    let tiers: Vec<&dyn Tier> = remotes.iter().map(|remote| &**remote as &dyn Tier).collect();
-    let list = |tier: &&dyn Tier| {
-        let listing = TierListing::of(*tier, key)?;
-        // A node that has begun to delete its copy says nothing about the other copies.
-        Ok(if listing.deleted { TierListing::default() } else { listing })
-    };
-    let listings = tiers.iter().map(list).collect::<Result<_>>()?;
-    let found = CheckpointListing { key: key.clone(), listings };
-    let (good, bad) = copies(&tiers, &found, rank, Some(&record.run_id))?;
-    for bad in &bad {
+    let found = Wanted(key, rank, Some(&record.run_id)).find_on(&remotes)?;
+    for bad in &found.bad {
         let text = format!("{key}: {}", bad.why);
         storage.event_log.warn("damaged_copy", Some(key.step.0), text);
     }
-    let Some(first) = good.first() else {
-        return match silent.into_iter().next() {
-            Some((_, e)) => Err(e), // This node may have the shard.
-            None => Ok(false),
-        };
+    let Some(there) = found.reader(&storage.event_log)? else {
+        return silent.into_iter().next().map_or(Ok(false), |(_, e)| Err(e));
     };
-    let begun = storage.clock.monotonic();
-    let manifest = (*first.manifest).clone();
-    let holders: Vec<_> = good.iter().map(|copy| remotes[copy.tier].clone()).collect();
-    if rank.0 != storage.config.rank {
-        return copy_here(storage, start, key, rank, (&remotes, good)).map(|()| true);
-    }
+    let (manifest, bytes, begun) =
+        (there.manifest(), there.manifest_bytes(), storage.clock.monotonic());
+    let holders: Vec<_> = there.copies.iter().map(|copy| remotes[copy.tier].clone()).collect();
+    let from = Vec::from_iter(BTreeSet::from_iter(holders.iter().map(|holder| &*holder.node)));
     let length = manifest.payload.length;
+    if rank.0 != storage.config.rank {
+        // It gets a separate file, which its own rank frees with the next attempt.
+        let fetched = publish_copy(storage, record, &there, &from, &meter(storage, start, length))?;
+        add(&storage.event_log.counters.peer_fetched_bytes, fetched);
+        return Ok(true);
+    }
     let filling = acquire(storage, start, key, length)?;
-    let incoming = IncomingShard::new(filling, manifest.clone(), first.bytes.to_vec(), false);
+    let incoming = IncomingShard::new(filling, manifest.clone(), bytes.to_vec(), false);
     // A silent node may have a good copy.
     let fetched = fetch(peers, key, &holders, &incoming, &meter(storage, start, length))
         .map_err(|e| silent.into_iter().next().map_or(e, |(_, e)| e))?;
@@ -497,10 +436,9 @@ fn fetch_now(
     let filling = incoming
         .take()
         .ok_or_else(|| Error::Bug("the fetch of a checkpoint was completed twice".into()))?;
-    keep(storage, &manifest, &first.bytes, key, filling)?;
+    keep(storage, manifest, bytes, key, filling)?;
     add(&storage.event_log.counters.peer_fetched_bytes, length);
     let took = storage.clock.monotonic().saturating_sub(begun);
-    let from = Vec::from_iter(BTreeSet::from_iter(holders.iter().map(|holder| &*holder.node)));
     report_fetched(storage, key, length, &from.join(" and "), took);
     Ok(true)
 }

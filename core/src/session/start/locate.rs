@@ -19,18 +19,14 @@ use super::fetch::{KnownLocations, bring_here, fetch_shard};
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
-        commit::TierListing,
-        copies::copies,
-        survey::{CheckpointListing, has_manifest, listing_for, mark_bad},
+        survey::{has_manifest, mark_bad},
     },
     config::nearest_saver,
     error::{Error, Result},
     format::paths::CheckpointKey,
-    ids::{Id, Rank},
-    restore::{
-        shard::ShardReader,
-        sources::{Copies, MoreCopies},
-    },
+    ids::Rank,
+    restore::find::Wanted,
+    restore::{shard::ShardReader, sources::MoreCopies},
     session::context::RankStorage,
     tier::{Tier, TierKind},
 };
@@ -118,7 +114,10 @@ fn find_shard_of(
     }
     let further = storage.bucket.as_ref().filter(|_| !storage.is_hosted).map(|bucket| {
         let (bucket, key, run_id) = (bucket.clone(), key.clone(), record.run_id);
-        MoreCopies::new(move || copies_in(bucket.clone(), &key, rank, &run_id))
+        MoreCopies::new(move || {
+            let found = Wanted(&key, rank, Some(&run_id)).find([bucket.clone()])?;
+            found.silent.map_or(Ok((found.tiers, found.good)), Err)
+        })
     });
     found.map(|found| ShardReader { more_copies: further, ..found })
 }
@@ -138,38 +137,12 @@ fn patience(storage: &RankStorage, key: &CheckpointKey, rank: Rank) -> Duration 
     }
 }
 
-/// Good copies of a shard in the bucket.
-fn copies_in(
-    bucket: Arc<dyn Tier>,
-    key: &CheckpointKey,
-    rank: Rank,
-    run_id: &Id,
-) -> Result<Copies> {
-    let listing = listing_for(&*bucket, key, rank)?;
-    let found = CheckpointListing { key: key.clone(), listings: vec![listing] };
-    let (good, _) = copies(&[&*bucket], &found, rank, Some(run_id))?;
-    Ok((vec![bucket], good))
-}
-
 /// Adds copies in the bucket to the copies on this node. They are read last.
 ///
 /// # Errors
 /// The bucket has no good copy, or does not answer.
 pub(crate) fn with_bucket(bucket: &Arc<dyn Tier>, here: &ShardReader) -> Result<ShardReader> {
-    let run_id = here.manifest().identity.run_id;
-    let (tiers, mut good) = copies_in(bucket.clone(), &here.key, here.rank, &run_id)?;
-    good.retain(|copy| copy.bytes.as_slice() == here.manifest_bytes());
-    if good.is_empty() {
-        let what = format!("{}'s shard of {} in the bucket", here.rank, here.key);
-        return Err(Error::NotFound { what });
-    }
-    let mut both = here.clone();
-    both.add_copies(tiers, good);
-    Ok(both)
-}
-
-fn is_local(tier: &dyn Tier) -> bool {
-    tier.kind() != TierKind::Object
+    here.with([here.wanted().find([bucket.clone()])?], "in the bucket")
 }
 
 pub(super) fn find_shard_in(
@@ -179,50 +152,23 @@ pub(super) fn find_shard_in(
     (rank, repairs): (Rank, bool),
     among: &[&Arc<dyn Tier>],
 ) -> Result<ShardReader> {
-    let marks = storage.config.saves();
-    let (mut tiers, mut listings, mut silent) = (Vec::new(), Vec::new(), None);
-    for tier in among {
-        match listing_for(&***tier, key, rank) {
-            Ok(listing) if listing.deleted && storage.is_spread() && is_local(&***tier) => {}
-            Ok(listing) => {
-                tiers.push((*tier).clone());
-                listings.push(listing);
-            }
-            // The step is chosen already, so one good copy in another tier is enough.
-            Err(e) => silent = Some(e),
-        }
-    }
-    let borrowed: Vec<&dyn Tier> = tiers.iter().map(|t| &**t).collect();
-    let found = CheckpointListing { key: key.clone(), listings };
-    let gone = found.deleted() || found.listings.iter().all(TierListing::is_empty);
-    let (good, bad) = if gone {
-        (vec![], vec![])
-    } else {
-        copies(&borrowed, &found, rank, Some(&record.run_id))?
-    };
-    match (good.is_empty(), silent) {
+    let mut found = Wanted(key, rank, Some(&record.run_id)).find(among.iter().copied().cloned())?;
+    let is_deleted =
+        found.deleted_in.iter().any(|kind| !storage.is_spread() || *kind == TierKind::Object);
+    match found.silent.take() {
         // The silent tier may have a good copy, so mark nothing as bad.
-        (true, Some(e)) => return Err(e),
-        (false, Some(e)) => {
+        Some(e) if is_deleted || found.good.is_empty() => return Err(e),
+        Some(e) => {
             let text =
                 format!("a tier does not answer, so the restore reads another one: {}", e.chain());
             storage.event_log.warn("tier_silent", Some(key.step.0), text);
         }
-        (_, None) => {}
+        None => {}
     }
-    if gone {
+    if is_deleted || !found.has_checkpoint {
         return Err(Error::NotFound {
             what: format!("{key}, which {} resumes from,", record.attempt),
         });
     }
-    if good.is_empty() {
-        let why = if bad.is_empty() {
-            "no tier has the shard".into()
-        } else {
-            bad.iter().map(|b| b.why.clone()).collect::<Vec<_>>().join("; ")
-        };
-        return Err(Error::Lost { step: key.step, rank, why });
-    }
-    let found = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone());
-    Ok(ShardReader { repairs, marks, ..found })
+    Ok(ShardReader { repairs, marks: storage.config.saves(), ..found.require(&storage.event_log)? })
 }

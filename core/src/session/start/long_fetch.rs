@@ -21,11 +21,7 @@ use std::{
 
 use super::{fetch, fetch_progress::rank_meter};
 use crate::{
-    catalog::{
-        attempt::AttemptRecord,
-        copies::copies,
-        survey::{CheckpointListing, has_manifest, listing_for},
-    },
+    catalog::{attempt::AttemptRecord, survey::has_manifest},
     cluster::{
         Peers, convert,
         remote_tier::list_places,
@@ -33,6 +29,7 @@ use crate::{
     },
     error::{Error, Result},
     ids::{AttemptRef, Rank},
+    restore::find::Wanted,
     restore::shard::ShardReader,
     session::context::RankStorage,
     tier::{Tier, TierKind, memory::slots::SlotGuard, payload::ObservedPayload},
@@ -138,15 +135,8 @@ fn fetch_early(
             holders.into_iter().map(|holder| holder as Arc<dyn Tier>).collect()
         }
     };
-    let borrowed: Vec<&dyn Tier> = tiers.iter().map(|tier| &**tier).collect();
-    let listings =
-        borrowed.iter().map(|tier| listing_for(*tier, key, rank)).collect::<Result<_>>()?;
-    let found = CheckpointListing { key: key.clone(), listings };
-    let (good, bad) = copies(&borrowed, &found, rank, Some(&announced.run_id))?;
-    if good.is_empty() || found.deleted() {
-        return Ok(None);
-    }
-    let there = ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone());
+    let found = Wanted(key, rank, Some(&announced.run_id)).find(tiers)?;
+    let Some(there) = found.reader(&storage.event_log)? else { return Ok(None) };
     let length = there.manifest().payload.length;
     let Some(slot) = fetch::try_acquire(storage, length, None)? else { return Ok(None) };
     let moved = rank_meter(storage, announced.attempt, key.step.0, length);

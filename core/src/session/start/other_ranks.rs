@@ -17,9 +17,7 @@ use super::{
     shared_copy::{put, take_turn},
 };
 use crate::{
-    catalog::{
-        attempt::AttemptRecord, commit::TierListing, copies::copies, survey::CheckpointListing,
-    },
+    catalog::{attempt::AttemptRecord, commit::TierListing},
     cluster::{
         inventory::Inventory,
         remote_tier::{PeerTier, list_all},
@@ -28,6 +26,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{Id, Rank},
+    restore::find::Wanted,
     restore::shard::ShardReader,
     session::context::RankStorage,
     tier::{Source, Tier, TierKind},
@@ -127,7 +126,7 @@ fn nowhere(key: &CheckpointKey, rank: Rank) -> Error {
 /// The tiers of the other nodes, listed once for all ranks.
 struct OtherNodes {
     remotes: Vec<Arc<PeerTier>>,
-    found: CheckpointListing,
+    listings: Vec<TierListing>,
     /// Taken when the first shard has to come from parity.
     inventory: OnceCell<Arc<Inventory>>,
 }
@@ -137,11 +136,7 @@ impl OtherNodes {
         let remotes = storage.peers.as_ref().map_or_else(Vec::new, |peers| list_all(peers).0);
         let listings =
             remotes.iter().map(|tier| TierListing::of(&**tier, key)).collect::<Result<_>>()?;
-        Ok(Self {
-            remotes,
-            inventory: OnceCell::new(),
-            found: CheckpointListing { key: key.clone(), listings },
-        })
+        Ok(Self { remotes, inventory: OnceCell::new(), listings })
     }
 
     fn shard(
@@ -151,15 +146,17 @@ impl OtherNodes {
         key: &CheckpointKey,
         rank: Rank,
     ) -> Result<ShardReader> {
-        let tiers: Vec<&dyn Tier> = self.remotes.iter().map(|tier| &**tier as &dyn Tier).collect();
-        let (mut good, bad) = copies(&tiers, &self.found, rank, Some(&record.run_id))?;
-        if good.is_empty() {
+        let having =
+            self.remotes.iter().zip(&self.listings).filter(|(_, listing)| listing.has(rank));
+        let holders = Vec::from_iter(having.map(|(tier, _)| tier.clone()));
+        let wanted = Wanted(key, rank, Some(&record.run_id));
+        let mut found = wanted.find_on(&holders)?;
+        if found.good.is_empty() {
             // Parity is of no use unless some node has a shard.
-            let has_any = self.found.listings.iter().any(|listing| !listing.manifests.is_empty());
+            let has_any = self.listings.iter().any(|listing| !listing.manifests.is_empty());
             if let Some(peers) = storage.peers.as_ref().filter(|_| has_any) {
                 let inventory = self.inventory.get_or_init(|| Inventory::of_others(peers).0);
-                if let Some(rebuilt) = from_parity(storage, inventory, (key, rank), &record.run_id)?
-                {
+                if let Some(rebuilt) = from_parity(inventory, wanted)?.reader(&storage.event_log)? {
                     return Ok(rebuilt);
                 }
             }
@@ -168,9 +165,8 @@ impl OtherNodes {
         }
         // The first copy is read, so start at a random one of those in RAM.
         let in_ram =
-            good.iter().take_while(|copy| self.remotes[copy.tier].kind == TierKind::Ram).count();
-        good[..in_ram].rotate_left(usize::from(storage.nonce.0[0]) % in_ram.max(1));
-        let tiers = self.remotes.iter().map(|tier| tier.clone() as Arc<dyn Tier>).collect();
-        Ok(ShardReader::of(key.clone(), rank, tiers, (good, bad), storage.event_log.clone()))
+            found.good.iter().take_while(|copy| holders[copy.tier].kind == TierKind::Ram).count();
+        found.good[..in_ram].rotate_left(usize::from(storage.nonce.0[0]) % in_ram.max(1));
+        found.require(&storage.event_log)
     }
 }

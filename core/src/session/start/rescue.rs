@@ -19,7 +19,7 @@ use super::{LATE_PART, POLL};
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, Attempts},
-        commit::{Gathered, TierListing, gather, publish_shard},
+        commit::{Gathered, TierListing, gather},
         resume::{Fallback, Request, Target},
         survey::InBucket,
     },
@@ -34,7 +34,6 @@ use crate::{
     persist::shards::absent::REPORT_AFTER,
     restore::reader::Reader,
     session::context::RankStorage,
-    tier::payload::ObservedPayload,
     util::{
         clock::Deadline,
         lock::{is_held, start_lock_path},
@@ -301,17 +300,14 @@ impl Round<'_> {
     fn copy(&self, rank: Rank, meter: &Meter<'_>) -> Result<()> {
         let (ram, disk) = (&self.storage.ram, &self.storage.disk);
         let shard = Reader::of(vec![ram.clone(), disk.clone()]).shard(&self.key, rank)?;
-        let (identity, payload) = (&shard.manifest().identity, shard.payload());
-        let payload = ObservedPayload::new(&payload, |offset, bytes: &[u8]| {
+        shard.copy_to(&**disk, |offset, bytes| {
             if meter.add(bytes.len() as u64) {
                 let name = format!("{}{}-{offset}", self.heartbeat_prefix(), rank.0);
                 // A lost heartbeat is no reason to stop the copy.
                 let _ = self.messages.record(&name, COPIED);
             }
             self.storage.check_closed()
-        });
-        let receipt = disk.put(&self.key.file(&identity.payload_name()), &payload)?;
-        publish_shard(&**disk, identity, shard.manifest_bytes(), receipt)
+        })
     }
 }
 

@@ -12,12 +12,7 @@ use std::{
 
 use super::{AGAIN, POLL};
 use crate::{
-    catalog::{
-        attempt::AttemptRecord,
-        commit::publish_shard,
-        copies::{ShardCopy, copies},
-        survey::{CheckpointListing, listing_for},
-    },
+    catalog::{attempt::AttemptRecord, commit::publish_shard},
     cluster::{
         remote_tier::PeerTier,
         shared_fetch::{SharedFetch, ask_parent, ask_progress},
@@ -88,7 +83,7 @@ pub(super) fn publish_copy(
     let name = shard.key.file(&manifest.payload.file);
     let fetch = SharedFetch::join(storage.ram.address(), &name);
     let _turn = take_turn(storage, &fetch)?;
-    if !copies_in(&*storage.ram, shard)?.is_empty() {
+    if !shard.wanted().find([storage.ram.clone()])?.good.is_empty() {
         return Ok(0);
     }
     let from_parent = || {
@@ -99,12 +94,9 @@ pub(super) fn publish_copy(
         wait_for_parent(storage, &fetch, || ask_progress(peers, &parent, &name), on_bytes);
         storage.check_closed().ok()?;
         let tier = PeerTier::list_files(peers, &parent, TierKind::Ram, Some(&shard.key)).ok()?;
-        let mut good = copies_in(&tier, shard).ok()?;
-        good.retain(|copy| copy.bytes.as_slice() == shard.manifest_bytes());
-        good.first()?;
-        let (key, log) = (shard.key.clone(), storage.event_log.clone());
-        let passed_on =
-            ShardReader::of(key, shard.rank, vec![Arc::new(tier)], (good, Vec::new()), log);
+        let mut found = shard.wanted().find_on(&[Arc::new(tier)]).ok()?;
+        found.good.retain(|copy| copy.bytes.as_slice() == shard.manifest_bytes());
+        let passed_on = found.require(&storage.event_log).ok()?;
         put(storage, &fetch, &name, &passed_on, on_bytes)
             .inspect_err(|e| tracing::debug!("could not fetch {name} from {parent}: {}", e.chain()))
             .ok()
@@ -118,12 +110,6 @@ pub(super) fn publish_copy(
     };
     publish_shard(&*storage.ram, &manifest.identity, shard.manifest_bytes(), receipt)?;
     Ok(manifest.payload.length)
-}
-
-fn copies_in(tier: &dyn Tier, shard: &ShardReader) -> Result<Vec<ShardCopy>> {
-    let listings = vec![listing_for(tier, &shard.key, shard.rank)?];
-    let found = CheckpointListing { key: shard.key.clone(), listings };
-    Ok(copies(&[tier], &found, shard.rank, Some(&shard.manifest().identity.run_id))?.0)
 }
 
 /// Returns when the parent's fetch has ended or stalled.

@@ -20,9 +20,7 @@ use crate::{
     catalog::{
         attempt,
         commit::TierListing,
-        copies::copies,
         resume::{Fallback, preview},
-        survey::CheckpointListing,
     },
     cluster::{
         Peers, RunLocation,
@@ -35,6 +33,7 @@ use crate::{
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::{Id, Rank},
+    restore::find::Wanted,
     restore::origin::Origin,
     tier::{Tier, disk::DiskTier, memory::MemoryTier},
     util::{
@@ -169,10 +168,7 @@ impl PeerService {
                 return Ok(0);
             }
         }
-        let far: Vec<&dyn Tier> = remotes.iter().map(|remote| &**remote as &dyn Tier).collect();
-        let listings = far.iter().map(|tier| TierListing::of(*tier, key)).collect::<Result<_>>()?;
-        let found = CheckpointListing { key: key.clone(), listings };
-        let (good, _) = copies(&far, &found, rank, Some(run_id))?;
+        let good = Wanted(key, rank, Some(run_id)).find_on(remotes)?.good;
         let Some(first) = good.first() else {
             if inventory.plan(key, rank)?.is_some() {
                 return Err(Error::invalid(
