@@ -297,6 +297,7 @@ def test_an_exception_on_one_rank_stores_the_newest_step_before_its_agent_is_kil
     assert tierkeep.latest_step(run) == 1
 
 
+@pytest.mark.long
 def test_an_outage_skips_scheduled_steps_and_a_wait_for_them_raises(lab):
     job = started(lab.nodes[:2])
     job.save(1, "peer")
