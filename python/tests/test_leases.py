@@ -72,7 +72,9 @@ def set_lease(run: Path, seconds: int) -> None:
     lock.write_text(lock.read_text().replace('"seconds":20', f'"seconds":{seconds}'))
 
 
-@pytest.mark.parametrize("calls", [[], ["restore(step=2, rollback=True)", "save(4, 'disk')"]])
+@pytest.mark.parametrize(
+    "calls", [[], ["restore(step=2, rollback=True)", "save(4, 'disk')"]], ids=["closes", "saves"]
+)
 def test_frozen_job_is_replaced_and_destroys_nothing_when_it_wakes_up(
     run: Path, start: Callable[..., Trainer], calls: list[str]
 ) -> None:

@@ -49,7 +49,7 @@ pub(super) struct Probe {
 }
 
 impl Persister {
-    /// Limits how long this thread waits for a file server. `is_optional`: training can do without the answers.
+    /// Limits how long this thread waits for a file server. `is_optional`: training needs no answer.
     pub(crate) fn limit_calls(&self, is_optional: bool) -> Scope {
         let limit =
             if is_optional { PATIENCE } else { self.context.config.slot_wait.max(PATIENCE) };

@@ -215,12 +215,10 @@ impl AgentConnection {
             }
             _ => {}
         }
-        // The agent may wait twice: for a trainer that is still dying, and then for a process that has
-        // the rank without an agent, or for the lease of one on another node.
+        // The agent may wait for a dying trainer, for a process without an agent, and for a lease.
         let lease = if open.back.is_none() { NETWORK_LEASE } else { Duration::ZERO };
-        let wait =
-            Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + lease + MESSAGE_WAIT;
-        socket.set_read_timeout(Some(wait)).map_err(away)?;
+        let wait = Duration::from_millis(open.lock_wait_ms.saturating_mul(2)) + lease;
+        socket.set_read_timeout(Some(wait + MESSAGE_WAIT)).map_err(away)?;
         match exchange(&socket, 2, Call::Open(open.clone())).map_err(away)? {
             Answer::Opened(opened) => {
                 socket.set_read_timeout(None).map_err(away)?;
