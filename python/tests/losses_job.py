@@ -43,11 +43,10 @@ def save(options):
 
 def resume(options):
     """The step that the job resumes from, or its error."""
-    how = {"accept_older": options.pop("accept_older", False)}
     state = {"weights": weights(0)}
     try:
         OPEN.append(ckpt := tierkeep.Checkpointer(**options))
-        found = ckpt.restore(state, **how)
+        found = ckpt.restore(state)
     except tierkeep.TierkeepError as error:
         return str(error)
     step = found.step if found else 0
