@@ -93,11 +93,11 @@ impl Rank {
 
     /// Restores, allocates the slots and returns the step. A smaller job reads all shards.
     pub fn begin(&self, options: StartOptions) -> Pending<Outcome<u64>> {
-        let (bytes, is_strict) = (self.bytes, self.is_strict && !options.wish.accept_older);
+        let (bytes, is_default) = (self.bytes, !self.is_strict && !options.wish.accept_older);
         self.call(move |ckpt| {
             let (&Config { rank, world, .. }, mut step) = (ckpt.config(), 0);
-            let found = if is_strict {
-                ckpt.begin_with(&options, Fallback::Never)
+            let found = if is_default {
+                ckpt.begin_with(&options, Fallback::Automatic)
             } else {
                 ckpt.begin(&options)
             };

@@ -177,7 +177,8 @@ impl Trial {
             Ok(step) => start.check_resume(*step, &self.setup, &self.ledger, &reach)?,
             Err(error) => policy::check_refusal(error, &self.setup, &self.ledger, &reach)?,
         }
-        start.check_wait(is_down || may_boot)?;
+        let has_lease = self.frozen.is_some() && self.setup.disks == Disks::Shared;
+        start.check_wait(is_down || may_boot || has_lease)?;
         let step = result.clone().unwrap_or(0);
         if let Some(read) = read.filter(|read| read.clone().unwrap_or(0) != step) {
             return Err(format!("agreement, a reader and the resume differ: {read:?}, {result:?}"));

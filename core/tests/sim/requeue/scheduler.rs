@@ -102,8 +102,8 @@ impl Trial {
                 nodes.iter().for_each(|node| self.power_off(*node));
                 nodes.iter().for_each(|node| self.boot(*node));
             }
-            Freeze if self.setup.disks != Disks::Shared => self.freeze(),
-            Crash | Kill | Sigterm | Freeze => {}
+            Freeze => self.freeze(),
+            Crash | Kill | Sigterm => {}
         }
         self.job.kill();
         if end != Crash {
@@ -201,7 +201,7 @@ impl Trial {
         let finishing = Vec::from_iter(agents.iter().map(|agent| {
             agent.call(move |agent| {
                 agent.leave((!is_closed).then_some("the job's trainers have ended"));
-                while matches!(agent.job_work(true), work if work.is_copying || work.holds_steps) {
+                while matches!(agent.job_work(true), it if it.is_copying || it.is_rescuing || it.holds_steps) {
                     os::sleep(Duration::from_millis(100));
                 }
             })

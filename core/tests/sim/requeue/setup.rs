@@ -71,7 +71,7 @@ impl Setup {
 
     /// How many other disks have a copy of each shard on a local disk.
     pub fn disk_replicas(&self) -> usize {
-        usize::from(self.agents != Agents::None && !self.has_bucket)
+        usize::from(self.agents != Agents::None)
     }
 
     /// The levels that a step is due for, lowest first.
