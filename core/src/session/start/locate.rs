@@ -89,18 +89,14 @@ fn find_shard_of(
     let is_lost = |found: &Result<ShardReader>| {
         matches!(found, Err(Error::Lost { .. } | Error::NotFound { .. }))
     };
-    let mut found = find(&near);
+    let (mut found, mut fetch_error) = (find(&near), None);
     if let Some(peers) = storage.peers.as_ref().filter(|_| is_lost(&found)) {
         let patience = patience(storage, key, rank);
         match fetch_shard(storage, peers, record, (key, rank), seen, patience) {
             Ok(true) => found = find(&near),
             Ok(false) => {}
             Err(e @ Error::Lost { .. }) => found = Err(e),
-            Err(e) if storage.bucket.is_none() => return Err(e),
-            Err(e) => tracing::warn!(
-                "{key}, {rank}: could not fetch a replica from other nodes: {}",
-                e.chain()
-            ),
+            Err(e) => fetch_error = Some(e),
         }
     }
     if let Some(bucket) = storage.bucket.as_ref().filter(|_| is_lost(&found)) {
@@ -112,6 +108,12 @@ fn find_shard_of(
             // If the shard turns out to be damaged during this copy, it is lost, and is marked below.
             found = bring_here(storage, (record, seen), there).and_then(|()| find(&near));
         }
+    }
+    if let Some(e) = fetch_error {
+        if is_lost(&found) {
+            return Err(e); // Another node may have a good copy.
+        }
+        tracing::warn!("{key}, {rank}: could not fetch a replica from other nodes: {}", e.chain());
     }
     if matches!(found, Err(Error::Lost { .. })) && storage.config.saves() {
         mark_bad(&*storage.disk, &storage.event_log, key, rank);
