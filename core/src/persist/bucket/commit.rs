@@ -34,8 +34,9 @@ use crate::{
 
 impl BucketLane {
     /// Copies the records of all starts to the bucket, so that it shows the lineage without this cluster.
+    /// Every rank stops if the bucket contradicts them, or it would wait for the leader.
     pub(super) fn keep_records(&self) -> Result<()> {
-        if !self.context.config.leads() || locked(&self.state).has_records {
+        if locked(&self.state).has_records {
             return Ok(());
         }
         let here: [&dyn Tier; 2] = [&*self.context.disk, &*self.context.ram];
@@ -50,7 +51,9 @@ impl BucketLane {
             self.fail_all(Some(&error));
             return Err(error);
         }
-        attempt::keep_missing(&attempts, &here, &*self.tier)?;
+        if self.context.config.leads() {
+            attempt::keep_missing(&attempts, &here, &*self.tier)?;
+        }
         locked(&self.state).has_records = true;
         Ok(())
     }
