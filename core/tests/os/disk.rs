@@ -70,8 +70,8 @@ pub fn add_file_server(root: &Path) {
     with(|os| os.file_server = Some(root.into()));
 }
 
-pub(super) fn is_on_file_server(path: &CStr) -> bool {
-    let path = Path::new(OsStr::from_bytes(path.to_bytes()));
+pub(super) fn is_on_file_server(path: &[u8]) -> bool {
+    let path = Path::new(OsStr::from_bytes(path));
     with(|os| os.file_server.as_ref().is_some_and(|root| path.starts_with(root)))
 }
 
@@ -132,6 +132,10 @@ pub(super) fn is_read_only(at: c_int, path: &CStr) -> bool {
 
 pub(super) fn sync(fd: c_int) {
     let Some(machine) = machine() else { return };
+    // Reading the file would drop its lock, and a lease is synced under a mutex that all processes share.
+    if is_on_file_server(fs::read_link(path_of(fd)).unwrap().as_os_str().as_bytes()) {
+        return;
+    }
     sleep(Duration::from_micros(50 + below(400) as u64));
     while with(|os| os.disks[machine].health == Health::Hanging) {
         sleep(Duration::from_millis(500));

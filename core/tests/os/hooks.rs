@@ -247,7 +247,7 @@ hooks! {
     }
     fn statfs64(path: *const c_char, about: *mut libc::statfs64) -> c_int {
         let result = real::statfs64(path, about);
-        if result == 0 && disk::is_on_file_server(CStr::from_ptr(path)) {
+        if result == 0 && disk::is_on_file_server(CStr::from_ptr(path).to_bytes()) {
             (*about).f_type = libc::NFS_SUPER_MAGIC;
         }
         result

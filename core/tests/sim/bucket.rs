@@ -10,6 +10,7 @@ use std::{
 
 use tierkeep::{
     Error, Result,
+    ids::AttemptRef,
     testing::bucket_receipt,
     tier::{Created, Entry, Payload, Receipt, Source, Tier, TierKind, object},
     util::buffer::AlignedBuf,
@@ -52,6 +53,13 @@ impl Bucket {
 
     pub fn set_health(&self, health: Health) {
         *self.health.lock().unwrap() = health;
+    }
+
+    /// Whether another start has the number of this one here.
+    pub fn has_rival_of(&self, attempt: &AttemptRef) -> bool {
+        let objects = self.objects.lock().unwrap();
+        let record = objects.get(&format!("attempts/{:08}.json", attempt.number));
+        record.is_some_and(|it| !String::from_utf8_lossy(it).contains(&attempt.id.to_string()))
     }
 
     fn request<T>(&self, name: &str, work: impl FnOnce(&mut Objects) -> T) -> Result<T> {

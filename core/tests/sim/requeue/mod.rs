@@ -14,7 +14,7 @@ use tierkeep::{
     catalog::resume_point::ResumeRequest,
     checkpointer::Checkpointer,
     format::paths::CheckpointKey,
-    ids::{Rank, Step},
+    ids::{AttemptRef, Rank, Step},
     persist::save::Level,
     restore::reader::Reader,
     tier::{Tier, disk::DiskTier},
@@ -43,7 +43,7 @@ const REQUEUES: usize = 3;
 const SAVE: u64 = 1000;
 
 /// After this time, a start hangs.
-const START_WITHIN: Duration = ATTEMPT_WAIT.saturating_mul(3);
+const START_WITHIN: Duration = Duration::from_secs(240);
 
 struct Trial {
     dice: Dice,
@@ -55,6 +55,8 @@ struct Trial {
     job: Job,
     nodes: Vec<usize>,
     starts: u64,
+    /// Those that began while the bucket was down.
+    in_outage: Vec<AttemptRef>,
     frozen: Option<scheduler::Frozen>,
     /// The nodes that work, and those that are off and may come back with their disks.
     up: Nodes,
@@ -84,6 +86,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
         job: setup.job(cluster, 1),
         nodes: (0..setup.job_size).collect(),
         starts: 0,
+        in_outage: Vec::new(),
         frozen: None,
         up: Nodes::new(),
         away: Nodes::new(),
@@ -142,15 +145,50 @@ impl Trial {
             }
             _ => {}
         }
-        if self.start(health)? {
+        let head = self.ledger.head;
+        if !self.start(health)? {
+            happens!("Refused");
+        } else if !health.down_until.is_zero() && self.gives_way_to_bucket()? {
+            happens!("GivesWayToBucket");
+            self.ledger.resumed(head, &self.reach(true));
+        } else {
             return Ok(true);
         }
-        happens!("Refused");
         self.job.kill();
         self.thaw();
         self.away.clone().into_iter().for_each(|node| self.boot(node));
         self.wait_for_gossip();
         self.start(Health::default())
+    }
+
+    /// For a job that has started during an outage: whether the bucket has a start that it has missed. The
+    /// job then ends, at the latest with an error on all ranks at its first upload.
+    fn gives_way_to_bucket(&mut self) -> Outcome<bool> {
+        let own = self.attempt();
+        self.in_outage.push(own);
+        if !self.in_outage.iter().any(|attempt| self.bucket.has_rival_of(attempt)) {
+            return Ok(false);
+        }
+        let has_rival = self.bucket.has_rival_of(&own);
+        self.begin_save(if has_rival && os::below(2) == 0 { DISK_EVERY } else { 0 })
+            .within(SAVE_WITHIN);
+        if !self.ledger.head.is_multiple_of(OBJECT_EVERY) {
+            self.pause(Duration::from_secs(1));
+            return Ok(true);
+        }
+        let outcomes = self.job.wait(Level::Object, SAVE_WITHIN).within(SAVE_WITHIN);
+        if outcomes.iter().all(|it| it.as_ref().is_err_and(|e| e != NO_ANSWER)) {
+            return Ok(true);
+        }
+        match has_rival {
+            true => Err(format!("rule 5, a job that has missed a start goes on: {outcomes:?}")),
+            false => self.wait(Level::Object, SAVE_WITHIN).map(|()| false),
+        }
+    }
+
+    fn attempt(&self) -> AttemptRef {
+        let attempt = self.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt));
+        attempt.until(NEVER).unwrap().unwrap()
     }
 
     /// Starts the job with default options, and checks the result. False if it is rightly refused.
@@ -177,8 +215,10 @@ impl Trial {
             Ok(step) => start.check_resume(*step, &self.setup, &self.ledger, &reach)?,
             Err(error) => policy::check_refusal(error, &self.setup, &self.ledger, &reach)?,
         }
-        let has_lease = self.frozen.is_some() && self.setup.disks == Disks::Shared;
-        start.check_wait(is_down || may_boot || has_lease)?;
+        // A rank waits for a lease before it has events.
+        if !(self.frozen.is_some() && self.setup.has_leases()) {
+            start.check_wait(is_down || may_boot)?;
+        }
         let step = result.clone().unwrap_or(0);
         if let Some(read) = read.filter(|read| read.clone().unwrap_or(0) != step) {
             return Err(format!("agreement, a reader and the resume differ: {read:?}, {result:?}"));
@@ -266,9 +306,7 @@ impl Trial {
         }
         match self.dice.below(16) {
             0 | 1 if self.setup.has_bucket => self.train_with_bad_bucket(),
-            2 if self.setup.agents == Agents::Installed
-                || (self.setup.agents == Agents::None && self.setup.disks == Disks::Shared) =>
-            {
+            2 if self.setup.agents == Agents::Installed || self.setup.has_leases() => {
                 self.check_second_job_is_refused()
             }
             _ => Ok(()),
@@ -309,8 +347,7 @@ impl Trial {
     /// The next step that ends in `digit`.
     fn next_key(&self, digit: u64) -> CheckpointKey {
         let step = (self.ledger.head / SAVE + 1) * SAVE + self.starts * OBJECT_EVERY + digit;
-        let attempt = self.job.ranks[0].call(|ckpt| Ok(ckpt.attempt().unwrap().attempt));
-        CheckpointKey::new(Step(step), &attempt.until(NEVER).unwrap().unwrap())
+        CheckpointKey::new(Step(step), &self.attempt())
     }
 
     fn begin_save(&mut self, digit: u64) -> Calls<bool> {

@@ -47,7 +47,7 @@ impl Start {
         self.events.iter().any(|event| event.text.contains(text))
     }
 
-    /// `can_come`: an installed agent or the bucket did not answer, or a frozen job has a lease.
+    /// `can_come`: an installed agent or the bucket did not answer.
     pub fn check_wait(&self, can_come: bool) -> Outcome<()> {
         let took = self.ranks.iter().map(|(_, took)| *took).max().unwrap();
         if took > AT_ONCE && !can_come {

@@ -64,6 +64,10 @@ impl Setup {
         matches!(self.agents, Agents::OfJob(_))
     }
 
+    pub fn has_leases(&self) -> bool {
+        self.agents == Agents::None && self.disks == Disks::Shared
+    }
+
     /// Whether some tier survives the loss of all nodes.
     pub fn has_shared_storage(&self) -> bool {
         self.has_bucket || self.disks == Disks::Shared
@@ -90,7 +94,10 @@ impl Setup {
     pub fn job(&self, cluster: &'static Cluster, nodes: usize) -> Job {
         let mut job = Job::new(cluster, RUN, nodes as u32, SMALL_SHARD);
         let (config, url) = (&mut job.config, format!("{}/{RUN}", bucket::ROOT));
-        (config.attempt_wait, config.peer_wait) = (ATTEMPT_WAIT, PEER_WAIT);
+        // The length of a lease is no setting, and ranks must wait longer than that.
+        if !self.has_leases() {
+            (config.attempt_wait, config.peer_wait) = (ATTEMPT_WAIT, PEER_WAIT);
+        }
         config.lock_wait = ATTEMPT_WAIT / 12;
         // The default depends on the memory of the real machine.
         config.ram_bytes_max = (self.agents == Agents::None).then_some(1 << 30);
