@@ -49,6 +49,9 @@ fn deleted_steps_stay_deleted_through_restarts() {
         killed(config(&places));
         restart(config(&places), 3, "");
         delete(&places, deleted);
+        let reader = tierkeep::Reader::open(&places.destination(), Some(places.ram())).unwrap();
+        assert_eq!(reader.latest_step().unwrap().unwrap().0, left);
+        assert_eq!(reader.choose(&Default::default()).unwrap().0.step.0, left);
         restart(config(&places), left, "step 3 was deleted");
         close(&restart(config(&places), left, ""));
         assert!(deleted.iter().all(|step| !folder(&places, *step).exists()));

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+import tierkeep
+
 RANK = """
 import logging, sys, numpy, tierkeep
 logging.basicConfig(stream=sys.stdout, format="log: %(message)s")
@@ -111,3 +113,15 @@ def test_holder_that_may_still_write_is_not_displaced(
     assert f"owned by live process {old.pid}" in elsewhere.ask("restore()")
     old.send_signal(signal.SIGCONT)
     assert old.ask("save(2, 'disk')") == "2"
+
+
+def test_other_ranks_get_the_error_of_a_leader_whose_rank_is_taken(run, start):
+    live = start("a")
+    assert live.ask("restore()") == "0"
+    waits = {"lock_wait_s": 0, "attempt_wait_s": 20}
+    for rank in range(2):
+        ckpt = tierkeep.Checkpointer(
+            run, rank=rank, world_size=2, attempt_id="ab" * 16, agent=False, timeouts_s=waits
+        )
+        with ckpt, pytest.raises(tierkeep.FencedError, match=str(live)):
+            ckpt.restore({"count": 0})

@@ -53,7 +53,7 @@ use crate::{
     restore::{origin::Origin, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{ParentDurability, begin},
+        start::{ParentDurability, begin, failure},
     },
     tier::{
         Tier, TierKind,
@@ -150,8 +150,9 @@ impl LocalSession {
             .then(|| Overflow::new(&config.home(), &config.ram_dir(), rank));
         let budget = budget.with_overflow(overflow.flatten().map(Arc::new));
         let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
-        let ownership =
-            home.lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)?;
+        let ownership = home
+            .lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)
+            .inspect_err(|e| failure::report(&config, peers.as_ref(), start, e))?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;

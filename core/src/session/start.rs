@@ -17,7 +17,7 @@
 pub(crate) mod backlog;
 mod choice;
 pub(crate) mod deleted;
-mod failure;
+pub(crate) mod failure;
 pub(crate) mod fetch;
 mod fetch_progress;
 mod follower;
@@ -39,7 +39,7 @@ use self::{
     locate::{locate_shard, savers_of},
     long_fetch::EarlyFetch,
     rescue::{Responder, record_other_node},
-    waiting::{AGAIN, notify_ranks},
+    waiting::AGAIN,
 };
 use crate::{
     catalog::{
@@ -49,7 +49,7 @@ use crate::{
         resume_point::ResumeRequest,
         survey::{InBucket, in_bucket, lost_payloads},
     },
-    cluster::{inventory::Inventory, notice::Notice},
+    cluster::inventory::Inventory,
     error::{Error, ErrorKind, Result},
     format::paths::{AttemptDir, CheckpointKey},
     ids::{Rank, Step},
@@ -157,12 +157,7 @@ const POLL_NOTIFIED: Duration = Duration::from_millis(50);
 pub(crate) fn begin(storage: &RankStorage, request: Request, decision: u32) -> Result<Started> {
     let deadline = Deadline::after(&*storage.clock, storage.config.attempt_wait);
     if storage.config.leads() {
-        return failure::recording(storage, || lead(storage, request, decision, &deadline))
-            .inspect_err(|e| {
-                if storage.check_closed().is_ok() {
-                    notify_ranks(storage, Notice::failed(storage.start, e));
-                }
-            });
+        return failure::recording(storage, || lead(storage, request, decision, &deadline));
     }
     std::thread::scope(|scope| {
         follow(storage, decision, deadline, &mut EarlyFetch::new(scope, storage))

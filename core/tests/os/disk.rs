@@ -45,6 +45,8 @@ pub enum Health {
     Full,
     /// Nothing can be changed, as after an I/O error.
     ReadOnly,
+    /// No file can be opened either. Listings still work, as from the cache.
+    Failed,
     /// No sync returns.
     Hanging,
 }
@@ -121,13 +123,23 @@ fn health_at(at: c_int, path: &Path) -> Health {
 pub(super) fn write_error(fd: c_int) -> Option<c_int> {
     match health_at(fd, Path::new("")) {
         Health::Full => Some(libc::ENOSPC),
-        Health::ReadOnly => Some(libc::EROFS),
+        Health::ReadOnly | Health::Failed => Some(libc::EROFS),
         Health::Good | Health::Hanging => None,
     }
 }
 
 pub(super) fn is_read_only(at: c_int, path: &CStr) -> bool {
-    health_at(at, Path::new(OsStr::from_bytes(path.to_bytes()))) == Health::ReadOnly
+    matches!(
+        health_at(at, Path::new(OsStr::from_bytes(path.to_bytes()))),
+        Health::ReadOnly | Health::Failed
+    )
+}
+
+pub(super) fn has_failed(path: &CStr) -> bool {
+    let path = Path::new(OsStr::from_bytes(path.to_bytes()));
+    with(|os| {
+        os.disks.iter().any(|disk| disk.health == Health::Failed && path.starts_with(&disk.root))
+    })
 }
 
 pub(super) fn sync(fd: c_int) {

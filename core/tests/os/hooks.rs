@@ -214,6 +214,9 @@ hooks! {
         disk::write_error(fd).map_or_else(|| real::pwrite64(fd, bytes, len, at), |errno| fail(errno))
     }
     fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
+        if disk::has_failed(CStr::from_ptr(path)) {
+            return fail(libc::EIO) as c_int;
+        }
         let open = || real::open64(path, flags, mode);
         if flags & libc::O_ACCMODE == libc::O_RDONLY { open() } else { change(AT_FDCWD, path, open) }
     }

@@ -208,3 +208,25 @@ fn run_that_never_reached_its_disk_does_not_count_as_deleted() {
         job.train([step + 1], Level::Peer);
     }
 }
+
+#[test]
+fn job_restarts_beside_a_disk_that_cannot_be_read() {
+    let Some(_time) = simulated_time() else { return };
+    for node in ["a", "b"] {
+        let (world, mut job) = trained(&NODES);
+        let broken = break_disk(&world, node, Health::Failed);
+        for step in [1, 2] {
+            drop(job);
+            job = start(&world, &NODES);
+            job.each(|ckpt| {
+                let found =
+                    ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
+                assert_eq!(found.step().0, step);
+                crate::common::read_all(&found, &SIZES).unwrap();
+            });
+            job.train([step + 1], Level::Peer);
+        }
+        disk::set_health(broken, Health::Good);
+        job.train([4], Level::Disk);
+    }
+}

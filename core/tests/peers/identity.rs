@@ -150,3 +150,15 @@ fn rank_does_not_join_rank_0_of_another_job() {
         assert_eq!(begin(&open_rank(&world, "b", first, (1, 2)), &options).unwrap(), None);
     }
 }
+
+#[test]
+fn renamed_job_resumes_if_any_of_its_ranks_is_on_a_node_of_the_run() {
+    let Some(_time) = simulated_time() else { return };
+    for (node, step) in [("a", Some(2)), ("b", None)] {
+        let world = trained("slurm:one");
+        let _other = open_rank(&world, node, "slurm:two", (1, 2));
+        let leader = open_rank(&world, "spare", "slurm:two", (0, 2));
+        let found = leader.ckpts[0].1.begin_with(&StartOptions::default(), Default::default());
+        assert_eq!(found.ok().map(|found| found.unwrap().step().0), step);
+    }
+}

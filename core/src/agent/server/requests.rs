@@ -29,7 +29,10 @@ use crate::{
     },
     ids::Step,
     persist::save::Save,
-    session::{CloseMode, FilledSlot, RunningAttempt, Session, extension, local::LocalAttempt},
+    session::{
+        CloseMode, FilledSlot, RunningAttempt, Session, extension, local::LocalAttempt,
+        start::failure,
+    },
     tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
     util::{
         clock::{Clock, Deadline},
@@ -257,6 +260,9 @@ impl Connection {
             _ => {
                 if let Some(old) = taken.take() {
                     if let Err(e) = host.wait_for_death(&old, &self.peer, config.lock_wait) {
+                        if open.back.is_none() {
+                            failure::report(&config, old.session.storage.peers.as_ref(), start, &e);
+                        }
                         *taken = Some(old);
                         return Err(e);
                     }

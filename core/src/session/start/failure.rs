@@ -1,5 +1,5 @@
-//! Passes the error of the leader's start to the ranks that share its directory, so that they do not wait for
-//! a record that will not come. With agents that gossip, a notice does that.
+//! Passes the error of the leader's start to the other ranks, so that they do not wait for a record that will
+//! not come: through their shared directory, or by a notice if the agents gossip.
 //!
 //! # Invariants
 //!
@@ -9,7 +9,8 @@ use tierkeep_proto::trainer::Failure;
 
 use super::rescue::messages;
 use crate::{
-    cluster::convert,
+    cluster::{Peers, convert, notice::Notice},
+    config::Config,
     error::{Error, Result},
     ids::Id,
     session::context::RankStorage,
@@ -26,22 +27,40 @@ fn applies(storage: &RankStorage) -> bool {
     storage.peers.is_none() && storage.config.attempt_id.is_some() && !storage.config.is_lone()
 }
 
-/// For the leader: runs `start`, and records its error in place of earlier ones.
+/// For the leader: runs `start`, and reports its error in place of earlier ones.
 pub(super) fn recording<T>(storage: &RankStorage, start: impl FnOnce() -> Result<T>) -> Result<T> {
-    if !applies(storage) {
-        return start();
+    let forget = |prefix| {
+        let Some(messages) = applies(storage).then(|| messages(&storage.config)) else { return };
+        for name in messages.names(prefix).unwrap_or_default() {
+            let _ = messages.forget(&name);
+        }
+    };
+    forget(FAILED);
+    let result = start();
+    if let Err(e) = &result
+        && (storage.peers.is_none() || storage.check_closed().is_ok())
+    {
+        report(&storage.config, storage.peers.as_ref(), storage.start, e);
     }
-    let messages = messages(storage);
-    for name in messages.names(FAILED).unwrap_or_default() {
-        let _ = messages.forget(&name);
-    }
-    let result = start().inspect_err(|e| {
-        let text = format!("{} {:.900}", convert::failure(e).kind, e.chain());
-        let record = |id| messages.record(&format!("{FAILED}{}-{id}", storage.start), &text);
-        let _ = Id::random().and_then(record); // Else the ranks wait until their deadline.
-    });
-    let _ = messages.forget(&format!("{WAITS}{}", storage.start));
+    forget(WAITS);
     result
+}
+
+/// Reports `error` if this is the leader. If that fails, the other ranks wait until their deadline.
+pub(crate) fn report(config: &Config, peers: Option<&Peers>, start: Id, error: &Error) {
+    match peers {
+        _ if config.is_lone() || !config.leads() => {}
+        Some(peers) => {
+            let nodes = Vec::from_iter(peers.network.nodes().into_iter().map(|node| node.name));
+            Notice::failed(start, error).send(peers, &nodes);
+        }
+        None if config.attempt_id.is_some() => {
+            let text = format!("{} {:.900}", convert::failure(error).kind, error.chain());
+            let _ = Id::random()
+                .and_then(|id| messages(config).record(&format!("{FAILED}{start}-{id}"), &text));
+        }
+        None => {}
+    }
 }
 
 /// For another rank: fails with that error.
@@ -49,7 +68,7 @@ pub(super) fn check(storage: &RankStorage) -> Result<()> {
     if !applies(storage) {
         return Ok(());
     }
-    let messages = messages(storage);
+    let messages = messages(&storage.config);
     if let Some(name) = messages.names(&format!("{FAILED}{}", storage.start))?.pop()
         && locked(&storage.raised_failure).replace(name.clone()).as_ref() != Some(&name)
         && let Some((kind, why)) = messages.get(&name)?.unwrap_or_default().split_once(' ')
@@ -66,13 +85,16 @@ pub(super) fn check(storage: &RankStorage) -> Result<()> {
 /// For the leader: lets the ranks wait for as long as its start takes.
 pub(super) fn record_wait(storage: &RankStorage) {
     if applies(storage) {
-        let _ = messages(storage).record(&format!("{WAITS}{}", storage.start), "yes");
+        let _ = messages(&storage.config).record(&format!("{WAITS}{}", storage.start), "yes");
     }
 }
 
 /// For another rank: whether a live leader has recorded that.
 pub(super) fn leader_waits(storage: &RankStorage) -> bool {
     applies(storage)
-        && matches!(messages(storage).get(&format!("{WAITS}{}", storage.start)), Ok(Some(_)))
+        && matches!(
+            messages(&storage.config).get(&format!("{WAITS}{}", storage.start)),
+            Ok(Some(_))
+        )
         && matches!(is_held(&start_lock_path(&storage.config.home(), &storage.start)), Ok(true))
 }

@@ -24,6 +24,7 @@ use crate::{
         survey::InBucket,
     },
     cluster::decisions::{Decisions, local::LocalDecisions},
+    config::Config,
     error::{Error, Hint, Result},
     format::{
         manifest::replicated::differences_in_words,
@@ -65,8 +66,8 @@ pub(super) fn decisions_of(storage: &RankStorage, record: &AttemptRecord) -> Dec
     Decisions::new(&storage.config.home(), &record.attempt, false)
 }
 
-pub(super) fn messages(storage: &RankStorage) -> LocalDecisions {
-    LocalDecisions::new(storage.config.home().join("_decisions/rescue"))
+pub(super) fn messages(config: &Config) -> LocalDecisions {
+    LocalDecisions::new(config.home().join("_decisions/rescue"))
 }
 
 /// For the leader: copies the checkpoint to resume from to disk, if the last attempt ran on several nodes
@@ -88,7 +89,7 @@ pub(super) fn lead(
     }
     for key in candidates(last, &decisions, target)? {
         let Some(saved) = attempts.find_or_rebuild(&key.attempt) else { continue };
-        let round = Round { storage, messages: messages(storage), id: Id::random()?, key };
+        let round = Round { storage, messages: messages(&storage.config), id: Id::random()?, key };
         let lost = round.lead(decision, &saved.savers, fallback >= Fallback::AnyStep);
         round.clear();
         let why = match lost {
@@ -340,7 +341,7 @@ impl Responder {
     /// than a rank otherwise waits for it.
     pub(super) fn respond(&mut self, storage: &RankStorage, decision: u32) -> Result<bool> {
         let (config, mut is_active) = (&storage.config, false);
-        let names = messages(storage).names("")?;
+        let names = messages(&storage.config).names("")?;
         for name in &names {
             let Some(round) = requested(storage, name, decision)? else { continue };
             let longest = config.attempt_wait.saturating_add(config.disk_wait);
@@ -370,7 +371,7 @@ impl Responder {
 /// The round of the message `name`, if that is a request of this rank's leader for this resume decision.
 fn requested<'a>(storage: &'a RankStorage, name: &str, decision: u32) -> Result<Option<Round<'a>>> {
     let Some(id) = name.strip_prefix(REQUEST).and_then(Id::parse) else { return Ok(None) };
-    let messages = messages(storage);
+    let messages = messages(&storage.config);
     let text = messages.get(name)?.unwrap_or_default();
     let fields = || {
         let mut words = text.split(' ');
