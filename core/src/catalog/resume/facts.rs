@@ -44,6 +44,8 @@ pub(crate) struct Facts {
     pub(super) silent: Vec<String>,
     /// The run has a bucket, and it answers.
     pub(super) has_bucket: bool,
+    /// See [`Starter::meets_in_bucket`].
+    pub(super) meets_in_bucket: bool,
     pub(super) has_node_disks: bool,
     /// For a start without connected agents: what its disk shows.
     pub(super) last_start: Option<LastStart>,
@@ -97,6 +99,7 @@ impl Facts {
             highest: attempts.newest().map_or(0, |last| last.attempt.number),
             silent: sources.silent.clone(),
             has_bucket: sources.bucket().is_some(),
+            meets_in_bucket: starter.is_some_and(Starter::meets_in_bucket),
             has_node_disks: starter
                 .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
             deleted_step: DeletedStep::find(sources, &attempts, target)?,

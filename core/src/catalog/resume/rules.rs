@@ -241,7 +241,7 @@ impl<'a> Decision<'a> {
             return refuse(Refusal::SilentTier { tier: tier.clone(), needs });
         }
         if fallback == Fallback::Automatic && !self.facts.has_bucket {
-            self.wait(Waited::Short, tier)?;
+            self.wait(if self.facts.meets_in_bucket { Waited::Long } else { Waited::Short }, tier)?;
         }
         self.plan.skipped.splice(0..0, self.facts.silent.clone());
         Ok(())

@@ -52,6 +52,8 @@ pub(crate) trait Starter {
     fn job(&self) -> &JobNames;
     /// Whether nodes keep steps on disks that other nodes cannot mount.
     fn has_node_disks(&self, attempts: &Attempts) -> bool;
+    /// Whether the run has a bucket, and only that would show a later start on other nodes.
+    fn meets_in_bucket(&self) -> bool;
     /// Whether this node's agent is down, and not turned off.
     fn misses_agent(&self) -> bool;
     /// If this node has seen the deletion of the run: its last attempt here.

@@ -195,6 +195,10 @@ impl Starter for Round<'_> {
             && mark.is_none_or(|mark| disk.open(&mark).is_err())
     }
 
+    fn meets_in_bucket(&self) -> bool {
+        self.storage.bucket.is_some() && !self.storage.disk.is_shared()
+    }
+
     fn misses_agent(&self) -> bool {
         self.storage.has_agent_now.get().is_some()
             && !filesystem(&self.storage.config.home()).is_ok_and(|found| found.is_network)
