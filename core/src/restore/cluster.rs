@@ -270,6 +270,13 @@ impl Reader {
             silent: Vec::new(),
             starter: None,
         };
+        // A reader prefers the bucket's records, which hide those of a start during an outage.
+        let mut on_nodes = sources.tiers.clone();
+        on_nodes.retain(|tier| tier.kind() != TierKind::Object);
+        let attempts = match sources.bucket().map(|bucket| (bucket, Attempts::load(&on_nodes))) {
+            Some((bucket, Ok(own))) if own.contradict(bucket)? => own,
+            _ => attempts,
+        };
         preview(&sources, attempts, Fallback::Automatic)
     }
 
