@@ -132,3 +132,18 @@ fn step_deleted_from_disk_but_still_in_the_bucket_is_resumed_with_a_warning() {
     delete(&places, &[3]);
     restart(config(), 3, "the bucket still has it. To go back, call restore(state, step=2,");
 }
+
+#[test]
+fn interrupted_deletion_on_disk_does_not_hide_the_step_in_the_bucket() {
+    let places = Places::new();
+    let url = format!("file://{}", places.destination().with_file_name("bucket").display());
+    let config = || Config { bucket: Some(Bucket::new(&url, 1).unwrap()), ..config(&places) };
+    let ckpt = restart(config(), 0, "");
+    train(&ckpt, &SMALL, [1]);
+    close(&ckpt);
+    let attempt = fs::read_dir(folder(&places, 1)).unwrap().next().unwrap().unwrap().path();
+    fs::write(attempt.join(tierkeep::format::paths::TOMBSTONE), "").unwrap();
+    let ckpt = restart(config(), 1, "");
+    train(&ckpt, &SMALL, [2]);
+    close(&ckpt);
+}

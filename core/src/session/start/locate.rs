@@ -19,7 +19,7 @@ use super::fetch::{KnownLocations, bring_here, fetch_shard};
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
-        survey::{has_manifest, mark_bad},
+        survey::{InBucket, has_manifest, mark_bad},
     },
     config::nearest_saver,
     error::{Error, Result},
@@ -155,8 +155,8 @@ pub(super) fn find_shard_in(
     among: &[&Arc<dyn Tier>],
 ) -> Result<ShardReader> {
     let mut found = Wanted(key, rank, Some(&record.run_id)).find(among.iter().copied().cloned())?;
-    let is_deleted =
-        found.deleted_in.iter().any(|kind| !storage.is_spread() || *kind == TierKind::Object);
+    let is_elsewhere = storage.is_spread() || record.parent_in_bucket == Some(InBucket::Sealed);
+    let is_deleted = found.deleted_in.iter().any(|kind| !is_elsewhere || *kind == TierKind::Object);
     match found.silent.take() {
         // The silent tier may have a good copy, so mark nothing as bad.
         Some(e) if is_deleted || found.good.is_empty() => return Err(e),
