@@ -1,6 +1,6 @@
 """A scheduler ends real jobs at random and starts them again on any nodes. Nobody intervenes.
 
-`TIERKEEP_REQUEUES` is their number. Each run has five, and `TIERKEEP_FIRST_RUN` skips to a run.
+`TIERKEEP_REQUEUES` is their number. A run has up to five, and `TIERKEEP_FIRST_RUN` skips to a run.
 """
 
 import contextlib
@@ -23,7 +23,6 @@ from servers import BUCKET
 
 REQUEUES = int(os.environ.get("TIERKEEP_REQUEUES") or 200)
 FIRST_RUN = int(os.environ.get("TIERKEEP_FIRST_RUN") or 0)
-REQUEUES_A_RUN = 5
 EVERY, DISK_EVERY, OBJECT_EVERY = 3, 6, 18
 
 
@@ -56,6 +55,7 @@ SETUPS = [Setup("shared-folder", replicas=1)] + [
     for place in PLACES
     if place != "own-disks"
 ]
+REQUEUES_A_RUN = min(5, max(1, REQUEUES // len(SETUPS)))
 
 
 @contextlib.contextmanager

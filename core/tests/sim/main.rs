@@ -39,14 +39,13 @@ static HEAP: os::heap::Counting = os::heap::Counting;
 #[test]
 fn job_resumes_from_an_acknowledged_step_under_random_faults() {
     seeds::check(12, usize::MAX, trial::run);
-    if ["TIERKEEP_SIM_SEED", "TIERKEEP_SIM_SEEDS"].map(seeds::number) == [None, None] {
-        seeds::replay(trial::REPLAYED, trial::run);
-    }
+    seeds::replay(trial::REPLAYED, trial::run);
 }
 
 #[test]
 fn requeued_job_follows_the_resume_policy() {
-    seeds::check(12, usize::MAX, requeue::run);
+    seeds::check(8, usize::MAX, requeue::run);
+    seeds::replay(&[98, 198, 348, 350, 389], requeue::run);
 }
 
 #[test]

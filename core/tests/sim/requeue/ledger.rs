@@ -60,11 +60,13 @@ pub struct Ledger {
     steps: Vec<Step>,
     /// The step that the last start has saved last, or resumed from.
     pub head: u64,
+    /// A start has begun at step 0, and could not know of the run.
+    pub has_two_runs: bool,
 }
 
 impl Ledger {
     pub fn new(setup: Setup) -> Self {
-        Self { setup, steps: Vec::new(), head: 0 }
+        Self { setup, steps: Vec::new(), head: 0, has_two_runs: false }
     }
 
     fn find(&self, number: u64) -> Option<&Step> {
@@ -114,6 +116,14 @@ impl Ledger {
 
     /// A start has resumed. It may reuse the memory of all earlier steps.
     pub fn resumed(&mut self, number: u64, reach: &Reach) {
+        let is_unknown = |step: &Step| {
+            let witnesses = if step.levels.is_empty() { &Nodes::new() } else { &step.holders };
+            witnesses.is_disjoint(&(&reach.nodes - &step.lost_disks))
+        };
+        self.has_two_runs |= number == 0
+            && self.head > 0
+            && !self.setup.has_shared_storage()
+            && self.steps.iter().all(is_unknown);
         self.head = number;
         for step in &mut self.steps {
             if step.number() != number || step.savers != reach.job {

@@ -103,6 +103,7 @@ fn has_same_cause(first: &str, other: &str) -> bool {
 pub fn check_refusal(error: &str, setup: &Setup, ledger: &Ledger, reach: &Reach) -> Outcome<()> {
     let is_bucket_down = setup.has_bucket && !reach.has_bucket;
     let violation = match ledger.floor(reach) {
+        _ if error.contains("histories") && ledger.has_two_runs => return Ok(()),
         _ if error.contains("histories") => "rule 2, branches stop the job",
         Some(_) if is_bucket_down => "rule 6, the bucket stops a resume from another tier",
         Some((_, level))
