@@ -304,7 +304,7 @@ fn places(
 /// Copies what other nodes know about the run's attempts to the tiers of this node.
 fn keep_records(round: &Round<'_>, attempts: &Attempts) -> Result<()> {
     let (all, own) = (round.sources().durable_first(), round.own());
-    if all.len() == own.len() {
+    if all.len() == round.sources().own.len() {
         return Ok(());
     }
     for record in attempts.records() {
