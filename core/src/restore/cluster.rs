@@ -341,8 +341,8 @@ impl Reader {
                 other => other,
             };
         }
-        let (mut passed_over, path) = (Vec::new(), self.home().address());
-        let tiers = answering(&self.tiers(), request, &mut passed_over)?;
+        let (mut reasons, path) = (Vec::new(), self.home().address());
+        let tiers = answering(&self.tiers(), request, &mut reasons)?;
         let (facts, verdict) = self.verdict(attempts.clone(), tiers)?;
         let is_wanted = |plan: &Plan| {
             request.step.is_none_or(|step| plan.parent().is_some_and(|it| it.step == step.0))
@@ -353,12 +353,12 @@ impl Reader {
                 Err(Error::NotFound { what: format!("run {path}, which was deleted,") })
             }
             Ok(Plan { found, skipped, .. }) => {
-                passed_over.extend(skipped);
+                reasons.extend(skipped);
                 let has_history = facts.has_history();
                 Ok(ResumePoint {
                     parent: found.parent,
                     savers: found.savers,
-                    passed_over,
+                    passed_over: reasons,
                     has_history,
                 })
             }

@@ -159,7 +159,7 @@ impl Facts {
             tiers.retain(|tier| tier.kind() != TierKind::Ram);
         }
         let cache = &mut self.restorable;
-        let ResumePoint { parent, savers, passed_over, has_history } = match target {
+        let ResumePoint { parent, savers, passed_over: broken, has_history } = match target {
             Target::Replace(step) => decide_before(&tiers, home, attempts, Step(step), cache)?,
             Target::Step(named) | Target::Rollback(named) => {
                 decide_once(&tiers, home, attempts, &named.request(), cache)?
@@ -167,14 +167,8 @@ impl Facts {
             _ => decide_once(&tiers, home, attempts, &Named::default().request(), cache)?,
         };
         let place = parent.map(|parent| sources.place_of(&parent.key())).unwrap_or_default();
-        let mut checked = Checked {
-            parent,
-            savers,
-            broken: passed_over,
-            has_history,
-            place,
-            ..Checked::default()
-        };
+        let mut checked =
+            Checked { parent, savers, broken, has_history, place, ..Checked::default() };
         if let Some(starter) = sources.starter {
             // Most starts without agents need no second listing.
             let is_plain =

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The checkpoint that a job would resume from.
-pub(super) struct Stored<'a> {
+pub(super) struct StoredRun<'a> {
     pub(super) path: &'a str,
     pub(super) parent: Option<Parent>,
     /// For messages: its nodes.
@@ -47,10 +47,10 @@ fn recent(attempts: &Attempts, parent: Option<Parent>) -> Vec<AttemptRef> {
 pub(super) fn check(
     own: &JobNames,
     attempts: &Attempts,
-    stored: &Stored<'_>,
+    stored: &StoredRun<'_>,
     is_fresh: bool,
 ) -> Result<(JobNames, Option<String>), Refusal> {
-    let Stored { path, parent, place, is_here } = *stored;
+    let StoredRun { path, parent, place, is_here } = *stored;
     let (recent, unchanged) = (recent(attempts, parent), (own.clone(), None));
     let Some(base) = recent.last() else { return Ok(unchanged) };
     let older = attempts.ancestors(base).map(|parent| parent.attempt);

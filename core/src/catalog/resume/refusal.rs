@@ -143,7 +143,8 @@ fn silent_tier(tier: &str, needs: Option<Fallback>) -> Error {
         )),
         Some(Fallback::AnyTier) => error(format!(
             "could not look for checkpoints in {tier}. Start the job again when it is back. \
-             TIERKEEP_ACCEPT_OLDER does not start at step 0 without that tier: restore(accept_older=True) does"
+             TIERKEEP_ACCEPT_OLDER does not start at step 0 without that tier: \
+             restore(accept_older=True) does"
         )),
         Some(_) => {
             error(format!("could not look for checkpoints in {tier}. It may hold a newer one"))

@@ -323,7 +323,7 @@ impl<'a> Decision<'a> {
         let has_joined = may_join && former.any(|node| nodes.training.contains(node));
         let check = |is_here| {
             let stored =
-                identity::Stored { path, parent: found.parent, place: &found.place, is_here };
+                identity::StoredRun { path, parent: found.parent, place: &found.place, is_here };
             identity::check(job, attempts, &stored, is_fresh)
         };
         match check(found.is_here || has_joined) {

@@ -85,7 +85,7 @@ impl World {
         [self.nodes[number as usize - 1], self.nodes[number as usize]]
     }
 
-    fn is_heard(&self, number: u32) -> bool {
+    fn is_reachable(&self, number: u32) -> bool {
         self.nodes_of(number) != [Node::Away; 2] && (number == 1 || self.resumed.is_some())
     }
 
@@ -102,7 +102,8 @@ impl World {
     }
 
     fn attempts(&self) -> Attempts {
-        let is_known = |number| self.bucket == Some(true) || (number..=2).any(|n| self.is_heard(n));
+        let is_known =
+            |number| self.bucket == Some(true) || (number..=2).any(|n| self.is_reachable(n));
         let second = self.resumed.map(|step| AttemptRecord {
             parent_in_bucket: self
                 .saved(Reached::Bucket)
@@ -132,13 +133,13 @@ impl World {
         let Facts { nodes, evidence, .. } = &mut facts;
         nodes.answering =
             (0..3).filter(|at| self.nodes[*at] != Node::Away).map(|at| at.to_string()).collect();
-        if let Some(last) = (1..=2).rfind(|number| self.is_heard(*number)) {
+        if let Some(last) = (1..=2).rfind(|number| self.is_reachable(*number)) {
             let roster = Roster::new(last, [last - 1, last].map(|at| at.to_string()).into(), 1);
             (nodes.missing, nodes.roster) = (roster.missing(&nodes.answering), Some(roster));
             evidence.has_roster_in_ram = self.nodes_of(last).contains(&Node::Up);
             evidence.has_records_on_disk = true;
         }
-        for saved in self.saved(Reached::Ram).filter(|it| self.is_heard(it.0)) {
+        for saved in self.saved(Reached::Ram).filter(|it| self.is_reachable(it.0)) {
             let (key, theirs) = (parent(saved).key(), self.nodes_of(saved.0));
             let (in_ram, sealed) =
                 (theirs.contains(&Node::Up), self.saved(Reached::Disk).any(|it| it == saved));
@@ -175,7 +176,7 @@ impl World {
 }
 
 #[test]
-fn every_small_history_resumes_as_the_policy_says() {
+fn every_small_history_follows_the_resume_rules() {
     let mut seen = [0; 4];
     for world in World::all() {
         let mut facts = world.facts();
@@ -195,7 +196,7 @@ fn every_small_history_resumes_as_the_policy_says() {
 
         let is_current = |it: &Saved| it.0 == 2 || world.resumed.is_none_or(|step| it.1 <= step);
         let lost = Vec::from_iter(
-            world.saved(Reached::Disk).filter(|it| world.is_heard(it.0) && Some(*it) > best),
+            world.saved(Reached::Disk).filter(|it| world.is_reachable(it.0) && Some(*it) > best),
         );
         let lacks_resumed = world.resumed > Some(best.map_or(0, |it| it.1));
         if let Some(plan) = &plans[1] {

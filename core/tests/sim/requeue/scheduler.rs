@@ -2,7 +2,7 @@
 
 use std::{fs, mem, time::Duration};
 
-use tierkeep::{checkpointer::Checkpointer, format::paths::CheckpointKey};
+use tierkeep::{agent::server::JobWork, checkpointer::Checkpointer, format::paths::CheckpointKey};
 
 use super::{
     Trial,
@@ -201,7 +201,8 @@ impl Trial {
         let finishing = Vec::from_iter(agents.iter().map(|agent| {
             agent.call(move |agent| {
                 agent.leave((!is_closed).then_some("the job's trainers have ended"));
-                while matches!(agent.job_work(true), it if it.is_copying || it.is_rescuing || it.holds_steps) {
+                let is_busy = |it: JobWork| it.is_copying || it.is_rescuing || it.holds_steps;
+                while is_busy(agent.job_work(true)) {
                     os::sleep(Duration::from_millis(100));
                 }
             })
