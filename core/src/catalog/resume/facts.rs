@@ -44,6 +44,8 @@ pub(crate) struct Facts {
     pub(super) silent: Vec<String>,
     /// The run has a bucket, and it answers.
     pub(super) has_bucket: bool,
+    /// See [`Starter::meets_in_bucket`].
+    pub(super) meets_in_bucket: bool,
     pub(super) has_node_disks: bool,
     /// For a start without connected agents: what its disk shows.
     pub(super) last_start: Option<LastStart>,
@@ -97,6 +99,7 @@ impl Facts {
             highest: attempts.newest().map_or(0, |last| last.attempt.number),
             silent: sources.silent.clone(),
             has_bucket: sources.bucket().is_some(),
+            meets_in_bucket: starter.is_some_and(Starter::meets_in_bucket),
             has_node_disks: starter
                 .map_or(!sources.home.is_shared(), |it| it.has_node_disks(&attempts)),
             deleted_step: DeletedStep::find(sources, &attempts, target)?,
@@ -156,7 +159,7 @@ impl Facts {
             tiers.retain(|tier| tier.kind() != TierKind::Ram);
         }
         let cache = &mut self.restorable;
-        let ResumePoint { parent, savers, passed_over, has_history } = match target {
+        let ResumePoint { parent, savers, passed_over: broken, has_history } = match target {
             Target::Replace(step) => decide_before(&tiers, home, attempts, Step(step), cache)?,
             Target::Step(named) | Target::Rollback(named) => {
                 decide_once(&tiers, home, attempts, &named.request(), cache)?
@@ -164,14 +167,8 @@ impl Facts {
             _ => decide_once(&tiers, home, attempts, &Named::default().request(), cache)?,
         };
         let place = parent.map(|parent| sources.place_of(&parent.key())).unwrap_or_default();
-        let mut checked = Checked {
-            parent,
-            savers,
-            broken: passed_over,
-            has_history,
-            place,
-            ..Checked::default()
-        };
+        let mut checked =
+            Checked { parent, savers, broken, has_history, place, ..Checked::default() };
         if let Some(starter) = sources.starter {
             // Most starts without agents need no second listing.
             let is_plain =

@@ -241,7 +241,7 @@ impl<'a> Decision<'a> {
             return refuse(Refusal::SilentTier { tier: tier.clone(), needs });
         }
         if fallback == Fallback::Automatic && !self.facts.has_bucket {
-            self.wait(Waited::Short, tier)?;
+            self.wait(if self.facts.meets_in_bucket { Waited::Long } else { Waited::Short }, tier)?;
         }
         self.plan.skipped.splice(0..0, self.facts.silent.clone());
         Ok(())
@@ -323,7 +323,7 @@ impl<'a> Decision<'a> {
         let has_joined = may_join && former.any(|node| nodes.training.contains(node));
         let check = |is_here| {
             let stored =
-                identity::Stored { path, parent: found.parent, place: &found.place, is_here };
+                identity::StoredRun { path, parent: found.parent, place: &found.place, is_here };
             identity::check(job, attempts, &stored, is_fresh)
         };
         match check(found.is_here || has_joined) {
