@@ -127,6 +127,20 @@ def test_finished_job_trains_again_only_with_a_higher_limit(run, tmp_path, caplo
     assert job(3, CheckpointCallback(run, every=100))[0] == job(3)[0] > expected[0]
 
 
+def test_interrupted_job_keeps_its_patience_with_the_trainers_defaults(run, tmp_path):
+    def job(keeper, *more):
+        early = EarlyStoppingCallback(3, 100)
+        trainer = make(
+            tmp_path / "out", 0, early, *more, restore_callback_states_from_checkpoint=False
+        )
+        trainer.train(resume_from_checkpoint=keeper and keeper.newest(trainer))
+        return trainer.state.global_step, fingerprint(trainer.model)
+
+    expected = job(None)
+    job(CheckpointCallback(run), StopAt(expected[0] - 1))
+    assert job(CheckpointCallback(run)) == expected
+
+
 def test_early_stop_is_recognized_in_the_trainers_own_checkpoint(run, tmp_path):
     (first := make(tmp_path / "out", 0, EarlyStoppingCallback(1, 100), **BEST)).train()
     early = EarlyStoppingCallback(1, 100)

@@ -14,8 +14,8 @@ beginning of the training, each rank restores everything large from RAM, straigh
 tensors. (A directory in Hugging Face's layout would need one more write and read of the state, and
 a gather if it is sharded.) The Trainer must not look for weights in this directory, so its method
 `_load_from_checkpoint` is replaced for this one path. If a later Trainer does not have it, the path
-causes an error, and the Trainer does not continue with wrong weights. (Callbacks with a state come
-back with `restore_callback_states_from_checkpoint=True`, as in any resume.)
+causes an error, and the Trainer does not continue with wrong weights. (Early stopping keeps its
+count. Other callbacks need `restore_callback_states_from_checkpoint=True`, as in any resume.)
 
 When a save is taken: at the beginning of the next step, not at the end of its own step. In between,
 the Trainer logs, evaluates, finds the best metric, and draws random numbers for this. A resumed run
@@ -197,6 +197,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         fields["log_history"] = rows_of(fields["log_history"])
         for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
             saved["args"] = callback.state()["args"]  # The script may have raised the patience.
+            vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
         path = os.path.join(self._folder.name, f"{PREFIX_CHECKPOINT_DIR}-{found.step}")
         os.mkdir(path)
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
