@@ -263,7 +263,7 @@ fn restore_into_the_same_run_writes_the_ram_checkpoint_to_disk() {
     let place = two_ranks();
     tierkeep::testing::folders::remove(place.run().join("00000000000000000030")).unwrap();
     let run = place.run();
-    place.on("restore", &["--to", run.to_str().unwrap()]).ok();
+    place.on("restore", &["--step", "30", "--to", run.to_str().unwrap()]).ok();
     place.wipe_ram();
     assert_eq!(place.on("ls", &["--json"]).ok().json()["resume"]["step"], 30);
     place.on("verify", &[]).ok();

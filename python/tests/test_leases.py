@@ -59,8 +59,8 @@ class Trainer(subprocess.Popen[str]):
 def start(run: Path) -> Iterator[Callable[..., Trainer]]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, ExitStack() as stack:
 
-        def start(node: str, wait: float = 0) -> Trainer:
-            env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": "off"}
+        def start(node: str, wait: float = 0, agent: str = "off") -> Trainer:
+            env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": agent}
             command, pipe = [sys.executable, "-uc", RANK, str(run), str(wait)], subprocess.PIPE
             trainer = Trainer(command, env=env, stdin=pipe, stdout=pipe, text=True)
             stack.callback(stack.enter_context(trainer).kill)
@@ -125,3 +125,16 @@ def test_other_ranks_get_the_error_of_a_leader_whose_rank_is_taken(run, start):
         )
         with ckpt, pytest.raises(tierkeep.FencedError, match=str(live)):
             ckpt.restore({"count": 0})
+
+
+@pytest.mark.long
+def test_job_with_its_own_agents_keeps_its_folder_until_its_trainer_ends(start):
+    live, second = start("a", agent="job"), start("b", agent="job")
+    assert live.ask("restore(), save(2, 'disk')") == "(0, 2)"
+    assert f"on host {socket.gethostname()}" in second.ask("restore()")
+    assert live.ask("save(4, 'disk')") == "4"
+    live.kill()
+    third = start("c", 10, agent="job")
+    assert third.ask("restore(), ckpt.close()") == "(4, None)"
+    second.ask("ckpt.close()")
+    assert start("a", 10, agent="job").ask("restore(), ckpt.close()") == "(4, None)"

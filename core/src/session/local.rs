@@ -104,6 +104,8 @@ pub(crate) struct LocalSession {
     live: Option<Ownership>,
     /// Held by the leader. The other ranks recognise its attempt record by this lock.
     start_lock: Mutex<Option<Ownership>>,
+    /// See [`home::lease_run`]. Released with `start_lock`.
+    run_lease: Mutex<Option<Ownership>>,
     running: Mutex<Option<Running>>,
     /// Number of resume decisions so far. Locked while one is being made.
     resume_decisions: Mutex<u32>,
@@ -211,6 +213,7 @@ impl LocalSession {
             storage,
             live,
             start_lock: Mutex::new(start_lock),
+            run_lease: Mutex::default(),
             running: Mutex::new(None),
             resume_decisions: Mutex::new(0),
             preparing: Mutex::new(None),
@@ -242,6 +245,12 @@ impl LocalSession {
         self.check_open(true)?;
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
+        if storage.has_job_agent && locked(&self.run_lease).is_none() {
+            let report =
+                |e: &_| failure::report(&storage.config, storage.peers.as_ref(), storage.start, e);
+            let lease = home::lease_run(&storage.config, &storage.clock).inspect_err(report)?;
+            *locked(&self.run_lease) = lease;
+        }
         let _starting = StartingGuard(storage);
         self.stop_watching_memory();
         let before = (self.fetched_bytes(), storage.pool.holds());

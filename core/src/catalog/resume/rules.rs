@@ -297,7 +297,7 @@ impl<'a> Decision<'a> {
         self.plan.takes_newest &= !is_accepted;
         self.plan.skipped.retain(|why| !why.split("; ").all(is_missing)); // The risk says it better.
         let outcome =
-            older.map_or("starts at step 0".into(), |older| format!("goes back to {older}"));
+            older.map_or("starts at step 0".into(), |older| format!("resumes from {older}"));
         Ok(format!("{} and {outcome}. Missing: {}", risk.at_stake(), risk.who))
     }
 

@@ -213,13 +213,16 @@ fn every_small_history_follows_the_resume_rules() {
             seen[2] += 1;
         }
 
+        let is_resumed_lost =
+            world.resumed.is_some_and(|step| step > 0 && !world.restorable().contains(&(1, step)));
         for are_of_job in [false, true] {
             facts.nodes.are_of_job = are_of_job;
             if let Verdict::Wait { .. } =
                 world.verdict(&mut facts, Fallback::Automatic, Waited::None)
             {
                 // No roster names the nodes of the step that the last start has resumed from.
-                let may_boot = !are_of_job && (world.nodes.contains(&Node::Away) || lacks_resumed);
+                let may_boot =
+                    !are_of_job && (world.nodes.contains(&Node::Away) || is_resumed_lost);
                 assert!(may_boot || world.bucket == Some(false), "nothing can come: {world:?}");
                 seen[3] += 1;
             }
