@@ -21,6 +21,9 @@ from lab_release import ROOT, extract
 #: Tests of the last release that fail on purpose, by the beginning of their name. A program whose
 #: result was right must keep working, so that is never a reason. Empty this at each release.
 DIFFERENCES = {
+    "test_allowing_older_steps_skips_missing_storage": (
+        "a start without its bucket resumes by default, instead of being refused"
+    ),
     "test_export_refuses_a_model_that_does_not_match_its_config[value_head": (
         "an added head is exported with a warning, instead of being refused"
     ),

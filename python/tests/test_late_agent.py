@@ -103,13 +103,13 @@ def test_a_full_or_read_only_disk_does_not_keep_the_agent_from_starting(
     assert re.search(r"^warning +disk +could not", node.run(*doctor, "--for-agent"), re.MULTILINE)
 
 
-def test_job_with_replicas_needs_its_agent_to_resume_by_default(nodes: Lab) -> None:
+def test_job_with_replicas_needs_its_agent_only_if_it_refuses_older_steps(nodes: Lab) -> None:
     node = nodes.nodes[0]
     nodes.start_agents()
     assert train(node, "disk").wait(60) == 0
     node.lose()
     node.reboot()
-    refused = train(node, "disk", wait_s=0.2)
+    refused = train(node, "disk", "TIERKEEP_ACCEPT_OLDER=0", wait_s=0.2)
     read_until(refused, "start the agents before the job")
     assert refused.wait(60) == 1
-    read_until(train(node, "disk", "TIERKEEP_AGENT=off"), "resumed from 1 embedded")
+    read_until(train(node, "disk", wait_s=0.2), "resumed from 1 embedded")

@@ -53,7 +53,7 @@ use crate::{
     restore::{origin::Origin, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
-        start::{ParentDurability, begin, failure},
+        start::{ParentDurability, begin, failure, lease_run},
     },
     tier::{
         Tier, TierKind,
@@ -104,7 +104,7 @@ pub(crate) struct LocalSession {
     live: Option<Ownership>,
     /// Held by the leader. The other ranks recognise its attempt record by this lock.
     start_lock: Mutex<Option<Ownership>>,
-    /// See [`home::lease_run`]. Released with `start_lock`.
+    /// See [`lease_run`]. Released with `start_lock`.
     run_lease: Mutex<Option<Ownership>>,
     running: Mutex<Option<Running>>,
     /// Number of resume decisions so far. Locked while one is being made.
@@ -245,11 +245,12 @@ impl LocalSession {
         self.check_open(true)?;
         let mut decisions = locked(&self.resume_decisions);
         let storage = &self.storage;
-        if storage.has_job_agent && locked(&self.run_lease).is_none() {
-            let report =
-                |e: &_| failure::report(&storage.config, storage.peers.as_ref(), storage.start, e);
-            let lease = home::lease_run(&storage.config, &storage.clock).inspect_err(report)?;
-            *locked(&self.run_lease) = lease;
+        if locked(&self.run_lease).is_none()
+            && let Some(lease) = lease_run(storage)?
+        {
+            let mut held = locked(&self.run_lease);
+            // The trainer may have ended during the wait.
+            *held = locked(&self.start_lock).is_some().then_some(lease);
         }
         let _starting = StartingGuard(storage);
         self.stop_watching_memory();

@@ -32,6 +32,7 @@ mod waiting;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+pub(crate) use self::other_job::lease_run;
 use self::{
     fetch::KnownLocations,
     follower::{LeaderPoll, join_elsewhere, leader_waits, leaders_error},

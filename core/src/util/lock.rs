@@ -290,10 +290,12 @@ impl Ownership {
             // Removed between the two calls: nobody else would use this file.
             return Ok(Err(Rival { pid: 0, lease: None }));
         }
-        let lease = if let LockMode::Leases(lease) = how { Some(lease) } else { None };
-        if let Some(lease) = lease {
-            lease.write(&file).at("write", path)?;
-        } else if how != LockMode::TakesOverEmpty {
+        // Some FUSE mounts cannot overwrite a file. A holder without a lease is never displaced.
+        let lease = match how {
+            LockMode::Leases(lease) if lease.write(&file).is_ok() => Some(lease),
+            _ => None,
+        };
+        if lease.is_none() && how != LockMode::TakesOverEmpty {
             let text = format!("{me}\n");
             // An agent finds its own pid here. Truncating frees a block, which waits for a busy disk.
             let mut old = [0; 16];

@@ -43,9 +43,7 @@ class Driver:
         #: Closes after an exception.
         self.abort = saver.abort
 
-    def find(
-        self, step: int | None = None, attempt: int | None = None, **how: bool
-    ) -> Found | None:
+    def find(self, step: int | None = None, attempt: int | None = None, **how: Any) -> Found | None:
         """Chooses a checkpoint with all ranks, and begins an attempt that resumes from it."""
         if self._restorer.resume_from is not None:
             raise InvalidError(

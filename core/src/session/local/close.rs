@@ -235,8 +235,9 @@ impl LocalSession {
     /// Releases the lock of this start of the job, so that no rank follows its attempt record any more.
     pub(crate) fn end_start(&self) {
         self.leading().has_ended.store(true, Ordering::Release);
+        let start_lock = locked(&self.start_lock).take();
         locked(&self.run_lease).take();
-        if locked(&self.start_lock).take().is_some_and(|lock| lock.is_current())
+        if start_lock.is_some_and(|lock| lock.is_current())
             && self.storage.ownership.check().is_ok()
         {
             // The lock file is useless now. If it stayed, the next start would have to remove it.

@@ -127,20 +127,6 @@ impl Home {
     }
 }
 
-/// For the leader of a job with its own agents, which cannot ask those of another job whether it is alive.
-/// The rank's lock does not show that, because an agent keeps it after its trainer has ended.
-pub(super) fn lease_run(config: &Config, clock: &SharedClock) -> Result<Option<Ownership>> {
-    if !config.leads() || config.is_bucket_only() {
-        return Ok(None);
-    }
-    let (path, what) = (config.home().join("_locks/job"), config.destination.display().to_string());
-    let lease = Lease::new(&path, &config.ram_root)?;
-    match Ownership::lease((&path, &lease), &what, config.lock_wait, &**clock, &|| Ok(())) {
-        Err(e) if is_broken(&e) => Ok(None),
-        other => other.map(Some),
-    }
-}
-
 /// Refuses a directory in which several ranks could not record their decisions.
 fn check_links(root: &Path) -> Result<()> {
     let probe = staging_path(root, "probe");

@@ -17,16 +17,27 @@ use std::{
     time::Duration,
 };
 
-use super::waiting::AGAIN;
+use super::{
+    failure,
+    waiting::{AGAIN, notify_ranks},
+};
 use crate::{
     catalog::attempt::{self, StartInfo},
     cluster::{
         Peers,
         inventory::{Inventory, LiveLeader},
+        notice::Notice,
     },
     error::{Error, Result},
     session::context::RankStorage,
-    util::clock::Deadline,
+    tier::fallback::is_broken,
+    util::{
+        clock::Deadline,
+        lock::{
+            Ownership, is_held,
+            lease::{Lease, NETWORK_LEASE},
+        },
+    },
 };
 
 /// How long a rank that has given up waits to learn the reason.
@@ -154,4 +165,29 @@ pub(super) fn check_leader(storage: &RankStorage, start: Option<&StartInfo>) -> 
         other.job.describe(),
         storage.job.describe(),
     )))
+}
+
+/// For the leader of a job with its own agents, which cannot ask those of another job whether it is alive.
+/// The rank's lock does not show that, because an agent keeps it after its trainer has ended.
+pub(crate) fn lease_run(storage: &RankStorage) -> Result<Option<Ownership>> {
+    let config = &storage.config;
+    if !storage.has_job_agent || !config.leads() || config.is_bucket_only() {
+        return Ok(None);
+    }
+    let (path, what) = (config.home().join("_locks/job"), config.destination.display().to_string());
+    if is_held(&path).unwrap_or(false) {
+        let text =
+            format!("{what} is locked by another job: waiting until it ends or its lease expires");
+        storage.event_log.warn("waiting", None, text);
+        notify_ranks(storage, Notice::Waiting { left: NETWORK_LEASE.max(config.lock_wait) });
+    }
+    let lease = Lease::new(&path, &config.ram_root)?;
+    match Ownership::lease((&path, &lease), &what, config.lock_wait, &*storage.clock, &|| Ok(())) {
+        Ok(lease) => Ok(Some(lease)),
+        Err(e) if is_broken(&e) => Ok(None),
+        Err(e) => {
+            failure::report(config, storage.peers.as_ref(), storage.start, &e);
+            Err(e)
+        }
+    }
 }

@@ -65,7 +65,7 @@ impl Setup {
     }
 
     pub fn has_leases(&self) -> bool {
-        self.agents == Agents::None && self.disks == Disks::Shared
+        self.agents != Agents::Installed && self.disks == Disks::Shared
     }
 
     /// Whether some tier survives the loss of all nodes.
