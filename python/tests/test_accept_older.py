@@ -14,19 +14,26 @@ import tierkeep
 
 @contextlib.contextmanager
 def outage(bucket: Path) -> Iterator[None]:
-    """A link to itself fails every request at once."""
-    aside = bucket.rename(bucket.with_name("aside"))
-    bucket.symlink_to(bucket)
+    """A link to itself fails every request at once. The path never goes missing, because a
+    background write would create it again.
+    """
+
+    def point_at(target: Path) -> None:
+        (link := bucket.with_name("next")).symlink_to(target)
+        link.replace(bucket)
+
+    store = bucket.readlink()
+    point_at(bucket)
     try:
         yield
     finally:
-        bucket.unlink()
-        aside.rename(bucket)
+        point_at(store)
 
 
 @pytest.fixture
 def bucket(tmp_path):
-    (tmp_path / "bucket").mkdir()
+    (tmp_path / "store").mkdir()
+    (tmp_path / "bucket").symlink_to(tmp_path / "store")
     return tmp_path / "bucket"
 
 

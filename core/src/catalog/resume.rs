@@ -71,6 +71,6 @@ pub(crate) fn preview(
     match settle(sources, attempts, Request { target: Target::Newest, fallback }, Waited::Long)? {
         (facts, Verdict::Start(plan)) => Ok((facts, Ok(plan))),
         (facts, Verdict::Refuse(why)) => Ok((facts, Err(why))),
-        _ => Err(Error::Bug("a reader was told to wait, or to change the run".into())),
+        _ => Err(Error::Bug("the rules asked a reader to wait or to change the run".into())),
     }
 }

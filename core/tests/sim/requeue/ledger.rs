@@ -34,7 +34,7 @@ pub struct Step {
     levels: Vec<Level>,
     lost_ram: Nodes,
     lost_disks: Nodes,
-    /// Its agents were told to store it and free their memory.
+    /// Its agents were asked to store it and free their memory.
     may_have_left_ram: bool,
 }
 
