@@ -15,13 +15,15 @@ from pathlib import Path
 import pytest
 
 import tierkeep
+from tierkeep._nodes.group import until
 
 RANK = """
 import logging, sys, numpy, tierkeep
 logging.basicConfig(stream=sys.stdout, format="log: %(message)s")
 state = {"w": numpy.zeros(100_000)}
 waits = {"lock_wait_s": float(sys.argv[2])}
-ckpt = tierkeep.Checkpointer(sys.argv[1], disk_every=2, timeouts_s=waits)
+every = {"object_every" if "://" in sys.argv[1] else "disk_every": 2}
+ckpt = tierkeep.Checkpointer(sys.argv[1], timeouts_s=waits, **every)
 def save(step, level):
     state["w"][:] = step
     ckpt.save(step, state).wait(level)
@@ -59,9 +61,10 @@ class Trainer(subprocess.Popen[str]):
 def start(run: Path) -> Iterator[Callable[..., Trainer]]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, ExitStack() as stack:
 
-        def start(node: str, wait: float = 0, agent: str = "off") -> Trainer:
+        def start(node: str, wait: float = 0, agent: str = "off", scheme: str = "") -> Trainer:
             env = os.environ | {"TIERKEEP_RAM_DIR": f"{memory}/{node}", "TIERKEEP_AGENT": agent}
-            command, pipe = [sys.executable, "-uc", RANK, str(run), str(wait)], subprocess.PIPE
+            command = [sys.executable, "-uc", RANK, f"{scheme}{run}", str(wait)]
+            pipe = subprocess.PIPE
             trainer = Trainer(command, env=env, stdin=pipe, stdout=pipe, text=True)
             stack.callback(stack.enter_context(trainer).kill)
             return trainer
@@ -113,6 +116,21 @@ def test_holder_that_may_still_write_is_not_displaced(
     assert f"owned by live process {old.pid}" in elsewhere.ask("restore()")
     old.send_signal(signal.SIGCONT)
     assert old.ask("save(2, 'disk')") == "2"
+
+
+def test_bucket_alone_protects_a_live_job_and_fences_a_frozen_one(run, start):
+    old, new = (start(node, scheme="file://") for node in "ab")
+    assert old.ask("restore(), save(2, 'object')") == "(0, 2)"
+    assert until(lambda: list(run.glob("attempts/*.live")), 60)
+    assert f"live job whose leader is on node {socket.gethostname()}" in new.ask("restore()")
+    assert old.ask("save(4, 'object')") == "4"
+    old.freeze()
+    assert new.ask("restore()") == "4"
+    old.send_signal(signal.SIGCONT)
+    assert old.ask("save(8, 'object')").startswith("fenced:")
+    assert new.ask("save(6, 'object'), ckpt.close()") == "(6, None)"
+    assert not list(run.glob("0*8"))
+    assert until(lambda: not list(run.glob("attempts/*.live")), 60)
 
 
 def test_other_ranks_get_the_error_of_a_leader_whose_rank_is_taken(run, start):

@@ -6,6 +6,7 @@
 
 pub mod attempt;
 pub mod availability;
+pub(crate) mod bucket_lease;
 pub mod commit;
 pub mod copies;
 pub(crate) mod disk_replicas;

@@ -424,6 +424,10 @@ impl BucketLane {
                 None => return Ok(false),
             },
         };
+        if outcome != StepOutcome::Whole && locked(&self.state).trouble.is_none() {
+            // The leader may have been fenced, and then it decides nothing more.
+            let _ = self.keep_records().and_then(|()| self.check_successor());
+        }
         self.end_upload(step, &outcome);
         Ok(true)
     }

@@ -39,8 +39,12 @@ use self::{
     run::{ResumeState, Running},
 };
 use crate::{
-    catalog::resume::Request,
-    catalog::{attempt::AttemptRecord, copies::ShardCopy},
+    catalog::{
+        attempt::AttemptRecord,
+        bucket_lease::BucketLease,
+        copies::ShardCopy,
+        resume::{Fallback, Request},
+    },
     cluster::{
         Peers,
         decisions::{Decisions, remote::RemoteDecisions},
@@ -106,6 +110,7 @@ pub(crate) struct LocalSession {
     start_lock: Mutex<Option<Ownership>>,
     /// See [`lease_run`]. Released with `start_lock`.
     run_lease: Mutex<Option<Ownership>>,
+    bucket_lease: Mutex<Option<BucketLease>>,
     running: Mutex<Option<Running>>,
     /// Number of resume decisions so far. Locked while one is being made.
     resume_decisions: Mutex<u32>,
@@ -214,6 +219,7 @@ impl LocalSession {
             live,
             start_lock: Mutex::new(start_lock),
             run_lease: Mutex::default(),
+            bucket_lease: Mutex::default(),
             running: Mutex::new(None),
             resume_decisions: Mutex::new(0),
             preparing: Mutex::new(None),
@@ -320,6 +326,10 @@ impl LocalSession {
             self.join_as_leader(kept)?;
         }
         self.announce(&record)?;
+        // Under the released rules, a job in another cluster may take over from a live one.
+        if request.fallback != Fallback::Never {
+            self.lease_bucket(&record)?;
+        }
         restorable.iter().for_each(|shard| self.note_source(shard, &before, &persister));
         let persister = Arc::downgrade(&persister);
         self.watch_memory(&record, persister.clone())?;

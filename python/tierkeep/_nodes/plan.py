@@ -65,7 +65,8 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
     apart = [node for node in nodes if node.home == "separate"]
     wants_replicas = first.wants_replicas and len(nodes) > 1
     if apart:
-        why = not_shared(first, f"{first.host} and {_hosts(apart)}")
+        others = [node for node in apart if node is not nodes[0]] or nodes[1:]
+        why = not_shared(first, f"{first.host} and {_hosts(others)}")
     elif wants_replicas:
         why = "the job wants replicas"
     elif "job" in kinds:

@@ -20,7 +20,7 @@ use crate::{
         retention::{self, merit},
         survey::look_for_seals,
     },
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     format::{
         manifest::replicated::differences_in_words,
         paths::{
@@ -44,18 +44,36 @@ impl BucketLane {
         if attempts.contradict(&*self.tier)? {
             let why = "another start has continued this run in the bucket, which did not answer when this \
                        job began: start the job again to resume from that one";
-            self.context.event_log.error("fenced", None, why);
-            self.context.lifecycle.fence(false);
-            let error = Error::Fenced { why: why.into() };
-            self.shards.fail_all(Some(&error));
-            self.fail_all(Some(&error));
-            return Err(error);
+            return Err(self.fence(why));
         }
         if self.context.config.leads() {
             attempt::keep_missing(&attempts, &here, &*self.tier)?;
         }
         locked(&self.state).has_records = true;
         Ok(())
+    }
+
+    /// Ends this rank's work if another job has taken over through the bucket.
+    pub(super) fn check_successor(&self) -> Result<()> {
+        let own = self.context.record.attempt;
+        let next = own.number + 1;
+        match attempt::read_file(&*self.tier, &attempt_file(next), next) {
+            Ok((newer, _)) if newer.attempt.id != own.id => Err(self.fence(&format!(
+                "a newer start of this run has begun (attempt {next}) on {}: {own} stops writing",
+                newer.host
+            ))),
+            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    fn fence(&self, why: &str) -> Error {
+        self.context.event_log.error("fenced", None, why);
+        self.context.lifecycle.fence(false);
+        let error = Error::Fenced { why: why.into() };
+        self.shards.fail_all(Some(&error));
+        self.fail_all(Some(&error));
+        error
     }
 
     /// Seals a checkpoint whose shards are all in the bucket.

@@ -106,6 +106,9 @@ impl BucketLane {
         if has_manifest(&*self.tier, key, rank)? {
             return Ok(());
         }
+        if self.context.config.leads() {
+            self.check_successor()?;
+        }
         let begun = self.context.clock.monotonic();
         let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
         let shard = match self.context.is_own(key) && rank.0 == self.context.config.rank {

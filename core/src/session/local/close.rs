@@ -227,16 +227,16 @@ impl LocalSession {
                 self.end_start(); // No other rank needs the lock.
             }
         }
+        locked(&self.bucket_lease).take();
         self.storage.event_log.close();
     }
-}
 
-impl LocalSession {
     /// Releases the lock of this start of the job, so that no rank follows its attempt record any more.
     pub(crate) fn end_start(&self) {
         self.leading().has_ended.store(true, Ordering::Release);
         let start_lock = locked(&self.start_lock).take();
         locked(&self.run_lease).take();
+        locked(&self.bucket_lease).take();
         if start_lock.is_some_and(|lock| lock.is_current())
             && self.storage.ownership.check().is_ok()
         {

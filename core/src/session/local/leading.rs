@@ -15,6 +15,7 @@ use super::LocalSession;
 use crate::{
     catalog::{
         attempt::{self, AttemptRecord, StoredRecords},
+        bucket_lease::BucketLease,
         nodes::Roster,
     },
     cluster::{
@@ -130,6 +131,17 @@ impl LocalSession {
         let announce = move || keep_announcing(&peers, &lead, &context, &leading, is_set_aside);
         let thread = std::thread::Builder::new().name("tierkeep-announce".into());
         thread.spawn(announce).map(drop).with_context(|| "start a thread".into())
+    }
+
+    /// If this rank is the leader: shows in the bucket that the job is alive, until its start ends.
+    pub(super) fn lease_bucket(&self, record: &AttemptRecord) -> Result<()> {
+        let mut held = locked(&self.bucket_lease);
+        if let Some(bucket) = &self.storage.bucket
+            && locked(&self.start_lock).is_some()
+        {
+            *held = Some(BucketLease::hold(bucket.clone(), record.attempt)?);
+        }
+        Ok(())
     }
 
     /// The attempt records that a rank on another node needs.

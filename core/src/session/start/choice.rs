@@ -8,7 +8,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{deleted::deleted_after, other_job::take_inventory, rescue, waiting::ResumeWait};
+use super::{
+    deleted::deleted_after,
+    other_job::{take_inventory, wait_for_bucket_lease},
+    rescue,
+    waiting::ResumeWait,
+};
 use crate::{
     catalog::{
         attempt::{AttemptRecord, Attempts},
@@ -76,6 +81,7 @@ pub(super) fn choose(
         };
         highest = facts.run().1.max(highest);
         match verdict {
+            Verdict::Start(_) if wait_for_bucket_lease(storage, &sources, &facts.attempts)? => {}
             Verdict::Start(plan) => return Ok(Ok(Choice { round, facts, plan, highest })),
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,
             Verdict::SetAside(conflict) if times_set_aside < SET_ASIDE_MAX => {

@@ -2,7 +2,7 @@
 //!
 //! The lock of a rank covers one host, and a run is its path on all nodes. So an agent reports in its
 //! inventory that it has a leader with a live trainer, and a new leader reads that from the answers that it
-//! needs anyway.
+//! needs anyway. Jobs without common agents rely on a lease, in their shared folder or in the bucket.
 //!
 //! # Invariants
 //!
@@ -22,7 +22,11 @@ use super::{
     waiting::{AGAIN, notify_ranks},
 };
 use crate::{
-    catalog::attempt::{self, StartInfo},
+    catalog::{
+        attempt::{self, Attempts, StartInfo},
+        bucket_lease,
+        resume::Sources,
+    },
     cluster::{
         Peers,
         inventory::{Inventory, LiveLeader},
@@ -30,13 +34,14 @@ use crate::{
     },
     error::{Error, Result},
     session::context::RankStorage,
-    tier::fallback::is_broken,
+    tier::{TierKind, fallback::is_broken},
     util::{
         clock::Deadline,
         lock::{
             Ownership, is_held,
             lease::{Lease, NETWORK_LEASE},
         },
+        sys::host,
     },
 };
 
@@ -77,13 +82,43 @@ pub(super) fn take_inventory(
                 // A trainer that is being evicted has a grace period for its last save.
                 let deadline = if peers.members().leaving.contains(node) { longest } else { usual };
                 if deadline.left(clock).is_none() {
-                    return Err(Error::Fenced { why: refusal(storage, node) });
+                    return Err(Error::Fenced { why: refusal(config.destination.display(), node) });
                 }
             }
         }
         clock.pause(AGAIN);
         storage.check_closed()?;
     }
+}
+
+/// For a leader that knows the last start only from the bucket: waits until that job has ended. True if it
+/// was still alive at first, so that it may have saved another step.
+///
+/// # Errors
+/// [`Error::Fenced`] if it stays alive.
+pub(super) fn wait_for_bucket_lease(
+    storage: &RankStorage,
+    sources: &Sources<'_>,
+    attempts: &Attempts,
+) -> Result<bool> {
+    let Some((bucket, last)) = sources.bucket().zip(attempts.newest()) else { return Ok(false) };
+    let mut near = sources.tiers.iter().filter(|tier| tier.kind() != TierKind::Object);
+    if (last.pid == std::process::id() && last.host == host())
+        || near.any(|tier| attempt::read(&[*tier], last.attempt.number).is_ok())
+    {
+        return Ok(false);
+    }
+    let (clock, config) = (&*storage.clock, &storage.config);
+    let deadline = Deadline::after(clock, config.lock_wait.min(config.attempt_wait / 2));
+    let mut was_alive = false;
+    while bucket_lease::is_alive(bucket, &last.attempt, clock)? {
+        if deadline.left(clock).is_none() {
+            return Err(Error::Fenced { why: refusal(bucket.address(), &last.host) });
+        }
+        storage.check_closed()?;
+        was_alive = true;
+    }
+    Ok(was_alive)
 }
 
 /// How long a leader takes to refuse its start, or to see the other job end.
@@ -137,14 +172,14 @@ pub(super) fn explain(storage: &RankStorage, error: Error) -> Error {
     if !found.live_leaders().iter().any(|(leader, _)| *leader == running) {
         return error;
     }
-    Error::Fenced { why: format!("{} ({})", refusal(storage, &led.node), error.chain()) }
+    let refusal = refusal(storage.config.destination.display(), &led.node);
+    Error::Fenced { why: format!("{refusal} ({})", error.chain()) }
 }
 
-fn refusal(storage: &RankStorage, node: &str) -> String {
+fn refusal(path: impl std::fmt::Display, node: &str) -> String {
     format!(
-        "{} is in use by a live job whose leader is on node {node}. A path names the same run on all \
-         nodes: give this job a path of its own, or stop the other job first",
-        storage.config.destination.display()
+        "{path} is in use by a live job whose leader is on node {node}. A path names the same run on all \
+         nodes: give this job a path of its own, or stop the other job first"
     )
 }
 

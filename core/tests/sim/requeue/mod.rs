@@ -306,9 +306,8 @@ impl Trial {
         }
         match self.dice.below(16) {
             0 | 1 if self.setup.has_bucket => self.train_with_bad_bucket(),
-            2 if self.setup.agents == Agents::Installed || self.setup.has_leases() => {
-                self.check_second_job_is_refused()
-            }
+            // A start in an outage is not in the bucket before its first upload.
+            2 if !self.in_outage.contains(&self.attempt()) => self.check_second_job_is_refused(),
             _ => Ok(()),
         }
     }
