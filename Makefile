@@ -1,7 +1,14 @@
 ## tierkeep: everything is done from here. Needed: Rust (rustup), Python 3.11 or newer, make, gcc.
 ##
+## Start with these:
 ##   make demo     train a small GPT, kill it four times and its agent once, compare every loss
 ##   make test     lints, docs, types, and the Rust and Python tests of one machine; needs no root
+##   make develop  build without optimisation and install into .venv, to run .venv/bin/pytest after an edit
+##   make check    only formatting, lints and types
+##   make docs-serve
+##                 serve the manual at http://127.0.0.1:8000; needs no Rust
+##
+## More tests:
 ##   make test-system
 ##                 namespaces, mounts, object stores, Slurm, a browser and Kubernetes; needs root, and
 ##                 installs packages with apt-get, npm and micromamba or conda (docs/testing.md lists them)
@@ -11,23 +18,7 @@
 ##   make test-oldest
 ##                 the Python tests on the oldest supported torch, transformers, JAX and others; needs no root.
 ##                 `make test-between` uses releases in between; quick-oldest and quick-between run a few tests
-##   make check    only formatting, lints and types
-##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
-##   make docs-serve
-##                 serve it at http://127.0.0.1:8000
-##   make develop  build without optimisation and install into .venv, to run .venv/bin/pytest after an edit
-##   make wheel    build the release wheel and install it into .venv
-##   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
-##   make test-packages
-##                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
-##                 `pip install` of the last commit; needs micromamba or conda
 ##   make test-arm the core's tests for arm64; on other machines under qemu, which needs root and micromamba or conda
-##   make images   build the images of the agent and of the example's trainers, with podman or docker
-##   make test-images
-##                 build both images with buildah, and train in one through the other; twenty minutes, as root
-##   make setup    make .venv and install what python/requirements-dev.txt names (once)
-##   make constraints
-##                 lock the newest versions of the Python packages in python/constraints*.txt
 ##   make lab      start a cluster of agents on this machine to play with, in network namespaces
 ##   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
 ##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
@@ -48,6 +39,23 @@
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
 ##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
 ##                 minutes; OBJECTS='timm/*' runs some of them
+##
+## Builds and releases:
+##   make docs     build the documentation site into build/site; takes seconds and needs no Rust
+##   make wheel    build the release wheel and install it into .venv
+##   make dist     build the source package and the wheels for glibc 2.28 into build/dist, and check them
+##   make test-packages
+##                 run the README's script from those wheels on Python 3.10, 3.13 and 3.14t, and after
+##                 `pip install` of the last commit; needs micromamba or conda
+##   make images   build the images of the agent and of the example's trainers, with podman or docker
+##   make test-images
+##                 build both images with buildah, and train in one through the other; twenty minutes, as root
+##   make setup    make .venv and install what python/requirements-dev.txt names (once)
+##   make constraints
+##                 lock the newest versions of the Python packages in python/constraints*.txt
+##   make clean    remove what was built (target, build); .venv stays: remove it by hand
+##
+## Benchmarks:
 ##   make bench    measure the first table of benches/RESULTS.md, into build/measured.md; minutes, wants a
 ##                 quiet machine
 ##   make bench-peers
@@ -66,7 +74,6 @@
 ##   make bench-compress
 ##                 the codec of chunks beside zstd and ZipNN, on a GPT that it trains first; some
 ##                 minutes; prints JSON
-##   make clean    remove what was built (target, build); .venv stays: remove it by hand
 ##
 ## Variables, as in `make demo SEED=7`:
 ##   PYTHON                 the interpreter that makes .venv; default: the first one found that is 3.11+
