@@ -102,6 +102,7 @@ nav:
       - Storage format: core/FORMAT.md
       - Kubernetes conformance: docs/conformance.md
       - Changelog: CHANGELOG.md
+      - Upgrading from 0.1: docs/upgrade.md
   - Development:
       - Architecture: ARCHITECTURE.md
       - Testing: docs/testing.md
