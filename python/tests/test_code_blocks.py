@@ -32,6 +32,9 @@ BLOCK = re.compile(
     re.M,
 )
 
+#: The README marks its fragment `py`, because tests run its first `python` block as a script.
+PYTHON = ("python", "py")
+
 #: Defines the names that the examples assume, and runs one as the body of a training loop.
 SCRIPT = """
 import fsspec
@@ -87,7 +90,7 @@ def test_every_code_block_names_its_test_or_is_marked_as_not_runnable() -> None:
 def test_short_python_examples_run(ram: Path, tmp_path: Path) -> None:
     script = ""
     for index, block in enumerate(EXAMPLES):
-        if block.language == "python":
+        if block.language in PYTHON:
             folder = tmp_path / str(index)
             code = textwrap.indent(redirect_paths(block.code, folder), " " * 8)
             script += MODEL + SCRIPT.format(folder=folder, code=code)
@@ -95,7 +98,7 @@ def test_short_python_examples_run(ram: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "block", [block for block in EXAMPLES if block.language != "python"], ids=lambda it: it.location
+    "block", [it for it in EXAMPLES if it.language not in PYTHON], ids=lambda it: it.location
 )
 def test_example_commands_succeed(block: Block, ram: Path, tmp_path: Path) -> None:
     runs = {1000: f"{tmp_path}/ckpt/gpt", 4200: f"file://{tmp_path}/models/team-a/gpt"}
