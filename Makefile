@@ -50,6 +50,10 @@
 ##   make images   build the images of the agent and of the example's trainers, with podman or docker
 ##   make test-images
 ##                 build both images with buildah, and train in one through the other; twenty minutes, as root
+##   make licenses update python/THIRD-PARTY-LICENSES.txt after a change of Cargo.lock
+##   make audit    check the crates' advisories and licences; needs micromamba or conda, and access to GitHub
+##   make lint-workflows
+##                 check .github/workflows with actionlint and shellcheck; needs micromamba or conda
 ##   make setup    make .venv and install what python/requirements-dev.txt names (once)
 ##   make constraints
 ##                 lock the newest versions of the Python packages in python/constraints*.txt
@@ -120,6 +124,7 @@ WHEEL := $(VENV)/.wheel-installed
 SERVERS := $(VENV)/.servers-installed
 STORES := $(VENV)/.conda-installed
 KUBE := $(VENV)/kube/.installed
+AUDIT := $(VENV)/audit
 HELM := $(BIN)/helm
 PROMETHEUS := $(BIN)/prometheus
 DOCS_VENV := build/docs-venv
@@ -175,7 +180,7 @@ python-tests = $(BIN)/pytest python/tests --tier $(1) $(2) --junitxml $(REPORTS)
 # Directories are listed too: their times tell that a file was removed.
 WHEEL_SOURCES := Cargo.toml $(wildcard Cargo.lock) rust-toolchain.toml \
 	$(wildcard proto/Cargo.toml core/Cargo.toml node-agent/Cargo.toml python/Cargo.toml) \
-	python/pyproject.toml \
+	python/pyproject.toml python/README.md python/THIRD-PARTY-LICENSES.txt \
 	$(shell find proto core/src node-agent/src python/src python/tierkeep python/_tierkeep_launcher \
 		-name __pycache__ -prune -o -name '*.so' -prune -o -print 2>/dev/null)
 
@@ -188,6 +193,7 @@ endif
 PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 
 .PHONY: help setup constraints wheel develop dist images test-images demo check lint build compile types docs docs-serve \
+	licenses audit lint-workflows \
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
@@ -319,6 +325,21 @@ images:
 
 test-images: wheel chart-tools
 	$(BIN)/python python/tests/images.py
+
+licenses: $(TOOLS)
+	@mkdir -p build
+	$(BIN)/python scripts/licenses.py >build/licenses.txt
+	mv build/licenses.txt python/THIRD-PARTY-LICENSES.txt
+
+$(AUDIT)/.installed: | $(TOOLS)
+	@$(call conda-create,audit,actionlint shellcheck cargo-deny=0.19)
+	@touch $@
+
+audit: $(AUDIT)/.installed
+	$(AUDIT)/bin/cargo-deny --locked check --config .config/deny.toml advisories licenses sources
+
+lint-workflows: $(AUDIT)/.installed
+	$(AUDIT)/bin/actionlint -shellcheck $(AUDIT)/bin/shellcheck .github/workflows/*.yml
 
 demo: wheel
 	$(BIN)/python examples/demo/demo.py $(if $(SEED),--seed $(SEED))

@@ -107,5 +107,6 @@ nav:
       - Architecture: ARCHITECTURE.md
       - Testing: docs/testing.md
       - Simulation: docs/simulation.md
+      - Releasing: docs/releasing.md
       - Benchmarks: benches/RESULTS.md
       - GPU benchmarks: benches/CUDA.md

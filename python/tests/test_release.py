@@ -1,7 +1,8 @@
-"""The version numbers of a release, and the workflows for GitHub."""
+"""The version numbers and the metadata of a release, and the workflows for GitHub."""
 
 from __future__ import annotations
 
+import importlib.metadata
 import re
 import subprocess
 import sys
@@ -14,7 +15,9 @@ from chart import ROOT
 
 WORKFLOWS = ROOT / ".github" / "workflows"
 TARGETS = {
-    "release.yml": {"dist", "images"},
+    "release.yml": {"dist", "images", "docs"},
+    "test.yml": {"test"},
+    "audit.yml": {"audit", "lint-workflows"},
     "fuzz.yml": {"fuzz", "sanitize"},
     "arm.yml": {"test-arm"},
 }
@@ -35,11 +38,39 @@ def test_release_workflow_is_valid_for_github_actions(name: str) -> None:
 @pytest.mark.parametrize("name", TARGETS)
 def test_release_workflow_calls_existing_make_targets(name: str) -> None:
     jobs = yaml.safe_load((WORKFLOWS / name).read_text())["jobs"]
-    steps = [step.get("run", "") for job in jobs.values() for step in job["steps"]]
+    steps = [step.get("run", "") for job in jobs.values() for step in job.get("steps", [])]
     called = set(re.findall(r"^make ([\w-]+)", "\n".join(steps), re.M))
     assert called == TARGETS[name]
     makefile = (ROOT / "Makefile").read_text()
     assert all(re.search(rf"^{target}:", makefile, re.M) for target in called)
+
+
+def test_nothing_is_published_before_every_check_has_passed() -> None:
+    jobs = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
+
+    def with_needs(name: str) -> set[str]:
+        needs = jobs[name].get("needs", [])
+        return {name}.union(*map(with_needs, [needs] if isinstance(needs, str) else needs))
+
+    publishers = {name for name in jobs if "write" in jobs[name].get("permissions", {}).values()}
+    assert publishers
+    for name in publishers:
+        assert with_needs(name) >= jobs.keys() - publishers, name
+        assert "github.event_name == 'push'" in [jobs[job].get("if") for job in with_needs(name)]
+
+
+def test_the_package_has_the_licences_of_the_locked_crates() -> None:
+    expected = subprocess.check_output([sys.executable, ROOT / "scripts" / "licenses.py"]).decode()
+    assert "Mozilla Public License" in expected and "For Zstandard software" in expected
+    package = importlib.metadata.distribution("tierkeep")
+    is_current = package.read_text("licenses/THIRD-PARTY-LICENSES.txt") == expected
+    assert is_current, "the licence texts are out of date: run `make licenses develop`"
+
+
+def test_the_description_for_pypi_has_no_relative_links() -> None:
+    description = importlib.metadata.metadata("tierkeep")["Description"]
+    assert "Checkpointer" in description
+    assert re.findall(r"\]\((?!https://).*?\)", description) == []
 
 
 def test_the_version_is_the_same_everywhere() -> None:
