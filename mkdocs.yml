@@ -102,9 +102,11 @@ nav:
       - Storage format: core/FORMAT.md
       - Kubernetes conformance: docs/conformance.md
       - Changelog: CHANGELOG.md
+      - Upgrading from 0.1: docs/upgrade.md
   - Development:
       - Architecture: ARCHITECTURE.md
       - Testing: docs/testing.md
       - Simulation: docs/simulation.md
+      - Releasing: docs/releasing.md
       - Benchmarks: benches/RESULTS.md
       - GPU benchmarks: benches/CUDA.md
