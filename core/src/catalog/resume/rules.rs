@@ -96,6 +96,7 @@ pub(super) fn decide(facts: &Facts, request: Request, waited: Waited) -> Stop {
         Decision::same_job,
         Decision::other_branch,
         Decision::step_zero,
+        Decision::unfinished_step,
     ];
     let plan = Plan { target: request.target, ..Plan::default() };
     let mut decision = Decision { facts, request, waited, plan, head: None };
@@ -382,6 +383,25 @@ impl<'a> Decision<'a> {
                  step 0. It was deleted, or it was only in the RAM of nodes that have lost power or are away"
             );
             plan.warnings.push(("no_checkpoint_left", None, text));
+        }
+        Ok(())
+    }
+
+    /// Without the RAM of the last start, only shards on some disks show how far it has got.
+    fn unfinished_step(&mut self) -> Result<(), Stop> {
+        let (Facts { attempts, evidence, job, has_node_disks, .. }, plan) =
+            (self.facts, &mut self.plan);
+        let is_lost = |key: &&CheckpointKey| {
+            attempts.newest().is_some_and(|last| key.attempt.is(&last.attempt))
+                && plan.found.parent.is_some_and(|parent| parent.step < key.step.0)
+        };
+        if job.is_some()
+            && *has_node_disks
+            && plan.takes_newest
+            && plan.skipped.is_empty()
+            && let Some(key) = evidence.begun_on_disks.iter().rfind(is_lost)
+        {
+            plan.skipped.push(format!("{key}, which did not reach the disks of all nodes"));
         }
         Ok(())
     }
