@@ -173,6 +173,8 @@ class Nodes:
         if self.may_refuse or self._requested_agent == "job" or (self._plan and self._plan.text):
             return False
         place = Place.look(self._path, {**self._given, "agent": "off"}, None)
+        if place.needs_bucket:
+            return False
         had_agents = place.folder_id or os.path.isdir(place.agent_dir)
         return not (had_agents or last_nodes.exists(place.path) or _is_staged(place))
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import tempfile
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +36,8 @@ class Place:
     node: str
     saves: bool
     is_writable: bool
+    #: The disk is read-only or failing, and the bucket can take its place.
+    needs_bucket: bool
     wants_replicas: bool
     agent: AgentKind
     #: The name of an agent that gossips and, on rank 0, those of all that it knows.
@@ -67,6 +71,9 @@ class Place:
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
             saves=settings["rank"] in settings["savers"],
             is_writable=os.access(nearest(Path(facts["home"])), os.W_OK),
+            needs_bucket="object" in settings
+            and not is_url(path)
+            and _is_broken(Path(facts["home"])),
             wants_replicas=bool(settings["replicas"]) or settings["redundancy"] != "copies",
             agent=kind,
             agent_names=names or [],
@@ -97,6 +104,16 @@ class Place:
 def nearest(path: Path) -> Path:
     """`path`, or the nearest folder above it that exists."""
     return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
+
+
+def _is_broken(home: Path) -> bool:
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            home.stat()
+        tempfile.TemporaryFile(dir=nearest(home)).close()
+    except OSError as error:
+        return error.errno in (errno.EIO, errno.EROFS)
+    return False
 
 
 def read(path: Path) -> str | None:

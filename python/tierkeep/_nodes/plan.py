@@ -72,6 +72,8 @@ def choose(nodes: list[Node], is_staged: bool) -> Plan:
         why = 'agent="job" asks for them'
     elif any(node.place.folder_id for node in nodes):
         why = "the run's last start had them"
+    elif broken := [node for node in nodes if node.place.needs_bucket]:
+        why = f"the disk of {_hosts(broken)} has failed"
     else:
         return Plan("as_given")
     if kinds <= {"none", "job"} and not had_installed:
