@@ -153,6 +153,12 @@ impl Save {
         self.core.is_due_for_object()
     }
 
+    /// True if the step was skipped because a tier or the agent did not answer.
+    #[getter]
+    fn is_skipped_by_outage(&self) -> bool {
+        self.core.is_skipped_by_outage()
+    }
+
     /// Waits until the state is copied. After this you may change it in place.
     #[pyo3(signature = (timeout_s = None))]
     fn staged(slf: Py<Self>, py: Python<'_>, timeout_s: Option<f64>) -> PyResult<Py<Self>> {

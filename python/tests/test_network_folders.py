@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -188,4 +189,21 @@ def test_training_continues_while_the_file_server_is_down(
     with outage(lab):
         train(range(4, 400))
     job.each("ckpt.save(1000, state, tags=['last']).wait('disk', 60) and None")
+    job.close()
+
+
+@pytest.mark.long
+def test_slots_in_files_are_skipped_in_an_outage_and_a_pin_logs_its_wait(lab: Lab) -> None:
+    mount(lab, "attr_timeout=0,entry_timeout=0")
+    lab.nodes[0].run("mount", "-o", "remount,size=4m", "/dev/shm")
+    job = Job([lab.nodes[0]] * 2, NUMBERS="1000000")
+    assert job.restore(lab.run) == 0
+    job.save(1, "disk")
+    with outage(lab):
+        assert all(job.each("ckpt.step(2, state).is_skipped_by_outage"))
+        job.send("ckpt.pin(1)")
+        time.sleep(3)
+    job.values()
+    assert all("training waits" in "".join(lines) for lines in job.each("logged"))
+    job.save(3, "disk")
     job.close()

@@ -126,6 +126,10 @@ class Save:
     def is_due_for_object(self) -> bool:
         """Whether this step is scheduled to go to the bucket."""
 
+    @property
+    def is_skipped_by_outage(self) -> bool:
+        """Whether this step was skipped because a tier or the agent did not answer."""
+
     def staged(self, timeout_s: float | None = None) -> Self:
         """Waits until the state is copied: after this you may change it in place.
 

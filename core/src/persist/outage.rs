@@ -12,12 +12,13 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use super::Persister;
+use super::{Persister, save::Save};
 use crate::{
     cluster::decisions::poll_interval,
     format::paths::ATTEMPTS,
     restore::probe::filesystem,
     util::{
+        events::add,
         file_server::{PATIENCE, Scope, call},
         notify::locked,
     },
@@ -46,6 +47,8 @@ pub(super) struct Probe {
     asking: Option<(String, Duration)>,
     /// Who was away last, and until when its lane may still be stuck.
     recovering: Option<(String, Duration)>,
+    /// How many saves the current outage has skipped.
+    skipped: u64,
 }
 
 impl Persister {
@@ -66,6 +69,29 @@ impl Persister {
         let mut away = silent.chain(probe.recovering.iter().filter(|(_, until)| now < *until));
         let away = away.find(|(who, _)| !(who == DISK && is_moving));
         self.context.file_server.outage().or(away.map(|(who, _)| format!("{who} does not answer")))
+    }
+
+    /// Skips `save`. Of the saves that an outage skips, only the first is a warning.
+    pub(crate) fn skip(&self, save: &Save, why: &str) {
+        let (log, step) = (&self.context.event_log, save.step());
+        let (text, mut probe) = (format!("step {step}: {why}"), locked(&self.probe));
+        add(&log.counters.saves_skipped, 1);
+        save.skip(why);
+        probe.skipped += u64::from(save.is_skipped_by_outage());
+        match save.is_skipped_by_outage() && probe.skipped > 1 {
+            true => log.info("skipped", Some(step), text),
+            false => log.warn("skipped", Some(step), text),
+        }
+    }
+
+    /// `step` was saved. Logs the end of an outage that has skipped saves.
+    pub(crate) fn end_skips(&self, step: u64) {
+        let skipped = std::mem::take(&mut locked(&self.probe).skipped);
+        if skipped > 0 {
+            let text =
+                format!("saves continue with step {step}, after an outage has skipped {skipped}");
+            self.context.event_log.warn("tier_back", Some(step), text);
+        }
     }
 
     /// Starts a probe for a save that has `waited` so long, if one is due.

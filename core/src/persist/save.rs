@@ -483,6 +483,13 @@ impl Save {
         self.fail(Level::Ram, &error);
     }
 
+    /// Whether the step was skipped because a tier or the agent is away, and not because one is slow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_skipped_by_outage(&self) -> bool {
+        self.lock().alone
+    }
+
     pub(crate) fn set_optional(&self, is_optional: bool) {
         self.lock().is_optional = is_optional;
     }

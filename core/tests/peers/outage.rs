@@ -12,6 +12,7 @@ use tierkeep::{
     persist::save::{Level, Save},
     testing::hooked::Hooked,
     tier::TierKind,
+    util::events::Severity,
 };
 
 use crate::{
@@ -149,6 +150,10 @@ fn saves_are_skipped_while_the_disk_hangs() {
         gate.slow.store(false, Ordering::SeqCst);
         sleep(2 * SECOND);
         wait(&scheduled_save(&ckpt, 10), Level::Disk);
+        let events = std::iter::from_fn(|| ckpt.event_log().next(SECOND).unwrap());
+        let logged =
+            events.filter(|it| it.severity != Severity::Info && it.text.contains("outage"));
+        assert_eq!(Vec::from_iter(logged.map(|it| it.kind)), ["skipped", "tier_back"]);
     }
 }
 

@@ -66,6 +66,7 @@ class _Finished:
     """The `Save` that the script gets. It has reached all tiers, also those that are turned off."""
 
     is_due_for_disk = is_due_for_object = True
+    is_skipped_by_outage = False
 
     def __init__(self, step: int, rank: int, real: Save | None) -> None:
         self.step, self._rank, self._real = step, rank, real

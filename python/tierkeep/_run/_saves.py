@@ -16,9 +16,6 @@ from tierkeep._notes import add_note
 from tierkeep._tierkeep import Save
 from tierkeep.errors import DeadlineError, TierkeepError, UnavailableError
 
-#: As in `core/src/persist/outage.rs`.
-_OUTAGE = "no RAM buffer is free during an outage"
-
 
 @dataclass(slots=True)
 class _Open:
@@ -51,8 +48,9 @@ class Saves:
 
     def is_expected(self, save: Save) -> bool:
         """False if `busy="skip"` has skipped the save. No script has asked for an outage."""
-        why = save.progress().skipped
-        return not why or (why.startswith(_OUTAGE) and not self._accepts_skips)
+        return not save.progress().skipped or (
+            save.is_skipped_by_outage and not self._accepts_skips
+        )
 
     def add(self, save: Save) -> None:
         with self._lock:

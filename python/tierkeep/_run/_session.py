@@ -49,6 +49,9 @@ _NO_ROOM = "the memory budget is too small"
 
 _ABORT_SECONDS = 5.0
 
+#: `close` logs its wait for the bucket after so long without progress.
+_QUIET_SECONDS = 15.0
+
 #: How long `close` waits without progress, unless it was given a timeout.
 IDLE_SECONDS = 1800.0
 
@@ -344,8 +347,18 @@ class Session:
             self.nodes.close(0, is_final=not failed)
             return True
         try:
-            while not (done := self.opened.close(left(), False, failed)) and left():
-                pass
+            is_logged = failed or "object" not in self.settings
+            while (
+                not (done := self.opened.close(min(left(), _QUIET_SECONDS), False, failed))
+                and left()
+            ):
+                if not is_logged and self.opened.idle_s() >= _QUIET_SECONDS:
+                    is_logged = True
+                    logger.warning(
+                        "close() waits up to %d s more for the last checkpoint of all ranks to "
+                        "reach %s. It returns as soon as that is done",
+                        *(left(), self.settings["object"]),
+                    )
         finally:
             # The wait was too long or was interrupted. Close anyway: what is in RAM is safe there.
             if not done:

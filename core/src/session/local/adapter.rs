@@ -24,6 +24,7 @@ use crate::{
             slots::SlotGuard,
         },
     },
+    util::file_server::call,
 };
 
 impl Session for Arc<LocalSession> {
@@ -65,7 +66,9 @@ impl Session for Arc<LocalSession> {
     }
 
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
-        self.set_pin(Step(step), pinned)
+        let _scope = self.running().map(|(_, persister)| persister.limit_calls(false));
+        let session = self.clone();
+        call(&self.storage.config.destination, move |_| session.set_pin(Step(step), pinned))
     }
 
     fn note(&self, key: &CheckpointKey, meta: &Meta) -> Result<()> {

@@ -20,13 +20,14 @@ use crate::{
     },
     ids::{Rank, Step},
     persist::{Persister, outage::OUTAGE, save::Save, shards::Shard, slot_wait::SlotWait},
+    restore::probe::filesystem,
     session::{CancelCheck, FilledSlot},
     tier::memory::{
         budget::await_room,
         slot::SlotPayload,
         slots::{Memory, SlotGuard},
     },
-    util::{clock::Deadline, events::add},
+    util::{clock::Deadline, events::add, file_server::call},
 };
 
 /// How often a waiting save checks whether it was cancelled.
@@ -68,6 +69,14 @@ impl LocalSession {
         let may_skip = skip_if_busy && persister.may_skip(save.step());
         save.set_optional(may_skip);
         let _scope = persister.limit_calls(may_skip);
+        let skip = |why: &str| {
+            persister.skip(save, why);
+            Ok(None)
+        };
+        if let Err(e) = self.check_slot_files() {
+            let away = persister.outage().filter(|_| may_skip).ok_or(e)?;
+            return skip(&format!("{OUTAGE}: {away}"));
+        }
         let may_go = |key: &CheckpointKey| persister.release(key);
         let acquire = || {
             while let Some(slot) =
@@ -94,10 +103,6 @@ impl LocalSession {
             storage.check_closed()?;
             acquire()
         })?;
-        let skip = |why: &str| {
-            self.skip(save, why);
-            Ok(None)
-        };
         let skips = filling.is_none() && may_skip && !storage.config.never_skips;
         let proposal = if skips { Saving::Skip } else { Saving::Save };
         if persister.saving(save.step(), proposal)? == Saving::Skip {
@@ -137,11 +142,16 @@ impl LocalSession {
         Ok(filling)
     }
 
-    fn skip(&self, save: &Save, why: &str) {
-        add(&self.storage.event_log.counters.saves_skipped, 1);
-        let text = format!("step {}: {why}", save.step());
-        self.storage.event_log.warn("skipped", Some(save.step()), text);
-        save.skip(why);
+    /// If the slots are files in the run's directory, asks its server first: nothing can interrupt a copy
+    /// into them. No client caches `statfs`.
+    fn check_slot_files(&self) -> Result<()> {
+        let (config, budget) = (&self.storage.config, self.storage.pool.budget());
+        if budget.overflow().is_some_and(|files| files.is_active())
+            || config.ram_root.starts_with(&config.destination)
+        {
+            call(&config.destination, |home| Ok(filesystem(home).is_ok()))?;
+        }
+        Ok(())
     }
 
     /// Publishes the filled slot in the ram tier: the payload gets its name first, then the manifest
@@ -176,7 +186,7 @@ impl LocalSession {
                 persister.decisions().record_digest(identity.step, identity.rank, &words)
         {
             let away = persister.outage().filter(|_| save.is_optional()).ok_or(e)?;
-            self.skip(&save, &format!("{OUTAGE}: {away}"));
+            persister.skip(&save, &format!("{OUTAGE}: {away}"));
             return Ok(());
         }
         persister.announce(Shard {
@@ -205,6 +215,7 @@ impl LocalSession {
         add(&self.storage.event_log.counters.saves, 1);
         add(&self.storage.event_log.counters.captured_bytes, payload.len);
         persister.confirm(identity.step);
+        persister.end_skips(identity.step);
         self.storage.pool.hold(filling, key);
         self.storage.pool.tidy();
         Ok(())
