@@ -19,7 +19,7 @@ SYSTEM_FILES = {
     "test_lab", "test_node", "test_node_removal", "test_node_notices", "test_object", "test_page",
     "test_page_states", "test_panels", "test_kube",
     "test_shared_folder", "test_slurm", "test_tenants", "test_job_agents", "test_setups",
-    "test_network_folders", "test_folder_nodes",
+    "test_network_folders", "test_folder_nodes", "test_failed_disk",
 }  # fmt: skip
 #: These run jobs under other trainers, whose imports alone take most of the time.
 SYSTEM_FILES |= {

@@ -57,6 +57,7 @@ use crate::{
     tier::{
         Tier,
         disk::DiskTier,
+        fallback::optional_disk,
         memory::{MemoryTier, map::Pin},
     },
     util::{
@@ -234,7 +235,10 @@ impl Checkpointer {
         let clock: SharedClock = Arc::new(SystemClock);
         let mut tiers: Vec<Arc<dyn Tier>> = vec![
             Arc::new(MemoryTier::reader(&config.ram_dir())),
-            Arc::new(DiskTier::reader(&config.home())),
+            match config.bucket.is_some() || config.agent.is_some() {
+                true => optional_disk(&config.home(), &config.ram_dir()),
+                false => Arc::new(DiskTier::reader(&config.home())),
+            },
         ];
         if let Some(bucket) = &config.bucket {
             tiers.push(bucket.open(&clock)?);

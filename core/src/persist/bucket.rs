@@ -20,6 +20,7 @@
 mod closed_ranks;
 mod collector;
 mod commit;
+mod lost_ranks;
 mod progress;
 mod queue;
 mod scrub;
@@ -33,6 +34,7 @@ use self::progress::{AGAIN_MAX, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn, closed},
+    peers::PeerLane,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -117,11 +119,12 @@ impl BucketLane {
     }
 
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
-    pub(super) fn run(&self) {
+    pub(super) fn run(&self, peers: Option<&PeerLane>) {
         let report = |text| self.context.event_log.warn("object_away", None, text);
         self.with_collector(|collect| {
             self.context.run(report, || {
                 collect();
+                peers.iter().for_each(|peers| self.rescue(peers));
                 Ok(match self.turn()? {
                     true => Turn::Moved,
                     false if locked(&self.state).now.is_some() => Turn::Waits,

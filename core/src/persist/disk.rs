@@ -19,6 +19,7 @@ mod protected;
 mod replica;
 mod rescued;
 mod retention;
+mod stand_in;
 
 use std::{
     collections::BTreeSet,
@@ -31,6 +32,7 @@ use super::{
     activity,
     bucket::BucketLane,
     context::PersistContext,
+    disk_replicas::stand_in::StandIn,
     peers::PeerLane,
     save::Level,
     shards::{RamShards, Shard},
@@ -51,11 +53,7 @@ use crate::{
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{
-        Payload,
-        fallback::{has_refused_records, is_broken},
-        payload::ObservedPayload,
-    },
+    tier::{Payload, fallback::has_refused_records, payload::ObservedPayload},
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
@@ -115,6 +113,8 @@ struct DiskState {
     trouble: Option<String>,
     /// The last one, for a step that has lost its slot by it.
     last_trouble: Option<String>,
+    /// See [`DiskLane::refusal`].
+    refusal: Option<String>,
     protected: protected::ProtectedCopy,
 }
 
@@ -125,6 +125,7 @@ pub(super) struct DiskLane {
     peers: Option<Arc<PeerLane>>,
     bucket: Option<Arc<BucketLane>>,
     replica: Option<DiskReplica>,
+    stand_in: Mutex<Option<StandIn>>,
     state: Mutex<DiskState>,
     /// Used if other tiers take the place of the disk. Otherwise each failed step is an error.
     failures: Failures,
@@ -139,7 +140,8 @@ impl DiskLane {
         parent_waits: bool,
     ) -> Self {
         let state = Mutex::new(DiskState { parent_waits, ..DiskState::default() });
-        Self { context, shards, peers, bucket, replica: None, state, failures: Failures::default() }
+        let (replica, stand_in, failures) = Default::default();
+        Self { context, shards, peers, bucket, replica, stand_in, state, failures }
     }
 
     /// Continues with the step that the ranks are copying, after this rank's owner died.
@@ -266,11 +268,7 @@ impl DiskLane {
             return Ok(());
         }
         // Look at the names first: this check runs often, and there is almost never a newer start.
-        let names = match disk.list(ATTEMPTS) {
-            // An agent stores each record in RAM too.
-            Err(e) if self.peers.is_some() && is_broken(&e) => self.context.ram.list(ATTEMPTS)?,
-            other => other?,
-        };
+        let names = disk.list(ATTEMPTS)?;
         let numbers = names.iter().filter_map(|e| parse_attempt_file(&e.name));
         if numbers.max().is_none_or(|number| number <= own.number) {
             return Ok(());
@@ -310,7 +308,7 @@ impl DiskLane {
             }
             now.step
         };
-        match self.write_all(step) {
+        match self.write_to_any_disk(step) {
             Ok(()) => {
                 let has_non_finite = self.has_non_finite(step);
                 if let Some(now) = locked(&self.state).now.as_mut().filter(|now| now.step == step) {
@@ -332,17 +330,6 @@ impl DiskLane {
             }
         }
         Ok(true)
-    }
-
-    fn leave_in_ram(&self, step: u64, why: &str) {
-        locked(&self.state).now.take_if(|now| now.step == step);
-        let text = format!("step {step} is in RAM only: {why}");
-        self.context.event_log.warn("in_ram_only", Some(step), text);
-        if let Some(shard) = self.shards.get(step) {
-            let why = why.to_owned();
-            shard.save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
-        }
-        self.context.notifier.notify();
     }
 
     /// Writes the shards of `step` that this rank is in charge of.
@@ -427,12 +414,16 @@ impl DiskLane {
             self.fail(step, &why);
             return Ok(true);
         }
-        if !done || self.replica.as_ref().is_some_and(|other| other.is_pending(step, &deadline)) {
+        let replica = self.replica.as_ref().filter(|_| self.refusal().is_none());
+        if !done || replica.is_some_and(|other| other.is_pending(step, &deadline)) {
             return Ok(false);
         }
         let key = self.context.key_of(step);
         if decisions.is_spread() {
             return self.watch_spread(step, &key, &deadline);
+        }
+        if self.refusal().is_some() {
+            return self.seal_by_mark(step, &key); // This is the only rank.
         }
         if self.waits_for_leader(step, &deadline)? {
             return Ok(false);
@@ -499,19 +490,17 @@ impl DiskLane {
         if self.waits_for_replicas(step) {
             return Ok(false);
         }
+        self.seal_by_mark(step, key)
+    }
+
+    /// For the leader, if its disk does not have all shards.
+    fn seal_by_mark(&self, step: u64, key: &CheckpointKey) -> Result<bool> {
         self.check_fence()?;
         if !self.context.lifecycle.is_fenced() {
             self.record_complete(key)?;
-            decisions.seal(step)?;
+            self.context.decisions.seal(step)?;
             self.was_sealed(step, key)?;
         }
-        Ok(true)
-    }
-
-    /// Records for all ranks that the copy of `step` failed, and fails it here.
-    fn give_up(&self, step: u64, why: &str) -> Result<bool> {
-        self.context.decisions.give_up(step, why)?;
-        self.fail(step, why);
         Ok(true)
     }
 
@@ -544,7 +533,12 @@ impl DiskLane {
         } else if config.leads() {
             let _ = decisions.seal(step); // Without it, other nodes find the seal later.
         }
-        self.note_seal(key);
+        if self.refusal().is_none() {
+            self.note_seal(key);
+            self.failures.end(&self.context.event_log, step, "on disk");
+        } else if let Some(bucket) = &self.bucket {
+            bucket.offer_without_disk(step, true);
+        }
         let (before, removed, newest) = {
             let mut shards = self.shards.lock();
             if let Some(save) = shards.take_for_disk(step) {
@@ -569,7 +563,6 @@ impl DiskLane {
         removed.values().for_each(|shard| self.shards.report_removed(shard, newest));
         add(&self.context.event_log.counters.disk_sealed, 1);
         tracing::info!("{key} is committed on disk");
-        self.failures.end(&self.context.event_log, step, "on disk");
         self.context.notifier.notify();
         // Other ranks' memory may have the only copy of the checkpoint that this start resumed from.
         let replaces_parent = self.context.is_parent(step) || !self.context.is_earlier(step);

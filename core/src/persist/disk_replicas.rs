@@ -14,6 +14,7 @@
 //! | `new_steps` | gets the replicas of a step before it is sealed |
 //! | `repair` | compares with the peers from time to time, and replaces lost copies |
 //! | `rescue` | writes a step to disk that a lost node has left only in RAM |
+//! | `stand_in` | has another disk store the shards that this one refuses |
 //! | `run_list` | finds the runs again after a reboot |
 //!
 //! # Invariants
@@ -31,12 +32,13 @@ pub(super) mod new_steps;
 mod repair;
 mod rescue;
 mod run_list;
+pub(super) mod stand_in;
 
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -82,6 +84,7 @@ impl DiskReplicas {
             holder: Holder::default(),
             new_steps: NewSteps::default(),
             repair: Repair::default(),
+            in_memory: Mutex::default(),
             is_ending: self.is_ending.clone(),
             is_removed: AtomicBool::new(false),
         };
@@ -149,6 +152,8 @@ pub(crate) struct RunReplicas {
     holder: Holder,
     new_steps: NewSteps,
     repair: Repair,
+    /// See [`stand_in`]. The newest is last.
+    in_memory: Mutex<Vec<Weak<message::Summary>>>,
     is_ending: Arc<AtomicBool>,
     is_removed: AtomicBool,
 }

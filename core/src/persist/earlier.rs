@@ -5,7 +5,7 @@
 //! their shards (`in_charge`) and where those are (`sources`), but not when they are copied (the lanes).
 
 mod backlog;
-mod in_charge;
+pub(super) mod in_charge;
 pub(crate) mod progress;
 mod sources;
 

@@ -307,7 +307,7 @@ impl Persister {
 
     /// The loop of the thread that uploads to the bucket.
     pub(crate) fn run_to_bucket(&self) {
-        self.bucket.iter().for_each(|bucket| bucket.run());
+        self.bucket.iter().for_each(|bucket| bucket.run(self.peers.as_deref()));
     }
 
     /// The loop of the thread that checks the shards in the bucket.

@@ -13,7 +13,7 @@ use crate::{
         Lane,
         plans::{Depth, Plan},
     },
-    error::Result,
+    error::{Context, Result},
 };
 
 impl Persister {
@@ -34,11 +34,21 @@ impl Persister {
     /// Sends `step`, the newest one, to the tiers that its plan has left out. Every rank does so before it
     /// closes, so none has gone when the leader chooses the step.
     pub(crate) fn promote(&self, step: u64) -> Result<()> {
-        let has_lost_node = self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some());
-        if has_lost_node && self.disk.is_sealed(&self.context.key_of(step))? {
-            return Ok(()); // An upload needs all ranks.
+        let peers = self.peers.as_ref().filter(|peers| peers.replicas() == 0);
+        if peers.is_some_and(|peers| peers.lost_node().is_some())
+            && self.disk.is_sealed(&self.context.key_of(step))?
+        {
+            return Ok(()); // No node could upload the lost one's shards.
         }
-        self.context.decisions.record_mark(step, Reason::Promoted.word())?;
+        let context = self.context.clone();
+        let record = move || context.decisions.record_mark(step, Reason::Promoted.word());
+        if self.decisions().is_spread() && !self.decisions().leader_answers() {
+            // Its node may be lost, and the other nodes then store the step without it.
+            let thread = std::thread::Builder::new().name("tierkeep-decide".into());
+            thread.spawn(record).with_context(|| "start a thread".into())?;
+        } else {
+            record()?;
+        }
         self.context.kept.add(step, Reason::Promoted);
         self.offer_promoted(step);
         Ok(())

@@ -13,7 +13,7 @@ use crate::{
 impl Persister {
     /// True while some save can still reach a tier: it is being copied, or may be chosen for a copy.
     pub(crate) fn is_busy(&self) -> bool {
-        if self.is_fenced() {
+        if self.is_fenced() || self.is_stored_without_lost_node() {
             return false;
         }
         let peers = self.peers.as_ref().filter(|peers| !peers.lacks_nodes());
@@ -31,6 +31,18 @@ impl Persister {
             || !self.context.backlog_for_disk().is_empty()
             || self.is_sending()
             || peers.is_some_and(|peers| peers.is_busy())
+    }
+
+    /// Whether the other nodes have stored this rank's last step in all its tiers. The lanes then wait only
+    /// for the lost node.
+    fn is_stored_without_lost_node(&self) -> bool {
+        let Some(step) = self.shards.lock().shards.keys().next_back().copied() else {
+            return false;
+        };
+        let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.rescued()) == Some(step);
+        let is_due = || self.bucket.as_ref().is_some_and(|bucket| bucket.is_due(step));
+        (in_bucket || (self.disk.rescued() == Some(step) && !is_due()))
+            && self.peers.as_ref().is_some_and(|peers| peers.lost_node().is_some())
     }
 
     /// This rank's shards will have `bytes`. A warning follows if their replicas do not fit.
@@ -147,7 +159,7 @@ impl Persister {
 
     /// Why the disk tier does not answer, if it does not.
     pub(crate) fn trouble(&self) -> Option<String> {
-        self.disk.trouble()
+        self.disk.trouble().or_else(|| self.disk.refusal())
     }
 
     /// True while something is uploaded or about to be, or while old checkpoints are deleted in the bucket.

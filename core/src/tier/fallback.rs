@@ -10,12 +10,15 @@
 //!   has the records of all its checkpoints.
 //! - A name is given once, in both places together.
 //! - A disk that cannot be read from the start seems empty until it recovers, like one that is not mounted.
-//!   Any later read error stays an error.
+//!   Any later read error stays an error, except for attempt records, which the RAM tier has too.
 
 use std::{
     io,
     path::Path,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use super::{
@@ -38,6 +41,8 @@ pub(crate) const FALLBACK: &str = "_fallback";
 pub(crate) struct FallbackTier<T> {
     disk: T,
     ram: MemoryTier,
+    /// The RAM tier itself.
+    records: MemoryTier,
     was_read: AtomicBool,
 }
 
@@ -57,6 +62,14 @@ pub(crate) fn read_error(home: &Path) -> Option<Error> {
     disk.list(ATTEMPTS).and_then(|all| all.first().map_or(Ok(()), read)).err().filter(is_broken)
 }
 
+/// For a reader that has other tiers: the disk at `home`, which seems empty if it has failed.
+pub(crate) fn optional_disk(home: &Path, ram_dir: &Path) -> Arc<dyn Tier> {
+    match read_error(home) {
+        Some(_) => Arc::new(FallbackTier::new(DiskTier::reader(home), ram_dir)),
+        None => Arc::new(DiskTier::reader(home)),
+    }
+}
+
 /// Whether attempt records may be waiting in the run's RAM directory, because the disk has refused them.
 pub(crate) fn has_refused_records(ram_dir: &Path) -> bool {
     !MemoryTier::reader(&ram_dir.join(FALLBACK)).list(ATTEMPTS).is_ok_and(|all| all.is_empty())
@@ -70,7 +83,8 @@ fn may_fall_back(name: &str) -> bool {
 impl<T: Tier> FallbackTier<T> {
     /// Wraps `disk`. `ram_dir` is the run's directory in the RAM tier.
     pub(crate) fn new(disk: T, ram_dir: &Path) -> Self {
-        Self { disk, ram: MemoryTier::reader(&ram_dir.join(FALLBACK)), was_read: false.into() }
+        let [ram, records] = [&ram_dir.join(FALLBACK), ram_dir].map(MemoryTier::reader);
+        Self { disk, ram, records, was_read: false.into() }
     }
 
     fn is_unreadable(&self) -> bool {
@@ -150,14 +164,22 @@ impl<T: Tier> Tier for FallbackTier<T> {
             _ if self.is_unreadable() => {
                 Err(Error::NotFound { what: format!("{name} on a disk that has failed") })
             }
-            _ => self.disk.open(name),
+            _ => match self.disk.open(name) {
+                Err(e) if is_broken(&e) && name.starts_with(ATTEMPTS) => {
+                    self.records.open(name).map_err(|_| e)
+                }
+                other => other,
+            },
         }
     }
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let mut entries = if may_fall_back(dir) { self.ram.list(dir)? } else { Vec::new() };
         if !self.is_unreadable() {
-            entries.extend(self.disk.list(dir)?);
+            entries.extend(match self.disk.list(dir) {
+                Err(e) if is_broken(&e) && dir == ATTEMPTS => self.records.list(dir)?,
+                other => other?,
+            });
         }
         entries.sort();
         entries.dedup();

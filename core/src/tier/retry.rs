@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::{
-    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind,
+    CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, fallback::is_broken,
     payload::ObservedPayload,
 };
 use crate::{
@@ -30,7 +30,12 @@ use crate::{
 pub struct RetryTier<T> {
     inner: T,
     clock: SharedClock,
+    /// No retries before this time, because they have not helped with an I/O error.
+    broken_until: Mutex<Duration>,
 }
+
+/// Otherwise each call to a failed disk would delay the lane that saves wait for.
+const BROKEN_FOR: Duration = Duration::from_secs(10);
 
 /// Pauses between four tries, 0.35 s in total. That is enough for a short fault of a network file system.
 /// Longer faults are left to `persist`, whose deadlines are minutes long.
@@ -39,10 +44,13 @@ const PAUSES_MS: [u64; 3] = [10, 60, 280];
 impl<T: Tier> RetryTier<T> {
     /// Wraps `inner`.
     pub fn new(inner: T, clock: SharedClock) -> Self {
-        Self { inner, clock }
+        Self { inner, clock, broken_until: Mutex::default() }
     }
 
     fn again<R>(&self, operation: impl Fn() -> Result<R>) -> Result<R> {
+        if self.clock.monotonic() < *locked(&self.broken_until) {
+            return operation();
+        }
         for pause in PAUSES_MS {
             match operation() {
                 Err(e) if is_transient(&e) => {
@@ -52,7 +60,11 @@ impl<T: Tier> RetryTier<T> {
                 other => return other,
             }
         }
-        operation()
+        operation().inspect_err(|e| {
+            if is_broken(e) {
+                *locked(&self.broken_until) = self.clock.monotonic() + BROKEN_FOR;
+            }
+        })
     }
 }
 

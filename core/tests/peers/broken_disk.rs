@@ -6,7 +6,7 @@ use tierkeep::{StartOptions, checkpointer::Checkpointer, ids::Step, persist::sav
 use tierkeep_test_os::disk::{self, Health};
 
 use crate::{
-    common::{self, Model, SIZES, time::simulated_time},
+    common::{self, SIZES, time::simulated_time},
     peers::{
         late_nodes::{ALL, accept_older, begin, cut_power, disconnect, leader},
         world::{Job, World},
@@ -42,11 +42,7 @@ fn saves_reach_other_nodes_while_the_disk_of_rank_0_is_read_only() {
     job.train(2..=4, Level::Peer);
     world.restart("a", |_| ());
     job.train(5..=6, Level::Peer);
-    job.each(|ckpt| {
-        let save = Model::at(ckpt.config().rank, &SIZES, 7).save(ckpt, 7).unwrap();
-        let error = save.poll(Level::Disk, false, Duration::from_secs(20)).unwrap_err().chain();
-        assert!(error.contains("Read-only file system"), "{error}");
-    });
+    job.train([7], Level::Disk);
     disk::set_health(broken, Health::Good);
     job.train([8], Level::Disk);
 }
@@ -229,4 +225,62 @@ fn job_restarts_beside_a_disk_that_cannot_be_read() {
         disk::set_health(broken, Health::Good);
         job.train([4], Level::Disk);
     }
+}
+
+#[test]
+fn steps_stay_durable_on_other_disks_and_follow_retention() {
+    let Some(_time) = simulated_time() else { return };
+    for case @ (ranks, node, health) in
+        [(2, "a", Health::Failed), (2, "b", Health::Full), (1, "a", Health::Failed)]
+    {
+        println!("{case:?}");
+        let (world, nodes) = (World::new(&ALL), &NODES[..ranks]);
+        let job = start(&world, nodes);
+        assert_eq!(job.resume(), 0);
+        job.train([1], Level::Disk);
+        break_disk(&world, node, health);
+        job.train(2..=5, Level::Disk);
+        std::thread::sleep(Duration::from_secs(20));
+        job.each(common::close);
+        let others = Vec::from_iter(ALL.into_iter().filter(|other| *other != node));
+        let copies = |step: u64| {
+            let files = others.iter().flat_map(|it| common::files(world.machine(it).disk.path()));
+            let payloads =
+                files.filter(|file| file.extension().is_some_and(|e| e == "safetensors"));
+            payloads.filter(|file| file.to_string_lossy().contains(&format!("{step:020}/"))).count()
+        };
+        assert_eq!(copies(2), 0);
+        assert!(copies(5) >= 2 * ranks, "{}", copies(5));
+        drop(job);
+        cut_power(&world);
+        world.lose(node);
+        assert_eq!(resume_unattended(&start(&world, &others[..ranks])), 5);
+    }
+}
+
+fn resume_unattended(job: &Job) -> u64 {
+    job.each(|ckpt| {
+        let found = ckpt.begin_with(&Default::default(), Default::default()).unwrap().unwrap();
+        common::read_all(&found, &SIZES).unwrap();
+        found.step().0
+    })[0]
+}
+
+#[test]
+fn restart_names_the_step_that_a_broken_disk_has_cost() {
+    let Some(_time) = simulated_time() else { return };
+    let world = World::without_disk_replicas(&ALL);
+    let job = start(&world, &NODES);
+    assert_eq!(job.resume(), 0);
+    job.train([1], Level::Disk);
+    break_disk(&world, "b", Health::ReadOnly);
+    job.train(2..=3, Level::Peer);
+    std::thread::sleep(Duration::from_secs(2));
+    drop(job);
+    cut_power(&world);
+    let job = start(&world, &NODES);
+    assert_eq!(resume_unattended(&job), 1);
+    std::thread::sleep(Duration::from_secs(1));
+    let events = common::events(&job.ckpts[0].1);
+    assert!(events.iter().any(|text| text.contains("skipped step 3")), "{events:?}");
 }

@@ -274,3 +274,29 @@ fn restart_history_stays_bounded_on_every_node_after_many_restarts() {
     world.begin("d");
     assert_eq!(Job::start(&world, &["d", "b", "c"], 3, 1).resume(), 2);
 }
+
+#[test]
+fn survivors_upload_the_shards_of_a_lost_node_when_the_job_ends() {
+    let Some(_time) = simulated_time() else { return };
+    let nodes = ["a", "b", "c"];
+    for (lost, has_disk) in [("a", false), ("b", false), ("a", true)] {
+        let (world, bucket) = world(&nodes);
+        let mut job = super::parity::start_with(&world, &nodes, 3, |config| {
+            config.redundancy = Default::default();
+            config.bucket.as_mut().unwrap().every = 1000;
+            if !has_disk {
+                config.destination = world.bucket.lock().unwrap().clone().unwrap().into();
+                config.slots = 3;
+            }
+        });
+        assert_eq!(job.resume(), 0);
+        job.train(1..=2, Level::Peer);
+        world.lose(lost);
+        job.ckpts.retain(|(node, _)| node != lost);
+        job.each(|ckpt| {
+            ckpt.promote(2).unwrap();
+            assert!(ckpt.close_failed(Duration::from_secs(20)).unwrap(), "{lost} {has_disk}");
+        });
+        assert_eq!(sealed(bucket.path()), [2]);
+    }
+}

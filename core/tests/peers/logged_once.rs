@@ -43,7 +43,7 @@ fn an_agent_that_joins_in_the_middle_of_training_gets_the_next_replica() {
 #[test]
 fn a_broken_disk_is_logged_once_on_each_rank() {
     let Some(_time) = simulated_time() else { return };
-    let world = World::new(&["a", "b"]);
+    let world = World::without_disk_replicas(&["a", "b"]);
     let job = Job::start(&world, &["a", "b"], 2, 1);
     assert_eq!(job.resume(), 0);
     disk::set_health(disk::add_common(world.machine("a").disk.path()), Health::ReadOnly);

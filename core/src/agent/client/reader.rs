@@ -51,7 +51,13 @@ use crate::{
         reader::Reader,
         view::{Change, Cluster, ClusterView, Nodes},
     },
-    tier::{Tier, TierKind, disk::DiskTier, object::address::Options},
+    tier::{
+        Tier, TierKind,
+        disk::DiskTier,
+        fallback::{optional_disk, read_error},
+        memory::MemoryTier,
+        object::address::Options,
+    },
     util::{env, lock::Holder},
 };
 
@@ -82,6 +88,9 @@ impl Access {
     /// if it has nothing: see [`Reader::settled`].
     pub fn open(&self, destination: &Path, options: &Options) -> Result<Reader> {
         let destination = config::absolute(destination)?;
+        if let Some(error) = read_error(&destination) {
+            return self.without_disk(&destination, error);
+        }
         let absent = match Reader::open_with(&destination, Some(&self.ram_root), options) {
             Err(e) if e.is_not_found() => e,
             local => return Ok(self.attach(local?, &destination)),
@@ -95,6 +104,18 @@ impl Access {
         let now = reader.refreshed()?;
         let exists = now.attempts()?.newest().is_some() || now.latest_step()?.is_some();
         if exists { Ok(reader) } else { Err(absent) }
+    }
+
+    /// Opens a run whose disk on this node has failed with `error`, if RAM or other nodes have a step.
+    fn without_disk(&self, destination: &Path, error: Error) -> Result<Reader> {
+        let ram = config::ram_dir(&self.ram_root, destination);
+        let tiers = vec![Arc::new(MemoryTier::reader(&ram)), optional_disk(destination, &ram)];
+        let reader = self.attach(Reader::of(tiers), destination);
+        if !matches!(reader.refreshed()?.latest_step(), Ok(Some(_))) {
+            return Err(error);
+        }
+        tracing::warn!("reading the run without this node's disk: {}", error.chain());
+        Ok(reader)
     }
 
     /// Lets a reader of the local tiers of `destination` ask the other nodes.

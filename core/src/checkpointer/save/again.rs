@@ -27,7 +27,7 @@ use crate::{
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
     state::copy::floats::FloatClass,
-    tier::{Tier, TierKind},
+    tier::{Tier, TierKind, fallback::read_error},
     util::notify::locked,
 };
 
@@ -154,7 +154,8 @@ impl Checkpointer {
         save.reach(Level::Staged, false);
         save.reach(Level::Ram, false);
         save.fail(Level::Peer, &why());
-        let has_disk = !self.config().is_bucket_only();
+        let has_disk =
+            !self.config().is_bucket_only() && read_error(&self.config().home()).is_none();
         if self.is_sealed(TierKind::Object, key) {
             save.set_due(Level::Object);
             save.reach(Level::Object, false);
@@ -301,7 +302,7 @@ impl Inner {
     /// continues in the background.
     fn note(self: &Arc<Self>, save: &Save, key: CheckpointKey, news: Meta) -> Result<()> {
         let (noting, save) = (PendingMetrics::new(self.clone()), save.clone());
-        let (done, wait) = mpsc::channel();
+        let ((done, wait), step) = (mpsc::channel(), key.step.0);
         let work = move || {
             let inner = &noting.0;
             match inner.owner.note(&key, &news) {
@@ -318,7 +319,14 @@ impl Inner {
         };
         let thread = std::thread::Builder::new().name("tierkeep-note".into());
         thread.spawn(work).map_err(|source| Error::Io { what: "start a thread".into(), source })?;
-        let _ = wait.recv_timeout(NOTE_WAIT);
+        if wait.recv_timeout(NOTE_WAIT).is_err() {
+            let text = format!(
+                "step {step} has waited {} s for the disk or the bucket to store its metrics and tags: \
+                 that continues in the background",
+                NOTE_WAIT.as_secs()
+            );
+            self.context().event_log.warn("waiting", Some(step), text);
+        }
         Ok(())
     }
 }

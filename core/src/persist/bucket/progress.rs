@@ -72,6 +72,7 @@ pub struct ToBucket {
 #[derive(Debug, Default)]
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
+    pub(super) rescue: super::lost_ranks::Rescue,
     /// Steps that are due for the bucket and sealed on disk or, without a disk tier, complete in RAM.
     pub(super) offered: BTreeSet<u64>,
     /// Kept steps that the last step of a stopping job has gone ahead of.

@@ -108,7 +108,9 @@ impl BucketLane {
         }
         let begun = self.context.clock.monotonic();
         let reader = Reader::of(vec![self.context.ram.clone(), self.context.disk.clone()]);
-        let shard = match self.context.is_own(key) && rank.0 == self.context.config.rank {
+        let is_own = self.context.is_own(key) && rank.0 == self.context.config.rank;
+        // Another node's disk may have what this one has refused.
+        let shard = match is_own && !self.is_not_on_disk(key.step.0) {
             true => reader.shard(key, rank)?,
             false => self.context.find_shard(key, rank)?,
         };

@@ -11,9 +11,10 @@ use crate::{config::SLOTS_TO_BUCKET, error::Error, util::notify::locked};
 
 impl BucketLane {
     /// Called after the copy of `step` to disk has failed. Returns whether the step goes to the bucket.
-    pub(in crate::persist) fn offer_without_disk(&self, step: u64) -> bool {
+    /// `is_sealed`: another node's disk has the shard.
+    pub(in crate::persist) fn offer_without_disk(&self, step: u64, is_sealed: bool) -> bool {
         let is_in_ram = self.shards.get(step).is_some_and(|shard| shard.complete);
-        if !is_in_ram || !self.is_due(step) || self.context.lifecycle.has_ended() {
+        if !(is_in_ram || is_sealed) || !self.is_due(step) || self.context.lifecycle.has_ended() {
             return false;
         }
         self.enqueue(step);
@@ -26,7 +27,7 @@ impl BucketLane {
         true
     }
 
-    fn is_not_on_disk(&self, step: u64) -> bool {
+    pub(super) fn is_not_on_disk(&self, step: u64) -> bool {
         locked(&self.state).not_on_disk.contains(&step)
     }
 

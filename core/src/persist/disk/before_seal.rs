@@ -109,6 +109,7 @@ impl DiskLane {
         if self.context.decisions.is_spread() {
             self.mark_complete(key)?;
         } else {
+            self.mark_on_other_disk(key);
             self.keep_roster();
         }
         self.peers.iter().for_each(|peers| peers.point_to(key.step.0));

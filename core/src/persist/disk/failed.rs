@@ -9,7 +9,8 @@
 use super::DiskLane;
 use crate::{
     cluster::decisions::Lane,
-    error::Result,
+    error::{Error, Result},
+    ids::Step,
     persist::save::Level,
     util::{events::add, notify::locked},
 };
@@ -52,7 +53,8 @@ impl DiskLane {
             self.report_failure(Some(step), error.to_string());
             add(&self.context.event_log.counters.saves_failed, 1);
         }
-        let goes_on = self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step));
+        let goes_on =
+            self.bucket.as_ref().is_some_and(|bucket| bucket.offer_without_disk(step, false));
         let is_unnamed = self.is_logged_once() && !goes_on;
         if let Some(reason) = self.context.why_kept(Lane::Disk, step)
             && (is_older || is_unnamed)
@@ -66,6 +68,24 @@ impl DiskLane {
             Some(save) => save.fail(Level::Disk, &error),
             None => {}
         }
+    }
+
+    pub(super) fn leave_in_ram(&self, step: u64, why: &str) {
+        locked(&self.state).now.take_if(|now| now.step == step);
+        let text = format!("step {step} is in RAM only: {why}");
+        self.context.event_log.warn("in_ram_only", Some(step), text);
+        if let Some(shard) = self.shards.get(step) {
+            let why = why.to_owned();
+            shard.save.fail(Level::Disk, &Error::Skipped { step: Step(step), why });
+        }
+        self.context.notifier.notify();
+    }
+
+    /// Records for all ranks that the copy of `step` failed, and fails it here.
+    pub(super) fn give_up(&self, step: u64, why: &str) -> Result<bool> {
+        self.context.decisions.give_up(step, why)?;
+        self.fail(step, why);
+        Ok(true)
     }
 
     /// Whether another tier takes the place of the disk.

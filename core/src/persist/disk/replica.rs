@@ -15,12 +15,14 @@ use super::DiskLane;
 use crate::{
     catalog::disk_replicas::{Best, Rules},
     cluster::decisions::RankProgress,
-    persist::activity::time_left,
+    error::{Error, Result},
+    persist::activity::{meter, time_left},
     persist::{
         context::PersistContext,
         disk_replicas::{
             DiskReplicaTarget,
             new_steps::{Outcome, SavingRank},
+            stand_in::StandIn,
         },
         peers::PeerLane,
     },
@@ -122,15 +124,7 @@ impl DiskReplica {
         }
         let (context, why_off) = (&self.context, self.why_off());
         let (config, attempt) = (&context.config, context.record.attempt);
-        let rules = Rules {
-            attempt: attempt.number,
-            is_on: why_off.is_none(),
-            is_forced: self.target.setting == Some(true),
-            keep_last: config.keep_last,
-            disk_every: config.disk_every,
-            keep_every: config.keep_every,
-            best: config.keep_best.map(|count| Best { count, ..Best::default() }),
-        };
+        let rules = self.rules(why_off.is_none());
         let (run, id) = (self.target.run.clone(), (attempt, config.rank));
         match SavingRank::join(run, id, rules.clone(), context.notifier.clone()) {
             Ok(rank) => {
@@ -139,6 +133,36 @@ impl DiskReplica {
             }
             Err(e) => tracing::debug!("could not set up disk replicas: {}", e.chain()),
         }
+    }
+
+    fn rules(&self, is_on: bool) -> Rules {
+        let config = &self.context.config;
+        Rules {
+            attempt: self.context.record.attempt.number,
+            is_on,
+            is_forced: self.target.setting == Some(true),
+            keep_last: config.keep_last,
+            disk_every: config.disk_every,
+            keep_every: config.keep_every,
+            best: config.keep_best.map(|count| Best { count, ..Best::default() }),
+        }
+    }
+
+    /// Has another node write this rank's shards of `step`, of about `bytes`, in place of this node.
+    pub(super) fn stand_in(&self, step: u64, bytes: u64) -> Result<StandIn> {
+        let context = &*self.context;
+        if let Some(why) = self.why_off().or(locked(&self.state).is_shared.then_some(SHARED)) {
+            return Err(Error::invalid(why));
+        }
+        let ranks = context.shards_of(step, &[context.config.rank])?.into_iter().collect();
+        let moved = meter(context, step, RankProgress::OnDisk, bytes);
+        StandIn::store(
+            &self.target.run,
+            (context, self.rules(true)),
+            (context.key_of(step), ranks, bytes),
+            self.peers.first_holder().as_deref(),
+            &|bytes| context.lifecycle.check().map(|()| moved(bytes)),
+        )
     }
 
     /// The rank, if new steps get disk replicas.

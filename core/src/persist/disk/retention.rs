@@ -34,7 +34,10 @@ impl DiskLane {
     /// lost drive were written again.
     pub(super) fn has_seal(&self, key: &CheckpointKey) -> Result<bool> {
         let disk = &*self.context.disk;
-        let listing = TierListing::of(disk, key)?;
+        let listing = match TierListing::of(disk, key) {
+            Err(e) if self.replica.is_some() && is_broken(&e) => return Ok(false),
+            other => other?,
+        };
         Ok(listing.sealed
             && (self.context.is_own(key) || lost_payloads(disk, key, &listing).is_empty()))
     }
@@ -64,6 +67,9 @@ impl DiskLane {
     /// whether the weights of any rank have NaN or infinity.
     pub(super) fn mark_complete(&self, key: &CheckpointKey) -> Result<()> {
         let disk = &*self.context.disk;
+        if self.mark_on_other_disk(key) {
+            return Ok(());
+        }
         if self.context.decisions.is_non_finite(key.step.0)? {
             mark_non_finite(disk, key, &[])?;
         }
@@ -105,6 +111,7 @@ impl DiskLane {
         let retained = self.retain_here();
         self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
         retained
+            .or_else(|e| if is_broken(&e) && self.refusal().is_some() { Ok(()) } else { Err(e) })
     }
 
     /// Applies retention again if it has run before the leader's decision about the best checkpoints.

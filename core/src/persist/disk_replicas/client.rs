@@ -73,10 +73,23 @@ impl Client {
             let store = Some(Store { key: key.clone(), ranks: ranks.clone(), bytes, purpose });
             Ok(Request { summary: run.folder.summary()?, running, store, is_one_off: false })
         });
-        let request = match request {
-            Ok(request) => request,
-            Err(e) => return Outcome::Failed(e.chain()),
-        };
+        match request {
+            Ok(request) => {
+                self.send(run, &request, preferred, &|_| Ok(())).err().unwrap_or(Outcome::Stored)
+            }
+            Err(e) => Outcome::Failed(e.chain()),
+        }
+    }
+
+    /// Returns the node that has stored the shards of `request`, and its summary. `on_progress` gets the
+    /// bytes that were written since its last call, and may end the wait.
+    pub(super) fn send(
+        &self,
+        run: &RunReplicas,
+        request: &Request,
+        preferred: Option<&str>,
+        on_progress: &dyn Fn(u64) -> Result<()>,
+    ) -> Result<(String, Summary), Outcome> {
         let (members, now) = (run.peers.members(), SystemClock.monotonic());
         let mut refused: BTreeSet<String> = {
             let mut failures = locked(&self.0);
@@ -92,11 +105,16 @@ impl Client {
                 preferred.filter(|node| members.alive.contains(*node) && !refused.contains(*node));
             let next = || members.partners(1, &refused).into_iter().next();
             let Some(node) = preferred.map(String::from).or_else(next) else { break };
-            match store_at(run, &node, &request) {
-                Ok((outcome, _)) => {
+            match store_observed(run, &node, request, on_progress) {
+                Ok((outcome, theirs)) => {
                     locked(&self.0).remove(&node);
-                    return outcome;
+                    return if outcome == Outcome::Stored {
+                        Ok((node, theirs))
+                    } else {
+                        Err(outcome)
+                    };
                 }
+                Err(e) if on_progress(0).is_err() => return Err(Outcome::Failed(e.chain())),
                 Err(e) => self.add_failure(&node, &e),
             }
             refused.insert(node);
@@ -104,11 +122,11 @@ impl Client {
         let failures = locked(&self.0);
         let reasons = failures.iter().filter(|(node, _)| refused.contains(*node)).take(TRIED_MAX);
         let reasons: Vec<_> = reasons.map(|(node, last)| format!("{node}: {}", last.why)).collect();
-        Outcome::Failed(if reasons.is_empty() {
+        Err(Outcome::Failed(if reasons.is_empty() {
             "no other node is alive".into()
         } else {
             reasons.join("; ")
-        })
+        }))
     }
 
     fn add_failure(&self, node: &str, error: &Error) {
@@ -148,7 +166,11 @@ impl RunReplicas {
             purpose: Purpose::Repair,
         });
         let request = Request { summary, running, store, is_one_off: false };
-        match store_observed(self, node, &request, on_progress)? {
+        let on_progress = |_| {
+            on_progress();
+            Ok(())
+        };
+        match store_observed(self, node, &request, &on_progress)? {
             (Outcome::Stored, theirs) if theirs.has(key, rank.0) => Ok(()),
             (Outcome::Failed(why), _) => Err(Error::unavailable(why)),
             _ => Err(off()),
@@ -162,14 +184,14 @@ pub(super) fn store_at(
     node: &str,
     request: &Request,
 ) -> Result<(Outcome, Summary)> {
-    store_observed(run, node, request, &|| ())
+    store_observed(run, node, request, &|_| Ok(()))
 }
 
 fn store_observed(
     run: &RunReplicas,
     node: &str,
     request: &Request,
-    on_progress: &dyn Fn(),
+    on_progress: &dyn Fn(u64) -> Result<()>,
 ) -> Result<(Outcome, Summary)> {
     let mut last = (0, SystemClock.monotonic());
     loop {
@@ -186,8 +208,8 @@ fn store_observed(
         };
         let now = SystemClock.monotonic();
         if bytes != last.0 {
+            on_progress(bytes.saturating_sub(last.0))?;
             last = (bytes, now);
-            on_progress();
         } else if now.saturating_sub(last.1) > STALLED_AFTER {
             let seconds = STALLED_AFTER.as_secs();
             return Err(Error::invalid(format!("its disk has written nothing for {seconds} s")));
@@ -201,6 +223,7 @@ pub(super) fn exchange(run: &RunReplicas, node: &str, request: &Request) -> Resu
     let reply = message::ask(&run.peers, node, request)?;
     run.check_running()?;
     match &reply {
+        _ if run.summary_in_memory().is_some() => {} // This disk records nothing.
         Reply::Summary(theirs, _) if theirs.run_id.is_some() && run.folder.record()?.is_some() => {
             run.folder.learn_run(&run.peers, node, theirs)?;
             if !request.is_one_off {

@@ -225,16 +225,12 @@ impl Folder {
         }
         let attempts = Attempts::load(&[&self.disk])?;
         let mut summary = Summary {
-            newest: attempts.newest().map(|newest| newest.attempt),
-            run_id: attempts.newest().map(|newest| newest.run_id),
-            records: attempts.records().iter().map(|record| record.attempt.number).collect(),
-            joined: attempts.joined().iter().copied().collect(),
             saved_in: record.saved_in,
             rules: record.rules,
             pins: record.pins,
             collected: disk_replicas::collected(&self.disk)?,
             notes: notes::files(&self.disk)?,
-            ..Summary::default()
+            ..Summary::of(&attempts)
         };
         for found in survey(&[&self.disk])?.into_iter().filter(|found| !found.deleted()) {
             summary.sealed.extend(found.sealed().then(|| found.key.clone()));
@@ -257,7 +253,11 @@ impl Folder {
         }
         let known: BTreeSet<u32> = attempts.newest_first().map(|attempt| attempt.number).collect();
         let missing = theirs.records.difference(&known).copied().map(attempt_file);
-        let records = fetch(peers, node, missing.collect())?;
+        let mut missing = Vec::from_iter(missing);
+        let mut records = fetch(peers, node, TierKind::Disk, &missing)?;
+        // A node whose disk has failed has them in RAM.
+        missing.retain(|name| records.iter().all(|(found, _)| found != name));
+        records.extend(fetch(peers, node, TierKind::Ram, &missing)?);
         // Such a record would stop the job that saves here, and abandon its checkpoints.
         for info in records.iter().filter_map(|(_, bytes)| StartInfo::of(bytes)) {
             for missed in attempts.newest_first().filter(|attempt| info.has_missed(attempt)) {
@@ -303,8 +303,8 @@ impl Folder {
         disk_replicas::mark_collected(&self.disk, &collected)?;
         let is_wanted =
             |name: &&String| notes::shard_of(name).is_some_and(|(key, rank)| own.has(&key, rank.0));
-        let missing = theirs.notes.difference(&own.notes).filter(is_wanted).cloned().collect();
-        let fetched = fetch(peers, node, missing)?;
+        let missing = theirs.notes.difference(&own.notes).filter(is_wanted).cloned();
+        let fetched = fetch(peers, node, TierKind::Disk, &Vec::from_iter(missing))?;
         fetched.iter().try_for_each(|(name, bytes)| self.disk.create(name, bytes).map(drop))
     }
 
@@ -426,7 +426,12 @@ fn with_sealed_of(peers: &[&Summary], here: &[CheckpointListing]) -> Vec<Checkpo
     found
 }
 
-/// Reads small files on the disk of `node`.
-fn fetch(peers: &Peers, node: &str, names: Vec<String>) -> Result<Vec<(String, Vec<u8>)>> {
-    if names.is_empty() { Ok(Vec::new()) } else { read_files(peers, node, TierKind::Disk, &names) }
+/// Reads small files on `node`.
+fn fetch(
+    peers: &Peers,
+    node: &str,
+    kind: TierKind,
+    names: &[String],
+) -> Result<Vec<(String, Vec<u8>)>> {
+    if names.is_empty() { Ok(Vec::new()) } else { read_files(peers, node, kind, names) }
 }

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A shard is written from this node's RAM if that has it, and is fetched from the sender's disk otherwise.
+//! - A shard is written from this node's RAM if that has it, and is fetched from the sender otherwise.
 //!   No slot is kept for this: if a newer replica overwrites the slot meanwhile, the checksums show it.
 //! - Every chunk is checked, and the order of writes and syncs is that of any shard.
 //! - A replica is refused if it would take the room that this node's own ranks need for their next steps.
@@ -58,6 +58,9 @@ struct Write {
 
 pub(super) fn answer(run: &Arc<RunReplicas>, from: &str, request: &Request) -> Result<Reply> {
     run.check_running()?;
+    if let Some(own) = run.summary_in_memory().filter(|_| request.store.is_none()) {
+        return Ok(Reply::Summary(Summary::clone(&own).into(), Progress::Done));
+    }
     let deadline = Deadline::after(&SystemClock, ANSWER_WITHIN / 3);
     let (folder, theirs) = (&run.folder, &request.summary);
     match &request.running {
@@ -165,16 +168,15 @@ fn write_all(
     run.folder.copy_marks(theirs, key)?;
     let written = parallel_map(SHARDS_AT_ONCE, &missing, |rank| {
         let copy = |source: Arc<dyn Tier>| write_shard(run, source, (key, Rank(*rank)), bytes);
+        let kind = if theirs.has(key, *rank) { TierKind::Disk } else { TierKind::Ram };
         copy(Arc::new(run.folder.ram())).or_else(|e| match is_bad_source(&e) {
-            true => {
-                copy(Arc::new(PeerTier::list_files(&run.peers, from, TierKind::Disk, Some(key))?))
-            }
+            true => copy(Arc::new(PeerTier::list_files(&run.peers, from, kind, Some(key))?)),
             false => Err(e),
         })
     });
     // If this disk has failed, the sender asks another node. That does not help with a damaged source.
     written.into_iter().filter_map(Result::err).min_by_key(is_bad_source).map_or(Ok(()), Err)?;
-    if store.purpose == Purpose::Rescue {
+    if store.purpose == Purpose::Rescue || !theirs.shards.contains_key(key) {
         for rank in &store.ranks {
             let tensors = read_manifest(disk, key, Rank(*rank), None)?.0.non_finite;
             if !tensors.is_empty() {

@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tierkeep_proto::peer::{self as wire, reply::Answer, request::Ask};
 
 use crate::{
-    catalog::disk_replicas::{Pins, Rules, Shards},
+    catalog::{
+        attempt::Attempts,
+        disk_replicas::{Pins, Rules, Shards},
+    },
     cluster::{Peers, unexpected_answer},
     error::{Error, Result},
     format::paths::CheckpointKey,
@@ -40,6 +43,17 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// That of a disk with only these records.
+    pub(super) fn of(attempts: &Attempts) -> Self {
+        Self {
+            newest: attempts.newest().map(|newest| newest.attempt),
+            run_id: attempts.newest().map(|newest| newest.run_id),
+            records: attempts.records().iter().map(|record| record.attempt.number).collect(),
+            joined: attempts.joined().iter().copied().collect(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn has(&self, key: &CheckpointKey, rank: u32) -> bool {
         self.shards.get(key).is_some_and(|ranks| ranks.contains(&rank))
     }

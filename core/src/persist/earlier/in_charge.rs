@@ -94,7 +94,7 @@ impl PersistContext {
 
 /// The shards of `before` that `ranks` are in charge of, if `now` are the ranks that save. The shards of
 /// ranks that no longer save are dealt out in turn. All lists are sorted.
-fn assign(before: &[u32], now: &[u32], ranks: &[u32]) -> Vec<u32> {
+pub(in crate::persist) fn assign(before: &[u32], now: &[u32], ranks: &[u32]) -> Vec<u32> {
     let gone = before.iter().filter(|rank| now.binary_search(rank).is_err());
     let adopted = gone.zip(now.iter().cycle()).filter(|(_, by)| ranks.contains(by));
     let own = ranks.iter().filter(|rank| before.binary_search(rank).is_ok());

@@ -39,6 +39,17 @@ impl PeerLane {
         self.node.nodes.get()?.keys().find(|node| !members.alive.contains(*node)).cloned()
     }
 
+    /// The saving ranks on live nodes, if a node of the job is gone.
+    pub(in crate::persist) fn surviving_ranks(&self) -> Option<Vec<u32>> {
+        self.lost_node()?;
+        let (members, mut ranks) = (self.peers.members(), self.context.config.savers.clone());
+        for (_, lost) in self.node.nodes.get()?.iter().filter(|it| !members.alive.contains(it.0)) {
+            let lost = crate::cluster::inventory::numbers(&lost.ranks).ok()?;
+            ranks.retain(|rank| !lost.contains(rank));
+        }
+        Some(ranks)
+    }
+
     /// For messages: which node keeps this rank from reusing a slot.
     pub(in crate::persist) fn why_slot_stays(&self) -> Option<String> {
         let gone = self.lost_node().map(|node| format!("node {node} of this job is gone"));

@@ -97,6 +97,7 @@ impl LocalSession {
         let is_only_on_disk = config.saves()
             && key.attempt.is(attempt)
             && persister.sealed() == step
+            && persister.trouble().is_none()
             && persister.in_bucket() != step;
         let is_gone = has_lost_payload(disk, key)
             || (is_only_on_disk

@@ -1,0 +1,77 @@
+//! Uploads the last step with replicas after a node of the job was lost. The lane cannot do that any more,
+//! because it needs the leader and a report of every rank.
+//!
+//! # Invariants
+//!
+//! - No decision is recorded, so the lane continues as before if the node returns.
+//! - The other ranks share the lost ones' shards, and the lowest of them seals.
+
+use std::time::Duration;
+
+use super::BucketLane;
+use crate::{
+    error::Result,
+    format::paths::{CheckpointKey, SEAL},
+    ids::Rank,
+    persist::{earlier::in_charge::assign, peers::PeerLane, save::Level},
+    util::notify::locked,
+};
+
+/// The pause between two tries doubles from the first to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+
+#[derive(Debug, Default)]
+pub(super) struct Rescue {
+    sealed: Option<u64>,
+    not_before: Duration,
+    pause: Duration,
+}
+
+impl BucketLane {
+    /// The step that got to the bucket without the ranks of a lost node.
+    pub(in crate::persist) fn rescued(&self) -> Option<u64> {
+        locked(&self.state).rescue.sealed
+    }
+
+    /// Takes this rank's part, if a node is lost and that step or a later one is due.
+    pub(super) fn rescue(&self, peers: &PeerLane) {
+        let context = &self.context;
+        let Some(key) = peers.complete().filter(|key| context.is_own(key)) else { return };
+        let (step, not_before) = (key.step.0, locked(&self.state).rescue.not_before);
+        if self.sealed() >= Some(step)
+            || context.clock.monotonic() < not_before
+            || context.lifecycle.is_fenced()
+        {
+            return;
+        }
+        let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
+        let is_due = later.into_iter().any(|step| self.is_due(step));
+        let Some(survivors) = is_due.then(|| peers.surviving_ranks()).flatten() else { return };
+        let sent = self.send_with(&key, &survivors);
+        let mut state = locked(&self.state);
+        if let Err(e) = sent {
+            tracing::debug!("{key} is not in the bucket yet: {}", e.chain());
+            state.rescue.pause = (2 * state.rescue.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+            state.rescue.not_before = context.clock.monotonic() + state.rescue.pause;
+            return;
+        }
+        tracing::info!("a node of the job is gone; {key} is in the bucket now");
+        state.saves.get(&step).iter().for_each(|save| save.reach(Level::Object, false));
+        state.has(step);
+        state.rescue = Rescue { sealed: Some(step), ..Rescue::default() };
+        context.notifier.notify();
+    }
+
+    /// Fails until `key` is sealed.
+    fn send_with(&self, key: &CheckpointKey, survivors: &[u32]) -> Result<()> {
+        let config = &self.context.config;
+        for rank in assign(&config.savers, survivors, &[config.rank]) {
+            self.send_shard(key, Rank(rank))?;
+        }
+        match survivors.first() == Some(&config.rank) {
+            true => self.seal(key),
+            false => self.tier.open(&key.file(SEAL)).map(drop),
+        }
+    }
+}

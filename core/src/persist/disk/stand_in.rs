@@ -1,0 +1,62 @@
+//! Keeps steps durable while this node's disk is full, read-only or failing: another node's disk stores this
+//! rank's shard, and the step is sealed as usual.
+//!
+//! # Invariants
+//!
+//! - Each step tries this node's disk first.
+//! - The slot stays until the other node has written the shard.
+
+use super::DiskLane;
+use crate::{
+    error::{Error, Result},
+    format::paths::CheckpointKey,
+    persist::save::Level,
+    tier::{Payload, fallback::is_broken},
+    util::notify::locked,
+};
+
+impl DiskLane {
+    /// Writes the shards of `step` that this rank is in charge of, to this node's disk or to another one.
+    pub(super) fn write_to_any_disk(&self, step: u64) -> Result<()> {
+        match self.write_all(step) {
+            Ok(()) => {
+                *locked(&self.stand_in) = None;
+                locked(&self.state).refusal = None;
+                Ok(())
+            }
+            Err(e) if is_broken(&e) => self.write_to_other_disk(step, &e).map_err(|other| {
+                tracing::debug!("{}", other.chain());
+                self.context.lifecycle.check().err().unwrap_or(e)
+            }),
+            Err(e) => Err(e),
+        }
+    }
+
+    fn write_to_other_disk(&self, step: u64, refusal: &Error) -> Result<()> {
+        let replica = self.replica.as_ref().ok_or_else(|| refusal.shared())?;
+        let shard = self.shards.get(step);
+        let stand_in = replica.stand_in(step, shard.as_ref().map_or(0, |it| it.payload.len()))?;
+        let text = format!(
+            "step {step} is stored on the disk of {}, at first with no disk replica, because this \
+             node's disk needs repair: {}",
+            stand_in.node,
+            refusal.chain()
+        );
+        self.failures.report(&self.context.event_log, "disk_failed", Some(step), &text);
+        *locked(&self.stand_in) = Some(stand_in);
+        locked(&self.state).refusal = Some(refusal.chain());
+        shard.iter().for_each(|shard| shard.save.reach(Level::Disk, true));
+        Ok(())
+    }
+
+    /// The error of this node's disk, if another disk has the shard that this rank wrote last.
+    pub(in crate::persist) fn refusal(&self) -> Option<String> {
+        locked(&self.state).refusal.clone()
+    }
+
+    /// Marks `key` as complete on the other disk. False if this node's disk has its shard.
+    pub(super) fn mark_on_other_disk(&self, key: &CheckpointKey) -> bool {
+        let mut stand_in = locked(&self.stand_in);
+        stand_in.as_mut().filter(|it| it.key == *key).map(|it| it.mark_complete()).is_some()
+    }
+}
