@@ -269,7 +269,7 @@ fn each_long_term_checkpoint_lost_to_a_full_disk_is_logged() {
     let Some(_time) = simulated_time() else { return };
     let (world, mut full) = (World::new(&NODES), Shares::default());
     full.run_disk_bytes_max = Some(1);
-    world.machine("b").host.limit(full);
+    NODES.iter().for_each(|node| world.machine(node).host.limit(full));
     let job = start(&world, &NODES, 0, |config| config.keep_every = Some(2));
     for step in 1..=5 {
         train(&job, [step], Level::Peer);
