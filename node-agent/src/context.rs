@@ -51,10 +51,14 @@ impl Context<'_> {
         }
     }
 
-    pub(crate) fn overview(&self) -> Result<(Reader, Overview), Failure> {
+    /// See [`Reader::overview_checking`].
+    pub(crate) fn overview(
+        &self,
+        is_checked: impl Fn(u64) -> bool,
+    ) -> Result<(Reader, Overview), Failure> {
         let is_sound = |info: &StepInfo| !matches!(info.reach, Availability::Broken(_));
         let is_good = |view: &Overview| view.trouble.is_empty() && view.steps.iter().all(is_sound);
-        Ok(self.open()?.settled(Reader::overview, is_good)?)
+        Ok(self.open()?.settled(|reader| reader.overview_checking(&is_checked), is_good)?)
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
         ranks,
     },
     ids::{Id, Rank},
-    tier::{CheckedShards, Tier, TierKind, label},
+    tier::{CheckedShards, Tier, TierKind, label, read_outline},
     util::parallel::{parallel_map, try_parallel_map},
 };
 
@@ -360,6 +360,39 @@ pub(crate) fn look_across(
         shards: shards.into_values().collect(),
         ..report
     })
+}
+
+/// The same as [`look`] from one manifest, for a checkpoint that is sealed in a bucket and is nowhere else.
+/// `sizes` are the listed lengths of its payloads. `None` if anything is unusual, or the lengths are unknown.
+pub(crate) fn summarize(
+    tiers: &[&dyn Tier],
+    found: &CheckpointListing,
+    run_id: Option<&Id>,
+    sizes: Option<&BTreeMap<u32, u64>>,
+) -> Option<CheckpointReport> {
+    let (bucket, (listing, nearer)) = (*tiers.last()?, found.listings.split_last()?);
+    let is_only_in_bucket =
+        bucket.kind() == TierKind::Object && nearer.iter().all(TierListing::is_empty);
+    if !is_only_in_bucket || !listing.sealed || listing.deleted {
+        return None;
+    }
+    let first = *listing.manifests.first()?;
+    let (ShardManifest { identity, payload, meta, .. }, _) =
+        read_outline(bucket, &found.key, first).ok()?;
+    let shard = |&rank: &Rank| {
+        listing.payloads.get(&rank).filter(|files| files.len() == 1)?;
+        let bytes = match rank == first && payload.stored.is_some() {
+            true => payload.length,
+            false => *sizes?.get(&rank.0)?,
+        };
+        Some(ShardLook { rank, good: vec![TierKind::Object], bad: Vec::new(), bytes })
+    };
+    let shards: Vec<_> = listing.manifests.iter().map(shard).collect::<Option<_>>()?;
+    let is_sound = shards[0].bytes == payload.length
+        && listing.missing(&identity.savers).is_empty()
+        && run_id.is_none_or(|id| *id == identity.run_id);
+    let (reach, saved_unix_ms) = (Availability::Whole(identity.savers), meta.saved_unix_ms);
+    is_sound.then_some(CheckpointReport { reach, shards, saved_unix_ms, meta })
 }
 
 /// How many ranks are inspected in one batch. The manifests of a batch are in memory together.

@@ -72,21 +72,21 @@ impl TierListing {
     /// The tier did not answer.
     pub fn of(tier: &dyn Tier, key: &CheckpointKey) -> Result<Self> {
         let mut found = Self::default();
-        for entry in tier.list(&key.dir())? {
-            match entry.name.as_str() {
-                SEAL | COMPLETE_MARK => found.sealed = true,
-                TOMBSTONE => found.deleted = true,
-                NON_FINITE => found.non_finite = true,
-                name => {
-                    if let Some(rank) = parse_manifest_name(name) {
-                        found.manifests.push(rank);
-                    } else if let Some(rank) = parse_payload_name(name) {
-                        found.payloads.entry(rank).or_default().push(entry.name);
-                    }
-                }
-            }
-        }
+        tier.list(&key.dir())?.iter().for_each(|entry| found.add(&entry.name));
         Ok(found)
+    }
+
+    /// Adds a file of the checkpoint's directory. Names must come in ascending order.
+    pub(super) fn add(&mut self, name: &str) {
+        match name {
+            SEAL | COMPLETE_MARK => self.sealed = true,
+            TOMBSTONE => self.deleted = true,
+            NON_FINITE => self.non_finite = true,
+            _ => match parse_payload_name(name) {
+                Some(rank) => self.payloads.entry(rank).or_default().push(name.into()),
+                None => self.manifests.extend(parse_manifest_name(name)),
+            },
+        }
     }
 
     /// True if the rank has a manifest here.

@@ -15,12 +15,12 @@ use crate::{
     error::{Error, ErrorKind, Hint, Result},
     format::paths::CheckpointKey,
     ids::{Id, Step},
-    tier::{Tier, TierKind},
+    tier::{Entry, Tier, TierKind},
 };
 
 use super::{
     availability::{Availability, availability},
-    survey::{CheckpointListing, bad_marks, survey},
+    survey::{ALL_STEPS, CheckpointListing, Survey, bad_marks},
 };
 
 /// Part of the entry of [`ResumePoint::passed_over`] for a tier that was skipped.
@@ -103,26 +103,27 @@ pub(crate) fn decide_once(
 ) -> Result<ResumePoint> {
     let mut decision =
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
-    let answering = answering(tiers, request, &mut decision.passed_over)?;
-    let found = survey(&answering)?;
+    let mut survey = Survey::default();
+    for tier in tiers {
+        if let Some(root) = list_or_skip(*tier, request, &mut decision.passed_over)? {
+            survey.add(*tier, &root, |_| true)?;
+        }
+    }
+    let answering = survey.tiers.clone();
     let mut bad = bad_marks(marks)?;
     // Ranks on other nodes leave their marks in their own tiers.
     for tier in answering.iter().filter(|tier| tier.kind() != TierKind::Object) {
         bad.extend(bad_marks(*tier)?);
     }
-    decision.has_history = !found.is_empty() || attempts.newest().is_some();
+    decision.has_history = attempts.newest().is_some() || !survey.list(ALL_STEPS)?.is_empty();
     let run_id = attempts.newest().map(|r| r.run_id);
-    let lineage = lineage_once(&answering, &found, attempts, restorable)?;
-    let requested = |f: &&CheckpointListing| match (request.step, request.attempt) {
-        (None, None) => lineage.contains(&f.key),
-        (step, number) => {
-            step.is_none_or(|s| s == f.key.step)
-                && number.map_or_else(|| lineage.contains(&f.key), |n| f.key.attempt.number == n)
-        }
-    };
+    let lineage = lineage_in(&mut survey, attempts, restorable)?;
     let mut broken = Vec::new();
-    // Try the highest step first and, within one step, the newest attempt.
-    for found in found.iter().rev().filter(requested) {
+    let chosen = survey.find_newest(request.step.map_or(ALL_STEPS, |step| step..=step), |found| {
+        let key = &found.key;
+        if !request.attempt.map_or_else(|| lineage.contains(key), |n| key.attempt.number == n) {
+            return Ok(None);
+        }
         let mut pass = |why: String| {
             decision.passed_over.push(format!("{}: {why}", found.key));
             broken.push((found.key.clone(), why));
@@ -134,23 +135,22 @@ pub(crate) fn decide_once(
                 "{rank} found no good copy of its shard in an earlier restore (`tierkeep verify` \
                  checks the step again)"
             ));
-            continue;
+            return Ok(None);
         }
         match restorable.reach(&answering, found, run_id.as_ref())? {
-            Availability::Whole(savers) => {
-                decision.parent = Some(parent_of(attempts, &found.key)?);
-                decision.savers = savers;
-                break;
-            }
+            Availability::Whole(savers) => return Ok(Some((parent_of(attempts, key)?, savers))),
             Availability::Broken(why) => pass(why.join("; ")),
             Availability::Unfinished(missing) => {
                 tracing::debug!("{} lacks ranks {missing:?}", found.key)
             }
             Availability::Deleted => {}
         }
-    }
-    if decision.parent.is_none() && (request.step.is_some() || request.attempt.is_some()) {
-        return Err(not_there(request, &broken, &decision, &found, &lineage));
+        Ok(None)
+    })?;
+    if let Some((parent, savers)) = chosen {
+        (decision.parent, decision.savers) = (Some(parent), savers);
+    } else if request.step.is_some() || request.attempt.is_some() {
+        return Err(not_there(request, &broken, &decision, survey.list(ALL_STEPS)?, &lineage));
     }
     Ok(decision)
 }
@@ -188,15 +188,15 @@ pub(crate) fn complete_before(
     parent: &CheckpointKey,
     restorable: &mut RestorableCache,
 ) -> Result<Option<CheckpointKey>> {
-    let found = survey(tiers)?;
-    let lineage = lineage_once(tiers, &found, attempts, restorable)?;
+    let mut survey = Survey::begin(tiers)?;
+    let lineage = lineage_in(&mut survey, attempts, restorable)?;
     let run_id = attempts.newest().map(|r| r.run_id);
-    for found in found.iter().rev().filter(|f| f.key < *parent && lineage.contains(&f.key)) {
-        if matches!(restorable.reach(tiers, found, run_id.as_ref())?, Availability::Whole(_)) {
-            return Ok(Some(found.key.clone()));
-        }
-    }
-    Ok(None)
+    survey.find_newest(Step(0)..=parent.step, |found| {
+        let is_good = found.key < *parent
+            && lineage.contains(&found.key)
+            && matches!(restorable.reach(tiers, found, run_id.as_ref())?, Availability::Whole(_));
+        Ok(is_good.then(|| found.key.clone()))
+    })
 }
 
 /// Returns the tiers that answer. A silent tier may hold a newer checkpoint, so it is an error unless the
@@ -208,32 +208,39 @@ pub(crate) fn answering<'a>(
 ) -> Result<Vec<&'a dyn Tier>> {
     let mut good = Vec::new();
     for tier in tiers {
-        match tier.list("") {
-            Ok(_) => good.push(*tier),
-            // The configuration is wrong and the message says how. Going on without this tier
-            // is not what the user wants.
-            Err(e @ Error::Invalid { .. }) => return Err(e),
-            Err(e) if tier.kind() == TierKind::Object && e.kind() == ErrorKind::Invalid => {
-                return Err(e);
-            }
-            Err(e) if request.accept_older => {
-                skipped.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()))
-            }
-            Err(e) => {
-                let silent = Error::Io {
-                    what: format!(
-                        "look for checkpoints in the {} tier at {}; it may hold a newer one than the \
-                         others",
-                        tier.kind(),
-                        tier.address()
-                    ),
-                    source: std::io::Error::other(e.chain()),
-                };
-                return Err(silent.with_hint(Hint::AcceptOlder));
-            }
-        }
+        good.extend(list_or_skip(*tier, request, skipped)?.map(|_| *tier));
     }
     Ok(good)
+}
+
+fn list_or_skip(
+    tier: &dyn Tier,
+    request: &ResumeRequest,
+    skipped: &mut Vec<String>,
+) -> Result<Option<Vec<Entry>>> {
+    match tier.list("") {
+        Ok(entries) => Ok(Some(entries)),
+        // The configuration is wrong and the message says how. Going on without this tier
+        // is not what the user wants.
+        Err(e @ Error::Invalid { .. }) => Err(e),
+        Err(e) if tier.kind() == TierKind::Object && e.kind() == ErrorKind::Invalid => Err(e),
+        Err(e) if request.accept_older => {
+            skipped.push(format!("the {} {SILENT_TIER}: {}", tier.kind(), e.chain()));
+            Ok(None)
+        }
+        Err(e) => {
+            let silent = Error::Io {
+                what: format!(
+                    "look for checkpoints in the {} tier at {}; it may hold a newer one than the \
+                         others",
+                    tier.kind(),
+                    tier.address()
+                ),
+                source: std::io::Error::other(e.chain()),
+            };
+            Err(silent.with_hint(Hint::AcceptOlder))
+        }
+    }
 }
 
 /// The lineage that follows from the attempt records and the checkpoints that exist.
@@ -246,6 +253,19 @@ pub fn lineage_of(
     attempts: &Attempts,
 ) -> Result<Lineage> {
     lineage_once(tiers, found, attempts, &mut RestorableCache::default())
+}
+
+/// Lists only the steps that can change the lineage: those that a start after its known head may have saved.
+fn lineage_in(
+    survey: &mut Survey<'_>,
+    attempts: &Attempts,
+    restorable: &mut RestorableCache,
+) -> Result<Lineage> {
+    let (head, tiers) = (attempts.lineage([]).head(), survey.tiers.clone());
+    let later = attempts.newest_first().take_while(|attempt| Some(*attempt) != head);
+    let resumed = later.map(|attempt| attempts.ancestors(&attempt).next().map_or(0, |it| it.step));
+    let found = survey.list(Step(resumed.min().unwrap_or(u64::MAX))..=Step(u64::MAX))?;
+    lineage_once(&tiers, found, attempts, restorable)
 }
 
 fn lineage_once(

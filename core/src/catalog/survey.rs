@@ -8,21 +8,24 @@
 //! - A tier that does not answer is an error, never "empty".
 //! - A tombstone in any tier means that the checkpoint is deleted.
 
+mod lazy;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::lazy::{ALL_STEPS, Survey};
 use crate::{
     catalog::commit::{TierListing, read_seal},
     error::{Error, Result},
     format::{
         manifest::Seal,
-        paths::{AttemptDir, BAD, CheckpointKey, TOMBSTONE, parse_step_dir, step_dir},
+        paths::{BAD, CheckpointKey, TOMBSTONE, parse_step_dir},
         record,
     },
     ids::{Rank, Step},
-    tier::{Entry, Tier, TierKind, find_record, parallel_requests},
-    util::{events::EventLog, parallel::try_parallel_map, sys::host},
+    tier::{Tier, TierKind, find_record},
+    util::{events::EventLog, sys::host},
 };
 
 /// One checkpoint as the tiers list it.
@@ -59,18 +62,7 @@ impl CheckpointListing {
 /// # Errors
 /// A tier did not answer.
 pub fn survey(tiers: &[&dyn Tier]) -> Result<Vec<CheckpointListing>> {
-    let mut all: BTreeMap<CheckpointKey, Vec<TierListing>> = BTreeMap::new();
-    for (index, tier) in tiers.iter().enumerate() {
-        let mut steps = tier.list("")?;
-        steps.retain(|step| parse_step_dir(&step.name).is_some());
-        let list = |step: &Entry| list_step(*tier, &step.name);
-        let listed = try_parallel_map(parallel_requests(*tier), &steps, list)?;
-        for (key, listing) in listed.into_iter().flatten() {
-            let row = all.entry(key).or_insert_with(|| vec![TierListing::default(); tiers.len()]);
-            row[index] = listing;
-        }
-    }
-    Ok(all.into_iter().map(|(key, listings)| CheckpointListing { key, listings }).collect())
+    Ok(Survey::of(tiers)?.found)
 }
 
 /// The surveys that retention takes of one tier after each save. It remembers the steps in which nothing
@@ -95,12 +87,11 @@ impl RepeatedSurvey {
         self.rounds += 1;
         let again = settled.get(self.rounds % settled.len().max(1));
         self.sealed.retain(|step, _| Some(step) != again && settled.binary_search(step).is_ok());
-        let unknown: Vec<_> = steps.iter().filter(|it| !self.sealed.contains_key(it)).collect();
         let mut all: Vec<_> = self.sealed.values().flatten().cloned().collect();
-        let list = |step: &&Step| list_step(tier, &step_dir(**step));
-        for listed in try_parallel_map(parallel_requests(tier), &unknown, list)? {
-            let of_tier = |(key, listing)| CheckpointListing { key, listings: vec![listing] };
-            let mut found: Vec<_> = listed.into_iter().map(of_tier).collect();
+        let mut survey = Survey::default();
+        survey.add(tier, &names, |step| !self.sealed.contains_key(step))?;
+        for found in survey.list(ALL_STEPS)?.chunk_by(|a, b| a.key.step == b.key.step) {
+            let mut found = found.to_vec();
             all.extend(found.iter().cloned());
             if let Some(step) = found.first().map(|it| it.key.step)
                 && settled.binary_search(&step).is_ok()
@@ -118,21 +109,6 @@ impl RepeatedSurvey {
     pub(crate) fn forget(&mut self, step: Step) {
         self.sealed.remove(&step);
     }
-}
-
-/// Lists the attempts that have files of one step in a tier.
-fn list_step(tier: &dyn Tier, name: &str) -> Result<Vec<(CheckpointKey, TierListing)>> {
-    let Some(step) = parse_step_dir(name) else { return Ok(Vec::new()) };
-    let mut all = Vec::new();
-    for attempt in unless_a_file(tier.list(name))? {
-        let Some(attempt) = AttemptDir::parse(&attempt.name) else { continue };
-        let key = CheckpointKey { step, attempt };
-        let listing = unless_a_file(TierListing::of(tier, &key))?;
-        if !listing.is_empty() {
-            all.push((key, listing));
-        }
-    }
-    Ok(all)
 }
 
 /// Completes the listing of a checkpoint in a bucket, because listings of a bucket may lag behind its

@@ -14,13 +14,13 @@ use std::{
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
-        availability::{Availability, CheckpointReport, ShardLook, look, look_across},
+        availability::{Availability, CheckpointReport, ShardLook, look, look_across, summarize},
         commit::TierListing,
         copies::{BadCopy, ShardCopy, copies_of},
         notes::Notes,
         resume_point::{ResumeRequest, lineage_of},
         retention,
-        survey::{CheckpointListing, bad_mark_name, bad_marks, survey},
+        survey::{CheckpointListing, Survey, bad_mark_name, bad_marks, survey},
     },
     config,
     error::{Context, Error, Result},
@@ -214,7 +214,7 @@ impl Reader {
     /// A tier did not answer, or the lineage is unknown because a record is damaged.
     pub fn steps(&self) -> Result<Vec<StepInfo>> {
         let (found, attempts, lineage) = self.survey()?;
-        self.infos(&found, attempts.newest().map(|r| &r.run_id), &lineage)
+        self.infos(&found, attempts.newest().map(|r| &r.run_id), &lineage, |_| None)
     }
 
     /// Every checkpoint, and the one that a resume would choose. Errors about the lineage go into the result.
@@ -222,7 +222,14 @@ impl Reader {
     /// # Errors
     /// A tier did not answer.
     pub fn overview(&self) -> Result<Overview> {
-        let found = survey(&self.tiers())?;
+        self.overview_checking(|_| true)
+    }
+
+    /// The same with fewer requests. Of a bucket's sealed steps that a resume would not try, it reads only
+    /// one manifest each, unless `is_checked`.
+    #[doc(hidden)]
+    pub fn overview_checking(&self, is_checked: impl Fn(u64) -> bool) -> Result<Overview> {
+        let Survey { tiers, found, sizes, .. } = Survey::of(&self.tiers())?;
         let mut view =
             Overview { steps: vec![], resume: None, passed_over: vec![], trouble: vec![] };
         let (mut run_id, mut lineage) = (None, Lineage::default());
@@ -245,7 +252,13 @@ impl Reader {
             }
             Err(e) => view.trouble.push(e),
         }
-        view.steps = self.infos(&found, run_id.as_ref(), &lineage)?;
+        view.steps = self.infos(&found, run_id.as_ref(), &lineage, |it| {
+            view.resume
+                .as_ref()
+                .filter(|resume| it.key < **resume || !lineage.contains(&it.key))?;
+            let summary = || summarize(&tiers, it, run_id.as_ref(), sizes.get(&it.key));
+            if is_checked(it.key.step.0) { None } else { summary() }
+        })?;
         Ok(view)
     }
 
@@ -254,15 +267,17 @@ impl Reader {
         found: &[CheckpointListing],
         run_id: Option<&crate::ids::Id>,
         lineage: &Lineage,
+        summary: impl Fn(&CheckpointListing) -> Option<CheckpointReport>,
     ) -> Result<Vec<StepInfo>> {
         let pins = self.pins()?;
         let marks = bad_marks(self.records())?;
         let tiers = self.tiers();
         let notes = Notes::of(&tiers)?;
         let info = |f: &CheckpointListing| {
-            let looked = match &self.view {
-                Some(view) => look_across(&tiers, f, run_id, view.sizes.get(&f.key)),
-                None => look(&tiers, f, run_id),
+            let looked = match (summary(f), &self.view) {
+                (Some(report), _) => Ok(report),
+                (None, Some(view)) => look_across(&tiers, f, run_id, view.sizes.get(&f.key)),
+                (None, None) => look(&tiers, f, run_id),
             };
             let mut looked = match looked {
                 // A checkpoint that a newer tierkeep wrote must not hide the others.

@@ -185,6 +185,9 @@ impl Tier for Faulty {
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         self.around(|| self.inner.check_shards(key, ranks))
     }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        self.around(|| self.inner.list_flat(dir, max))
+    }
     fn confirm(&self, dir: &str) -> Result<()> {
         self.around(|| self.inner.confirm(dir))
     }

@@ -107,6 +107,9 @@ impl Tier for Hooked {
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         self.inner.check_shards(key, ranks)
     }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        self.around(Op::List, dir, || self.inner.list_flat(dir, max))
+    }
     fn confirm(&self, dir: &str) -> Result<()> {
         self.around(Op::Confirm, dir, || self.inner.confirm(dir))
     }

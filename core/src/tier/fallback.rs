@@ -168,6 +168,9 @@ impl<T: Tier> Tier for FallbackTier<T> {
         self.disk.check_shards(key, ranks)
     }
 
+    fn list_flat(&self, _dir: &str, _max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        Ok(None)
+    }
     fn confirm(&self, dir: &str) -> Result<()> {
         if dir == ATTEMPTS {
             self.write_back(dir)?;

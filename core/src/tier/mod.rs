@@ -203,6 +203,12 @@ pub trait Tier: Send + Sync + fmt::Debug {
     /// # Errors
     /// The tier did not answer. Callers must not treat this as an empty directory.
     fn list(&self, dir: &str) -> Result<Vec<Entry>>;
+    /// The full names and the lengths of all files below `dir`, in any order. `None` if there are more than
+    /// `max`, or if the tier lists only one directory at a time.
+    #[doc(hidden)]
+    fn list_flat(&self, _dir: &str, _max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        Ok(None)
+    }
     /// Checks these shards of a checkpoint where they are: the manifest, and the length of the payload.
     /// `None` if the tier cannot do that. Then, and for shards that are not in the answer, the caller reads
     /// the manifests.
@@ -290,6 +296,9 @@ impl Tier for std::sync::Arc<dyn Tier> {
     }
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         (**self).check_shards(key, ranks)
+    }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        (**self).list_flat(dir, max)
     }
     fn confirm(&self, dir: &str) -> Result<()> {
         (**self).confirm(dir)

@@ -104,6 +104,9 @@ impl<T: Tier> Tier for RetryTier<T> {
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         self.again(|| self.inner.check_shards(key, ranks))
     }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        self.again(|| self.inner.list_flat(dir, max))
+    }
     fn confirm(&self, dir: &str) -> Result<()> {
         self.again(|| self.inner.confirm(dir))
     }
@@ -187,6 +190,9 @@ impl<T: Tier> Tier for ThrottledTier<T> {
     }
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         self.inner.check_shards(key, ranks)
+    }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        self.inner.list_flat(dir, max)
     }
     fn confirm(&self, dir: &str) -> Result<()> {
         self.inner.confirm(dir)
@@ -279,6 +285,9 @@ impl<T: Tier> Tier for Metered<T> {
     }
     fn check_shards(&self, key: &CheckpointKey, ranks: &[Rank]) -> Result<Option<CheckedShards>> {
         self.count(self.inner.check_shards(key, ranks))
+    }
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        self.count(self.inner.list_flat(dir, max))
     }
     fn confirm(&self, dir: &str) -> Result<()> {
         self.count(self.inner.confirm(dir))

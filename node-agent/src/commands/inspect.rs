@@ -94,7 +94,7 @@ struct TensorData<'a> {
 }
 
 pub(super) fn run(context: &mut Context<'_>, args: &Inspect) -> Result<i32, Failure> {
-    let (reader, view) = context.overview()?;
+    let (reader, view) = context.overview(|_| true)?;
     let info = find(context, args, &view)?;
     if let Some(why) = info.is_elsewhere().then(|| reader.elsewhere(&info.key)).flatten() {
         print_line(&format!("note: {why}"));

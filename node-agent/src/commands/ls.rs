@@ -70,7 +70,7 @@ struct BadData {
 }
 
 pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> {
-    let (reader, mut view) = context.overview()?;
+    let (reader, mut view) = context.overview(|step| args.step == Some(step))?;
     if view.steps.is_empty() && view.trouble.is_empty() && reader.attempts()?.newest().is_none() {
         return Err(no_run(context.dest));
     }

@@ -65,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Report) -> Result<i32, Failu
 }
 
 fn collect(context: &Context<'_>) -> Result<Data, Failure> {
-    let (mut reader, view) = context.overview()?;
+    let (mut reader, view) = context.overview(|_| true)?;
     let attempts = reader.attempts()?;
     let mut timeline = Timeline::new(attempts.newest().ok_or_else(|| no_run(context.dest))?.run_id);
     let mut is_complete = false;

@@ -93,6 +93,9 @@ impl Tier for AgentTier {
         Ok(None) // The agent's disk is on this machine: read the manifests.
     }
 
+    fn list_flat(&self, _dir: &str, _max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        Ok(None)
+    }
     fn confirm(&self, _dir: &str) -> Result<()> {
         self.refused()
     }

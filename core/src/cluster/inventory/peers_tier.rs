@@ -316,6 +316,9 @@ impl Tier for PeersTier {
         self.refused()
     }
 
+    fn list_flat(&self, _dir: &str, _max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        Ok(None)
+    }
     fn confirm(&self, _dir: &str) -> Result<()> {
         self.refused()
     }

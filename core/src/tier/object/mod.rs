@@ -47,6 +47,7 @@ use std::{
 };
 
 use backon::BlockingRetryable;
+use futures_util::{StreamExt, TryStreamExt};
 use object_store::{
     ObjectStoreExt,
     path::{Path, PathPart},
@@ -318,6 +319,25 @@ impl Tier for ObjectTier {
         let mut entries: Vec<Entry> = dirs.chain(files).collect();
         entries.sort();
         Ok(entries)
+    }
+
+    fn list_flat(&self, dir: &str, max: usize) -> Result<Option<Vec<(String, u64)>>> {
+        let prefix = self.address.prefix();
+        let path = if dir.is_empty() { prefix.clone() } else { self.path(dir)? };
+        let file = |meta: object_store::ObjectMeta| {
+            let name = meta.location.as_ref().strip_prefix(prefix.as_ref()).unwrap_or_default();
+            (name.trim_start_matches('/').to_owned(), meta.size)
+        };
+        let listed = self.store.ask(|store| {
+            let objects = store.list(Some(&path)).take(max.saturating_add(1));
+            wait(objects.map_ok(file).try_collect::<Vec<_>>())
+        });
+        match listed {
+            Ok(files) => Ok((files.len() <= max).then_some(files)),
+            // Another program has stored a name that the library rejects, such as `logs//a`.
+            Err(object_store::Error::InvalidPath { .. }) => Ok(None),
+            Err(e) => Err(self.explained("list", dir, e)),
+        }
     }
 
     fn confirm(&self, _dir: &str) -> Result<()> {
