@@ -160,6 +160,8 @@ pub struct Attempts {
     /// Every attempt that has a record or is in a summary, by its number.
     outlines: BTreeMap<u32, Outline>,
     starts: BTreeMap<AttemptRef, StartInfo>,
+    /// The records that were read from a tier, as it stores them.
+    pub(crate) stored: BTreeMap<AttemptRef, Vec<u8>>,
     joined: Vec<u32>,
     /// Records that have no good copy in any tier, with the reason.
     damaged: Vec<(u32, String)>,

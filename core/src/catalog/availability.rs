@@ -96,8 +96,7 @@ pub(crate) fn availability(
     found: &CheckpointListing,
     run_id: Option<&Id>,
 ) -> Result<(Availability, Option<Id>)> {
-    let (reach, run) = inspect_settled(tiers, found, |found| {
-        let finder = CopyFinder::new(tiers, found, run_id);
+    let (reach, run) = inspect_settled(tiers, found, run_id, |found, finder| {
         let shards = check_all(tiers, found, run_id, &finder)?;
         decide(found, &shards, || {
             // The digests differ or are missing. Only the manifests show whether the tensors do.
@@ -123,7 +122,8 @@ pub fn look(
     found: &CheckpointListing,
     run_id: Option<&Id>,
 ) -> Result<CheckpointReport> {
-    let (reach, report) = inspect_settled(tiers, found, |found| look_once(tiers, found, run_id))?;
+    let (reach, report) =
+        inspect_settled(tiers, found, run_id, |found, finder| look_once(tiers, found, &finder))?;
     Ok(CheckpointReport { reach, ..report.unwrap_or(CheckpointReport::new(Availability::Deleted)) })
 }
 
@@ -138,7 +138,8 @@ const LISTED_AGAIN: usize = 3;
 fn inspect_settled<T>(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
-    inspect: impl Fn(&CheckpointListing) -> Result<(Availability, T)>,
+    run_id: Option<&Id>,
+    inspect: impl Fn(&CheckpointListing, CopyFinder<'_>) -> Result<(Availability, T)>,
 ) -> Result<(Availability, Option<T>)> {
     let mut found = found.clone();
     for turn in 0.. {
@@ -149,16 +150,17 @@ fn inspect_settled<T>(
         if found.deleted() && !tiers.iter().zip(&found.listings).any(stays) {
             return Ok((Availability::Deleted, None));
         }
-        let mut rechecked = found.clone();
-        for (tier, listing) in tiers.iter().zip(&mut rechecked.listings) {
+        let (mut rechecked, mut seals) = (found.clone(), Vec::new());
+        for (index, (tier, listing)) in tiers.iter().zip(&mut rechecked.listings).enumerate() {
             if listing.deleted {
                 *listing = TierListing::default();
                 continue;
             }
-            recheck_by_name(*tier, &found.key, listing)?;
+            seals.extend(recheck_by_name(*tier, &found.key, listing)?.map(|seal| (index, seal)));
             list_lost_payloads(*tier, &found.key, listing);
         }
-        let (reach, details) = inspect(&rechecked)?;
+        let finder = CopyFinder::new(tiers, &rechecked, run_id).with_seals(seals);
+        let (reach, details) = inspect(&rechecked, finder)?;
         let before = found.listings.clone();
         if turn < LISTED_AGAIN && !matches!(reach, Availability::Whole(_)) {
             for (tier, listing) in tiers.iter().zip(&mut found.listings) {
@@ -401,12 +403,11 @@ const TOGETHER: usize = 64;
 fn look_once(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
-    run_id: Option<&Id>,
+    finder: &CopyFinder<'_>,
 ) -> Result<(Availability, CheckpointReport)> {
     let mut look = CheckpointReport::new(Availability::Deleted);
     let mut shards = BTreeMap::new();
     let (mut first, mut replicated): (Option<Meta>, Vec<Arc<ShardManifest>>) = (None, Vec::new());
-    let finder = CopyFinder::new(tiers, found, run_id);
     for some in ranks_of(found).chunks(TOGETHER) {
         for (rank, (good, bad)) in some.iter().zip(finder.copies_of(some)?) {
             let copy = good.first();

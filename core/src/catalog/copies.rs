@@ -97,6 +97,12 @@ impl<'a> CopyFinder<'a> {
         Self { tiers, found, run_id, seals }
     }
 
+    /// With seals that were read already, each after the index of its tier.
+    pub(super) fn with_seals(mut self, seals: Vec<(usize, Seal)>) -> Self {
+        seals.into_iter().for_each(|(index, seal)| self.seals[index] = Some(seal).into());
+        self
+    }
+
     /// The good copies of one shard, and the bad ones.
     pub(super) fn copies(&self, rank: Rank) -> Result<Copies> {
         let (mut good, mut bad) = (Vec::new(), Vec::new());

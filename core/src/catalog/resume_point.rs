@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     catalog::attempt::{AttemptRecord, Attempts, Lineage, Parent},
     error::{Error, ErrorKind, Hint, Result},
-    format::paths::CheckpointKey,
-    ids::{Id, Step},
+    format::paths::{ATTEMPTS, CheckpointKey},
+    ids::{AttemptRef, Id, Step},
     tier::{Entry, Tier, TierKind},
 };
 
@@ -75,6 +75,18 @@ pub fn decide(
 pub(crate) struct RestorableCache(BTreeMap<CheckpointKey, (Option<Id>, Vec<u32>)>);
 
 impl RestorableCache {
+    /// Whether `found` is a complete checkpoint of `attempt`.
+    fn is_complete(
+        &mut self,
+        tiers: &[&dyn Tier],
+        found: &CheckpointListing,
+        attempt: &AttemptRef,
+    ) -> Result<bool> {
+        Ok(found.key.attempt.is(attempt)
+            && (found.sealed() && !found.deleted()
+                || matches!(self.reach(tiers, found, None)?, Availability::Whole(_))))
+    }
+
     fn reach(
         &mut self,
         tiers: &[&dyn Tier],
@@ -105,7 +117,7 @@ pub(crate) fn decide_once(
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
     let mut survey = Survey::default();
     for tier in tiers {
-        if let Some(root) = list_or_skip(*tier, request, &mut decision.passed_over)? {
+        if let Some(root) = list_or_skip(*tier, "", request, &mut decision.passed_over)? {
             survey.add(*tier, &root, |_| true)?;
         }
     }
@@ -208,17 +220,20 @@ pub(crate) fn answering<'a>(
 ) -> Result<Vec<&'a dyn Tier>> {
     let mut good = Vec::new();
     for tier in tiers {
-        good.extend(list_or_skip(*tier, request, skipped)?.map(|_| *tier));
+        // The top of a bucket takes a request for each 1,000 steps.
+        let dir = if tier.kind() == TierKind::Object { ATTEMPTS } else { "" };
+        good.extend(list_or_skip(*tier, dir, request, skipped)?.map(|_| *tier));
     }
     Ok(good)
 }
 
 fn list_or_skip(
     tier: &dyn Tier,
+    dir: &str,
     request: &ResumeRequest,
     skipped: &mut Vec<String>,
 ) -> Result<Option<Vec<Entry>>> {
-    match tier.list("") {
+    match tier.list(dir) {
         Ok(entries) => Ok(Some(entries)),
         // The configuration is wrong and the message says how. Going on without this tier
         // is not what the user wants.
@@ -252,43 +267,45 @@ pub fn lineage_of(
     found: &[CheckpointListing],
     attempts: &Attempts,
 ) -> Result<Lineage> {
-    lineage_once(tiers, found, attempts, &mut RestorableCache::default())
+    let mut restorable = RestorableCache::default();
+    lineage_by(attempts, |attempt| {
+        for found in found.iter().rev() {
+            if restorable.is_complete(tiers, found, attempt)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    })
 }
 
-/// Lists only the steps that can change the lineage: those that a start after its known head may have saved.
 fn lineage_in(
     survey: &mut Survey<'_>,
     attempts: &Attempts,
     restorable: &mut RestorableCache,
 ) -> Result<Lineage> {
-    let (head, tiers) = (attempts.lineage([]).head(), survey.tiers.clone());
-    let later = attempts.newest_first().take_while(|attempt| Some(*attempt) != head);
-    let resumed = later.map(|attempt| attempts.ancestors(&attempt).next().map_or(0, |it| it.step));
-    let found = survey.list(Step(resumed.min().unwrap_or(u64::MAX))..=Step(u64::MAX))?;
-    lineage_once(&tiers, found, attempts, restorable)
+    let tiers = survey.tiers.clone();
+    lineage_by(attempts, |attempt| {
+        // An attempt saves no step before the one that it has resumed from.
+        let first = attempts.ancestors(attempt).next().map_or(0, |parent| parent.step);
+        let complete = survey.find_newest(Step(first)..=Step(u64::MAX), |found| {
+            Ok(restorable.is_complete(&tiers, found, attempt)?.then_some(()))
+        });
+        Ok(complete?.is_some())
+    })
 }
 
-fn lineage_once(
-    tiers: &[&dyn Tier],
-    found: &[CheckpointListing],
+/// The newest attempt that has had a complete checkpoint leads the lineage.
+fn lineage_by(
     attempts: &Attempts,
-    restorable: &mut RestorableCache,
+    mut has_complete: impl FnMut(&AttemptRef) -> Result<bool>,
 ) -> Result<Lineage> {
-    // Each attempt needs only one complete checkpoint to lead the lineage. So look at the newest attempt
-    // first, stop at its first complete checkpoint, and stop at the first attempt that leads.
     let mut lineage = attempts.lineage([]);
     for attempt in attempts.newest_first() {
         if lineage.head().is_some_and(|head| head.number >= attempt.number) {
             break;
         }
-        let of_it = found.iter().rev().filter(|f| f.key.attempt.is(&attempt));
-        for candidate in of_it {
-            if candidate.sealed() && !candidate.deleted()
-                || matches!(restorable.reach(tiers, candidate, None)?, Availability::Whole(_))
-            {
-                lineage = attempts.lineage_of(&attempt);
-                break;
-            }
+        if has_complete(&attempt)? {
+            lineage = attempts.lineage_of(&attempt);
         }
     }
     attempts.check_lineage(&lineage)?;

@@ -112,7 +112,7 @@ impl RepeatedSurvey {
 }
 
 /// Completes the listing of a checkpoint in a bucket, because listings of a bucket may lag behind its
-/// objects. Reads the seal by its name, and adds the shards that the seal names.
+/// objects. Reads the seal by its name, adds the shards that it names, and returns it.
 ///
 /// # Errors
 /// The bucket did not answer.
@@ -120,16 +120,16 @@ pub(crate) fn recheck_by_name(
     tier: &dyn Tier,
     key: &CheckpointKey,
     listing: &mut TierListing,
-) -> Result<()> {
+) -> Result<Option<Seal>> {
     if tier.kind() != TierKind::Object || listing.deleted {
-        return Ok(());
+        return Ok(None);
     }
-    let Some(seal) = read_good_seal(tier, key)? else { return Ok(()) };
+    let Some(seal) = read_good_seal(tier, key)? else { return Ok(None) };
     listing.sealed = true;
     listing.manifests.extend(seal.shards.iter().map(|shard| Rank(shard.rank)));
     listing.manifests.sort_unstable();
     listing.manifests.dedup();
-    Ok(())
+    Ok(Some(seal))
 }
 
 /// The ranks whose manifests `listing` omits, because their payloads were on a drive that is lost or not

@@ -93,6 +93,7 @@ impl Attempts {
                     _ if all.is_pruned(number) => {}
                     Ok((record, bytes)) => {
                         all.starts.extend(StartInfo::of(&bytes).map(|info| (record.attempt, info)));
+                        all.stored.insert(record.attempt, bytes);
                         all.add(record);
                     }
                     Err(_) if all.outlines.contains_key(&number) => {}
