@@ -113,8 +113,8 @@ Examples:
     Gc(Gc),
     /// Remove a run from the memory and the disks of all nodes, pinned steps included
     ///
-    /// It needs an agent on this node, and refuses a run that a job uses. A node that is offline deletes its
-    /// part when it is back. Checkpoints in a bucket stay.
+    /// It refuses a run that a job uses. A node that is offline deletes its part when it is back. Without an
+    /// agent, it deletes only this node's part. Checkpoints in a bucket stay.
     #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
     Rm(Rm),
     /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies

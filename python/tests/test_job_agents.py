@@ -61,6 +61,27 @@ def test_a_step_in_ram_survives_a_kill_of_all_processes_and_the_loss_of_a_node(l
     started(nodes, 1).kill()
 
 
+@pytest.mark.parametrize(
+    ("remover", "next_nodes"),
+    [(1, [0, 1, 2]), pytest.param(0, [0, 3], marks=pytest.mark.long)],
+)
+def test_job_starts_at_step_0_after_rm_on_one_of_its_nodes(lab, remover, next_nodes):
+    job = started(lab.nodes[:3])
+    job.save(100, "disk")
+    job.save(101, "peer")
+    node, nodes = lab.nodes[remover], [lab.nodes[index] for index in next_nodes]
+    until(lambda: "00101-" in node.run("sh", "-c", "ls /dev/shm/*/*/_roster"), "101 is complete")
+    for each in lab.nodes:
+        each.kill_all()
+    job.kill()
+    assert "unfinished" not in node.run(COMMAND, "ls", lab.run)
+    node.run("env", f"TIERKEEP_STATE_DIR={lab.root}/home", COMMAND, "rm", lab.run)
+    job = started(nodes)
+    job.save(1, "peer")
+    job.kill()
+    started(nodes, 1).kill()
+
+
 def test_the_agents_of_a_dead_job_upload_its_last_step_and_end(lab):
     with store(lab) as keys:
         options = {"storage_options": dict(keys), "object_every": 100}

@@ -24,7 +24,7 @@ mod tests;
 pub use self::request::Fallback;
 use self::rules::{Stop, decide};
 pub(crate) use self::{
-    facts::{Checked, Facts},
+    facts::{BY_RM, Checked, Facts},
     histories::Conflict,
     refusal::Refusal,
     request::{Named, Request, Target, Waited},

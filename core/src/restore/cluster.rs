@@ -190,6 +190,15 @@ impl Reader {
         Some(format!("{} and {}", nodes.pop_first()?, nodes.pop_first()?))
     }
 
+    /// The same as [`StepInfo::is_elsewhere`], also for a step that was complete only in RAM.
+    #[must_use]
+    pub fn is_elsewhere(&self, info: &StepInfo) -> bool {
+        info.is_elsewhere()
+            || (matches!(info.reach, Availability::Unfinished(_))
+                && marked_on_peers(&self.node_local()).is_ok_and(|all| all.contains(&info.key))
+                && self.unreached().is_some())
+    }
+
     /// Where the shards of `key` are that this reader lacks, and what to do. `None`: they are lost.
     #[must_use]
     pub fn elsewhere(&self, key: &CheckpointKey) -> Option<String> {
@@ -230,7 +239,7 @@ impl Reader {
     }
 
     /// The other nodes that the local files name.
-    fn recorded_nodes(&self) -> Result<BTreeSet<String>> {
+    pub(crate) fn recorded_nodes(&self) -> Result<BTreeSet<String>> {
         let (tiers, mut nodes) = (self.node_local(), BTreeSet::new());
         nodes.extend(Roster::newest(&tiers)?.iter().flat_map(|all| all.missing(&BTreeSet::new())));
         nodes.extend(Pointer::newest(&tiers, |_| true)?.into_iter().flat_map(|at| at.nodes));

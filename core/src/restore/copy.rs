@@ -108,6 +108,9 @@ pub fn copy_out(
             to.display()
         )));
     }
+    if url.is_none() {
+        place.delete(super::removal::MARK)?;
+    }
     let name = attempt_file(key.attempt.number);
     // A record that was rebuilt from a summary has other bytes than the original.
     let is_there = || {

@@ -15,6 +15,7 @@ pub mod parts;
 pub(crate) mod priority;
 pub mod probe;
 pub mod reader;
+pub(crate) mod removal;
 pub mod reshard;
 pub mod shard;
 pub mod similar;

@@ -50,7 +50,7 @@ use crate::{
     format::chunk::CHUNK_BYTES,
     ids::{Id, Rank},
     persist::{Persister, save::Save, shards::Shard, stale_slots::clear_strangers},
-    restore::{origin::Origin, shard::ShardReader, sources::RestoreEnd},
+    restore::{origin::Origin, removal::Gate, shard::ShardReader, sources::RestoreEnd},
     session::{
         context::{RankStorage, SessionContext},
         start::{ParentDurability, begin, failure, lease_run},
@@ -144,17 +144,23 @@ impl LocalSession {
             }
         };
         Origin::check(&config.ram_dir(), &config.destination)?;
-        let home = Home::open(&config, peers.is_some(), disk_quotas)?;
         let notifier = Arc::new(Notifier::default());
         let event_log = EventLog::notifying(notifier.clone());
         let rank = Some((Rank(config.rank), event_log.clone()));
-        let overflow = (mapped || budget.overflow().is_some())
-            .then(|| Overflow::new(&config.home(), &config.ram_dir(), rank));
-        let budget = budget.with_overflow(overflow.flatten().map(Arc::new));
-        let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
-        let ownership = home
-            .lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)
-            .inspect_err(|e| failure::report(&config, peers.as_ref(), start, e))?;
+        let take_rank = || {
+            let home = Home::open(&config, peers.is_some(), disk_quotas.clone())?;
+            let overflow = (mapped || budget.overflow().is_some())
+                .then(|| Overflow::new(&config.home(), &config.ram_dir(), rank.clone()));
+            let budget = budget.clone().with_overflow(overflow.flatten().map(Arc::new));
+            let ram = wrap(Arc::new(MemoryTier::open(&config.ram_dir(), budget.clone())?));
+            let ownership = home
+                .lock(&config, peers.as_ref().map(|peers| peers.network.me()), &clock)
+                .inspect_err(|e| failure::report(&config, peers.as_ref(), start, e))?;
+            Ok((home, budget, ram, ownership))
+        };
+        // An agent has waited for `tierkeep rm` already.
+        let (home, budget, ram, ownership) =
+            if mapped { Gate::pass(&config, &*clock, take_rank) } else { take_rank() }?;
         takes_over(ownership.id())?;
         Origin::write(&config)?;
         let live = mapped.then(|| reclaim::announce(&config, &*clock)).transpose()?;

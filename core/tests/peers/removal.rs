@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tierkeep::{Result, persist::save::Level, restore::copy::copy_out};
+use tierkeep::{ErrorKind, Result, persist::save::Level, restore::copy::copy_out};
 
 use crate::{
     common::time::simulated_time,
@@ -142,17 +142,49 @@ fn rm_during_the_start_of_a_job_removes_everything_or_nothing() {
     let Some(_time) = simulated_time() else { return };
     let outcomes = [500, 1500].map(|delay_ms| {
         let world = trained();
-        world.slow_queries.store(true, std::sync::atomic::Ordering::Relaxed);
-        let (removed, job) = std::thread::scope(|scope| {
-            let removed = scope.spawn(|| remove(&world));
-            std::thread::sleep(Duration::from_millis(delay_ms));
-            let job = start(&world, &["b"], "copies");
-            (removed.join().unwrap(), job)
-        });
-        drop(job);
+        let removed = remove_during(&world, delay_ms, || start(&world, &["b"], "copies"));
         std::thread::sleep(Duration::from_secs(10)); // A recorded removal would spread by now.
         assert_eq!(has_run(&world)[0], removed.is_err(), "{removed:?}");
         resume(&start(&world, &NODES[..3], "copies"))
     });
     assert_eq!(outcomes, [10, 0]);
+}
+
+/// The hold arrives after 1 s, and the order to delete after 2 s.
+fn remove_during<T>(world: &World, delay_ms: u64, start: impl FnOnce() -> T) -> Result<()> {
+    world.slow_queries.store(true, std::sync::atomic::Ordering::Relaxed);
+    std::thread::scope(|scope| {
+        let removed = scope.spawn(|| remove(world));
+        std::thread::sleep(Duration::from_millis(delay_ms));
+        let _job = start();
+        removed.join().unwrap()
+    })
+}
+
+#[test]
+fn job_without_an_agent_waits_for_rm_and_starts_at_step_0() {
+    let Some(_time) = simulated_time() else { return };
+    let (world, ram) = (trained(), crate::common::ram());
+    let config = crate::common::config(&world.machine("b").destination(), ram.path(), 0, 1);
+    let start = || {
+        let alone = tierkeep::Checkpointer::open(config).unwrap();
+        assert!(alone.begin(&Default::default()).unwrap().is_none());
+        alone
+    };
+    remove_during(&world, 1500, start).unwrap();
+    assert_eq!(has_run(&world), [false, true, false, false]);
+}
+
+#[test]
+fn rm_that_a_job_on_an_older_agent_interrupts_is_not_reported_as_refused() {
+    let Some(_time) = simulated_time() else { return };
+    let world = trained();
+    world.cannot_hold.store(true, std::sync::atomic::Ordering::Relaxed);
+    let error = remove_during(&world, 1500, || start(&world, &["b"], "copies")).unwrap_err();
+    assert!(
+        error.kind() != ErrorKind::Fenced && error.chain().contains("partly removed"),
+        "{error}"
+    );
+    remove(&world).unwrap();
+    assert_eq!(has_run(&world), [false; 4]);
 }

@@ -60,6 +60,8 @@ pub(crate) struct World {
     pub(crate) unplugged: Mutex<Option<String>>,
     /// The requests of `tierkeep rm` and `gc` need a second to arrive.
     pub(crate) slow_queries: AtomicBool,
+    /// The agents are of the release that could remove a run, but not make jobs wait for that.
+    pub(crate) cannot_hold: AtomicBool,
     /// Of a thousand requests, so many are lost on their way, and as many answers.
     pub(crate) lossy: AtomicUsize,
     /// Counts requests, so that those that are lost depend on nothing else.
@@ -405,7 +407,11 @@ impl Network for Sim {
         if !names && world.only_names.lock().unwrap().contains(node) {
             return Err(out_of_reach(node));
         }
-        if world.older.lock().unwrap().contains(node) && is_new(&request) {
+        let is_hold =
+            matches!(&request.ask, Some(Ask::Lead(it)) if it.record.starts_with(b"query {\"Hold"));
+        if (world.older.lock().unwrap().contains(node) && is_new(&request))
+            || (is_hold && world.cannot_hold.load(Ordering::Relaxed))
+        {
             request.ask = None; // What an older agent makes of it.
         }
         if let Some(Ask::Report(report)) = &mut request.ask

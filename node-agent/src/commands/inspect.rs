@@ -96,7 +96,7 @@ struct TensorData<'a> {
 pub(super) fn run(context: &mut Context<'_>, args: &Inspect) -> Result<i32, Failure> {
     let (reader, view) = context.overview(|_| true)?;
     let info = find(context, args, &view)?;
-    if let Some(why) = info.is_elsewhere().then(|| reader.elsewhere(&info.key)).flatten() {
+    if let Some(why) = reader.is_elsewhere(info).then(|| reader.elsewhere(&info.key)).flatten() {
         print_line(&format!("note: {why}"));
     }
     let mut code = OK;
@@ -126,9 +126,9 @@ pub(super) fn run(context: &mut Context<'_>, args: &Inspect) -> Result<i32, Fail
     let resume = view.resume.as_ref() == Some(&info.key);
     if context.json {
         let ranks = shards.iter().map(|(look, shard)| rank_data(args, look, shard.as_ref()));
-        text::json(context.out, &data(info, resume, ranks.collect()))?;
+        text::json(context.out, &data(&reader, info, resume, ranks.collect()))?;
     } else {
-        head(context, info, resume)?;
+        head(context, &reader, info, resume)?;
         for (look, shard) in &shards {
             rank(context, args, look, shard.as_ref())?;
         }
@@ -170,9 +170,14 @@ fn find<'a>(
     })
 }
 
-fn head(context: &mut Context<'_>, info: &StepInfo, resume: bool) -> Result<(), Failure> {
+fn head(
+    context: &mut Context<'_>,
+    reader: &Reader,
+    info: &StepInfo,
+    resume: bool,
+) -> Result<(), Failure> {
     let out = &mut context.out;
-    let mut facts = vec![state_text(info)];
+    let mut facts = vec![state_text(reader, info)];
     let mut fact = |yes: bool, word: &str| facts.extend(yes.then(|| word.to_owned()));
     fact(resume, "resume point");
     fact(info.sealed, "sealed");
@@ -303,12 +308,17 @@ fn values(context: &mut Context<'_>, args: &Inspect, shard: &ShardReader) -> Res
     Ok(())
 }
 
-fn data<'a>(info: &'a StepInfo, resume: bool, ranks: Vec<RankData<'a>>) -> Data<'a> {
+fn data<'a>(
+    reader: &Reader,
+    info: &'a StepInfo,
+    resume: bool,
+    ranks: Vec<RankData<'a>>,
+) -> Data<'a> {
     Data {
         step: info.key.step.0,
         attempt: info.key.attempt.number,
         attempt_id: &info.key.attempt.id_head,
-        state: state_word(info),
+        state: state_word(reader, info),
         sealed: info.sealed,
         pinned: info.pinned,
         in_lineage: info.in_lineage,

@@ -87,11 +87,11 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
         steps(context, &reader, &view)?;
         if args.step.is_some() {
             for info in &view.steps {
-                shards(context, info)?;
+                shards(context, &reader, info)?;
             }
         }
     }
-    let elsewhere = view.steps.iter().rfind(|info| info.is_elsewhere());
+    let elsewhere = view.steps.iter().rfind(|info| reader.is_elsewhere(info));
     if let Some(why) = elsewhere.and_then(|info| reader.elsewhere(&info.key)) {
         print_line(&format!("note: {why}"));
         // Without an agent, nothing is known about what a resume would find there.
@@ -144,7 +144,7 @@ fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<
             if resume { "*" } else { "" }.into(),
             info.key.step.0.to_string(),
             info.key.attempt.number.to_string(),
-            state_text(info),
+            state_text(reader, info),
             share(info, TierKind::Ram),
             share(info, durable),
             text::bytes(info.bytes()),
@@ -180,13 +180,13 @@ fn notes(info: &StepInfo, resume: bool, lineage_known: bool) -> Vec<String> {
 }
 
 /// Prints one line for each rank.
-fn shards(context: &mut Context<'_>, info: &StepInfo) -> Result<(), Failure> {
+fn shards(context: &mut Context<'_>, reader: &Reader, info: &StepInfo) -> Result<(), Failure> {
     writeln!(context.out, "\n{}", info.key)?;
     let mut rows = vec![["RANK", "TIERS", "SIZE", "NOTES"].map(String::from).to_vec()];
     for rank in savers(info) {
         let shard = info.shards.iter().find(|s| s.rank.0 == rank);
         let Some(shard) = shard else {
-            let note = if info.is_elsewhere() { "on another node" } else { "missing" };
+            let note = if reader.is_elsewhere(info) { "on another node" } else { "missing" };
             rows.push(vec![rank.to_string(), "-".into(), "-".into(), note.into()]);
             continue;
         };
@@ -228,12 +228,12 @@ fn data(context: &Context<'_>, reader: &Reader, view: &Overview) -> Data {
         steps: view
             .steps
             .iter()
-            .map(|s| step_data(s, view.resume.as_ref() == Some(&s.key)))
+            .map(|s| step_data(reader, s, view.resume.as_ref() == Some(&s.key)))
             .collect(),
     }
 }
 
-fn step_data(info: &StepInfo, resume: bool) -> StepData {
+fn step_data(reader: &Reader, info: &StepInfo, resume: bool) -> StepData {
     let (why, missing_ranks) = match &info.reach {
         Availability::Broken(why) => (why.clone(), vec![]),
         Availability::Unfinished(missing) => (vec![], missing.clone()),
@@ -252,7 +252,7 @@ fn step_data(info: &StepInfo, resume: bool) -> StepData {
         step: info.key.step.0,
         attempt: info.key.attempt.number,
         attempt_id: info.key.attempt.id_head.clone(),
-        state: state_word(info),
+        state: state_word(reader, info),
         why,
         missing_ranks,
         sealed: info.sealed,

@@ -21,7 +21,9 @@ mod verify;
 use std::{io::Write, path::Path};
 
 use tierkeep::{
-    catalog::availability::Availability, restore::reader::StepInfo, util::text::shell_word,
+    catalog::availability::Availability,
+    restore::reader::{Reader, StepInfo},
+    util::text::shell_word,
 };
 
 use crate::{
@@ -106,9 +108,9 @@ pub(crate) fn no_step(dest: &Path, step: u64) -> Failure {
 }
 
 /// The state of a checkpoint in one word, for programs.
-pub(crate) fn state_word(info: &StepInfo) -> &'static str {
+pub(crate) fn state_word(reader: &Reader, info: &StepInfo) -> &'static str {
     match info.reach {
-        _ if info.is_elsewhere() => "elsewhere",
+        _ if reader.is_elsewhere(info) => "elsewhere",
         Availability::Whole(_) => "complete",
         Availability::Broken(_) => "broken",
         Availability::Unfinished(_) => "unfinished",
@@ -117,17 +119,17 @@ pub(crate) fn state_word(info: &StepInfo) -> &'static str {
 }
 
 /// The same for people: also names the missing ranks.
-pub(crate) fn state_text(info: &StepInfo) -> String {
+pub(crate) fn state_text(reader: &Reader, info: &StepInfo) -> String {
     match &info.reach {
         Availability::Unfinished(missing) if !missing.is_empty() => {
             let ranks = text::ranges(missing);
             let s = if missing.len() == 1 { "" } else { "s" };
-            match info.is_elsewhere() {
+            match reader.is_elsewhere(info) {
                 true => format!("rank{s} {ranks} on other nodes"),
                 false => format!("unfinished: rank{s} {ranks} missing"),
             }
         }
-        _ => state_word(info).into(),
+        _ => state_word(reader, info).into(),
     }
 }
 

@@ -14,13 +14,21 @@ pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> 
     } else {
         let word = if args.dry_run { "would remove" } else { "removed" };
         let nodes = Vec::from_iter(removed.nodes).join(", ");
+        let nodes = if nodes.is_empty() { "the list of runs on local disks" } else { &nodes };
         let run = removed.destination.to_string_lossy();
-        writeln!(context.out, "{word} {} from {}", text::safe(&run), text::safe(&nodes))?;
+        writeln!(context.out, "{word} {} from {}", text::safe(&run), text::safe(nodes))?;
     }
     if !removed.absent.is_empty() {
         let nodes = Vec::from_iter(removed.absent).join(", ");
         print_line(&format!(
             "note: no answer from {nodes}: a node deletes its part when it is back"
+        ));
+    }
+    if !removed.unreached.is_empty() {
+        let nodes = Vec::from_iter(removed.unreached).join(", ");
+        print_line(&format!(
+            "note: parts of the run may be left on {nodes}, and a job that has only those nodes \
+             would find them: run this command there too"
         ));
     }
     if context.dest.to_string_lossy().contains("://") {

@@ -2,6 +2,7 @@
 
 A job's own agents know only that job's nodes. If the scheduler gives the next job other ones, the
 home is the only place where they can learn that the run is not new, or has gone on elsewhere.
+`tierkeep rm` deletes the record.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ def refusal(places: list[Place]) -> str | None:
         advice = "Unless the run was deleted, check that they are mounted and were not wiped"
     return (
         f"{run} was last saved on the local disks of {listed(names)}, and this job finds it on "
-        f"none of those disks. {advice}. To resume from what this job's nodes have, or at step 0 "
-        f"if that is nothing, delete {_file(run)}. A run in a bucket or a shared folder can move "
-        "to any nodes"
+        f"none of those disks. {advice}. To start at step 0, run `tierkeep rm --force {run}`. To "
+        f"resume from what this job's nodes have, delete {_file(run)}. A run in a bucket or a "
+        "shared folder can move to any nodes"
     )

@@ -14,6 +14,7 @@
 //!   error then, because its runs exist only behind the agent.
 //! - A folder that was written without agents is never mixed with another run of the same path.
 
+mod local_removal;
 mod runs;
 mod tunnel;
 
@@ -42,7 +43,10 @@ use crate::{
         inventory::{Inventory, PeersTier},
         remote_tier::list_places,
     },
-    config::{self, Config, job::agent_dir},
+    config::{
+        self, Config,
+        job::{agent_dir, agent_lock},
+    },
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, check_run_name},
     ids::Rank,
@@ -52,7 +56,10 @@ use crate::{
         view::{Change, Cluster, ClusterView, Nodes},
     },
     tier::{Tier, TierKind, disk::DiskTier, object::address::Options},
-    util::{env, lock::Holder},
+    util::{
+        env,
+        lock::{Holder, is_held},
+    },
 };
 
 /// How a process reaches the agent of its node, to read runs.
@@ -139,7 +146,9 @@ impl Access {
         let named =
             self.agent.clone().or_else(|| variable("TIERKEEP_AGENT")).filter(|it| it != "job");
         let of_job = destination
-            .map(|run| agent_dir(&config::ram_dir(&self.ram_root, run)).join("agent.sock"));
+            .map(|run| config::ram_dir(&self.ram_root, run))
+            .filter(|ram_dir| is_held(&agent_lock(ram_dir)).unwrap_or(true))
+            .map(|ram_dir| agent_dir(&ram_dir).join("agent.sock"));
         let mut sockets = match named.map(|named| find_agent(Some(&named))).transpose()? {
             Some(Agent::At { socket, .. }) => vec![socket],
             Some(_) => return Ok(None),

@@ -37,6 +37,7 @@ pub(crate) enum Query {
     },
     Change(Change),
     /// Makes jobs wait that start with the run, or ends that wait. `id` identifies one `tierkeep rm`.
+    /// The answer has the holder of each lock in the run's folder.
     Hold {
         id: crate::ids::Id,
         is_on: bool,

@@ -30,6 +30,9 @@ use crate::{
     tier::TierKind,
 };
 
+/// Follows the attempt in a node's report of a deletion by `tierkeep rm`.
+pub(crate) const BY_RM: &str = ".rm";
+
 /// Plain data about a run, as one node has seen it.
 #[derive(Default)]
 pub(crate) struct Facts {
@@ -53,6 +56,8 @@ pub(crate) struct Facts {
     pub(super) evidence: Evidence,
     /// The nodes of the last attempt that have seen the deletion of the run, unless the bucket has it.
     pub(super) deleted_on: BTreeSet<String>,
+    /// `tierkeep rm` has removed the run from some node, and the rest is what it could not reach.
+    pub(super) is_removed: bool,
     pub(super) deleted_step: Option<DeletedStep>,
     /// Present if records may contradict each other, until the rules have chosen.
     pub(super) histories: Option<Histories>,
@@ -109,10 +114,15 @@ impl Facts {
         if let Some(others) = sources.others {
             facts.nodes = others.liveness().clone();
             facts.evidence = Evidence::gather(sources)?;
-            facts.deleted_on = facts.deletions(sources)?;
+            facts.deleted_on = facts.deletions(sources, "")?;
         } else if starter.is_some() && Evidence::has_node_files(sources) {
             facts.last_start = Some(LastStart::on(sources.home)?);
             facts.misses_agent = starter.is_some_and(Starter::misses_agent);
+        }
+        if !facts.deletions(sources, BY_RM)?.is_empty() {
+            // A folder with records and no roster is a restored backup.
+            let is_on_disk = facts.evidence.has_records_on_disk || has_records(sources.home)?;
+            facts.is_removed = !is_on_disk || facts.nodes.roster.is_some();
         }
         if target != Target::New {
             facts.histories = Histories::find(sources, &facts.evidence, &facts.attempts)?;
@@ -120,8 +130,8 @@ impl Facts {
         Ok(facts)
     }
 
-    fn deletions(&self, sources: &Sources<'_>) -> Result<BTreeSet<String>> {
-        let last = self.attempts.newest().map(|last| last.attempt.dir());
+    fn deletions(&self, sources: &Sources<'_>, suffix: &str) -> Result<BTreeSet<String>> {
+        let last = self.attempts.newest().map(|last| last.attempt.dir() + suffix);
         let own = sources.starter.and_then(Starter::deleted_after);
         let mut seen = Vec::from_iter(sources.others.iter().flat_map(|others| others.deletions()));
         seen.extend(own.as_deref().map(|attempt| (attempt, self.nodes.me.as_str())));

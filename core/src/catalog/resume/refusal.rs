@@ -58,8 +58,7 @@ impl Refusal {
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
         let start_over = format!(
-            "remove the run (`tierkeep rm --force {path}`, or delete that folder on each node), or pass \
-             fresh=True once"
+            "remove the run (`tierkeep rm --force {path}` on a node that has it), or pass fresh=True once"
         );
         match self {
             Self::NotNew => Error::invalid(format!(

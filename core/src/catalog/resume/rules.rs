@@ -118,6 +118,10 @@ impl<'a> Decision<'a> {
         let Facts { deleted_on, nodes, evidence, attempts, silent, .. } = self.facts;
         let Some(last) = attempts.newest() else { return Ok(()) };
         let is_unnamed = matches!(self.plan.target, Target::Newest | Target::New);
+        if self.facts.is_removed && is_unnamed && silent.is_empty() {
+            (self.plan.target, self.plan.is_deleted) = (Target::Fresh, true);
+            return Ok(());
+        }
         if deleted_on.is_empty() || !is_unnamed || !silent.is_empty() {
             return Ok(());
         }
@@ -374,7 +378,7 @@ impl<'a> Decision<'a> {
         }
         if plan.found.parent.is_some() {
             let text =
-                || format!("{path} was deleted: this job does not resume from what is left in RAM");
+                || format!("{path} was deleted: this job does not resume from what is left of it");
             plan.warnings.extend(plan.is_deleted.then(|| ("deleted", None, text())));
         } else if plan.takes_newest && plan.skipped.is_empty() && self.facts.had_checkpoint() {
             let text = format!(

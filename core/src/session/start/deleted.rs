@@ -13,10 +13,11 @@ use std::{
 };
 
 use crate::{
-    catalog::attempt::has_records,
+    catalog::{attempt::has_records, resume::BY_RM},
     config::Config,
     error::{Context, Result},
     ids::AttemptRef,
+    restore::removal::removed_after,
     tier::{disk::DiskTier, fallback::has_refused_records},
 };
 
@@ -52,8 +53,12 @@ pub(crate) fn note_records(config: &Config, attempt: &AttemptRef) -> Result<()> 
     }
 }
 
-/// If this node has seen the deletion of the run: the last attempt that ran here.
+/// If this node has seen the deletion of the run: the last attempt that ran here. It ends with [`BY_RM`] if
+/// `tierkeep rm` has deleted it.
 pub(crate) fn deleted_after(ram_dir: &Path, home: &Path) -> Option<String> {
+    if let Some(attempt) = removed_after(home) {
+        return Some(attempt + BY_RM);
+    }
     let note = fs::read_link(ram_dir.join(NOTE)).ok()?;
     let (attempt, noted) = note.to_str()?.split_once(' ')?;
     let noted = match noted.strip_suffix(REFUSED) {

@@ -308,7 +308,10 @@ fn keep_records(round: &Round<'_>, attempts: &Attempts) -> Result<()> {
         return Ok(());
     }
     for record in attempts.records() {
-        let (_, bytes) = attempt::read(&all, record.attempt.number)?;
+        let bytes = match attempts.stored.get(&record.attempt) {
+            Some(bytes) => bytes.clone(),
+            None => attempt::read(&all, record.attempt.number)?.1,
+        };
         own.iter().try_for_each(|tier| attempt::keep(*tier, record, &bytes))?;
     }
     let joined = attempts.joined().iter();
@@ -329,7 +332,8 @@ fn only_in_memory(
     let (path, step) = (storage.config.destination.display(), parent.step);
     let text = format!(
         "{path} did not exist or was empty, but this machine's memory still has the run: it resumes from \
-         step {step}. To start over at step 0, use Checkpointer(..., fresh=True)"
+         step {step}. To start over at step 0, stop the job and run `tierkeep rm {path}`, or pass \
+         fresh=True once"
     );
     (storage.peers.is_none() && is_empty(&storage.disk) && storage.bucket.iter().all(is_empty))
         .then_some(("only_in_memory", Some(step), text))

@@ -5,8 +5,8 @@
 //! - A name that fits the runs of several tenants or users is an error that names them.
 //! - Nothing is removed if any node reports that the run is in use, has it under an older agent, or has
 //!   another run under its path. If no node of its last job answers, a removal must be forced.
-//! - From before these checks until the end, the agents let no job start. So no node refuses after another
-//!   one has deleted its part.
+//! - From before these checks until the end, the agents let no job start. Older agents and trainers cannot
+//!   be held, so their job may interrupt a removal. That is a failure of its own, never a refusal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +15,13 @@ use std::{
     time::Duration,
 };
 
-use serde::Serialize;
+use serde::{Serialize, de::IgnoredAny};
 
-use super::{Access, Tunnel, check_all, details_of, failures_of, refusal};
+use super::{
+    Access, Tunnel, check_all, details_of, failures_of, local_removal::last_nodes, refusal,
+};
 use crate::{
-    agent::protocol::query::{Query, Removal, RunOnNode, Scope},
+    agent::protocol::query::{Details, Query, Removal, RunOnNode, Scope},
     catalog::{attempt::Attempts, nodes::names, pointer::Pointer},
     cluster::{
         Peers, RunLocation,
@@ -31,7 +33,11 @@ use crate::{
     ids::Id,
     restore::cluster::unavailable,
     tier::TierKind,
-    util::clock::{Clock, SystemClock},
+    util::{
+        clock::{Clock, SystemClock},
+        files,
+        lock::Holder,
+    },
 };
 
 /// How often a node is asked to remove a run. Deleting many files takes longer than one request may.
@@ -56,7 +62,7 @@ pub struct ClusterRun {
 }
 
 /// The result of a removal.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Removed {
     /// The run's path on the nodes, which shows its tenant.
@@ -65,21 +71,16 @@ pub struct Removed {
     pub nodes: BTreeSet<String>,
     /// The nodes that did not answer. They delete their part when they are back.
     pub absent: BTreeSet<String>,
+    /// The nodes that may keep a part, because no installed agent passes the removal on.
+    pub unreached: BTreeSet<String>,
 }
 
 impl Access {
-    fn agent(&self, destination: Option<&Path>) -> Result<Arc<Tunnel>> {
-        self.connect(destination)?.ok_or_else(|| {
-            unavailable(
-                "this needs an agent on this node: start one, or name its socket in TIERKEEP_AGENT"
-                    .into(),
-            )
-        })
-    }
-
     /// The runs that this process may read, and each node that did not answer, with the reason.
     pub fn runs(&self) -> Result<(Vec<ClusterRun>, Vec<String>)> {
-        list(&self.agent(None)?, None)
+        let advice =
+            "this needs an agent on this node: start one, or name its socket in TIERKEEP_AGENT";
+        list(&self.connect(None)?.ok_or_else(|| unavailable(advice.into()))?, None)
     }
 
     /// Whether `path` is a tenant's name for a run on the nodes, and so not a folder of this process.
@@ -97,19 +98,45 @@ impl Access {
     /// Removes a run from the RAM and the disks of all nodes.
     pub fn remove(&self, destination: &Path, dry_run: bool, force: bool) -> Result<Removed> {
         let destination = &config::absolute(destination)?;
-        let (tunnel, path) = (self.agent(Some(destination))?, destination.display());
-        let peers = locate(&tunnel, destination)?;
-        let _hold = (!dry_run).then(|| Hold::take(&peers, tunnel.names())).transpose()?;
+        let removed = match self.connect(Some(destination))? {
+            Some(tunnel) => Self::remove_with_agents(tunnel, destination, dry_run, force),
+            None => self.remove_here(destination, dry_run, force),
+        };
+        let Some((record, hosts)) = last_nodes(destination) else { return removed };
+        let mut removed = match removed {
+            Err(e) if e.is_not_found() && !force => return Err(may_be_in_use(destination, &hosts)),
+            Err(e) if e.is_not_found() => {
+                Removed { destination: destination.clone(), ..Removed::default() }
+            }
+            other => other?,
+        };
+        removed.absent = &removed.absent - &hosts;
+        removed.unreached.extend(&hosts - &removed.nodes);
+        if !dry_run {
+            files::remove(&record)?;
+        }
+        Ok(removed)
+    }
+
+    fn remove_with_agents(
+        tunnel: Arc<Tunnel>,
+        destination: &Path,
+        dry_run: bool,
+        force: bool,
+    ) -> Result<Removed> {
+        let (peers, path) = (locate(&tunnel, destination)?, destination.display());
+        let hold = (!dry_run).then(|| Hold::take(&peers, tunnel.names())).transpose()?;
         let (inventory, mut silent) = Inventory::take(&peers, &tunnel.names());
         refusal(&inventory, &mut silent).map_or(Ok(()), Err)?;
         if let Some(why) = doubt_about(&tunnel, destination, &peers, &silent) {
             return Err(Error::invalid(format!("nothing was removed, because {why}")));
         }
         let details = details_of(&inventory)?;
-        let users = names(details.iter().filter(|(_, node)| node.is_in_use).map(|(name, _)| name));
+        let users = details.iter().filter(|(_, node)| node.is_in_use).map(|(name, _)| name);
+        let mut users = BTreeSet::from_iter(users);
+        users.extend(hold.iter().flat_map(|hold| hold.users(&details)));
         if !users.is_empty() {
-            let message = format!("{path} is in use on {users}: stop its job first");
-            return Err(Error::Shared { kind: ErrorKind::Fenced, message });
+            return Err(in_use(destination, &names(users)));
         }
         let first = details.values().find_map(|node| node.run_id);
         let others =
@@ -138,12 +165,7 @@ impl Access {
         }
         let answers = NodeAnswers::new(peers.clone(), (inventory.clone(), silent), &[])?;
         if let Some(nodes) = answers.unreachable_job()?.filter(|_| !force) {
-            let message = format!(
-                "a job may still use {path}, because there is no answer from {}, where it last \
-                 ran: try again later, or pass --force if the job has ended",
-                names(&nodes)
-            );
-            return Err(Error::Shared { kind: ErrorKind::Fenced, message });
+            return Err(may_be_in_use(destination, &nodes));
         }
         let absent = answers.absent()?;
         let removal = Removal { attempts, unix_ms: SystemClock.unix_ms() };
@@ -159,16 +181,42 @@ impl Access {
             }
             SystemClock.pause(Duration::from_millis(500));
         }
-        check_all(&format!("remove {path}"), &failures)?;
+        check_all(&format!("remove {path}"), &failures).map_err(|e| {
+            unavailable(format!(
+                "{}. The run is partly removed: run `tierkeep rm` again",
+                e.chain()
+            ))
+        })?;
         let destination = peers.location.destination;
-        Ok(Removed { destination, nodes: details.into_keys().collect(), absent })
+        Ok(Removed {
+            destination,
+            nodes: details.into_keys().collect(),
+            absent,
+            ..Removed::default()
+        })
     }
+}
+
+pub(super) fn in_use(run: &Path, nodes: &str) -> Error {
+    let message = format!("{} is in use on {nodes}: stop its job first", run.display());
+    Error::Shared { kind: ErrorKind::Fenced, message }
+}
+
+pub(super) fn may_be_in_use<'a>(run: &Path, nodes: impl IntoIterator<Item = &'a String>) -> Error {
+    let message = format!(
+        "a job may still use {}, because there is no answer from {}, where it last ran: try \
+         again later, or pass --force if the job has ended",
+        run.display(),
+        names(nodes)
+    );
+    Error::Shared { kind: ErrorKind::Fenced, message }
 }
 
 /// Keeps jobs from starting with a run, until it is dropped.
 struct Hold {
     peers: Peers,
-    nodes: Vec<String>,
+    /// For each node, the locks that were held in its folder.
+    locks: BTreeMap<String, BTreeMap<String, Holder>>,
     id: Id,
 }
 
@@ -176,16 +224,33 @@ impl Hold {
     /// Leaves out older agents, and nodes that refuse or are silent: the checks that follow report those.
     fn take(peers: &Peers, nodes: Vec<String>) -> Result<Self> {
         let id = Id::random()?;
-        let answers = Query::Hold { id, is_on: true }.ask::<()>(peers, &nodes)?;
-        let nodes = nodes.into_iter().zip(answers).filter_map(|(node, it)| it.ok().map(|()| node));
-        Ok(Self { peers: peers.clone(), nodes: nodes.collect(), id })
+        let answers = Query::Hold { id, is_on: true }.ask(peers, &nodes)?;
+        let locks = nodes.into_iter().zip(answers).filter_map(|(node, it)| Some((node, it.ok()?)));
+        Ok(Self { peers: peers.clone(), locks: locks.collect(), id })
+    }
+
+    /// A node for each folder with a lock that none of its agents has. If one is older, that is unknown.
+    fn users<'a>(&self, details: &'a BTreeMap<String, Details>) -> Vec<&'a String> {
+        let mut folders = BTreeMap::<_, Vec<_>>::new();
+        details.iter().for_each(|(node, it)| folders.entry(it.folder).or_default().push(node));
+        let user = |nodes: Vec<&'a String>| {
+            let mut is_of_agent = BTreeMap::<_, bool>::new();
+            for node in &nodes {
+                for (lock, holder) in self.locks.get(*node)? {
+                    *is_of_agent.entry(lock).or_default() |= *holder == Holder::ThisProcess;
+                }
+            }
+            nodes.into_iter().find(|node| self.locks[*node].keys().any(|lock| !is_of_agent[lock]))
+        };
+        folders.into_values().filter_map(user).collect()
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
         // On a node that misses this, the hold expires.
-        let _ = Query::Hold { id: self.id, is_on: false }.ask::<()>(&self.peers, &self.nodes);
+        let nodes = Vec::from_iter(self.locks.keys().cloned());
+        let _ = Query::Hold { id: self.id, is_on: false }.ask::<IgnoredAny>(&self.peers, &nodes);
     }
 }
 

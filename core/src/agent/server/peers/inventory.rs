@@ -31,8 +31,7 @@ impl PeerService {
     ) -> Result<Answer> {
         // First, so that the answer has all that a leader has saved if it is not reported any more.
         let mut signs: Vec<String> = self.live_leaders(location).map(LiveLeader::name).collect();
-        let deleted = deleted_after(&self.ram_dir(location), &self.home(location));
-        signs.extend(deleted.as_deref().map(deleted_after_name));
+        let mut deleted = deleted_after(&self.ram_dir(location), &self.home(location));
         signs.extend((!self.may_have_trainer(location)).then(|| NO_TRAINER.into()));
         signs.extend((!self.live_ranks_of(location).is_empty()).then(|| TRAINER.into()));
         let mut tiers = Vec::new();
@@ -46,6 +45,7 @@ impl PeerService {
             if kind == TierKind::Ram {
                 tier.files.append(&mut signs);
             }
+            tier.files.extend(deleted.take().as_deref().map(deleted_after_name));
             tiers.push(tier);
         }
         if is_for_reader {

@@ -33,8 +33,8 @@ use crate::{
     cluster::RunLocation,
     error::{Error, ErrorKind, Result},
     format::paths::ATTEMPTS,
-    restore::{origin::Origin, reader::Reader, view::Change},
-    tier::{TierKind, disk::DiskTier, memory::slots::SLOTS, quota::bytes_below},
+    restore::{reader::Reader, removal, view::Change},
+    tier::{TierKind, disk::DiskTier, quota::bytes_below},
     util::lock::{Holder, holder, is_held},
 };
 
@@ -52,11 +52,10 @@ impl PeerService {
             Query::Change(change) => {
                 encode(&self.as_owner(location, || self.change(location, change))?)?
             }
-            Query::Hold { id, is_on } => {
-                self.as_owner(location, || Ok(()))?;
+            Query::Hold { id, is_on } => self.as_owner(location, || {
                 self.hold_starts(location, id, is_on);
-                encode(&())?
-            }
+                encode(&removal::held_locks(&self.home(location).join("_locks")))
+            })?,
             Query::Remove { removal, is_late } => {
                 encode(&self.remove(location, &removal, is_late)?)?
             }
@@ -76,15 +75,7 @@ impl PeerService {
 
     pub(super) fn check_owner(&self, location: &RunLocation) -> Result<()> {
         let home = self.home(location);
-        Origin::check(&self.ram_dir(location), &location.destination)?;
-        // Under this name, nobody would notice that a job uses the run.
-        if Origin::read(&home).is_some() || home.join(SLOTS).exists() {
-            let message = format!(
-                "{} is in the RAM tier: give the path that the job passes to Checkpointer",
-                home.display()
-            );
-            return Err(Error::Shared { kind: ErrorKind::Fenced, message });
-        }
+        removal::check_path(&location.destination, &home, &self.ram_dir(location))?;
         let meta =
             [ATTEMPTS, ROSTER, "."].iter().find_map(|name| fs::metadata(home.join(name)).ok());
         let Some(meta) = meta.filter(|meta| ![0, meta.uid()].contains(&location.uid)) else {
@@ -257,11 +248,9 @@ impl PeerService {
 }
 
 fn start_locks(folder: &Path) -> BTreeMap<String, Holder> {
-    let held = |lock: fs::DirEntry| {
-        let name = lock.file_name().into_string().ok().filter(|name| name.starts_with("start-"))?;
-        Some((name, holder(&lock.path()).ok()??))
-    };
-    fs::read_dir(folder.join("_locks")).into_iter().flatten().flatten().filter_map(held).collect()
+    let starts =
+        removal::entries(&folder.join("_locks")).filter(|(name, _)| name.starts_with("start-"));
+    starts.filter_map(|(name, path)| Some((name, holder(&path).ok()??))).collect()
 }
 
 /// Where the run `name` would be for each namespace and service account.
@@ -278,7 +267,7 @@ fn find_runs(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
         found.push(dir.into());
     }
     for entry in fs::read_dir(dir).into_iter().flatten().flatten().filter(|_| depth > 0) {
-        let is_part_of_run = super::removal::is_ours(&entry.file_name().to_string_lossy());
+        let is_part_of_run = removal::is_ours(&entry.file_name().to_string_lossy());
         if !is_part_of_run && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             find_runs(&entry.path(), depth - 1, found);
         }

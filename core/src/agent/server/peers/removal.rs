@@ -10,11 +10,10 @@
 //! - A run that a process uses on this node is not removed here, and a refused removal is not recorded.
 //! - A removal that arrives late deletes only a run whose newest attempt it names, and that has got no record
 //!   or step since. A new run under the same path stays, and so does a restored backup.
-//! - Only files that tierkeep writes are deleted. The bucket is not touched.
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, OnceLock},
@@ -32,18 +31,14 @@ use crate::{
     },
     catalog::{attempt::Attempts, pointer::Pointer},
     cluster::{RunLocation, convert::record_of, key_of},
-    config::real,
+    config::{Config, real},
     error::{Context, Error, ErrorKind, Result},
-    format::paths::{ATTEMPTS, BAD, parse_step_dir},
+    format::paths::{ATTEMPTS, parse_step_dir},
     ids::{AttemptRef, Id},
+    restore::removal::{self, Gate, HELD_MAX, entries, held_locks},
     session::CloseMode,
     tier::{disk::DiskTier, memory::MemoryTier},
-    util::{
-        clock::Clock,
-        files::{remove, write_note},
-        lock::is_held,
-        notify::locked,
-    },
+    util::{clock::Clock, files::write_note, notify::locked},
 };
 
 /// A node that is away for longer than this, or than so many removals, keeps its part of the run.
@@ -56,40 +51,13 @@ const SUCCESSORS: usize = 3;
 /// The pause after a node has not taken a removal.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// How long jobs wait for a `tierkeep rm` that has died.
-const HELD_MAX: Duration = Duration::from_secs(60);
-
-/// What a run's folder has besides its steps.
-const OURS: [&str; 20] = [
-    ATTEMPTS,
-    BAD,
-    "_aside",
-    "_beacons",
-    "_brought",
-    "_claims",
-    "_decisions",
-    "_failed",
-    "_job_agents",
-    "_locks",
-    "_memory",
-    "_node",
-    "_notes",
-    "_overflow",
-    "_pins",
-    "_probe",
-    "_replicas",
-    "_roster",
-    "_staging",
-    "_timeline",
-];
-
 /// The removals that this agent knows.
 #[derive(Debug, Default)]
 pub(in crate::agent::server) struct Removals {
     known: Mutex<Vec<RemovalRecord>>,
     file: OnceLock<PathBuf>,
     /// The real directories of runs that are about to be removed, with the id and the end of each hold.
-    held: Mutex<Vec<(PathBuf, Id, Duration)>>,
+    held: Mutex<Vec<(PathBuf, Id, Duration, Gate)>>,
     /// Locked while a run is removed.
     removing: Mutex<()>,
     /// When removals are passed on next. `Duration::MAX` while a thread does that.
@@ -156,21 +124,24 @@ impl Removals {
 }
 
 impl NodeState {
-    /// Begins or ends a hold. When this returns, a trainer has its rank or will wait.
+    /// Begins or ends a hold. When this returns, a trainer has its rank or will wait. The calling thread acts
+    /// as the run's owner.
     pub(super) fn hold_starts(&self, location: &RunLocation, id: Id, is_on: bool) {
         let (dir, now) = (real(&location.destination), self.clock.monotonic());
-        locked(&self.removals.held).retain(|(_, other, until)| *other != id && now < *until);
+        let ended = locked(&self.removals.held).extract_if(.., |hold| hold.1 == id).next();
+        ended.into_iter().for_each(|(.., gate)| gate.open());
         if is_on {
-            locked(&self.removals.held).push((dir.clone(), id, now + HELD_MAX));
+            let gate = Gate::close(&self.home(location), &self.ram_dir(location));
+            locked(&self.removals.held).push((dir.clone(), id, now + HELD_MAX, gate));
             let ranks = self.rank_entries().into_iter().filter(|(place, _)| place.0 == dir);
             ranks.for_each(|(_, entry)| drop(entry.lock_for_trainer()));
         }
     }
 
     /// Whether a job that starts with this run has to wait for `tierkeep rm`.
-    pub(in crate::agent::server) fn is_being_removed(&self, destination: &Path) -> bool {
-        let (held, now) = (locked(&self.removals.held).clone(), self.clock.monotonic());
-        held.iter().any(|(dir, _, until)| now < *until && *dir == real(destination))
+    pub(in crate::agent::server) fn is_being_removed(&self, config: &Config) -> bool {
+        let dir = real(&config.destination);
+        Gate::is_closed(config) || locked(&self.removals.held).iter().any(|hold| hold.0 == dir)
     }
 
     /// Refuses a request that would store a part of a removed run.
@@ -292,7 +263,7 @@ impl PeerService {
         drop(taken);
         ranks.iter().for_each(|(place, entry)| self.forget(place, entry));
         // A job may run without this agent. The ranks that have just ended had locks here too.
-        if entries(&home.join("_locks")).any(|(_, lock)| is_held(&lock).unwrap_or(false)) {
+        if !held_locks(&home.join("_locks")).is_empty() {
             return Err(in_use());
         }
         self.removals.add(location, removal);
@@ -304,29 +275,17 @@ impl PeerService {
         self.disk_replicas.remove(location)?;
         self.cluster.forget(location);
         self.ram.forget(location);
-        let mut ours: Vec<_> = entries(&home).filter(|(name, _)| is_ours(name)).collect();
-        // Users have folders with these two names too. The records go last, so that an interrupted removal
-        // still finds the run.
-        ours.retain(|(name, _)| name != BAD && name != ATTEMPTS);
-        let shared = [BAD, ATTEMPTS].map(|dir| home.join(dir));
-        ours.extend(shared.iter().flat_map(|dir| entries(dir)).filter(|(name, _)| is_record(name)));
-        let is_proof = |name: &str| {
-            !name.starts_with('_') || ["_beacons", "_replicas", "_roster"].contains(&name)
-        };
-        if ours.iter().any(|(name, _)| is_proof(name)) {
-            tracing::info!("removing {}", location.destination.display());
-            crate::tier::disk::DiskTier::reader(&home).delete_all_extra()?;
-            ours.iter().try_for_each(|(_, path)| delete(path))?;
-            shared.iter().for_each(|dir| _ = fs::remove_dir(dir));
-            let _ = fs::remove_dir(&home); // It may have other files, or be a mount point.
-        }
-        delete(&ram_dir)?;
+        tracing::info!("removing {}", location.destination.display());
+        // A job's own agents end with it, so they cannot pass the removal on later.
+        let last = removal.attempts.last().filter(|_| self.job.is_some());
+        removal::delete_files(&home, &ram_dir, last)?;
         self.end_transfers_of_deleted_files();
         Ok(())
     }
 
-    /// Passes removals on to the successors that do not have them, on a thread of its own.
+    /// Ends expired holds. Passes removals on to the successors that lack them, on a thread of its own.
     pub(in crate::agent::server) fn pass_on_removals(self: &Arc<Self>) {
+        locked(&self.removals.held).retain(|(_, _, until, _)| self.clock.monotonic() < *until);
         let (mut due, mut known) = (locked(&self.removals.due), locked(&self.removals.known));
         known.retain(|it| self.clock.unix_ms().abs_diff(it.removal.unix_ms) < REMEMBERED_MS);
         let Some(network) = self.network.get().filter(|_| !known.is_empty()) else { return };
@@ -380,31 +339,5 @@ impl PeerService {
             it.informed.extend(informed.iter().copied().cloned());
         }
         informed.len() == nodes.len()
-    }
-}
-
-/// Whether tierkeep creates this name in a run's folder.
-pub(super) fn is_ours(name: &str) -> bool {
-    OURS.contains(&name) || parse_step_dir(name).is_some()
-}
-
-/// Whether this is the name of an attempt's record, or of the mark of a bad shard.
-fn is_record(name: &str) -> bool {
-    let Some((stem, "json" | "joined" | "copy")) = name.split_once('.') else { return false };
-    let numbers = Vec::from_iter(stem.split('-'));
-    numbers.iter().all(|number| number.parse::<u64>().is_ok())
-        && (numbers.len() == 3 || stem.len() == 8)
-}
-
-fn entries(dir: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.map(|entry| (entry.file_name().to_string_lossy().into(), entry.path()))
-}
-
-fn delete(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::NotADirectory => remove(path),
-        other => other.at("delete", path),
     }
 }
