@@ -28,7 +28,7 @@ use crate::{
         ranks,
     },
     ids::{Id, Rank},
-    tier::{CheckedShards, Tier, TierKind, label},
+    tier::{CheckedShards, Tier, TierKind, label, read_outline},
     util::parallel::{parallel_map, try_parallel_map},
 };
 
@@ -96,8 +96,7 @@ pub(crate) fn availability(
     found: &CheckpointListing,
     run_id: Option<&Id>,
 ) -> Result<(Availability, Option<Id>)> {
-    let (reach, run) = inspect_settled(tiers, found, |found| {
-        let finder = CopyFinder::new(tiers, found, run_id);
+    let (reach, run) = inspect_settled(tiers, found, run_id, |found, finder| {
         let shards = check_all(tiers, found, run_id, &finder)?;
         decide(found, &shards, || {
             // The digests differ or are missing. Only the manifests show whether the tensors do.
@@ -123,7 +122,8 @@ pub fn look(
     found: &CheckpointListing,
     run_id: Option<&Id>,
 ) -> Result<CheckpointReport> {
-    let (reach, report) = inspect_settled(tiers, found, |found| look_once(tiers, found, run_id))?;
+    let (reach, report) =
+        inspect_settled(tiers, found, run_id, |found, finder| look_once(tiers, found, &finder))?;
     Ok(CheckpointReport { reach, ..report.unwrap_or(CheckpointReport::new(Availability::Deleted)) })
 }
 
@@ -138,7 +138,8 @@ const LISTED_AGAIN: usize = 3;
 fn inspect_settled<T>(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
-    inspect: impl Fn(&CheckpointListing) -> Result<(Availability, T)>,
+    run_id: Option<&Id>,
+    inspect: impl Fn(&CheckpointListing, CopyFinder<'_>) -> Result<(Availability, T)>,
 ) -> Result<(Availability, Option<T>)> {
     let mut found = found.clone();
     for turn in 0.. {
@@ -149,16 +150,17 @@ fn inspect_settled<T>(
         if found.deleted() && !tiers.iter().zip(&found.listings).any(stays) {
             return Ok((Availability::Deleted, None));
         }
-        let mut rechecked = found.clone();
-        for (tier, listing) in tiers.iter().zip(&mut rechecked.listings) {
+        let (mut rechecked, mut seals) = (found.clone(), Vec::new());
+        for (index, (tier, listing)) in tiers.iter().zip(&mut rechecked.listings).enumerate() {
             if listing.deleted {
                 *listing = TierListing::default();
                 continue;
             }
-            recheck_by_name(*tier, &found.key, listing)?;
+            seals.extend(recheck_by_name(*tier, &found.key, listing)?.map(|seal| (index, seal)));
             list_lost_payloads(*tier, &found.key, listing);
         }
-        let (reach, details) = inspect(&rechecked)?;
+        let finder = CopyFinder::new(tiers, &rechecked, run_id).with_seals(seals);
+        let (reach, details) = inspect(&rechecked, finder)?;
         let before = found.listings.clone();
         if turn < LISTED_AGAIN && !matches!(reach, Availability::Whole(_)) {
             for (tier, listing) in tiers.iter().zip(&mut found.listings) {
@@ -362,18 +364,50 @@ pub(crate) fn look_across(
     })
 }
 
+/// The same as [`look`] from one manifest, for a checkpoint that is sealed in a bucket and is nowhere else.
+/// `sizes` are the listed lengths of its payloads. `None` if anything is unusual, or the lengths are unknown.
+pub(crate) fn summarize(
+    tiers: &[&dyn Tier],
+    found: &CheckpointListing,
+    run_id: Option<&Id>,
+    sizes: Option<&BTreeMap<u32, u64>>,
+) -> Option<CheckpointReport> {
+    let (bucket, (listing, nearer)) = (*tiers.last()?, found.listings.split_last()?);
+    let is_only_in_bucket =
+        bucket.kind() == TierKind::Object && nearer.iter().all(TierListing::is_empty);
+    if !is_only_in_bucket || !listing.sealed || listing.deleted {
+        return None;
+    }
+    let first = *listing.manifests.first()?;
+    let (ShardManifest { identity, payload, meta, .. }, _) =
+        read_outline(bucket, &found.key, first).ok()?;
+    let shard = |&rank: &Rank| {
+        listing.payloads.get(&rank).filter(|files| files.len() == 1)?;
+        let bytes = match rank == first && payload.stored.is_some() {
+            true => payload.length,
+            false => *sizes?.get(&rank.0)?,
+        };
+        Some(ShardLook { rank, good: vec![TierKind::Object], bad: Vec::new(), bytes })
+    };
+    let shards: Vec<_> = listing.manifests.iter().map(shard).collect::<Option<_>>()?;
+    let is_sound = shards[0].bytes == payload.length
+        && listing.missing(&identity.savers).is_empty()
+        && run_id.is_none_or(|id| *id == identity.run_id);
+    let (reach, saved_unix_ms) = (Availability::Whole(identity.savers), meta.saved_unix_ms);
+    is_sound.then_some(CheckpointReport { reach, shards, saved_unix_ms, meta })
+}
+
 /// How many ranks are inspected in one batch. The manifests of a batch are in memory together.
 const TOGETHER: usize = 64;
 
 fn look_once(
     tiers: &[&dyn Tier],
     found: &CheckpointListing,
-    run_id: Option<&Id>,
+    finder: &CopyFinder<'_>,
 ) -> Result<(Availability, CheckpointReport)> {
     let mut look = CheckpointReport::new(Availability::Deleted);
     let mut shards = BTreeMap::new();
     let (mut first, mut replicated): (Option<Meta>, Vec<Arc<ShardManifest>>) = (None, Vec::new());
-    let finder = CopyFinder::new(tiers, found, run_id);
     for some in ranks_of(found).chunks(TOGETHER) {
         for (rank, (good, bad)) in some.iter().zip(finder.copies_of(some)?) {
             let copy = good.first();
