@@ -149,7 +149,7 @@ HOSTED_TESTS := bad_input device edge_cases guarantees races ranks replicas resh
 
 # Tests with these words in their names start object stores or whole clusters: they run in `make test-system`.
 SYSTEM_TESTS := object:: thousand:: under_random_faults can_really_be_resumed simulation_is_deterministic \
-	a_large_job_saves follows_the_resume_policy
+	a_large_job_saves follows_the_resume_policy that_retention_keeps
 
 # $(call rust-tests,REPORT,CARGO'S ARGUMENTS,THE TESTS' ARGUMENTS). nextest adds time limits and a report.
 # Many tests wait for another process, so three a core keep the cores busy.
@@ -495,6 +495,7 @@ long-rust: system-tools
 	$(call rust-tests,rust-long,--tests --profile optimized,--include-ignored --skip swim::crowd)
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SEEDS=500
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=requeue SEEDS=2000
+	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim SCENARIO=retention SEEDS=2000
 	TIERKEEP_SIM_FIRST=$(TIERKEEP_TEST_SEED) $(MAKE) sim NODES=1000 SEEDS=3
 
 long-python: system-tools $(ZOO) compile wheel

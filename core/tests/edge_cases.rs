@@ -14,11 +14,7 @@ use std::{
 };
 use tierkeep::{
     Error, ErrorKind, StartOptions,
-    catalog::{
-        resume_point::ResumeRequest,
-        retention::{Collected, Grace, Victim, collect},
-        survey::survey,
-    },
+    catalog::{resume_point::ResumeRequest, survey::survey},
     checkpointer::{Checkpointer, SaveRequest},
     ids::Step,
     persist::save::Level,
@@ -476,9 +472,7 @@ fn rolls_back_beside_a_collector(dies: bool) {
             let tier = DiskTier::open(&disk).unwrap();
             let second =
                 survey(&[&tier]).unwrap().into_iter().map(|f| f.key).find(|k| k.step.0 == 2);
-            let victims = [Victim { key: second.unwrap(), why: "it is old".into() }];
-            let collected = collect(&tier, &victims, 1, Grace::default()).unwrap();
-            assert_eq!(collected, Collected::Superseded);
+            tier.create(&second.unwrap().file(tierkeep::format::paths::TOMBSTONE), b"").unwrap();
             if dies {
                 return Err(broken("it dies"));
             }

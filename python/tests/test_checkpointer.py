@@ -446,7 +446,7 @@ def test_modifying_a_tensor_during_its_background_copy_fails_the_save(run: Path)
     assert tierkeep.load(run)["model"]["weight"][-1, 0] == step
 
 
-def test_pinning_keeps_a_step_on_disk_and_warns_for_one_that_is_only_in_ram(
+def test_pinning_keeps_a_step_on_disk_whatever_the_schedule(
     run: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with tierkeep.Checkpointer(run, every=10, disk_every=30) as ckpt:
@@ -458,8 +458,8 @@ def test_pinning_keeps_a_step_on_disk_and_warns_for_one_that_is_only_in_ram(
         for step in range(41, 201):
             ckpt.step(step, {"step": step})
         ckpt.wait_all()
-        assert 30 in [found.step for found in ckpt.steps()]
-    assert [line for line in caplog.messages if "step 40 is only in memory" in line]
+        assert {30, 40} <= {found.step for found in ckpt.steps()}
+    assert "only in memory" not in caplog.text
 
 
 def test_saving_fewer_keys_than_were_restored_warns_once(

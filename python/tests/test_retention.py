@@ -1,6 +1,6 @@
 """Schedules that leave out a step which the script wants to keep: it is kept, or that is told."""
 
-import re
+import json
 import shlex
 import subprocess
 import time
@@ -61,14 +61,29 @@ def test_save_after_the_training_loop_reaches_both_disk_and_bucket(run, caplog, 
     assert not caplog.messages
 
 
-def test_last_step_only_in_ram_warns_with_a_command_to_persist_it(run, caplog):
-    run = run.with_name("my run")
-    with tierkeep.Checkpointer(run, every=10, disk_every=100) as ckpt:
-        train(ckpt, 130)
-    assert durable(run) == [100]
-    [words] = re.findall(r"step 130, the last one, is only in memory.*`tierkeep (.*)`", caplog.text)
-    subprocess.run([COMMAND, *shlex.split(words)], check=True)
-    assert durable(run) == [100, 130]
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_last_step_reaches_the_bucket_although_rank_0_closes_last(run, ranks):
+    how = {"disk": run.with_name("nvme"), "disk_every": 100, "world_size": ranks}
+    job = [tierkeep.Checkpointer(f"file://{run}", rank=rank, **how) for rank in range(ranks)]
+    for ckpt in job:
+        ckpt.step(1, {"n": 1})
+    for ckpt in reversed(job):
+        ckpt.close(30)
+    assert durable(f"file://{run}") == [1]
+
+
+def test_ls_shows_why_each_step_is_kept(run):
+    with tierkeep.Checkpointer(run, disk_every=10, keep_last=1, keep_every=4, **BEST) as ckpt:
+        train(ckpt, 9, lambda step: {"val loss": max(1, 4 - step)})
+        ckpt.pin(9)
+    listed = json.loads(subprocess.check_output([COMMAND, "ls", run, "--json"]))["steps"]
+    assert {step["step"]: step["kept_for"] for step in listed} == {
+        3: ["keep_best"],
+        4: ["keep_every"],
+        8: ["keep_every"],
+        9: ["keep_last", "pin"],
+    }
+    assert "keep_last, pin" in subprocess.check_output([COMMAND, "ls", run], text=True)
 
 
 def test_last_step_reaches_disk_on_close_if_buffers_are_files_instead_of_dev_shm(run):

@@ -552,10 +552,8 @@ class Checkpointer:
     # -- closing -----------------------------------------------------------------------------
 
     def close(self, timeout_s: float | None = None) -> None:
-        """Waits until the newest checkpoint is on disk and in the bucket, if it goes there. Then
-        releases the rank. `disk_every` and `object_every` do not apply to the last step of a job
-        with its own agents, nor to a single process's `save` after a loop of `step`. Logs a
-        warning if the last steps were trained but not saved.
+        """Waits until the newest checkpoint is on disk and in the bucket, whatever their schedules
+        say. Then releases the rank. Logs a warning if the last steps were trained but not saved.
 
         Raises:
             DeadlineError: `timeout_s` has passed, or by default 30 minutes without progress. The

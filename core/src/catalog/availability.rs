@@ -142,19 +142,12 @@ fn inspect_settled<T>(
 ) -> Result<(Availability, Option<T>)> {
     let mut found = found.clone();
     for turn in 0.. {
-        // The bucket has its own retention, and keeps steps that a disk is deleting.
-        let stays = |(tier, at): (&&dyn Tier, &TierListing)| {
-            tier.kind() == TierKind::Object && at.sealed && !at.deleted
-        };
-        if found.deleted() && !tiers.iter().zip(&found.listings).any(stays) {
+        super::survey::drop_deleted_copy(tiers, &mut found.listings);
+        if found.deleted() {
             return Ok((Availability::Deleted, None));
         }
         let mut rechecked = found.clone();
         for (tier, listing) in tiers.iter().zip(&mut rechecked.listings) {
-            if listing.deleted {
-                *listing = TierListing::default();
-                continue;
-            }
             recheck_by_name(*tier, &found.key, listing)?;
             list_lost_payloads(*tier, &found.key, listing);
         }

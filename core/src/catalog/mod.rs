@@ -10,6 +10,7 @@ pub mod commit;
 pub mod copies;
 pub(crate) mod disk_replicas;
 pub(crate) mod history;
+pub(crate) mod holds;
 pub(crate) mod last_start;
 pub(crate) mod nodes;
 pub mod notes;

@@ -70,17 +70,25 @@ impl<'a> Notes<'a> {
     /// # Errors
     /// A tier did not answer.
     pub fn add_to(&self, key: &CheckpointKey, rank: Rank, meta: &mut Meta) -> Result<()> {
-        let Some(numbers) = self.by_shard.get(&(key.clone(), rank)) else { return Ok(()) };
-        for (number, tier) in numbers {
+        self.add_all(key, rank, meta).map(drop)
+    }
+
+    /// The same. False if a note is damaged.
+    pub(crate) fn add_all(&self, key: &CheckpointKey, rank: Rank, meta: &mut Meta) -> Result<bool> {
+        let mut is_intact = true;
+        for (number, tier) in self.by_shard.get(&(key.clone(), rank)).into_iter().flatten() {
             let (tier, name) = (self.tiers[*tier], name(key, rank, *number));
             let Some(bytes) = find_record(tier, &name)? else { continue };
             match record::open::<Note>(&bytes, &label(tier, &name)) {
                 Ok(note) => add(meta, note.meta),
-                Err(e @ Error::Damaged { .. }) => tracing::warn!("{}", e.chain()),
+                Err(e @ Error::Damaged { .. }) => {
+                    tracing::warn!("{}", e.chain());
+                    is_intact = false;
+                }
                 Err(e) => return Err(e),
             }
         }
-        Ok(())
+        Ok(is_intact)
     }
 
     fn next(&self, key: &CheckpointKey, rank: Rank) -> u32 {

@@ -1,17 +1,12 @@
-//! Plans which checkpoints are deleted, and deletes them.
+//! Deletes the checkpoints that have no hold (`catalog::holds`), and stores pins.
 //!
 //! # Invariants
-//! - A complete checkpoint of the lineage is deleted only after this tier has a newer complete one.
-//! - A checkpoint whose weights contain NaN or infinity never causes the deletion of the
-//!   newest one without them.
-//! - The checkpoint that the newest attempt resumed from stays until that attempt has a
-//!   complete checkpoint in this tier.
-//! - Complete checkpoints of abandoned branches are deleted only on request ([`Policy::abandoned`]).
 //! - A deletion writes the tombstone, then removes the seal, the manifests, the payloads and the tombstone.
 //!   If the process dies at any point, the checkpoint is either still intact, or invisible until the next
 //!   collector finishes the deletion. Several collectors at once do no harm.
 //! - In a bucket, payloads stay for a while after the checkpoint is deleted, so that readers can finish.
-//! - A collector stops when it finds an attempt newer than its plan.
+//! - A collector stops when it finds an attempt newer than its plan, and takes back its last tombstone.
+//! - A checkpoint that cannot be deleted does not keep the others from being deleted.
 
 pub mod merit;
 
@@ -20,13 +15,16 @@ use std::{
     time::Duration,
 };
 
+pub use crate::config::retention::Policy;
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage, number_of},
         commit::TierListing,
+        holds::{Facts, Hold, Holds, Metas, holds, read_metas},
         survey::{CheckpointListing, lost_payloads},
     },
-    error::{ErrorKind, Result},
+    config::retention::Rules,
+    error::Result,
     format::{
         paths::{
             ATTEMPTS, AttemptDir, COMPLETE_MARK, CheckpointKey, NON_FINITE, SEAL, TOMBSTONE,
@@ -35,26 +33,10 @@ use crate::{
         record,
     },
     ids::Rank,
-    tier::{Tier, TierKind, find_record, read_outline},
+    tier::{Created, Tier, TierKind, find_record},
 };
 
 pub(crate) const PINS: &str = "_pins";
-
-/// The rules for which checkpoints stay.
-#[derive(Clone, Debug)]
-pub struct Policy {
-    /// How many of the newest checkpoints stay.
-    pub keep_last: usize,
-    /// Only steps divisible by this number count towards `keep_last`, except for the newest checkpoint. So an
-    /// extra save, as before a node is drained, does not push out a regular checkpoint.
-    pub every: u64,
-    /// Steps divisible by this number stay.
-    pub keep_every: Option<u64>,
-    /// The first checkpoint of each period of this many hours stays, by the saving ranks' wall clocks.
-    pub keep_hours: Option<u64>,
-    /// Also delete branches that the run has abandoned.
-    pub abandoned: bool,
-}
 
 /// A checkpoint to delete, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,104 +79,40 @@ pub type Saved = BTreeMap<CheckpointKey, u64>;
 pub fn learn_times(tier: &dyn Tier, found: &[CheckpointListing], saved: &mut Saved) -> Result<()> {
     let keys: BTreeSet<_> = found.iter().map(|f| &f.key).collect();
     saved.retain(|key, _| keys.contains(key));
-    for found in found.iter().filter(|f| f.sealed()) {
-        if saved.contains_key(&found.key) {
-            continue;
-        }
-        let Some(rank) = found.listings.iter().flat_map(|l| &l.manifests).min() else { continue };
-        match read_outline(tier, &found.key, *rank) {
-            Ok((manifest, _)) => drop(saved.insert(found.key.clone(), manifest.meta.saved_unix_ms)),
-            Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
-            Err(e) => {
-                tracing::warn!("could not read when {} was saved: {}", found.key, e.chain())
-            }
-        }
-    }
+    let new = Vec::from_iter(found.iter().filter(|it| !saved.contains_key(&it.key)).cloned());
+    let metas = read_metas(tier, &new, &mut Metas::new())?.into_iter();
+    saved.extend(metas.filter_map(|(it, meta)| Some((it.key.clone(), meta?.saved_unix_ms))));
     Ok(())
-}
-
-/// The first checkpoint of each period, and all whose time is unknown. `sealed` is sorted newest first.
-fn of_hours<'a>(
-    sealed: &[&'a CheckpointKey],
-    hours: u64,
-    saved: &Saved,
-) -> BTreeSet<&'a CheckpointKey> {
-    let mut last = None;
-    let first = |key: &&&CheckpointKey| {
-        let period = saved.get(**key).map(|ms| ms / hours.saturating_mul(3_600_000).max(1));
-        let first = period.is_none() || period != last;
-        last = period.or(last);
-        first
-    };
-    sealed.iter().rev().filter(first).copied().collect()
 }
 
 /// Chooses the checkpoints to delete. Reads no tier.
 #[must_use]
 pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
-    let complete = |f: &&CheckpointListing| f.sealed() && !f.deleted();
-    let on_line = |f: &&CheckpointListing| known.lineage.contains(&f.key);
-    let mut kept: BTreeSet<&CheckpointKey> = BTreeSet::new();
-    let sealed: Vec<&CheckpointKey> =
-        known.found.iter().rev().filter(complete).filter(on_line).map(|f| &f.key).collect();
-    let counts = |(index, key): &(usize, &&CheckpointKey)| {
-        *index == 0 || key.step.0.is_multiple_of(policy.every.max(1))
-    };
-    let counted = sealed.iter().enumerate().filter(counts).map(|(_, key)| key);
-    kept.extend(counted.take(policy.keep_last.max(1)));
-    kept.extend(sealed.iter().filter(|k| {
-        policy.keep_every.is_some_and(|every| every > 0 && k.step.0.is_multiple_of(every))
-    }));
-    if let Some(hours) = policy.keep_hours {
-        kept.extend(of_hours(&sealed, hours, known.saved));
-    }
-    kept.extend(known.pins);
-    kept.extend(known.in_flight);
-    let parents = parents(known);
-    let newest = sealed.first();
-    let mut victims = Vec::new();
-    for found in known.found {
-        let key = &found.key;
-        if kept.contains(key) || parents.contains(key) {
-            continue;
-        }
-        let why = if found.deleted() {
-            UNFINISHED.to_owned()
-        } else if known.given_up.contains(key) && !found.sealed() {
-            "the copy to this tier failed".to_owned()
-        } else if !known.lineage.contains(key) {
-            if !policy.abandoned || newest.is_none() {
-                continue;
-            }
-            format!("the run abandoned attempt {}", key.attempt.number)
-        } else if newest.is_none_or(|newest| key.step >= newest.step) {
-            continue; // It may still become complete here.
-        } else if found.sealed() {
-            format!("keep_last = {} keeps newer ones only", policy.keep_last)
-        } else {
-            "it never became complete here".to_owned()
-        };
-        victims.push(Victim { key: key.clone(), why });
-    }
-    victims
+    let mut facts = Facts::new(known.found, known.lineage, known.attempts);
+    (facts.failed, facts.saved) = (known.given_up.clone(), known.saved.clone());
+    facts.hold(Hold::Copying, known.pins | known.in_flight);
+    let rules = Rules { policy: policy.clone(), best: None };
+    victims(&rules, &facts, &holds(&rules, &facts))
 }
 
-/// The checkpoints that attempts resumed from, as long as those attempts have no complete checkpoint here.
-fn parents(known: &RetentionFacts<'_>) -> BTreeSet<CheckpointKey> {
-    let has_own = |number: u32| {
-        known.found.iter().any(|f| f.key.attempt.number == number && f.sealed() && !f.deleted())
+/// The checkpoints without a hold, oldest first. Also pinned ones with a tombstone, which [`collect`] removes.
+pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Victim> {
+    let victim = |found: &CheckpointListing| {
+        let key = found.key.clone();
+        let is_abandoned = rules.policy.abandoned && !facts.lineage.contains(&key);
+        let why = match holds.get(&key) {
+            Some(held) if !(found.deleted() && held.contains(&Hold::Pinned)) => return None,
+            _ if found.deleted() => UNFINISHED.into(),
+            _ if is_abandoned => format!("the run abandoned attempt {}", key.attempt.number),
+            _ if found.sealed() => {
+                format!("keep_last = {} keeps newer ones only", rules.policy.keep_last)
+            }
+            _ if facts.failed.contains(&key) => "the copy to this tier failed".into(),
+            _ => "it never became complete here".into(),
+        };
+        Some(Victim { key, why })
     };
-    let Some(newest) = known.attempts.newest() else { return BTreeSet::new() };
-    let mut pinned = BTreeSet::new();
-    let mut child = newest.attempt;
-    for parent in known.attempts.ancestors(&newest.attempt) {
-        if has_own(child.number) {
-            break;
-        }
-        pinned.insert(parent.key());
-        child = parent.attempt;
-    }
-    pinned
+    facts.found.iter().filter_map(victim).collect()
 }
 
 /// The pinned checkpoints of a tier.
@@ -235,8 +153,7 @@ fn pin_name(key: &CheckpointKey) -> String {
 pub enum Collected {
     /// All victims are deleted, except payloads that stay for [`Grace::bytes`].
     All,
-    /// A newer attempt started, so this collector stopped. The new attempt's collector finishes
-    /// the deletions that were begun.
+    /// A newer attempt started, so this collector stopped.
     Superseded,
 }
 
@@ -258,47 +175,62 @@ const UNFINISHED: &str = "an earlier deletion did not finish";
 /// that the plan was based on.
 ///
 /// # Errors
-/// The tier did not answer. The next collector finishes the deletions that were begun.
+/// The tier did not answer, or refused to delete some victim. The next collector tries again.
 pub fn collect(
     tier: &dyn Tier,
     victims: &[Victim],
     newest: u32,
     grace: Grace,
 ) -> Result<Collected> {
+    let mut result = Ok(Collected::All);
     for victim in victims {
-        let key = &victim.key;
-        tombstone(tier, victim, grace.unix_ms)?;
-        // Load the attempts after the tombstone was written. A start that chooses this checkpoint now either
-        // sees the tombstone, or has recorded its attempt already, which this check finds.
+        // This also ends the loop if the whole tier has stopped answering.
         if has_newer(tier, newest)? {
             return Ok(Collected::Superseded);
         }
-        // A step is a victim again at each collection of its grace period.
-        if victim.why != UNFINISHED {
-            tracing::info!("deleting {key}: {}", victim.why);
-        }
-        tier.delete(&key.file(SEAL))?;
-        tier.delete(&key.file(COMPLETE_MARK))?;
-        let listing = TierListing::of(tier, key)?;
-        if listing.non_finite {
-            tier.delete(&key.file(NON_FINITE))?;
-        }
-        let manifests = listing.manifests.iter().map(|rank| key.file(&manifest_name(*rank)));
-        tier.delete_all(&manifests.collect::<Vec<_>>())?;
-        if !listing.payloads.is_empty() && is_young(tier, key, grace)? {
-            continue; // The next collector finds the tombstone and deletes the payloads.
-        }
-        let payloads = listing.payloads.values().flatten().map(|file| key.file(file));
-        match tier.kind() == TierKind::Object || tier.is_shared() {
-            // No file is reused there.
-            true => tier.delete_all(&payloads.collect::<Vec<_>>())?,
-            false => payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?,
-        }
-        tier.delete(&key.file(TOMBSTONE))?;
-        tier.delete(&key.dir())?;
-        tier.delete(&step_dir(key.step))?;
+        result = result.and(delete(tier, victim, newest, grace));
     }
-    Ok(Collected::All)
+    result
+}
+
+fn delete(tier: &dyn Tier, victim: &Victim, newest: u32, grace: Grace) -> Result<Collected> {
+    let key = &victim.key;
+    let created = tombstone(tier, victim, grace.unix_ms)?;
+    // The plan may be old: this process may have been frozen. A start that chooses this checkpoint either
+    // sees the tombstone, or has recorded its attempt already, which this check finds.
+    if has_newer(tier, newest)? {
+        if created == Created::New {
+            tier.delete(&key.file(TOMBSTONE))?;
+        }
+        return Ok(Collected::Superseded);
+    }
+    let listing = TierListing::of(tier, key)?;
+    if !listing.manifests.is_empty() && pins(tier)?.contains(key) {
+        return tier.delete(&key.file(TOMBSTONE)).map(|()| Collected::All);
+    }
+    // A step is a victim again at each collection of its grace period.
+    if victim.why != UNFINISHED {
+        tracing::info!("deleting {key}: {}", victim.why);
+    }
+    tier.delete(&key.file(SEAL))?;
+    tier.delete(&key.file(COMPLETE_MARK))?;
+    if listing.non_finite {
+        tier.delete(&key.file(NON_FINITE))?;
+    }
+    let manifests = listing.manifests.iter().map(|rank| key.file(&manifest_name(*rank)));
+    tier.delete_all(&manifests.collect::<Vec<_>>())?;
+    if !listing.payloads.is_empty() && is_young(tier, key, grace)? {
+        return Ok(Collected::All); // The next collector finds the tombstone and deletes the payloads.
+    }
+    let payloads = listing.payloads.values().flatten().map(|file| key.file(file));
+    match tier.kind() == TierKind::Object || tier.is_shared() {
+        // No file is reused there.
+        true => tier.delete_all(&payloads.collect::<Vec<_>>())?,
+        false => payloads.into_iter().try_for_each(|payload| tier.retire(&payload))?,
+    }
+    tier.delete(&key.file(TOMBSTONE))?;
+    tier.delete(&key.dir())?;
+    tier.delete(&step_dir(key.step)).map(|()| Collected::All)
 }
 
 /// Whether the tier has the record of an attempt after `newest`. The names mostly show that it has none.
@@ -329,7 +261,7 @@ fn is_young(tier: &dyn Tier, key: &CheckpointKey, grace: Grace) -> Result<bool> 
         < u64::try_from(grace.bytes.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<()> {
+fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<Created> {
     let text = Tombstone { format: record::FORMAT, why: victim.why.clone(), unix_ms };
     let body =
         serde_json::to_vec(&text).map_err(|e| crate::Error::Bug(format!("tombstone: {e}")))?;
@@ -340,9 +272,9 @@ fn tombstone(tier: &dyn Tier, victim: &Victim, unix_ms: u64) -> Result<()> {
         Err(crate::Error::Io { source, .. })
             if source.kind() == std::io::ErrorKind::StorageFull =>
         {
-            tier.create(&name, b"").map(drop)
+            tier.create(&name, b"")
         }
-        other => other.map(drop),
+        other => other,
     }
 }
 
@@ -370,6 +302,7 @@ mod tests {
     use super::{merit::Values, *};
     use crate::{
         catalog::attempt::tests::{attempt, record},
+        format::manifest::Meta,
         ids::Step,
     };
 
@@ -467,6 +400,18 @@ mod tests {
                 Policy { keep_last, every: due_every, keep_every, keep_hours, abandoned };
             let gone: BTreeSet<CheckpointKey> =
                 plan(&policy, &known).into_iter().map(|v| v.key).collect();
+            // The deleters' way to the same plan.
+            let rules = Rules { policy, best: keep_best };
+            let mut facts = Facts::new(&found, &lineage, &attempts);
+            facts.hold(Hold::Copying, &pins | &in_flight);
+            facts.failed = given_up;
+            for it in found.iter().filter(|it| it.sealed() && !it.deleted()) {
+                let metrics = values.get(&it.key).map(|v| ("loss".into(), *v)).into_iter().collect();
+                let meta = Meta { metrics, tags: Vec::new(), saved_unix_ms: at(&it.key) };
+                facts.add_meta(&rules, it, Some(&meta));
+            }
+            let unheld = victims(&rules, &facts, &holds(&rules, &facts));
+            prop_assert!(unheld.iter().map(|it| &it.key).eq(&gone));
 
             let complete = that(|o| o.sealed && !o.deleted);
             let mut line: Vec<&CheckpointKey> =
@@ -493,7 +438,7 @@ mod tests {
                 let is_bad = |key: &CheckpointKey| !finite.contains(&key);
                 let better = |other: &&&CheckpointKey| match (worth(other), worth(kept)) {
                     (Some(_), Some(_)) if is_bad(other) != is_bad(kept) => is_bad(kept),
-                    (Some(a), Some(b)) => a < b || (a == b && other.step > kept.step),
+                    (Some(a), Some(b)) => a < b || (a == b && other.step < kept.step),
                     _ => false,
                 };
                 let among_best = worth(kept).is_some()

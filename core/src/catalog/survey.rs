@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! - A tier that does not answer is an error, never "empty".
-//! - A tombstone in any tier means that the checkpoint is deleted.
+//! - A tombstone in any tier means that the checkpoint is deleted, except that disks and the bucket do not
+//!   hide each other's sealed copies.
 
 use std::collections::BTreeMap;
 
@@ -70,6 +71,7 @@ pub fn survey(tiers: &[&dyn Tier]) -> Result<Vec<CheckpointListing>> {
             row[index] = listing;
         }
     }
+    all.values_mut().for_each(|listings| drop_deleted_copy(tiers, listings));
     Ok(all.into_iter().map(|(key, listings)| CheckpointListing { key, listings }).collect())
 }
 
@@ -184,6 +186,19 @@ pub(crate) fn list_lost_payloads(tier: &dyn Tier, key: &CheckpointKey, listing: 
     let lost = lost_payloads(tier, key, listing);
     listing.manifests.extend(lost);
     listing.manifests.sort_unstable();
+}
+
+/// Disks and the bucket each have their own retention. If one is deleting a checkpoint that the other keeps,
+/// leaves only the copy that stays.
+pub(super) fn drop_deleted_copy(tiers: &[&dyn Tier], listings: &mut [TierListing]) {
+    let stays = |in_bucket: bool| {
+        let all = tiers.iter().zip(&*listings);
+        let mut side = all.filter(|(tier, _)| (tier.kind() == TierKind::Object) == in_bucket);
+        side.clone().any(|(_, at)| at.sealed) && side.all(|(_, at)| !at.deleted)
+    };
+    if stays(true) || stays(false) {
+        listings.iter_mut().filter(|at| at.deleted).for_each(|at| *at = TierListing::default());
+    }
 }
 
 /// As much of a checkpoint's listing as the reader of one shard needs. Asks a bucket for the manifest and the

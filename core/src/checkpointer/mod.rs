@@ -476,13 +476,19 @@ impl Checkpointer {
         if pinned {
             self.inner.promote(Some(step));
         }
-        let save = locked(&self.inner.saves).get(&step).cloned();
-        if pinned && save.is_some_and(|save| save.stays_in_memory()) {
+        let saves = Vec::from_iter(locked(&self.inner.saves).range(step..).map(|it| it.1.clone()));
+        let replaces = |newer: &Save| self.config().savers.len() > 1 || !newer.stays_in_memory();
+        if let [save, newer @ ..] = &saves[..]
+            && pinned
+            && save.step() == step
+            && save.stays_in_memory()
+            && newer.iter().any(replaces)
+        {
             let run = crate::util::text::shell_word(&self.config().destination);
             let text = format!(
                 "step {step} is only in memory, where newer steps replace it although it is \
-                 pinned: copy it, as in `tierkeep restore {run} --step {step} --to kept/gpt`. It \
-                 is not on disk because of disk_every, or because the disk was too slow or failed"
+                 pinned: copy it, as in `tierkeep restore {run} --step {step} --to kept/gpt`, \
+                 and pin a step before the next save"
             );
             self.inner.context().event_log.warn("pin_in_memory", Some(step), text);
         }

@@ -8,7 +8,8 @@ use crate::{
 };
 
 /// Which values of a metric are good.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// Small values, as with a loss.
     Min,
@@ -47,7 +48,7 @@ impl FromStr for Mode {
 const BEST_MAX: usize = 100;
 
 /// Keeps the best checkpoints by a metric.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KeepBest {
     /// How many to keep.
     pub count: usize,

@@ -98,9 +98,9 @@ impl Bucket {
     /// Whether `step` goes to the bucket and stays there for ever. With a schedule by time, a `keep_every`
     /// of 1 singles out no step: it keeps those that the clock chooses.
     pub(crate) fn keeps(&self, step: u64) -> bool {
-        let singles_out = |every: &u64| self.every_minutes.is_none() || *every > 1;
-        step.is_multiple_of(self.every)
-            && self.keep_every.filter(singles_out).is_some_and(|every| step.is_multiple_of(every))
+        let is_scheduled = self.every_minutes.is_none() && step.is_multiple_of(self.every);
+        super::retention::singles_out(self.keep_every, step)
+            || (self.keep_every == Some(1) && is_scheduled)
     }
 
     /// Checks that the fields are valid together, and with `disk_every`.

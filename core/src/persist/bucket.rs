@@ -20,6 +20,7 @@
 mod closed_ranks;
 mod collector;
 mod commit;
+mod missed;
 mod progress;
 mod queue;
 mod scrub;
@@ -39,7 +40,7 @@ use super::{
 use crate::{
     catalog::{commit::TierListing, survey::survey},
     cluster::decisions::{Lane, RankProgress, StepOutcome},
-    config::bucket::Bucket,
+    config::{bucket::Bucket, retention::singles_out},
     error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, ranks},
     ids::Step,
@@ -169,7 +170,7 @@ impl BucketLane {
             save.fail(Level::Object, &Error::Skipped { step: Step(step), why });
         } else if save.is_pending(Level::Object) {
             // With a schedule by time, the leader's clock decides which step is due.
-            if self.settings.every_minutes.is_none() || self.ignores_clock(step) || is_final {
+            if self.is_certain(step) || is_final {
                 save.set_due(Level::Object);
             }
             locked(&self.state).saves.insert(step, save.clone());
@@ -191,6 +192,7 @@ impl BucketLane {
         let (context, schedule) = (&self.context, &self.context.schedule);
         let is_left_out = context.kept.is_left_out(Lane::Bucket, step);
         let is_chosen = (step.is_multiple_of(self.settings.every) && !is_left_out)
+            || singles_out(self.settings.keep_every, step)
             || schedule.is_last(step)
             || context.kept.is_due(Lane::Bucket, step)
             // Ranks whose own disks have it have offered it already, and wait for the leader's choice.
@@ -217,12 +219,21 @@ impl BucketLane {
         locked(&self.state).doubtful.insert(step);
     }
 
+    /// Whether `step` is due, and does not depend on the leader's clock.
+    pub(super) fn is_certain(&self, step: u64) -> bool {
+        self.is_due(step) && (self.settings.every_minutes.is_none() || self.ignores_clock(step))
+    }
+
+    pub(super) fn chosen(&self) -> Option<u64> {
+        locked(&self.state).chosen
+    }
+
     /// The newest step that this owner saw sealed in the bucket.
     pub(super) fn sealed(&self) -> Option<u64> {
         locked(&self.state).sealed
     }
 
-    /// Whether the bucket has `step` or a newer one. False for a step of the backlog whose upload has failed.
+    /// Whether the bucket has `step` or a newer one. False for a kept step whose upload has failed.
     pub(super) fn has_passed(&self, step: u64) -> bool {
         let state = locked(&self.state);
         state.sealed >= Some(step) && !state.failed.contains(&step)
@@ -239,7 +250,11 @@ impl BucketLane {
         let state = locked(&self.state);
         let choosing = state.choosing.filter(|step| Some(*step) > state.chosen);
         let steps = state.now.iter().map(|now| now.step).chain(choosing).chain(state.waiting());
-        steps.chain(state.postponed.iter().copied()).map(|step| self.context.key_of(step)).collect()
+        let failed = state.failed.iter().rev().take(queue::WAITING_MAX);
+        steps
+            .chain(state.postponed.iter().chain(failed).copied())
+            .map(|step| self.context.key_of(step))
+            .collect()
     }
 
     /// Whether this rank must keep its slot of `key`, because it is being uploaded from there.
@@ -387,6 +402,9 @@ impl BucketLane {
                     state.has(step);
                 }
             }
+            if has_failed {
+                self.note_failure(step);
+            }
             if is_there {
                 save.reach(Level::Object, false);
             } else {
@@ -435,7 +453,10 @@ impl BucketLane {
         let is_late =
             activity::time_left(&self.context, step, RankProgress::InBucket, deadline).is_none();
         let done = match missing.is_empty() {
-            true => self.seal(&self.context.key_of(step)).map(|()| Some(StepOutcome::Whole)),
+            true => self.context.other_savers(step).and_then(|others| {
+                self.seal(&self.context.key_of(step), others.as_deref().unwrap_or(savers))?;
+                Ok(Some(StepOutcome::Whole))
+            }),
             false if is_late => {
                 let why = format!("{} did not send its shard in time", ranks(&missing));
                 Ok(Some(StepOutcome::GivenUp(why)))
@@ -459,7 +480,10 @@ impl BucketLane {
 
     /// Ends the upload of the chosen step, whose outcome is known. The leader's collector runs next.
     fn end_upload(&self, step: u64, outcome: &StepOutcome) {
-        let is_kept = self.context.in_backlog(step).is_some();
+        match outcome {
+            StepOutcome::Whole => self.forget_missed(),
+            StepOutcome::GivenUp(_) => self.note_failure(step),
+        }
         let save = {
             let mut state = locked(&self.state);
             state.now.take_if(|now| now.step == step);
@@ -467,8 +491,6 @@ impl BucketLane {
             if *outcome == StepOutcome::Whole {
                 state.has(step);
                 state.trouble = None;
-            } else if is_kept {
-                state.failed.insert(step);
             }
             state.saves.remove(&step)
         };

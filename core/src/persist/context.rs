@@ -290,6 +290,7 @@ impl PersistContext {
         !self.is_bucket_only()
             && ((step.is_multiple_of(self.config.disk_every)
                 && !self.kept.is_left_out(Lane::Disk, step))
+                || self.config.singles_out(step)
                 || self.is_parent(step)
                 || self.kept.is_due(Lane::Disk, step)
                 || self.schedule.is_last(step))

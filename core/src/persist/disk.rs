@@ -19,6 +19,7 @@ mod protected;
 mod replica;
 mod rescued;
 mod retention;
+mod retry;
 
 use std::{
     collections::BTreeSet,
@@ -40,7 +41,8 @@ use crate::{
     catalog::{
         attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
-        retention::{drop_shard, merit::Metas},
+        holds::Metas,
+        retention::drop_shard,
         survey::RepeatedSurvey,
     },
     cluster::decisions::{Lane, RankProgress},
@@ -97,12 +99,9 @@ struct DiskState {
     failed: BTreeSet<u64>,
     /// A step has failed since [`DiskLane::make_room`] last deleted what failed steps left.
     has_leftovers: bool,
-    /// A step whose copy to disk failed and which is to be tried again.
-    retry: Option<u64>,
-    /// No failed step is tried again before this time.
-    retry_after: Duration,
-    /// The last pause between two tries of a failed step.
-    retry_pause: Duration,
+    /// The last retention has failed.
+    cannot_delete: bool,
+    retry: retry::Retry,
     /// Metrics and tags of complete checkpoints on disk, as far as they were read.
     metas: Metas,
     survey: RepeatedSurvey,
@@ -160,7 +159,9 @@ impl DiskLane {
         state.parent_waits |= self.context.is_parent(step);
         if sealed || deleted == Some(step) {
             state.sealed = Some(step);
-        } else if !gave_up {
+        } else if gave_up {
+            state.failed.insert(step);
+        } else {
             state.now = Some(self.transfer(step));
         }
         self.context.settle_backlog(|other| other < step || (other == step && state.now.is_none()));
@@ -582,12 +583,12 @@ impl DiskLane {
                     decisions.forget_marks_before(before)?;
                 }
             }
-            self.retain()?;
+            self.retain();
             if replaces_parent {
                 clear_if_embedded(&self.context);
             }
         } else if decisions.is_spread() {
-            self.retain()?; // On this node's own disk.
+            self.retain(); // On this node's own disk.
         }
         if replaces_parent && !self.shards.sees_all_shards() {
             clear_moved(&self.context);

@@ -27,7 +27,7 @@ pub(super) struct Pace {
 impl Persister {
     /// Copies the newest step in RAM to disk, whatever the schedule says, because this node is being drained
     /// or nobody will save anything newer. If its copy to disk has failed before, it is tried again from time
-    /// to time, for as long as this function is called.
+    /// to time.
     pub(crate) fn flush_now(&self) {
         let Some(newest) = self.newest() else { return };
         let step = newest.step.0;

@@ -27,6 +27,7 @@ const WATCHED_MAX: usize = 4096;
 impl Persister {
     /// From now on, `save` follows the other ranks' checkpoint of the same step.
     pub(crate) fn follow(&self, save: &Save) {
+        self.mark_late();
         self.mark_due(save);
         save.reach(Level::Staged, false);
         let old = {

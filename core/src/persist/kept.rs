@@ -2,7 +2,7 @@
 //! other steps, but not these, because retention can only keep what has arrived.
 //!
 //! Owns why a step is kept. Does not own how the ranks learn that (`persist::kept::marking`) or what is
-//! deleted (`catalog::retention`). A step that is marked needlessly costs one copy, and nothing else.
+//! deleted (`catalog::holds`). A step that is marked needlessly costs one copy, and nothing else.
 //!
 //! # Invariants
 //!
@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use crate::{
     cluster::decisions::Lane,
-    config::best::{KeepBest, Mode},
+    config::{best::KeepBest, retention::Score},
     util::notify::locked,
 };
 
@@ -32,14 +32,13 @@ pub(crate) enum Reason {
     Multiple,
     /// It is among the best, and goes to disk and bucket whatever their schedules say.
     Best,
-    /// It is among the best by a metric that came after the save. Other ranks may have closed by then, so the
-    /// schedules hold.
+    /// The same by a metric that came after the save, until `Best` follows (`marking`).
     LateBest,
     /// The next step has NaN or infinity. It goes to disk whatever the schedule says.
     LastFinite,
     /// The trainer has pinned it.
     Pinned,
-    /// The trainer wants it in the tiers that the automatic schedule has left out (`persist::planned`).
+    /// The trainer wants it in all tiers, whatever their schedules say.
     Promoted,
     /// These two keep nothing. They are the marks with which that schedule leaves tiers out.
     OnlyRam,
@@ -89,12 +88,14 @@ impl Reason {
 struct KeptState {
     /// False: the reason has ended, because the pin was removed or better steps came.
     marks: BTreeMap<(u64, Reason), bool>,
-    /// The best steps of this start, best first, with values of which smaller ones are better.
-    best: Vec<(u64, f64)>,
+    /// The best steps of this start.
+    best: BTreeMap<u64, Score>,
     /// When a save first asked for the slot of a kept step.
     asked_at: BTreeMap<u64, Duration>,
-    /// The last step for which `take_promoted` was true.
-    promoted: Option<u64>,
+    /// Steps that a mark has made due for all tiers, until the lanes are offered them.
+    newly_due: Vec<u64>,
+    /// The marks that this rank records with its next save.
+    late: Vec<(u64, Reason)>,
 }
 
 /// The kept steps that one rank knows of.
@@ -104,7 +105,11 @@ pub(crate) struct KeptSteps(Mutex<KeptState>);
 impl KeptSteps {
     /// Adds a mark, unless this rank knows it.
     pub(super) fn add(&self, step: u64, reason: Reason) {
-        let marks = &mut locked(&self.0).marks;
+        let KeptState { marks, newly_due, .. } = &mut *locked(&self.0);
+        if matches!(reason, Reason::Best | Reason::Promoted) && !marks.contains_key(&(step, reason))
+        {
+            newly_due.push(step);
+        }
         marks.entry((step, reason)).or_insert(true);
         if marks.len() > MARKS_MAX {
             marks.pop_first();
@@ -116,25 +121,18 @@ impl KeptSteps {
         locked(&self.0).marks.entry((step, reason)).and_modify(|mark| *mark = holds);
     }
 
-    /// Ranks `step` by its metric; true if it is among the best of this start. An equal value displaces
-    /// nothing, because some scripts pass their last evaluation with every save.
-    fn rank(&self, step: u64, value: f64, best: &KeepBest) -> bool {
-        let value = if best.mode == Mode::Min { value } else { -value };
-        let displaced = {
-            let ranked = &mut locked(&self.0).best;
-            ranked.retain(|(other, _)| *other != step);
-            let place = ranked.partition_point(|(_, other)| *other <= value);
-            if !value.is_finite() || place >= best.count {
-                return false;
+    /// Ranks `step`; true if it is among the best of this start.
+    fn rank(&self, step: u64, score: Score, best: &KeepBest) -> bool {
+        let state = &mut *locked(&self.0);
+        state.best.insert(step, score);
+        let chosen = best.choose(&state.best);
+        for displaced in state.best.keys().filter(|step| !chosen.contains(step)) {
+            for reason in [Reason::Best, Reason::LateBest] {
+                state.marks.entry((*displaced, reason)).and_modify(|holds| *holds = false);
             }
-            ranked.insert(place, (step, value));
-            ranked.split_off(best.count.min(ranked.len()))
-        };
-        for (step, _) in displaced {
-            self.set(step, Reason::Best, false);
-            self.set(step, Reason::LateBest, false);
         }
-        true
+        state.best.retain(|step, _| chosen.contains(step));
+        chosen.contains(&step)
     }
 
     /// Whether `step` is due for `lane` even if the schedule leaves it out.
@@ -152,11 +150,12 @@ impl KeptSteps {
             || (lane == Lane::Bucket && marks.contains_key(&(step, Reason::NoUpload)))
     }
 
-    /// True once, after `step` was promoted.
-    pub(super) fn take_promoted(&self, step: u64) -> bool {
-        let mut state = locked(&self.0);
-        state.marks.contains_key(&(step, Reason::Promoted))
-            && state.promoted.replace(step) != Some(step)
+    pub(super) fn best(&self) -> BTreeMap<u64, Score> {
+        locked(&self.0).best.clone()
+    }
+
+    pub(super) fn take_newly_due(&self) -> Vec<u64> {
+        std::mem::take(&mut locked(&self.0).newly_due)
     }
 
     /// The first of the step's marks whose reason still holds.
@@ -179,6 +178,7 @@ impl KeptSteps {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::best::Mode;
 
     #[test]
     fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
@@ -186,7 +186,9 @@ mod tests {
             let (kept, best) =
                 (KeptSteps::default(), KeepBest { count: 2, metric: "m".into(), mode });
             let values = [5.0, f64::NAN, 7.0, 7.0, 8.0, 6.0, f64::NEG_INFINITY, 1.0, 5.5];
-            let good = (1..).zip(values).filter(|(step, v)| kept.rank(*step, sign * v, &best));
+            let good = (1..).zip(values).filter(|(step, v)| {
+                best.score_of(sign * v, false).is_some_and(|it| kept.rank(*step, it, &best))
+            });
             assert_eq!(good.map(|(step, _)| step).collect::<Vec<_>>(), [1, 3, 6, 8]);
         }
     }

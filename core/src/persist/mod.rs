@@ -232,6 +232,7 @@ impl Persister {
     pub(crate) fn announce(&self, shard: Shard) {
         self.context.resuming.end(); // A trainer that saves has finished its restore.
         let _scope = self.limit_calls(false); // Only a kept step makes a call.
+        self.mark_late();
         self.mark_kept(&shard);
         self.mark_due(&shard.save);
         self.shards.lock().shards.insert(shard.key.step.0, shard);
@@ -334,7 +335,7 @@ impl Persister {
             Ok(self.disk.keep_protected()),
             Ok(self.write_only_slot()),
             self.disk.watch_rescue(),
-            self.disk.retry(),
+            Ok(self.disk.retry()),
             self.disk.join(),
             self.disk.watch(),
             self.disk.retain_after_decision(),
@@ -390,6 +391,7 @@ impl Persister {
             }
             if !matches!(completeness, Completeness::Missing(_)) {
                 self.context.read_marks()?;
+                self.offer_marked()?;
                 if self.context.kept.is_due(Lane::Disk, step.0) {
                     self.mark_due(&shard.save); // The mark may be another rank's.
                 }

@@ -9,10 +9,7 @@
 
 use super::{Persister, kept::Reason, save::Level};
 use crate::{
-    cluster::decisions::{
-        Lane,
-        plans::{Depth, Plan},
-    },
+    cluster::decisions::plans::{Depth, Plan},
     error::Result,
 };
 
@@ -40,27 +37,31 @@ impl Persister {
         }
         self.context.decisions.record_mark(step, Reason::Promoted.word())?;
         self.context.kept.add(step, Reason::Promoted);
-        self.offer_promoted(step);
-        Ok(())
+        self.offer(step)
     }
 
-    /// For the leader: notices that another rank has promoted the newest step, and waits for it.
+    /// The leader notices that another rank has promoted the newest step, and waits for it.
     pub(super) fn watch_promoted(&self) -> Result<bool> {
-        let (context, kept) = (&self.context, &self.context.kept);
         let Some(step) = self.newest().map(|key| key.step.0) else { return Ok(false) };
-        // With agents, a rank whose script has failed promotes its step whatever the schedule is.
-        let may_be_promoted = kept.is_left_out(Lane::Bucket, step) || context.decisions.is_spread();
-        if context.config.leads() && may_be_promoted {
-            context.read_marks()?;
-            if kept.take_promoted(step) {
-                self.offer_promoted(step);
-                return Ok(true);
-            }
+        let is_due = match &self.bucket {
+            Some(bucket) => bucket.is_certain(step),
+            None => self.context.is_scheduled(step),
+        };
+        if self.context.config.leads() && !is_due {
+            self.context.read_marks()?;
         }
-        Ok(false)
+        self.offer_marked()
     }
 
-    fn offer_promoted(&self, step: u64) {
+    /// Offers the lanes the steps that new marks have made due. True if there were any.
+    pub(super) fn offer_marked(&self) -> Result<bool> {
+        let mut steps = self.context.kept.take_newly_due();
+        steps.retain(|step| self.context.in_backlog(*step).is_none());
+        steps.iter().try_for_each(|step| self.offer(*step)).map(|()| !steps.is_empty())
+    }
+
+    /// Offers the lanes a step that has become due after its save.
+    pub(super) fn offer(&self, step: u64) -> Result<()> {
         // While this is locked, the step becomes neither complete nor sealed.
         let shards = self.shards.lock();
         for save in shards.saves().filter(|save| save.step() == step) {
@@ -72,9 +73,16 @@ impl Persister {
         if shards.complete_steps().any(|complete| complete == step) {
             self.offer_from_ram(step);
         }
-        if self.disk.sealed() == Some(step) {
-            self.bucket.iter().for_each(|bucket| bucket.offer(step));
+        drop(shards);
+        let (context, sealed) = (&self.context, self.disk.sealed());
+        let may_be_sealed = !context.is_bucket_only() && sealed.is_none_or(|newest| newest > step);
+        if let Some(bucket) = &self.bucket
+            && (sealed == Some(step)
+                || (may_be_sealed && self.disk.is_sealed(&context.key_of(step))?))
+        {
+            bucket.offer(step);
         }
-        self.context.notifier.notify();
+        context.notifier.notify();
+        Ok(())
     }
 }

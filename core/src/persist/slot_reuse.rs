@@ -133,7 +133,11 @@ impl Persister {
         // The leader may never choose a step that only this rank wants ahead of the schedule. It chooses the
         // step that this start resumed from at once, or never if it has restored that step from its disk.
         // Only a step of the backlog is certain to be chosen later, after the older ones.
+        // A leader of an earlier release never chooses a multiple of `keep_every` outside the schedule.
+        let config = &self.context.config;
+        let is_extra = config.singles_out(step) && !step.is_multiple_of(config.disk_every);
         let is_doubtful = !self.context.is_scheduled(step)
+            || (is_extra && !is_held)
             || (self.context.is_parent(step) && !self.context.backlog_for_disk().contains(&step));
         let is_own_proposal = !self.context.config.leads() && is_doubtful;
         let is_skipped = match (self.disk.now().is_some() && !is_held) || is_own_proposal {

@@ -1,23 +1,21 @@
 //! Deletes checkpoints on demand, for `tierkeep gc`.
 //!
 //! This module checks whether the job is still running, and frees files that only a running job would reuse.
-//! `catalog::retention` decides which checkpoints are deleted, and deletes them.
+//! `catalog::holds` decides which checkpoints stay.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use crate::{
     catalog::{
         disk_replicas::{DISK_REPLICAS, mark_collected},
+        holds::{Facts, Hold, Metas, holds},
         nodes::ROSTER,
         resume_point::{ResumeRequest, decide, lineage_of},
-        retention::{
-            self, Collected, Grace, Policy, RetentionFacts, Victim,
-            merit::{Metas, Values, learn_values, stays},
-        },
+        retention::{self, Collected, Grace, Policy, Victim},
         survey::{CheckpointListing, bad_marks, look_for_seals, survey},
     },
-    config::best::KeepBest,
-    error::{Error, Result},
+    config::{best::KeepBest, retention::Rules},
+    error::{Error, ErrorKind, Result},
     format::paths::{CheckpointKey, parse_step_dir},
     ids::{AttemptRef, Rank, Step},
     restore::{
@@ -120,50 +118,33 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     };
     // A job also writes the kept steps of its earlier attempts.
     let unsealed = found.iter().filter(|f| !f.sealed() && (is_own(f) || lineage.contains(&f.key)));
-    let mut in_flight: BTreeSet<_> = unsealed.filter(may_grow).map(|f| f.key.clone()).collect();
+    let rules = Rules { policy: policy.clone(), best: best.cloned() };
+    let mut facts = Facts::new(&found, &lineage, &attempts);
+    facts.read(disk, &rules, &mut Metas::new())?;
+    facts.hold(Hold::Pinned, retention::pins(disk)?);
+    facts.hold(Hold::Copying, unsealed.filter(may_grow).map(|f| f.key.clone()));
     if spread.is_some_and(|view| !view.absent.is_empty()) {
         // Their marks may be on the nodes that do not answer.
-        in_flight.extend(found.iter().filter(|f| !f.sealed()).map(|f| f.key.clone()));
+        facts.hold(Hold::Unknown, found.iter().filter(|f| !f.sealed()).map(|f| f.key.clone()));
     }
-    let values = match best {
-        Some(best) => learn_values(disk, &found, best, &mut Metas::new())?,
-        None => Values::new(),
-    };
-    let mut pins = retention::pins(disk)?;
-    pins.extend(stays(best, &found, &lineage, &values));
     if spread.is_some() || !bad_marks(disk)?.is_empty() {
         // Newer steps may be sealed, but damaged or without the shards of a lost node.
         for tiers in [vec![disk], reader.tiers()] {
-            pins.extend(
-                decide(&tiers, disk, &attempts, &ResumeRequest::default())?
-                    .parent
-                    .map(|it| it.key()),
-            );
+            let next = decide(&tiers, disk, &attempts, &ResumeRequest::default())?;
+            facts.hold(Hold::Parent, next.parent.map(|it| it.key()));
         }
     }
-    let mut saved = retention::Saved::new();
-    if policy.keep_hours.is_some() {
-        retention::learn_times(disk, &found, &mut saved)?;
-    }
-    let known = RetentionFacts {
-        saved: &saved,
-        found: &found,
-        lineage: &lineage,
-        attempts: &attempts,
-        pins: &pins,
-        in_flight: &in_flight,
-        given_up: &BTreeSet::new(),
-    };
-    let mut victims = Vec::new();
-    for victim in retention::plan(policy, &known) {
+    let (mut victims, held) = (Vec::new(), holds(&rules, &facts));
+    let unheld = retention::victims(&rules, &facts, &held).into_iter();
+    for victim in unheld.filter(|victim| !held.contains_key(&victim.key)) {
         let listing = found.iter().find(|f| f.key == victim.key).map(|f| &f.listings[0]);
         let sizes = spread.and_then(|view| view.sizes.get(&victim.key));
         let mut bytes: u64 = sizes.map_or(0, |all| all.values().sum());
         for file in listing.into_iter().flat_map(|l| l.payloads.values().flatten()) {
             match disk.open(&victim.key.file(file)) {
                 Ok(source) => bytes = bytes.saturating_add(source.len()),
-                Err(e) if e.is_not_found() => {}
-                Err(e) => return Err(e),
+                Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
+                Err(_) => {} // It is gone, or archived.
             }
         }
         victims.push((victim, bytes));

@@ -10,6 +10,7 @@ pub mod fill;
 pub(crate) mod find;
 pub mod gather;
 pub mod gc;
+mod kept_for;
 pub mod origin;
 pub mod parts;
 pub(crate) mod priority;

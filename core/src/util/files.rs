@@ -371,14 +371,22 @@ pub(crate) fn sweep_dead(root: &Path, age: Duration) -> Result<()> {
     };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let dead = name.to_str().and_then(writer_of).is_some_and(is_dead);
         let written = entry.metadata().and_then(|meta| meta.modified()).ok();
-        let old = written.and_then(|at| at.elapsed().ok()).is_some_and(|passed| passed >= age);
-        if dead && old {
+        let passed = || time_in(&root.join(STAGING))?.duration_since(written?).ok();
+        if name.to_str().and_then(writer_of).is_some_and(is_dead) && passed() >= Some(age) {
             remove(&entry.path())?;
         }
     }
     Ok(())
+}
+
+/// The time by the clock that stamps the files in `dir`. That of a file server may differ from this host's.
+fn time_in(dir: &Path) -> Option<std::time::SystemTime> {
+    use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    let times = Timestamps { last_access: now, last_modification: now };
+    let _ = utimensat(CWD, dir, &times, AtFlags::empty()); // Without it, files seem younger.
+    fs::metadata(dir).ok()?.modified().ok()
 }
 
 /// The writer's part of a staging file's name: `12-0a1b2c3d` of `record.12-0a1b2c3d-7.part`.

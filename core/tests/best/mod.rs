@@ -2,6 +2,7 @@
 //! brings.
 
 mod clock;
+mod deleters;
 mod restarts;
 mod slow_tiers;
 

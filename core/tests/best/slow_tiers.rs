@@ -168,7 +168,7 @@ fn best_checkpoint_reaches_slow_storage_regardless_of_the_write_interval() {
 }
 
 #[test]
-fn best_step_whose_metric_arrives_after_the_save_is_stored_or_a_warning_is_logged() {
+fn best_step_whose_metric_arrives_after_the_save_is_stored() {
     let evaluate_later = |ckpt: &Checkpointer| {
         train(ckpt, 1..=7);
         save(ckpt, 7, &loss(ckpt, 7));
@@ -177,15 +177,7 @@ fn best_step_whose_metric_arrives_after_the_save_is_stored_or_a_warning_is_logge
     for every in [1, 5] {
         for job in Job::of_each_kind() {
             let (steps, logged) = job.run(|config| keep_best(config, every), evaluate_later);
-            if every == 1 || job.world == 1 {
-                assert_eq!((steps, logged), (vec![7, 20], vec![]));
-            } else {
-                assert_eq!((steps, logged.len()), (vec![20], 1));
-                assert!(
-                    logged[0].ends_with("pass the metrics to the step's first save"),
-                    "{logged:?}"
-                );
-            }
+            assert_eq!((steps, logged), (vec![7, 20], vec![]));
         }
     }
 }
@@ -200,7 +192,7 @@ fn slow_storage_receives_a_step_pinned_after_its_save() {
         train(ckpt, 8..=20);
     };
     for job in Job::of_each_kind() {
-        assert_eq!(job.run(|_| {}, pin), (vec![7, 20], vec![]));
+        assert_eq!(job.run(|config| keep_best(config, 5), pin), (vec![7, 20], vec![]));
     }
 }
 

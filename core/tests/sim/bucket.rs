@@ -31,6 +31,15 @@ pub struct Health {
     pub refusals: usize,
 }
 
+/// Requests that the store answers with 403.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Denial {
+    Read,
+    Create,
+    /// Creating and deleting.
+    Change,
+}
+
 type Objects = BTreeMap<String, Vec<u8>>;
 
 #[derive(Debug)]
@@ -40,19 +49,36 @@ pub struct Bucket {
     latency: Duration,
     health: Mutex<Health>,
     objects: Mutex<Objects>,
+    denied: Mutex<BTreeMap<Denial, Option<String>>>,
 }
 
 impl Bucket {
     /// Creates the bucket of a run. All processes reach it by its address.
     pub fn create(run: &str, latency: Duration) -> Arc<Self> {
-        let (health, objects) = Default::default();
-        let bucket = Arc::new(Self { url: format!("{ROOT}/{run}"), latency, health, objects });
+        let (health, objects, denied) = Default::default();
+        let bucket =
+            Arc::new(Self { url: format!("{ROOT}/{run}"), latency, health, objects, denied });
         object::SIMULATED.set(bucket.clone()).unwrap();
         bucket
     }
 
     pub fn set_health(&self, health: Health) {
         *self.health.lock().unwrap() = health;
+    }
+
+    /// Denies these requests for the objects whose names begin or end with `part`, and for no others.
+    pub fn deny(&self, denial: Denial, part: Option<String>) {
+        self.denied.lock().unwrap().insert(denial, part);
+    }
+
+    fn check(&self, denial: Denial, name: &str) -> Result<()> {
+        match self.denied.lock().unwrap().get(&denial) {
+            Some(Some(part)) if name.starts_with(part) || name.ends_with(part) => {
+                let source = io::ErrorKind::PermissionDenied.into();
+                Err(Error::Io { what: format!("access {}/{name}", self.url), source })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether another start has the number of this one here.
@@ -107,6 +133,7 @@ impl Tier for Bucket {
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.check(Denial::Create, name).and(self.check(Denial::Change, name))?;
         self.request(name, |all| {
             if all.contains_key(name) {
                 return Created::Exists;
@@ -118,7 +145,9 @@ impl Tier for Bucket {
 
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let bytes = self.request(name, |all| all.get(name).cloned())?;
-        Ok(Box::new(Object(bytes.ok_or_else(|| self.not_found(name))?)))
+        let bytes = bytes.ok_or_else(|| self.not_found(name))?;
+        self.check(Denial::Read, name)?;
+        Ok(Box::new(Object(bytes)))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
@@ -139,6 +168,7 @@ impl Tier for Bucket {
     }
 
     fn delete(&self, name: &str) -> Result<()> {
+        self.check(Denial::Change, name)?;
         self.request(name, |all| drop(all.remove(name)))
     }
 

@@ -49,6 +49,8 @@ pub struct Job {
     pub config: Config,
     /// It passes `accept_older=False`, unless the options of a start accept older steps.
     pub is_strict: bool,
+    /// The other ranks report the negative of rank 0's loss.
+    pub has_loss_by_rank: bool,
     shard_bytes: usize,
     pub ranks: Vec<Rank>,
 }
@@ -124,7 +126,14 @@ impl Job {
             never_skips: true,
             ..Config::new(&cluster.destination(0, run)).unwrap()
         };
-        Self { cluster, config, is_strict: false, shard_bytes, ranks: Vec::new() }
+        Self {
+            cluster,
+            config,
+            is_strict: false,
+            has_loss_by_rank: false,
+            shard_bytes,
+            ranks: Vec::new(),
+        }
     }
 
     /// The settings of a rank on a node.
@@ -171,6 +180,7 @@ impl Job {
     pub fn save(&self, step: u64, loss: Option<f64>, level: Level, time: Duration) -> Calls<bool> {
         let save = |rank: &Rank| {
             let (number, bytes, last_save) = (rank.number, rank.bytes, rank.last_save.clone());
+            let loss = loss.map(|it| if self.has_loss_by_rank && number > 0 { -it } else { it });
             rank.call(move |ckpt| {
                 os::sleep(Duration::from_micros(os::below(1000) as u64));
                 let model = Model::at(number, &sizes(bytes), step);

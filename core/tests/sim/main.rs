@@ -49,6 +49,25 @@ fn requeued_job_follows_the_resume_policy() {
 }
 
 #[test]
+fn tiers_hold_exactly_the_steps_that_retention_keeps() {
+    seeds::check(3, usize::MAX, requeue::retention::run);
+}
+
+#[test]
+fn host_with_a_fast_clock_spares_the_staging_file_of_another_host() {
+    use tierkeep::{ids::Rank, tier::disk::DiskTier};
+    seeds::check(1, 1, |cluster, _| {
+        let run = cluster.destination(cluster.add(0), "run");
+        let file = run.join("_staging/record.4194305-00000000-0.part");
+        std::fs::create_dir_all(run.join("_staging")).unwrap();
+        std::fs::write(&file, "").unwrap();
+        os::process::skew(&[0], 1_000_000_000);
+        DiskTier::reader(&run).sweep(Rank(0), false).unwrap();
+        if file.exists() { Ok(()) } else { Err("the file is deleted".into()) }
+    });
+}
+
+#[test]
 fn step_that_status_shows_as_recoverable_can_really_be_resumed() {
     seeds::check(6, usize::MAX, claims::run);
 }

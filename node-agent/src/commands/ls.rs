@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tierkeep::{
     catalog::availability::Availability,
-    format::manifest::Meta,
+    format::{manifest::Meta, paths::CheckpointKey},
     restore::reader::{Overview, Reader, StepInfo},
     tier::TierKind,
 };
@@ -16,6 +16,9 @@ use crate::{
     exit::{Failure, OK, code_of, hint_for, print_line, tier_name},
     text,
 };
+
+/// Why retention keeps each step, if the run has recorded its settings.
+type KeptFor = Option<BTreeMap<CheckpointKey, Vec<&'static str>>>;
 
 #[derive(Serialize)]
 struct Data {
@@ -49,6 +52,7 @@ struct StepData {
     missing_ranks: Vec<u32>,
     sealed: bool,
     pinned: bool,
+    kept_for: Option<Vec<&'static str>>,
     non_finite: bool,
     in_lineage: bool,
     resume: bool,
@@ -74,6 +78,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
     if view.steps.is_empty() && view.trouble.is_empty() && reader.attempts()?.newest().is_none() {
         return Err(no_run(context.dest));
     }
+    let kept = reader.kept_for(&view.steps);
     if let Some(step) = args.step {
         view.steps.retain(|s| s.key.step.0 == step);
         if view.steps.is_empty() {
@@ -81,10 +86,10 @@ pub(super) fn run(context: &mut Context<'_>, args: &Ls) -> Result<i32, Failure> 
         }
     }
     if context.json {
-        let data = data(context, &reader, &view);
+        let data = data(context, &reader, &view, &kept);
         text::json(context.out, &data)?;
     } else {
-        steps(context, &reader, &view)?;
+        steps(context, &reader, &view, &kept)?;
         if args.step.is_some() {
             for info in &view.steps {
                 shards(context, info)?;
@@ -118,7 +123,12 @@ fn talk(context: &Context<'_>, view: &Overview) -> i32 {
     view.trouble.first().map_or(OK, |e| code_of(e.kind()))
 }
 
-fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<(), Failure> {
+fn steps(
+    context: &mut Context<'_>,
+    reader: &Reader,
+    view: &Overview,
+    kept: &KeptFor,
+) -> Result<(), Failure> {
     if view.steps.is_empty() {
         return Ok(());
     }
@@ -136,6 +146,7 @@ fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<
         let metrics = has_metrics.then_some(metrics);
         metrics.into_iter().chain(has_tags.then_some(tags)).chain([notes])
     };
+    rows[0].extend(kept.is_some().then(|| "KEPT FOR".into()));
     rows[0].extend(annotations("METRICS".into(), "TAGS".into(), "NOTES".into()));
     for info in &view.steps {
         let resume = view.resume.as_ref() == Some(&info.key);
@@ -150,10 +161,15 @@ fn steps(context: &mut Context<'_>, reader: &Reader, view: &Overview) -> Result<
             text::bytes(info.bytes()),
             text::time(info.saved_unix_ms),
         ];
+        row.extend(reasons(kept, info).map(|all| all.join(", ")));
         row.extend(annotations(text::metrics(&info.metrics), info.tags.join(", "), notes));
         rows.push(row);
     }
     Ok(text::table(context.out, "", &rows, &[1, 2, 6])?)
+}
+
+fn reasons(kept: &KeptFor, info: &StepInfo) -> Option<Vec<&'static str>> {
+    Some(kept.as_ref()?.get(&info.key).cloned().unwrap_or_default())
 }
 
 /// As in `2/2`: how many ranks have a good copy in the tier, and how many ranks there are.
@@ -212,7 +228,7 @@ fn shards(context: &mut Context<'_>, info: &StepInfo) -> Result<(), Failure> {
     Ok(())
 }
 
-fn data(context: &Context<'_>, reader: &Reader, view: &Overview) -> Data {
+fn data(context: &Context<'_>, reader: &Reader, view: &Overview, kept: &KeptFor) -> Data {
     let tiers = reader.tiers().into_iter();
     Data {
         destination: context.dest.display().to_string(),
@@ -228,12 +244,12 @@ fn data(context: &Context<'_>, reader: &Reader, view: &Overview) -> Data {
         steps: view
             .steps
             .iter()
-            .map(|s| step_data(s, view.resume.as_ref() == Some(&s.key)))
+            .map(|s| step_data(s, view.resume.as_ref() == Some(&s.key), kept))
             .collect(),
     }
 }
 
-fn step_data(info: &StepInfo, resume: bool) -> StepData {
+fn step_data(info: &StepInfo, resume: bool, kept: &KeptFor) -> StepData {
     let (why, missing_ranks) = match &info.reach {
         Availability::Broken(why) => (why.clone(), vec![]),
         Availability::Unfinished(missing) => (vec![], missing.clone()),
@@ -257,6 +273,7 @@ fn step_data(info: &StepInfo, resume: bool) -> StepData {
         missing_ranks,
         sealed: info.sealed,
         pinned: info.pinned,
+        kept_for: reasons(kept, info),
         non_finite: info.non_finite,
         in_lineage: info.in_lineage,
         resume,

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import shlex
 from collections.abc import Mapping
 from typing import Any
-
-from tierkeep._tierkeep import Save
 
 logger = logging.getLogger("tierkeep")
 
@@ -30,35 +27,28 @@ class RetentionCheck:
         # A step that had the metric and was not saved; and whether such a step was told.
         self._unsaved: int | None = None
         self._warned_unsaved = False
-        # For each setting that keeps steps for ever: its value, and which steps reach its tier.
-        self._multiples: dict[str, tuple[int, int]] = {
-            name: (settings[name], math.lcm(every, settings[schedule]))
-            for name, schedule in (
-                ("keep_every", "disk_every"),
-                ("object_keep_every", "object_every"),
-            )
-            if settings.get(name)
+        self._multiples: dict[str, int] = {
+            name: settings[name]
+            for name in ("keep_every", "object_keep_every")
+            if (settings.get(name) or 0) > every
         }
 
     def check_multiples(self) -> None:
-        """Warns if the schedules leave out steps that should stay for ever."""
-        for name, (kept, reach) in self._multiples.items():
-            if self._leads and kept > reach and kept % reach:
+        """Warns if `every` leaves out steps that should stay for ever."""
+        for name, kept in self._multiples.items():
+            if self._leads and kept % self._every:
                 logger.warning(
-                    "%s=%d keeps only the multiples of %d, because only multiples of %d get to "
-                    "that tier: set it to one of those",
+                    "%s=%d keeps only the multiples of %d, because only multiples of %d are "
+                    "saved: set it to one of those",
                     name,
                     kept,
-                    math.lcm(kept, reach),
-                    reach,
+                    math.lcm(kept, self._every),
+                    self._every,
                 )
 
     def singles_out(self, step: int) -> bool:
         """Whether `step` stays for ever, and other multiples of `every` do not."""
-        return any(
-            kept > self._every and step % math.lcm(kept, reach) == 0
-            for kept, reach in self._multiples.values()
-        )
+        return any(step % math.lcm(kept, self._every) == 0 for kept in self._multiples.values())
 
     def is_evaluation(self, metrics: Mapping[str, Any] | None) -> bool:
         """Whether this step has the metric of `keep_best`, and the step before did not."""
@@ -99,21 +89,6 @@ class RetentionCheck:
                 "after an evaluation, call save(step, state, metrics=...) on every rank",
                 self._unsaved,
                 self._metric,
-            )
-
-    def was_closed(self, newest: Save) -> None:
-        """Warns if the job has ended and no tier below RAM gets its last step."""
-        now = newest.progress()
-        is_due = newest.is_due_for_disk or newest.is_due_for_object
-        if self._leads and now.ram and not is_due and self._settings["agent"] is None:
-            run = shlex.quote(os.fsdecode(self._settings["destination"]))
-            logger.warning(
-                "step %d, the last one, is only in memory, because the schedule leaves it out. To "
-                "keep it if this machine is lost, run `tierkeep restore %s --step %d --to %s`",
-                newest.step,
-                run,
-                newest.step,
-                shlex.quote(self._settings["object"]) if "object" in self._settings else run,
             )
 
     def gc_flags(self) -> str:

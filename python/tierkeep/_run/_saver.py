@@ -110,8 +110,7 @@ class Saver:
         self._attempted_step: int | None = None
         # Whether `step` was called with a smaller number than before. The warning comes only once.
         self._went_back = False
-        # `step` has asked for the next save; and the newest save is one that it has not asked for.
-        self._is_asked = self._is_extra = False
+        self._is_asked = False  # `step` has asked for the next save.
         if policy.check_state:
             restorer.missing.enable(warns=session.rank == min(session.settings["savers"]))
 
@@ -181,7 +180,7 @@ class Saver:
         metadata = (numbers(metrics), words("tags", tags))
         self._keeping.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
-        self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
+        self._is_asked = False
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
         self._restorer.left_out.report(number, state)
         beside = self._restorer.script.beside(state)
@@ -231,17 +230,8 @@ class Saver:
     def _close(self, timeout_s: float, left: Callable[[], float]) -> Save | None:
         """Closes the session. Returns the newest save, which is where it should be."""
         newest = self.saves.newest
-        # Closing deletes slots that lie on disk, and with them a step that only they hold.
-        is_final = self._session.world_size == 1 and (
-            self._is_extra or self._session.has_slots_on_disk
-        )
-        is_final |= self._session.nodes.has_own_agents  # The next job may get other nodes.
-        if newest is not None and is_final:
-            if (
-                "object" in self._session.settings
-            ):  # The last step would go ahead of kept steps that wait.
-                self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
-            self._session.handle.end_with(newest.step)
+        if newest is not None:
+            self._send_to_all_tiers(newest, timeout_s)
         done = self._session.close(left, _ABORT_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
         if not done:
@@ -251,9 +241,24 @@ class Saver:
             if error is not None and not isinstance(error, FencedError):
                 run = self._session.run
                 raise with_way_out(error, newest, run, self._keeping.gc_flags())
-            if not is_final:
-                self._keeping.was_closed(newest)
         return newest
+
+    def _send_to_all_tiers(self, last: Save, timeout_s: float) -> None:
+        """No schedule applies to the last save of a job."""
+        session, has_bucket = self._session, "object" in self._session.settings
+        if session.world_size == 1 or session.nodes.has_own_agents:
+            if has_bucket:  # The last step would go ahead of kept steps that wait.
+                self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
+            session.handle.end_with(last.step)
+        elif session.rank in session.settings["savers"] and not (
+            last.is_due_for_object if has_bucket else last.is_due_for_disk
+        ):
+            try:
+                session.handle.promote(last.step)  # Rank 0 follows, even if it closes much later.
+            except FencedError:
+                pass  # The newer start stores its own steps.
+            except TierkeepError as error:
+                logger.warning("step %d, the last one, may stay in memory: %s", last.step, error)
 
     def warn_of_unsaved_steps(self) -> None:
         """Logs a warning, on one rank, if training has got further than the newest checkpoint."""

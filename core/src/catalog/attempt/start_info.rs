@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AttemptRecord, Attempts, read, store_once};
 use crate::{
-    config::job::JobNames,
+    config::{job::JobNames, retention::Rules},
     error::{Error, Result},
     format::record,
     ids::AttemptRef,
@@ -24,6 +24,9 @@ use crate::{
 pub(crate) struct StartInfo {
     #[serde(skip_serializing_if = "JobNames::is_empty")]
     pub(crate) job: JobNames,
+    /// The retention settings, for `tierkeep ls`.
+    pub(crate) disk_keeps: Option<Rules>,
+    pub(crate) bucket_keeps: Option<Rules>,
     /// With other nodes: the newest attempts that the leader knew.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) knew: Vec<AttemptRef>,

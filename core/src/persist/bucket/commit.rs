@@ -8,16 +8,15 @@
 //! - A step that is being uploaded is not deleted. A leader that was replaced by a newer
 //!   start deletes nothing.
 
-use std::collections::BTreeSet;
-
 use super::BucketLane;
 use crate::{
     catalog::{
         attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather},
+        holds::{Facts, Hold, holds},
         notes,
         resume_point::lineage_of,
-        retention::{self, merit},
+        retention,
         survey::look_for_seals,
     },
     error::{Error, Result},
@@ -59,13 +58,12 @@ impl BucketLane {
     }
 
     /// Seals a checkpoint whose shards are all in the bucket.
-    pub(super) fn seal(&self, key: &CheckpointKey) -> Result<()> {
+    pub(super) fn seal(&self, key: &CheckpointKey, savers: &[u32]) -> Result<()> {
         let tier = &*self.tier;
         if TierListing::of(tier, key)?.sealed {
             return Ok(());
         }
-        let others = self.context.other_savers(key.step.0)?;
-        match gather(tier, key, others.as_deref().unwrap_or(&self.context.config.savers))? {
+        match gather(tier, key, savers)? {
             Gathered::Complete(complete) => {
                 self.check_fence(tier)?;
                 complete.seal(tier).map(drop)
@@ -133,53 +131,40 @@ impl BucketLane {
             return Ok(()); // A newer start has begun, and its leader deletes.
         }
         let lineage = lineage_of(&[tier], &found, &attempts)?;
-        let policy = retention::Policy {
-            keep_last: self.settings.keep_last,
-            every: self.settings.every,
-            keep_every: self.settings.keep_every,
-            keep_hours: self.settings.keep_hours,
-            abandoned: false,
-        };
-        let in_flight: BTreeSet<CheckpointKey> =
-            found.iter().map(|f| f.key.clone()).filter(is_later).collect();
-        let mut saved = std::mem::take(&mut locked(&self.state).saved);
-        let mut metas = std::mem::take(&mut locked(&self.state).metas);
-        let learned = match policy.keep_hours {
-            Some(_) => retention::learn_times(tier, &found, &mut saved),
-            None => Ok(()),
-        };
-        locked(&self.state).saved.clone_from(&saved);
-        learned?;
-        let stays = merit::stays_in(tier, &self.context.config, &found, &lineage, &mut metas);
-        locked(&self.state).metas = metas;
-        // Metrics and tags that came after a save are copied too, for readers that have only the bucket.
+        let Some(rules) = self.context.config.bucket_rules() else { return Ok(()) };
+        // Metrics and tags that came after a save count here too, also for readers that have only the bucket.
         let keys = found.iter().map(|f| f.key.clone()).collect();
         notes::copy(&*self.context.disk, tier, &keys)?;
-        let known = retention::RetentionFacts {
-            saved: &saved,
-            found: &found,
-            lineage: &lineage,
-            attempts: &attempts,
-            pins: &retention::pins(tier)?.into_iter().chain(stays?).collect(),
-            in_flight: &in_flight,
-            given_up: &Default::default(),
-        };
+        let mut facts = Facts::new(&found, &lineage, &attempts);
+        let mut metas = std::mem::take(&mut locked(&self.state).metas);
+        let read = facts.read(tier, &rules, &mut metas);
+        locked(&self.state).metas = metas;
+        read?;
+        facts.hold(Hold::Pinned, &retention::pins(tier)? | &retention::pins(&*self.context.disk)?);
+        facts.hold(Hold::Copying, keys.into_iter().filter(is_later).chain(self.missed()));
         let grace =
             retention::Grace { bytes: self.settings.grace, unix_ms: self.context.clock.unix_ms() };
-        let victims = retention::plan(&policy, &known);
+        let victims = retention::victims(&rules, &facts, &holds(&rules, &facts));
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
         locked(&self.state).survey = survey;
-        if retention::collect(tier, &victims, newest, grace)? == retention::Collected::Superseded {
+        let collected = retention::collect(tier, &victims, newest, grace);
+        if collected.as_ref().is_ok_and(|it| *it == retention::Collected::Superseded)
+            || (collected.is_err() && retention::has_newer(tier, newest)?)
+        {
             return Ok(()); // Unfinished uploads may be those of the newer start.
         }
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
+        self.send_missed(|key| {
+            let is_there = found.iter().any(|it| it.key == *key && (it.sealed() || it.deleted()));
+            key.step.0 <= ended && lineage.contains(key) && !is_there
+        })?;
         let swept = tier.sweep(&|name| checkpoint_of(name).is_none_or(|key| is_later(&key)))?;
         if swept > 0 {
             tracing::info!("removed {swept} unfinished uploads of dead processes from the bucket");
         }
-        Ok(())
+        collected.map(drop)
     }
 }
 

@@ -10,11 +10,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    catalog::retention::{Saved, merit::Metas},
-    persist::save::Save,
-    util::clock::Deadline,
-};
+use crate::{catalog::holds::Metas, persist::save::Save, util::clock::Deadline};
 
 /// First pause before a failed upload is tried again. Each further pause is twice as long,
 /// up to [`AGAIN_MAX`].
@@ -86,7 +82,9 @@ pub(super) struct BucketProgress {
     pub(super) chosen: Option<u64>,
     /// The newest step that was seen sealed in the bucket.
     pub(super) sealed: Option<u64>,
-    /// Steps of the backlog whose upload has failed.
+    /// Kept steps that the lane has passed (`bucket::missed`).
+    pub(super) missed: BTreeSet<u64>,
+    /// Kept steps whose upload has failed.
     pub(super) failed: BTreeSet<u64>,
     /// Saves that are due for the bucket and not decided yet.
     pub(super) saves: BTreeMap<u64, Save>,
@@ -95,8 +93,6 @@ pub(super) struct BucketProgress {
     pub(super) doubtful: BTreeSet<u64>,
     /// The records of all starts have been copied to the bucket.
     pub(super) has_records: bool,
-    /// When the checkpoints in the bucket were saved, as far as that was read.
-    pub(super) saved: Saved,
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.
     pub(super) metas: Metas,
     pub(super) survey: crate::catalog::survey::RepeatedSurvey,

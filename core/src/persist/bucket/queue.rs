@@ -38,6 +38,13 @@ impl BucketLane {
         if self.ignores_clock(step) {
             state.urgent = state.urgent.max(Some(step));
         }
+        let is_passed = Some(step) <= state.chosen && state.sealed != Some(step);
+        if is_passed && self.context.config.leads() && self.why_kept(step).is_some() {
+            state.missed.insert(step);
+            if state.now.is_none() {
+                state.collect_after = state.chosen;
+            }
+        }
         state.offered.insert(step);
         let mut older = state.waiting();
         state.offered = older.pop().into_iter().collect();
@@ -50,6 +57,9 @@ impl BucketLane {
             } else {
                 surplus.push(step);
             }
+        }
+        if self.context.config.leads() {
+            state.missed.extend(&surplus);
         }
         drop(state);
         surplus.into_iter().for_each(|step| self.warn_too_slow(step));

@@ -75,8 +75,11 @@ impl BucketLane {
             .is_some_and(|now| now.deadline.left(&*self.context.clock).is_some())
     }
 
-    fn note_progress(&self, reached: (u32, u64)) {
-        if let Some(now) = locked(&self.state).now.as_mut().filter(|now| reached > now.furthest) {
+    fn note_progress(&self, step: u64, reached: (u32, u64)) {
+        if let Some(now) = &mut locked(&self.state).now
+            && now.step == step
+            && reached > now.furthest
+        {
             now.furthest = reached;
             now.deadline = Deadline::after(&*self.context.clock, self.settings.wait);
         }
@@ -141,7 +144,7 @@ impl BucketLane {
         let moved =
             activity::meter(&self.context, key.step.0, RankProgress::InBucket, payload.len());
         let on_block = |offset, bytes: &[u8]| {
-            self.note_progress((rank.0, offset));
+            self.note_progress(key.step.0, (rank.0, offset));
             moved(bytes.len() as u64);
             giving_way.wait(&*self.context.clock);
             self.context.lifecycle.check()?;

@@ -5,15 +5,10 @@
 //!
 //! - A rank that needs the slot of a step which the leader may still choose first records that the step is
 //!   skipped. Of two records for one step, the first counts.
-//! - An older step is never chosen after a newer one, unless its copy failed and is tried again.
-
-use std::time::Duration;
+//! - An older step is never chosen after a newer one.
 
 use super::DiskLane;
 use crate::{cluster::decisions::Lane, error::Result, persist::save::Save, util::notify::locked};
-
-/// First pause before a step that failed on disk is tried again. Each further pause is twice as long.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl DiskLane {
     /// Whether the leader may still choose `step` for disk.
@@ -77,7 +72,9 @@ impl DiskLane {
         if self.context.lifecycle.is_fenced() {
             return Ok(false);
         }
-        if leads {
+        if leads && self.retry_before_next() {
+            return Ok(true);
+        } else if leads {
             self.make_room(step); // Before other ranks write their shards to the same disk.
         } else {
             self.context.read_marks()?;
@@ -100,6 +97,7 @@ impl DiskLane {
         self.shards.set_complete(&mut shards, step);
         let (old, before) = {
             let mut state = locked(&self.state);
+            state.retry = Default::default();
             (state.now.replace(self.transfer(step)), state.chosen.replace(step))
         };
         let old = old.map(|old| old.step);
@@ -121,38 +119,6 @@ impl DiskLane {
         backlog.filter(|other| *other < step).for_each(|other| self.skip_backlog(other, step));
         if !leads {
             self.make_room(step);
-        }
-        Ok(true)
-    }
-
-    /// Asks for another try of `step`, if its copy to disk failed and the last try is long enough ago.
-    pub(in crate::persist) fn ask_for_retry(&self, step: u64) -> bool {
-        let now = self.context.clock.monotonic();
-        let mut state = locked(&self.state);
-        let has_failed = state.now.is_none() && state.failed.contains(&step);
-        if !has_failed || state.retry.is_some() || now < state.retry_after {
-            return false;
-        }
-        state.retry = Some(step);
-        state.retry_pause = (2 * state.retry_pause).clamp(RETRY_PAUSE, 60 * RETRY_PAUSE);
-        state.retry_after = now + state.retry_pause;
-        true
-    }
-
-    /// Lets a step whose copy to disk failed be chosen once more, if the leader allows it.
-    pub(in crate::persist) fn retry(&self) -> Result<bool> {
-        let Some(step) = locked(&self.state).retry else { return Ok(false) };
-        let decisions = &self.context.decisions;
-        if self.context.config.leads() {
-            decisions.try_again(step)?;
-        } else if decisions.gave_up(step)?.is_some() {
-            return Ok(false); // The leader may allow it later, or never: its own node may stay.
-        }
-        let mut state = locked(&self.state);
-        state.retry = None;
-        state.failed.remove(&step);
-        if state.chosen == Some(step) {
-            state.chosen = step.checked_sub(1);
         }
         Ok(true)
     }

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::DiskLane;
 use crate::{
     catalog::{
         attempt::Attempts,
+        holds::{Facts, Hold},
         notes,
-        retention::merit::Values,
         survey::{CheckpointListing, survey},
     },
     cluster::{
@@ -15,33 +16,56 @@ use crate::{
         inventory::{Inventory, PeersTier},
         remote_tier::read_files,
     },
-    error::{ErrorKind, Result},
+    config::{best::KeepBest, retention::Score},
+    error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
     persist::context::PersistContext,
     tier::{TierKind, read_manifest},
+    util::notify::locked,
 };
 
 /// What the leader has found on other nodes. It asks once for an attempt.
 #[derive(Debug, Default)]
 pub(super) struct RemoteSteps {
-    /// The sealed checkpoints whose metrics are not on this node.
-    found: Vec<CheckpointListing>,
-    pub(super) values: Values,
-    /// The values of those that lack shards, whose nodes may come back. Such a checkpoint stays if it would
-    /// be among the best, and displaces no other one.
-    pub(super) partial: Values,
-    /// The node with their metrics does not answer, so they may be among the best.
-    pub(super) unknown: BTreeSet<CheckpointKey>,
+    scores: BTreeMap<CheckpointKey, Score>,
+    /// Those that lack shards.
+    partial: BTreeSet<CheckpointKey>,
+    /// Their metrics cannot be read, so they may be among the best.
+    unknown: BTreeSet<CheckpointKey>,
+}
+
+impl DiskLane {
+    /// For the leader: adds the checkpoints whose metrics are not on this node.
+    pub(super) fn add_remote_steps(&self, best: &KeepBest, facts: &mut Facts<'_>) -> Result<()> {
+        let context = &self.context;
+        let may_have_some = context.record.parent.is_some() && !context.is_bucket_only();
+        let (Some(peers), true) = (&self.peers, may_have_some) else { return Ok(()) };
+        let known = locked(&self.state).elsewhere.clone();
+        let remote = match known {
+            Some(known) => known,
+            None => RemoteSteps::find(context, peers.agents(), facts.found, best)?.into(),
+        };
+        for (key, score) in &remote.scores {
+            // This rank may have evaluated the resumed checkpoint since.
+            if !(context.is_parent(key.step.0) && facts.scores.contains_key(key)) {
+                facts.scores.insert(key.clone(), *score);
+            }
+        }
+        facts.partial.clone_from(&remote.partial);
+        facts.hold(Hold::Unknown, remote.unknown.clone());
+        locked(&self.state).elsewhere = Some(remote);
+        Ok(())
+    }
 }
 
 impl RemoteSteps {
     /// `here` is what the leader's own disk has.
-    pub(super) fn find(
+    fn find(
         context: &PersistContext,
         peers: &Peers,
         here: &[CheckpointListing],
-        metric: &str,
+        best: &KeepBest,
     ) -> Result<Self> {
         let (inventory, _) = Inventory::of_others(peers);
         let [_, disks] = PeersTier::both(&inventory);
@@ -57,41 +81,30 @@ impl RemoteSteps {
             let missing = missing(savers.unwrap_or_default());
             // This node may have written the resumed checkpoint itself, without its notes.
             let is_known = own.is_some_and(|own| own.has(first)) && !context.is_parent(key.step.0);
-            if !found.sealed() || is_known || context.is_own(&key) {
+            if !found.sealed() || found.deleted() || is_known || context.is_own(&key) {
                 continue;
             }
+            all.partial.extend((!missing.is_empty()).then(|| key.clone()));
             if missing.contains(&first.0) {
                 // A bucket gets the best steps too. There each lost node would leave these shards for ever.
-                let may_stay = !found.deleted() && context.config.bucket.is_none();
-                all.unknown.extend(may_stay.then_some(key));
+                all.unknown.extend(context.config.bucket.is_none().then_some(key));
                 continue;
             }
-            let values = if missing.is_empty() { &mut all.values } else { &mut all.partial };
             let places = inventory.places(&key).remove(&first.0).unwrap_or_default();
-            let value = read_manifest(&disks, &key, first, None).and_then(|(manifest, _)| {
+            let score = read_manifest(&disks, &key, first, None).and_then(|(manifest, _)| {
                 let (mut meta, names) = (manifest.meta, notes::first_names(&key, first));
                 let mut files = BTreeMap::new();
                 for (node, _) in places.iter().filter(|(_, kind)| *kind == TierKind::Disk) {
                     files.extend(read_files(peers, node, TierKind::Disk, &names)?);
                 }
                 files.iter().for_each(|(name, bytes)| notes::add_file(&mut meta, name, bytes));
-                Ok(meta.metrics.get(metric).copied())
+                Ok(best.score(&meta, found.non_finite()))
             });
-            match value {
-                Ok(value) => values.extend(value.map(|value| (key, value))),
-                Err(e) if e.kind() == ErrorKind::Unavailable => drop(all.unknown.insert(key)),
-                Err(e) => tracing::debug!("could not read the metrics of {key}: {}", e.chain()),
+            match score {
+                Ok(score) => all.scores.extend(score.map(|score| (key, score))),
+                Err(_) => drop(all.unknown.insert(key)),
             }
-            // The listings name every rank, and only the marks are needed.
-            found.listings.iter_mut().for_each(|listing| listing.manifests = Vec::new());
-            all.found.push(found);
         }
         Ok(all)
-    }
-
-    /// `here` and the checkpoints of other nodes, oldest first.
-    pub(super) fn with(&self, here: &[CheckpointListing]) -> Vec<CheckpointListing> {
-        let all = here.iter().chain(&self.found).map(|found| (&found.key, found));
-        all.collect::<BTreeMap<_, _>>().into_values().cloned().collect()
     }
 }

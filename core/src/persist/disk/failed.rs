@@ -21,7 +21,9 @@ impl DiskLane {
     /// Fails the copy of `step` on this rank, and deletes what older failed steps left on disk. What this
     /// step left stays while the step is the newest one in RAM: another try goes on from there.
     pub(in crate::persist) fn fail(&self, step: u64, why: &str) {
-        self.fail_save(step, why);
+        if !locked(&self.state).retry.is_silent(step) {
+            self.fail_save(step, why);
+        }
         let mut state = locked(&self.state);
         state.now.take_if(|now| now.step == step);
         state.failed.insert(step);
@@ -37,9 +39,8 @@ impl DiskLane {
         {
             tracing::debug!("could not delete older coordination records: {}", e.chain());
         }
-        let collects = self.context.config.leads() || self.context.decisions.is_spread();
-        if collects && let Err(e) = self.retain() {
-            self.report_cleanup(&format!("old checkpoints after step {step} failed"), &e);
+        if self.context.config.leads() || self.context.decisions.is_spread() {
+            self.retain();
         }
     }
 

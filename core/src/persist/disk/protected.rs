@@ -15,7 +15,12 @@ use std::time::Duration;
 
 use super::DiskLane;
 use crate::{
-    catalog::{commit::TierListing, copies::has_good_copy, retention::Victim},
+    catalog::{
+        commit::TierListing,
+        copies::has_good_copy,
+        holds::{Hold, Holds},
+        survey::CheckpointListing,
+    },
     error::{Error, Result},
     format::paths::CheckpointKey,
     ids::Rank,
@@ -82,18 +87,17 @@ impl DiskLane {
     }
 
     /// The checkpoints that are protected, or may be so at any moment.
-    fn to_spare(&self) -> Vec<CheckpointKey> {
+    pub(super) fn to_spare(&self) -> Vec<CheckpointKey> {
         let Some(peers) = &self.peers else { return Vec::new() };
         let sent = peers.now().map(|step| self.context.key_of(step));
         sent.into_iter().chain(peers.protected_step()).collect()
     }
 
-    /// Removes from `victims` what has to stay until a newer step is protected.
-    pub(super) fn spare_protected(&self, victims: &mut Vec<Victim>) {
-        let mut spared = self.to_spare();
-        spared.retain(|key| victims.iter().any(|victim| victim.key == *key));
-        victims.retain(|victim| !spared.contains(&victim.key));
-        locked(&self.state).protected.spared = spared;
+    /// Notes the checkpoints that stay only until a newer step is protected.
+    pub(super) fn note_spared(&self, found: &[CheckpointListing], holds: &Holds) {
+        let is_spared = |key: &&CheckpointKey| holds.get(key) == Some(&[Hold::Protected].into());
+        let spared = found.iter().map(|it| &it.key).filter(is_spared);
+        locked(&self.state).protected.spared = spared.cloned().collect();
     }
 
     fn has_spared_too_much(&self) -> bool {
@@ -110,9 +114,7 @@ impl DiskLane {
     /// protected before. A failure here fails no other step.
     pub(in crate::persist) fn keep_protected(&self) -> bool {
         if self.has_spared_too_much() {
-            if let Err(e) = self.retain() {
-                tracing::warn!("could not delete old checkpoints: {}", e.chain());
-            }
+            self.retain();
             let needed = self.to_spare();
             locked(&self.state).protected.spared.retain(|key| needed.contains(key));
             self.context.notifier.notify();

@@ -8,21 +8,23 @@
 //!   failed: the next start may resume from it.
 //! - The newest step with replicas stays (`persist::disk::protected`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, btree_map::Entry};
 
-use super::{DiskLane, elsewhere::RemoteSteps};
+use super::DiskLane;
 use crate::{
     catalog::{
-        attempt::{Attempts, Lineage},
+        attempt::Attempts,
         commit::{TierListing, mark_complete, mark_non_finite},
         disk_replicas::Best,
+        holds::{Facts, Hold, Holds, holds},
         notes,
         resume_point::lineage_of,
-        retention::{self, merit},
+        retention,
         seal_notes::SealNotes,
         survey::{CheckpointListing, lost_payloads},
     },
-    error::{Error, Result},
+    config::retention::Rules,
+    error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Step,
     tier::fallback::is_broken,
@@ -80,7 +82,7 @@ impl DiskLane {
         }
     }
 
-    pub(super) fn has_non_finite(&self, step: u64) -> bool {
+    pub(in crate::persist) fn has_non_finite(&self, step: u64) -> bool {
         self.shards.get(step).is_some_and(|shard| Head::of(&shard.manifest).has_non_finite)
     }
 
@@ -100,11 +102,18 @@ impl DiskLane {
         Ok(marked)
     }
 
-    /// Deletes the checkpoints that the policy does not keep.
-    pub(super) fn retain(&self) -> Result<()> {
-        let retained = self.retain_here();
+    /// Deletes the checkpoints that have no hold. A failure fails no step, and is logged when it begins.
+    pub(super) fn retain(&self) {
+        let failure = self.retain_here().err();
         self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
-        retained
+        let had_failed =
+            std::mem::replace(&mut locked(&self.state).cannot_delete, failure.is_some());
+        if let Some(e) = failure
+            && !(had_failed || (self.failures.is_failing() && is_broken(&e)))
+        {
+            let text = format!("could not delete an old checkpoint, which stays: {}", e.chain());
+            self.context.event_log.warn("not_deleted", None, text);
+        }
     }
 
     /// Applies retention again if it has run before the leader's decision about the best checkpoints.
@@ -115,7 +124,8 @@ impl DiskLane {
             return Ok(false);
         }
         locked(&self.state).decided_upto = None;
-        self.retain().map(|()| true)
+        self.retain();
+        Ok(true)
     }
 
     fn retain_here(&self) -> Result<()> {
@@ -132,140 +142,88 @@ impl DiskLane {
             found = survey.take(disk, open)?;
         }
         let lineage = lineage_of(&[disk], &found, &attempts)?;
-        let uploaded = self.bucket.iter().flat_map(|bucket| bucket.needed());
+        let mut facts = Facts::new(&found, &lineage, &attempts);
         let written = self.now().into_iter().chain(self.context.backlog_for_disk());
-        let written = written.map(|step| self.context.key_of(step));
-        let in_flight: BTreeSet<CheckpointKey> = written.chain(uploaded).collect();
-        let policy = retention::Policy {
-            keep_last: self.context.config.keep_last,
-            every: self.context.config.disk_every,
-            keep_every: self.context.config.keep_every,
-            keep_hours: None,
-            abandoned: false,
-        };
+        let written = written.chain(self.may_be_retried());
+        facts.hold(Hold::Copying, written.map(|step| self.context.key_of(step)));
+        facts.hold(Hold::Copying, self.bucket.iter().flat_map(|bucket| bucket.needed()));
+        facts.hold(Hold::Protected, self.to_spare());
+        facts.hold(Hold::Pinned, retention::pins(disk)?);
         let in_ram = self.shards.lock().newest_step();
-        let given_up: BTreeSet<CheckpointKey> = {
+        facts.failed = {
             let state = locked(&self.state);
             // The checkpoint that this start resumed from may have no other copy.
             let own = state.failed.range(..in_ram).filter(|s| !self.context.is_earlier(**s));
             own.map(|s| self.context.key_of(*s)).collect()
         };
-        let (upto, stays) = self.stays(&found, &lineage)?;
-        if let (Some(replica), Some(count)) = (&self.replica, self.context.config.keep_best) {
-            let newest = found.iter().rfind(|f| f.sealed() && lineage.contains(&f.key));
-            let upto = newest.map_or(0, |newest| newest.key.step.min(upto).0);
-            replica.set_best(Best { count, upto, keys: stays.clone() });
-        }
-        let known = retention::RetentionFacts {
-            saved: &retention::Saved::new(),
-            found: &found,
-            lineage: &lineage,
-            attempts: &attempts,
-            pins: &retention::pins(disk)?.into_iter().chain(stays).collect(),
-            in_flight: &in_flight,
-            given_up: &given_up,
-        };
-        let mut victims = retention::plan(&policy, &known);
-        let complete = |key: &CheckpointKey| found.iter().any(|f| f.key == *key && f.sealed());
-        victims.retain(|victim| victim.key.step <= upto || !complete(&victim.key));
-        self.spare_protected(&mut victims);
-        let is_newer =
-            |f: &CheckpointListing| f.sealed() && f.key.step > upto && lineage.contains(&f.key);
-        locked(&self.state).decided_upto = found.iter().any(is_newer).then_some(upto);
+        let rules = self.context.config.disk_rules();
+        self.add_ranking(&rules, &mut facts)?;
+        let held = holds(&rules, &facts);
+        self.note_spared(&found, &held);
+        let victims = retention::victims(&rules, &facts, &held);
         victims.iter().for_each(|victim| survey.forget(victim.key.step));
         locked(&self.state).survey = survey;
         let seal_notes = self.seal_notes();
         victims.iter().for_each(|victim| seal_notes.remove(&victim.key));
-        for victim in victims.chunks(1) {
-            // This process may have been frozen since it made the plan, and a tombstone is final.
-            if retention::has_newer(disk, newest)? {
-                return Ok(());
-            }
-            retention::collect(disk, victim, newest, retention::Grace::default())?;
+        match retention::collect(disk, &victims, newest, retention::Grace::default()) {
+            Ok(retention::Collected::Superseded) => Ok(()),
+            collected => collected.and(notes::forget(disk, &found)),
         }
-        notes::forget(disk, &found)
     }
 
     /// Deletes what failed steps before `step` left on disk, because `step` needs the space.
     pub(super) fn make_room(&self, step: u64) {
         let collects = self.context.config.leads() || self.context.decisions.is_spread();
+        let mut state = locked(&self.state);
+        let has_older = state.failed.range(..step).next().is_some();
+        if collects
+            && has_older
+            && (std::mem::take(&mut state.has_leftovers) || state.cannot_delete)
         {
-            let mut state = locked(&self.state);
-            let has_older = state.failed.range(..step).next().is_some();
-            if !collects || !has_older || !std::mem::take(&mut state.has_leftovers) {
-                return;
+            drop(state);
+            self.retain();
+        }
+    }
+
+    /// Adds the facts about the best checkpoints. If each node has its own disk, the leader ranks for all.
+    fn add_ranking(&self, rules: &Rules, facts: &mut Facts<'_>) -> Result<()> {
+        let Some(best) = &rules.best else { return Ok(()) };
+        let (context, decisions, lineage) = (&self.context, &self.context.decisions, facts.lineage);
+        let sealed = facts.found.iter().filter(|it| it.sealed() && lineage.contains(&it.key));
+        let newest = sealed.clone().next_back().map(|it| it.key.step);
+        let (upto, keys) = if context.config.leads() {
+            let mut metas = std::mem::take(&mut locked(&self.state).metas);
+            facts.read(&*context.disk, rules, &mut metas)?;
+            locked(&self.state).metas = metas;
+            self.add_remote_steps(best, facts)?;
+            for (step, score) in context.kept.best() {
+                // This disk may have refused a step that the other disks have.
+                if let Entry::Vacant(entry) = facts.scores.entry(context.key_of(step)) {
+                    facts.partial.insert(entry.key().clone());
+                    entry.insert(score);
+                }
             }
-        }
-        if let Err(e) = self.retain() {
-            locked(&self.state).has_leftovers = true;
-            self.report_cleanup(&format!("failed checkpoints before {step}"), &e);
-        }
-    }
-
-    /// Logs that `what` could not be deleted, unless the log already says that the disk is broken.
-    pub(super) fn report_cleanup(&self, what: &str, error: &Error) {
-        match self.failures.is_failing() && is_broken(error) {
-            true => tracing::debug!("could not delete {what}: {}", error.chain()),
-            false => tracing::warn!("could not delete {what}: {}", error.chain()),
-        }
-    }
-
-    /// The checkpoints that stay whatever their age, such as the best ones, and the newest
-    /// step that this covers.
-    fn stays(
-        &self,
-        found: &[CheckpointListing],
-        lineage: &Lineage,
-    ) -> Result<(Step, BTreeSet<CheckpointKey>)> {
-        let (decisions, config) = (&self.context.decisions, &self.context.config);
-        let asks_leader = decisions.is_spread() && config.keep_best.is_some();
-        if asks_leader && !config.leads() {
-            // Until the leader has decided, no complete checkpoint is deleted.
-            return Ok(decisions.kept()?.unwrap_or((Step(0), BTreeSet::new())));
-        }
-        let mut metas = std::mem::take(&mut locked(&self.state).metas);
-        let stays = self.stays_on_any_disk(found, lineage, &mut metas);
-        locked(&self.state).metas = metas;
-        let mut stays = stays?;
-        let newest = found.iter().rev().find(|f| f.sealed() && lineage.contains(&f.key));
-        if let (true, Some(newest)) = (asks_leader, newest) {
-            stays = decisions.record_kept(newest.key.step, &stays)?;
-        }
-        Ok((Step(u64::MAX), stays))
-    }
-
-    /// Chooses among this disk's checkpoints, and those that earlier attempts have left on other nodes.
-    fn stays_on_any_disk(
-        &self,
-        found: &[CheckpointListing],
-        lineage: &Lineage,
-        metas: &mut merit::Metas,
-    ) -> Result<BTreeSet<CheckpointKey>> {
-        let (context, disk) = (&self.context, &*self.context.disk);
-        let peers = self
-            .peers
-            .as_ref()
-            .filter(|_| context.record.parent.is_some() && !context.is_bucket_only());
-        let Some((peers, best)) = peers.zip(context.config.best()?) else {
-            return merit::stays_in(disk, &context.config, found, lineage, metas);
-        };
-        let known = locked(&self.state).elsewhere.clone();
-        let elsewhere = match known {
-            Some(known) => known,
-            None => RemoteSteps::find(context, peers.agents(), found, &best.metric)?.into(),
-        };
-        locked(&self.state).elsewhere = Some(elsewhere.clone());
-        let mut values = merit::learn_values(disk, found, &best, metas)?;
-        for (key, value) in &elsewhere.values {
-            // This rank may have evaluated the resumed checkpoint since.
-            if !(context.is_parent(key.step.0) && values.contains_key(key)) {
-                values.insert(key.clone(), *value);
+            let keys = kept_for_content(holds(rules, facts));
+            match newest {
+                Some(step) if decisions.is_spread() => (step, decisions.record_kept(step, &keys)?),
+                _ => (newest.unwrap_or(Step(0)), keys),
             }
+        } else {
+            decisions.kept()?.unwrap_or((Step(0), BTreeSet::new()))
+        };
+        facts.hold(Hold::Best, keys.clone());
+        facts.hold(Hold::Unknown, sealed.map(|it| it.key.clone()).filter(|key| key.step > upto));
+        locked(&self.state).decided_upto = (newest > Some(upto)).then_some(upto);
+        if let Some(replica) = &self.replica {
+            let upto = newest.map_or(0, |newest| newest.min(upto).0);
+            replica.set_best(Best { count: best.count, upto, keys });
         }
-        let found = elsewhere.with(found);
-        let mut stays = merit::stays(Some(&best), &found, lineage, &values);
-        values.extend(elsewhere.partial.clone());
-        stays.extend(merit::stays(Some(&best), &found, lineage, &values));
-        Ok(&stays | &elsewhere.unknown)
+        Ok(())
     }
+}
+
+/// The checkpoints whose holds only the leader can know.
+fn kept_for_content(mut holds: Holds) -> BTreeSet<CheckpointKey> {
+    holds.retain(|_, all| !all.is_disjoint(&[Hold::Best, Hold::LastFinite, Hold::Unknown].into()));
+    holds.into_keys().collect()
 }

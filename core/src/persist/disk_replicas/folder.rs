@@ -24,9 +24,10 @@ use crate::{
         attempt::{self, Attempts, StartInfo},
         commit::{TierListing, mark_complete, mark_non_finite},
         disk_replicas::{self, DISK_REPLICAS, RECORD, ReplicaRecord, user_mark},
+        holds::{Facts, Hold, holds},
         nodes::ROSTER,
         notes,
-        retention::{self, Grace, Policy, RetentionFacts, Victim, merit},
+        retention::{self, Grace, Victim},
         survey::{CheckpointListing, survey},
         timeline::TIMELINE,
     },
@@ -34,6 +35,7 @@ use crate::{
     config::{
         node_disk::{self, bytes_to_leave},
         ram_dir,
+        retention::Rules,
     },
     error::{Context, Error, Result},
     format::paths::{ATTEMPTS, CheckpointKey, attempt_file, step_dir},
@@ -327,44 +329,33 @@ impl Folder {
         let sealed = || found.iter().filter(|f| f.sealed() && !f.deleted()).map(|f| &f.key);
         let lineage = attempts.lineage(sealed());
         attempts.check_lineage(&lineage)?;
-        let mut pins = retention::pins(&self.disk)?;
-        let plan = |policy: &Policy, pins: &BTreeSet<CheckpointKey>| {
-            let (none, saved) = (&BTreeSet::new(), &retention::Saved::new());
-            let (found, lineage, attempts) = (&found, &lineage, &attempts);
-            let known = RetentionFacts {
-                found,
-                lineage,
-                attempts,
-                pins,
-                in_flight: none,
-                given_up: none,
-                saved,
-            };
-            let mut victims = retention::plan(policy, &known);
+        let mut facts = Facts::new(&found, &lineage, &attempts);
+        facts.hold(Hold::Pinned, retention::pins(&self.disk)?);
+        let plan = |rules: &Rules, facts: &Facts<'_>| {
+            let mut victims = retention::victims(rules, facts, &holds(rules, facts));
             victims.retain(|victim| here.iter().any(|own| own.key == victim.key));
             victims
         };
         // What no `gc` deletes stays here too.
-        let least =
-            Policy { keep_last: 1, every: 1, keep_every: None, keep_hours: None, abandoned: true };
-        let (mut victims, collected) = (plan(&least, &pins), disk_replicas::collected(&self.disk)?);
+        let mut least = Rules::new(1, 1, None);
+        least.policy.abandoned = true;
+        let (mut victims, collected) =
+            (plan(&least, &facts), disk_replicas::collected(&self.disk)?);
         victims.retain(|victim| collected.contains(&victim.key));
         victims.iter_mut().for_each(|victim| {
             victim.why = "`tierkeep gc` has deleted the checkpoint on another node".into()
         });
 
-        pins.extend(merit::stays(None, &found, &lineage, &merit::Values::new()));
-        pins.extend(rules.best.iter().flat_map(|best| best.keys.iter().cloned()));
-        let (keep_last, every, keep_every) = (rules.keep_last, rules.disk_every, rules.keep_every);
-        let mut expired =
-            plan(&Policy { keep_last, every, keep_every, abandoned: false, ..least }, &pins);
-        // This node may have missed the seal of a step that stays for ever.
-        let stays = |step: u64| {
+        facts.hold(Hold::Best, rules.best.iter().flat_map(|best| best.keys.clone()));
+        // This node may have missed the rules, the seal of a step that stays for ever, or the last ranking.
+        let is_unknown = |key: &CheckpointKey| {
             rules.attempt == 0
-                || keep_every.is_some_and(|every| step.is_multiple_of(every))
-                || rules.best.as_ref().is_some_and(|best| step > best.upto)
+                || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
+                || rules.best.as_ref().is_some_and(|best| key.step.0 > best.upto)
         };
-        expired.retain(|victim| !stays(victim.key.step.0));
+        facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
+        let expired =
+            plan(&Rules::new(rules.keep_last, rules.disk_every, rules.keep_every), &facts);
         let unwanted = victims.iter().chain(&expired).map(|victim| victim.key.clone()).collect();
 
         let newest =
@@ -377,7 +368,9 @@ impl Folder {
         victims.extend(expired.into_iter().filter(|victim| !is_kept(victim)));
         if !victims.is_empty() {
             let newest = attempts.newest().map_or(0, |record| record.attempt.number);
-            retention::collect(&self.disk, &victims, newest, Grace::default())?;
+            if let Err(e) = retention::collect(&self.disk, &victims, newest, Grace::default()) {
+                tracing::warn!("could not delete an old disk replica: {}", e.chain());
+            }
             notes::forget(&self.disk, &survey(&[&self.disk])?)?;
         }
         Ok(unwanted)

@@ -64,6 +64,9 @@ impl PersistContext {
         for step in found.into_iter().chain(recorded) {
             let number = step.key.step.0;
             self.kept.add(number, step.reason);
+            if step.reason == Reason::Pinned {
+                self.kept.add(number, Reason::Promoted);
+            }
             let mut backlog = locked(&self.earlier.backlog);
             if step.for_disk {
                 backlog.waiting.insert(number);

@@ -6,13 +6,15 @@
 //!   counts a step as complete. A slot is reused only after a newer step is complete, so no rank reuses one
 //!   before it knows the mark.
 //! - If several ranks save, only a mark that comes with a save makes a step due. Between two saves the other
-//!   ranks may have closed, and the leader would wait for their shards in vain.
+//!   ranks may have closed, and the leader would wait for their shards in vain. So a step that is pinned or
+//!   evaluated after its save becomes due with the next save.
 
 use super::Reason;
 use crate::{
     error::Result,
     format::manifest::{Meta, head::Head},
     persist::{Persister, context::PersistContext, shards::Shard},
+    util::notify::locked,
 };
 
 impl PersistContext {
@@ -38,10 +40,10 @@ impl PersistContext {
     }
 
     /// Ranks `step` by its metric; true if it is among the best. Only the leader's metric counts.
-    fn rank(&self, step: u64, meta: &Meta) -> bool {
+    fn rank(&self, step: u64, meta: &Meta, has_non_finite: bool) -> bool {
         let Ok(Some(best)) = self.config.best() else { return false };
-        let value = meta.metrics.get(&best.metric).filter(|_| self.config.leads());
-        value.is_some_and(|value| self.kept.rank(step, *value, &best))
+        let score = best.score(meta, has_non_finite);
+        self.config.leads() && score.is_some_and(|score| self.kept.rank(step, score, &best))
     }
 }
 
@@ -49,7 +51,7 @@ impl Persister {
     /// Marks the step of a shard if it is among the best, and the step before if the weights have gone bad.
     pub(in crate::persist) fn mark_kept(&self, shard: &Shard) {
         let (step, head) = (shard.key.step.0, Head::of(&shard.manifest));
-        if self.context.rank(step, &head.meta) {
+        if self.context.rank(step, &head.meta, head.has_non_finite) {
             self.context.mark(step, Reason::Best);
         }
         if head.has_non_finite {
@@ -76,51 +78,54 @@ impl Persister {
     /// The disk did not answer.
     pub(crate) fn was_evaluated(&self, step: u64, meta: &Meta) -> Result<()> {
         let context = &self.context;
-        if context.is_parent(step) || !context.rank(step, meta) {
+        if context.is_parent(step) || !context.rank(step, meta, self.disk.has_non_finite(step)) {
             return Ok(());
         }
-        if context.config.savers.len() > 1 {
-            context.mark(step, Reason::LateBest);
-            let misses_disk = !context.is_bucket_only() && !context.is_due_for_disk(step);
-            if misses_disk || self.bucket.as_ref().is_some_and(|bucket| !bucket.is_due(step)) {
-                let setting = if misses_disk { "disk_every" } else { "object_every" };
-                let what = format!(
-                    "{setting} skips it: with several ranks, evaluate first and pass the metrics \
-                     to the step's first save"
-                );
-                context.warn_not_kept(step, Reason::LateBest, &what);
+        self.keep_late(step, Reason::LateBest, Reason::Best)
+    }
+
+    /// Called after the trainer has pinned `step`, or has removed the pin.
+    pub(crate) fn was_pinned(&self, step: u64, pinned: bool) -> Result<()> {
+        self.disk.share_pins();
+        self.context.kept.set(step, Reason::Pinned, pinned);
+        if pinned { self.keep_late(step, Reason::Pinned, Reason::Promoted) } else { Ok(()) }
+    }
+
+    /// Keeps a step that was saved before, and sends it to all tiers by the mark `due`.
+    fn keep_late(&self, step: u64, reason: Reason, due: Reason) -> Result<()> {
+        let (context, is_only_saver) = (&self.context, self.context.config.savers.len() == 1);
+        context.mark(step, reason);
+        if context.is_earlier(step) {
+            return Ok(()); // The bucket's collector finds the pin.
+        }
+        let (was_due, chosen) = match &self.bucket {
+            Some(bucket) if context.is_bucket_only() => (bucket.is_due(step), bucket.chosen()),
+            _ => (context.is_due_for_disk(step), self.disk.chosen()),
+        };
+        // Other ranks may be reusing their slots of it.
+        let is_replaced = !is_only_saver && self.shards.lock().saves().any(|it| it.step() > step);
+        if !was_due && (chosen > Some(step) || is_replaced) {
+            if reason == Reason::LateBest {
+                let what = "it is only in memory: report its metric before the next save";
+                context.warn_not_kept(step, reason, what);
             }
-            return Ok(());
-        }
-        context.mark(step, Reason::Best);
-        if let Some(shard) = self.shards.get(step).filter(|shard| shard.complete) {
-            self.mark_due(&shard.save);
-            self.offer_from_ram(step);
-        }
-        if let Some(bucket) = self.bucket.as_ref().filter(|_| !context.is_bucket_only())
-            && self.disk.is_sealed(&context.key_of(step))?
-        {
-            bucket.offer(step);
+        } else if is_only_saver {
+            context.mark(step, due);
+            self.offer(step)?;
+        } else {
+            locked(&context.kept.0).late.push((step, due));
         }
         Ok(())
     }
 
-    /// Called after the trainer has pinned `step`, or has removed the pin.
-    pub(crate) fn was_pinned(&self, step: u64, pinned: bool) {
-        match pinned {
-            true => self.context.mark(step, Reason::Pinned),
-            false => self.context.kept.set(step, Reason::Pinned, false),
-        }
-        self.disk.share_pins();
+    /// Records the marks that have waited for this save.
+    pub(in crate::persist) fn mark_late(&self) {
+        let late = std::mem::take(&mut locked(&self.context.kept.0).late);
+        late.into_iter().for_each(|(step, due)| self.context.mark(step, due));
     }
 
-    /// Whether `busy="skip"` may skip the save of `step`. A `keep_every` of 1 singles out no step: it keeps
-    /// those that are saved.
+    /// Whether `busy="skip"` may skip the save of `step`.
     pub(crate) fn may_skip(&self, step: u64) -> bool {
-        let config = &self.context.config;
-        let in_bucket = config.bucket.as_ref().filter(|b| b.keeps(step)).and_then(|b| b.keep_every);
-        let on_disk = config.keep_every.filter(|_| self.context.is_scheduled(step));
-        let singles_out = |every: u64| every > 1 && step.is_multiple_of(every);
-        !self.is_last(step) && !on_disk.into_iter().chain(in_bucket).any(singles_out)
+        !self.is_last(step) && !self.context.config.singles_out(step)
     }
 }

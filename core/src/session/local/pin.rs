@@ -40,7 +40,7 @@ impl LocalSession {
         if !(is_pinned && storage.is_spread() && self.pin_among_nodes(step)?) {
             Reader::of(self.tiers()).pin(step, None, is_pinned)?;
         }
-        self.running().iter().for_each(|(_, persister)| persister.was_pinned(step.0, is_pinned));
+        self.running().iter().try_for_each(|(_, it)| it.was_pinned(step.0, is_pinned))?;
         let after = pin_here()?;
         let (is_news, key) = (before != after, after.or(before));
         let Some(peers) = &storage.peers else { return Ok(()) };

@@ -9,7 +9,7 @@
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -32,7 +32,6 @@ use crate::{
         decisions::Decisions,
         inventory::{Inventory, PeersTier},
     },
-    config::best::Mode,
     error::Result,
     format::{manifest::head::Head, paths::CheckpointKey},
     ids::Rank,
@@ -122,11 +121,10 @@ impl Search<'_> {
             let (key, step) = (&found.key, found.key.step.0);
             let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
             let is_multiple = config.keep_every.is_some_and(|every| step.is_multiple_of(every));
-            let is_sent = config.bucket.as_ref().is_some_and(|all| step.is_multiple_of(all.every));
-            let is_due = step.is_multiple_of(config.disk_every);
+            let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
             let (reason, for_bucket) = match () {
                 () if best.contains(key) => (Reason::Best, storage.bucket.is_some()),
-                () if (is_sent || is_due) && pinned.contains(key) => (Reason::Pinned, is_sent),
+                () if pinned.contains(key) => (Reason::Pinned, storage.bucket.is_some()),
                 () if keeps || (is_due && is_multiple) => (Reason::Multiple, keeps),
                 () if finite.is_some_and(|(it, _)| it.key == *key) => (Reason::LastFinite, false),
                 () => continue,
@@ -210,19 +208,17 @@ impl Search<'_> {
         Ok(is_complete.then(|| BacklogStep { for_bucket, ..step.clone() }))
     }
 
-    /// The best of `candidates`. As during a start, a step with an equal value displaces no older one.
+    /// The best of `candidates`.
     fn best(&self, candidates: &[Candidate]) -> Result<BTreeSet<CheckpointKey>> {
         let Some(best) = self.storage.config.best()? else { return Ok(BTreeSet::new()) };
-        let (notes, mut ranked) = (Notes::of(&[&*self.storage.disk])?, Vec::new());
-        for (found, savers) in candidates.iter().rev() {
-            let mut meta = self.head(&found.key, savers[0]).meta;
-            notes.add_to(&found.key, Rank(savers[0]), &mut meta)?;
-            if let Some(value) = meta.metrics.get(&best.metric).filter(|value| value.is_finite()) {
-                ranked.push((if best.mode == Mode::Min { *value } else { -value }, &found.key));
-            }
+        let (notes, mut scores) = (Notes::of(&[&*self.storage.disk])?, BTreeMap::new());
+        for (found, savers) in candidates {
+            let mut head = self.head(&found.key, savers[0]);
+            notes.add_to(&found.key, Rank(savers[0]), &mut head.meta)?;
+            let score = best.score(&head.meta, head.has_non_finite || found.non_finite());
+            scores.extend(score.map(|score| (found.key.clone(), score)));
         }
-        ranked.sort_by(|(a, _), (b, _)| a.total_cmp(b));
-        Ok(ranked.into_iter().take(best.count).map(|(_, key)| key.clone()).collect())
+        Ok(best.choose(&scores))
     }
 
     fn head(&self, key: &CheckpointKey, rank: u32) -> Head {

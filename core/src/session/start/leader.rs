@@ -162,6 +162,8 @@ fn create_record(
     let known = if storage.peers.is_some() { StartInfo::KNEW_MAX } else { 0 };
     let info = StartInfo {
         job: plan.job.clone(),
+        disk_keeps: Some(config.disk_rules()),
+        bucket_keeps: config.bucket_rules(),
         knew: attempts.newest_first().take(known).collect(),
         took_newest: plan.takes_newest,
         without_bucket: storage.bucket.is_some() && bucket.is_none(),

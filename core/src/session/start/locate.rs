@@ -156,7 +156,10 @@ pub(super) fn find_shard_in(
 ) -> Result<ShardReader> {
     let mut found = Wanted(key, rank, Some(&record.run_id)).find(among.iter().copied().cloned())?;
     let is_elsewhere = storage.is_spread() || record.parent_in_bucket == Some(InBucket::Sealed);
-    let is_deleted = found.deleted_in.iter().any(|kind| !is_elsewhere || *kind == TierKind::Object);
+    let is_deleted = found.deleted_in.iter().any(|kind| match kind {
+        TierKind::Object => found.good.is_empty(),
+        _ => !is_elsewhere,
+    });
     match found.silent.take() {
         // The silent tier may have a good copy, so mark nothing as bad.
         Some(e) if is_deleted || found.good.is_empty() => return Err(e),

@@ -3,6 +3,7 @@
 
 mod ledger;
 mod policy;
+pub mod retention;
 mod scheduler;
 mod setup;
 
@@ -67,34 +68,38 @@ struct Trial {
 pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
     let mut dice = Dice::new(seed);
     let setup = Setup::choose(&mut dice);
-    note!("{setup:?}");
-    // Files have real times. With a later clock, a rank would take the new files of another for leftovers.
-    os::process::skew(&[0], -100_000_000);
-    cluster.state().agents = setup.agents;
-    cluster.state().fan_out = 64;
-    match setup.disks {
-        Disks::None => cluster.state().common_root = Some(bucket::ROOT.into()),
-        Disks::Shared => cluster.share_folder(),
-        Disks::Local => {}
-    }
-    let mut trial = Trial {
-        dice,
-        cluster,
-        setup,
-        bucket: Bucket::create(RUN, setup.bucket_latency),
-        ledger: Ledger::new(setup),
-        job: setup.job(cluster, 1),
-        nodes: (0..setup.job_size).collect(),
-        starts: 0,
-        in_outage: Vec::new(),
-        frozen: None,
-        up: Nodes::new(),
-        away: Nodes::new(),
-    };
+    let mut trial = Trial::new(cluster, dice, setup);
     trial.live().inspect_err(|e| happens!("Violation of {}", e.split(':').next().unwrap()))
 }
 
 impl Trial {
+    fn new(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Self {
+        note!("{setup:?}");
+        // Files have real times. With a later clock, a rank would take the new files of another for leftovers.
+        os::process::skew(&[0], -100_000_000);
+        cluster.state().agents = setup.agents;
+        cluster.state().fan_out = 64;
+        match setup.disks {
+            Disks::None => cluster.state().common_root = Some(bucket::ROOT.into()),
+            Disks::Shared => cluster.share_folder(),
+            Disks::Local => {}
+        }
+        Self {
+            dice,
+            cluster,
+            setup,
+            bucket: Bucket::create(RUN, setup.bucket_latency),
+            ledger: Ledger::new(setup),
+            job: setup.job(cluster, 1),
+            nodes: (0..setup.job_size).collect(),
+            starts: 0,
+            in_outage: Vec::new(),
+            frozen: None,
+            up: Nodes::new(),
+            away: Nodes::new(),
+        }
+    }
+
     fn live(&mut self) -> Outcome<()> {
         (0..self.setup.cluster_size).for_each(|_| self.add_node());
         self.wait_for_gossip();

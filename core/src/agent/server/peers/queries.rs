@@ -169,7 +169,7 @@ impl PeerService {
                 for (_, persister) in
                     self.ranks_of(location).iter().filter_map(|at| at.session.running())
                 {
-                    persister.was_pinned(key.step.0, is_pinned);
+                    persister.was_pinned(key.step.0, is_pinned)?;
                 }
                 Ok(())
             }

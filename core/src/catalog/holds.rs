@@ -1,0 +1,219 @@
+//! Why each checkpoint of a tier is needed. Every deleter gathers [`Facts`], and deletes only checkpoints for
+//! which [`holds`] returns no reason.
+//!
+//! # Invariants
+//!
+//! - A complete checkpoint of the lineage is held until this tier has a newer complete one.
+//! - A fact that cannot be read holds its checkpoint, and displaces no other one.
+//! - Each tier ranks the checkpoints that it has, so a disk and a bucket may keep different ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    catalog::{
+        attempt::{Attempts, Lineage},
+        notes::Notes,
+        survey::CheckpointListing,
+    },
+    config::retention::{Rules, Score},
+    error::{ErrorKind, Result},
+    format::{manifest::Meta, paths::CheckpointKey},
+    tier::{Tier, TierKind, read_outline},
+};
+
+/// A reason to keep a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Hold {
+    Newest,
+    Multiple,
+    FirstOfPeriod,
+    Best,
+    /// All newer ones have NaN or infinity.
+    LastFinite,
+    Pinned,
+    /// A start has resumed from it and has no complete checkpoint here, or the next start would resume from it.
+    Parent,
+    /// It is the newest one with replicas on other nodes.
+    Protected,
+    /// It is being copied to or from this tier, or may still be.
+    Copying,
+    /// It is outside the lineage, where only the user deletes.
+    Abandoned,
+    /// A fact about it cannot be read.
+    Unknown,
+}
+
+/// The checkpoints that have at least one hold.
+pub(crate) type Holds = BTreeMap<CheckpointKey, BTreeSet<Hold>>;
+
+/// Metrics and tags of complete checkpoints as their manifests have them. Manifests never
+/// change, so these can be cached.
+pub type Metas = BTreeMap<CheckpointKey, Meta>;
+
+/// What is known about the checkpoints of one tier.
+pub(crate) struct Facts<'a> {
+    /// Oldest first.
+    pub(crate) found: &'a [CheckpointListing],
+    pub(crate) lineage: &'a Lineage,
+    attempts: &'a Attempts,
+    /// Pins, and the holds that only the caller knows.
+    given: Holds,
+    /// Their copy to this tier has failed, and is not tried again.
+    pub(crate) failed: BTreeSet<CheckpointKey>,
+    /// When checkpoints were saved, in ms since 1970.
+    pub(crate) saved: BTreeMap<CheckpointKey, u64>,
+    /// Of the complete checkpoints that have the metric, also on other nodes' disks.
+    pub(crate) scores: BTreeMap<CheckpointKey, Score>,
+    /// These lack shards whose nodes may come back, so they displace none of the best.
+    pub(crate) partial: BTreeSet<CheckpointKey>,
+    pub(crate) is_bucket: bool,
+}
+
+impl<'a> Facts<'a> {
+    pub(crate) fn new(
+        found: &'a [CheckpointListing],
+        lineage: &'a Lineage,
+        attempts: &'a Attempts,
+    ) -> Self {
+        let (given, failed, saved, scores, partial, is_bucket) = Default::default();
+        Self { found, lineage, attempts, given, failed, saved, scores, partial, is_bucket }
+    }
+
+    pub(crate) fn hold(&mut self, hold: Hold, keys: impl IntoIterator<Item = CheckpointKey>) {
+        keys.into_iter().for_each(|key| _ = self.given.entry(key).or_default().insert(hold));
+    }
+
+    /// Reads the metrics and times that `rules` depend on.
+    pub(crate) fn read(&mut self, tier: &dyn Tier, rules: &Rules, cache: &mut Metas) -> Result<()> {
+        self.is_bucket = tier.kind() == TierKind::Object;
+        if rules.best.is_none() && rules.policy.keep_hours.is_none() {
+            return Ok(());
+        }
+        for (found, meta) in read_metas(tier, self.found, cache)? {
+            self.add_meta(rules, found, meta.as_ref());
+        }
+        Ok(())
+    }
+
+    /// Adds the metrics and the time of a complete checkpoint. `None`: they cannot be read.
+    pub(crate) fn add_meta(&mut self, rules: &Rules, of: &CheckpointListing, meta: Option<&Meta>) {
+        match meta {
+            Some(meta) => {
+                let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
+                self.scores.extend(score.map(|score| (of.key.clone(), score)));
+                self.saved.insert(of.key.clone(), meta.saved_unix_ms);
+            }
+            None if rules.best.is_some() && self.lineage.contains(&of.key) => {
+                self.hold(Hold::Unknown, [of.key.clone()]);
+            }
+            None => {}
+        }
+    }
+
+    /// Whether `found` is an upload that an earlier start left without all its shards, and the run is past it.
+    fn is_dead_upload(&self, found: &CheckpointListing, newest: &CheckpointKey) -> bool {
+        let key = &found.key;
+        let lacks_shards = || {
+            let record = self.attempts.find_or_rebuild(&key.attempt);
+            record.is_some_and(|it| !found.listings[0].missing(&it.savers).is_empty())
+        };
+        let is_past = key.attempt.number < newest.attempt.number && key.step <= newest.step;
+        self.is_bucket && !found.sealed() && is_past && lacks_shards()
+    }
+}
+
+/// The reasons to keep each checkpoint. Reads no tier.
+pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
+    let (policy, mut all) = (&rules.policy, facts.given.clone());
+    let mut hold = |key: &CheckpointKey, hold| _ = all.entry(key.clone()).or_default().insert(hold);
+    let complete = facts.found.iter().filter(|it| it.sealed() && !it.deleted());
+    let line = Vec::from_iter(complete.clone().filter(|it| facts.lineage.contains(&it.key)));
+    let (keys, newest) = (line.iter().map(|it| &it.key), line.last().map(|it| &it.key));
+
+    let older = keys.clone().rev().skip(1);
+    let scheduled = older.filter(|key| key.step.0.is_multiple_of(policy.every.max(1)));
+    for key in newest.into_iter().chain(scheduled).take(policy.keep_last.max(1)) {
+        hold(key, Hold::Newest);
+    }
+    if let Some(finite) = line.iter().rfind(|it| !it.non_finite())
+        && Some(&finite.key) != newest
+    {
+        hold(&finite.key, Hold::LastFinite);
+    }
+    let mut last_period = None;
+    for key in keys {
+        if policy.keep_every.is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every)) {
+            hold(key, Hold::Multiple);
+        }
+        let Some(hours) = policy.keep_hours else { continue };
+        match facts.saved.get(key).map(|ms| ms / hours.saturating_mul(3_600_000).max(1)) {
+            Some(period) if last_period.replace(period) == Some(period) => {}
+            Some(_) => hold(key, Hold::FirstOfPeriod),
+            None => hold(key, Hold::Unknown),
+        }
+    }
+    if let Some(best) = &rules.best {
+        let scores = facts.scores.iter().filter(|(key, _)| facts.lineage.contains(key));
+        let certain = scores.clone().filter(|(key, _)| !facts.partial.contains(key));
+        best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
+    }
+    if let Some(mut child) = facts.attempts.newest().map(|record| record.attempt) {
+        for parent in facts.attempts.ancestors(&child.clone()) {
+            if complete.clone().any(|it| it.key.attempt.number == child.number) {
+                break;
+            }
+            hold(&parent.key(), Hold::Parent);
+            child = parent.attempt;
+        }
+    }
+    for found @ CheckpointListing { key, .. } in facts.found {
+        if found.deleted() || (facts.failed.contains(key) && !found.sealed()) {
+            continue;
+        }
+        if !facts.lineage.contains(key) {
+            if newest.is_none_or(|it| !policy.abandoned && !facts.is_dead_upload(found, it)) {
+                hold(key, Hold::Abandoned);
+            }
+        } else if !found.sealed() && newest.is_none_or(|newest| key.step >= newest.step) {
+            hold(key, Hold::Copying);
+        }
+    }
+    all
+}
+
+/// The metadata of each complete checkpoint's lowest rank, with its notes. `None`: it cannot be read.
+///
+/// # Errors
+/// The tier did not answer.
+pub(super) fn read_metas<'a>(
+    tier: &dyn Tier,
+    found: &'a [CheckpointListing],
+    cache: &mut Metas,
+) -> Result<Vec<(&'a CheckpointListing, Option<Meta>)>> {
+    let keys = BTreeSet::from_iter(found.iter().map(|it| &it.key));
+    cache.retain(|key, _| keys.contains(key));
+    let (notes, mut all) = (Notes::of(&[tier])?, Vec::new());
+    for found @ CheckpointListing { key, listings } in found {
+        let first = listings.iter().flat_map(|it| &it.manifests).min();
+        let (Some(&rank), true) = (first, found.sealed() && !found.deleted()) else { continue };
+        let mut read = || {
+            if !cache.contains_key(key) {
+                cache.insert(key.clone(), read_outline(tier, key, rank)?.0.meta);
+            }
+            let mut meta = cache[key].clone();
+            Ok::<_, crate::Error>(notes.add_all(key, rank, &mut meta)?.then_some(meta))
+        };
+        match read() {
+            Ok(meta) => all.push((found, meta)),
+            // Each further request would be retried for a minute.
+            Err(e) if e.kind() == ErrorKind::Unavailable && tier.kind() == TierKind::Object => {
+                return Err(e);
+            }
+            Err(e) => {
+                tracing::warn!("{key} is kept, because its metrics cannot be read: {}", e.chain());
+                all.push((found, None));
+            }
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,101 @@
+//! The retention settings of each tier, and the ranking of the best checkpoints.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Config,
+    best::{KeepBest, Mode},
+};
+use crate::format::manifest::Meta;
+
+/// The rules for which checkpoints stay.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Policy {
+    /// How many of the newest checkpoints stay.
+    pub keep_last: usize,
+    /// Only steps divisible by this number count towards `keep_last`, except for the newest checkpoint. So an
+    /// extra save, as before a node is drained, does not push out a regular checkpoint.
+    pub every: u64,
+    /// Steps divisible by this number stay.
+    pub keep_every: Option<u64>,
+    /// The first checkpoint of each period of this many hours stays, by the saving ranks' wall clocks.
+    pub keep_hours: Option<u64>,
+    /// Also delete branches that the run has abandoned.
+    #[serde(skip)]
+    pub abandoned: bool,
+}
+
+/// All retention settings of one tier.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Rules {
+    #[serde(flatten)]
+    pub(crate) policy: Policy,
+    pub(crate) best: Option<KeepBest>,
+}
+
+impl Rules {
+    pub(crate) fn new(keep_last: usize, every: u64, keep_every: Option<u64>) -> Self {
+        let policy = Policy { keep_last, every, keep_every, keep_hours: None, abandoned: false };
+        Self { policy, best: None }
+    }
+}
+
+impl Config {
+    pub(crate) fn disk_rules(&self) -> Rules {
+        let best = self.best().unwrap_or_default(); // `check` has reported an error.
+        Rules { best, ..Rules::new(self.keep_last, self.disk_every, self.keep_every) }
+    }
+
+    pub(crate) fn bucket_rules(&self) -> Option<Rules> {
+        let bucket = self.bucket.as_ref()?;
+        let mut rules = Rules::new(bucket.keep_last, bucket.every, bucket.keep_every);
+        (rules.policy.keep_hours, rules.best) = (bucket.keep_hours, self.disk_rules().best);
+        Some(rules)
+    }
+
+    /// Whether `keep_every` or `object_keep_every` singles out `step`, so that no schedule leaves it out. A
+    /// value of 1 singles out no step: it keeps those that the schedule chooses.
+    pub(crate) fn singles_out(&self, step: u64) -> bool {
+        let in_bucket = self.bucket.as_ref().and_then(|bucket| bucket.keep_every);
+        singles_out(in_bucket, step)
+            || (singles_out(self.keep_every, step) && !self.is_bucket_only())
+    }
+}
+
+/// The same for one of these settings.
+pub(crate) fn singles_out(keep_every: Option<u64>, step: u64) -> bool {
+    keep_every.is_some_and(|every| every > 1 && step.is_multiple_of(every))
+}
+
+/// How good a checkpoint is. Smaller is better.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+pub(crate) struct Score {
+    /// Some weights always contain NaN, as in padding. So such checkpoints are ranked too, after all others.
+    has_non_finite: bool,
+    cost: f64,
+}
+
+impl KeepBest {
+    /// `None` if the metric is missing, NaN or infinite. Such a checkpoint is never among the best.
+    pub(crate) fn score(&self, meta: &Meta, has_non_finite: bool) -> Option<Score> {
+        self.score_of(*meta.metrics.get(&self.metric)?, has_non_finite)
+    }
+
+    pub(crate) fn score_of(&self, value: f64, has_non_finite: bool) -> Option<Score> {
+        let cost = if self.mode == Mode::Min { value } else { -value };
+        value.is_finite().then_some(Score { has_non_finite, cost })
+    }
+
+    /// The best steps. Of equal scores the older wins, because some scripts pass their last evaluation with
+    /// every save.
+    pub(crate) fn choose<'a, K: Clone + Ord + 'a>(
+        &self,
+        scores: impl IntoIterator<Item = (&'a K, &'a Score)>,
+    ) -> BTreeSet<K> {
+        let mut ranked = Vec::from_iter(scores.into_iter().map(|(step, score)| (score, step)));
+        ranked.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));
+        ranked.into_iter().take(self.count).map(|(_, step)| step.clone()).collect()
+    }
+}

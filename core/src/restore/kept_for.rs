@@ -1,0 +1,74 @@
+//! Why retention keeps the steps that a reader lists.
+
+use std::collections::BTreeMap;
+
+use super::reader::{Reader, StepInfo};
+use crate::{
+    catalog::{
+        availability::Availability,
+        commit::TierListing,
+        holds::{Facts, Hold, holds},
+        survey::CheckpointListing,
+    },
+    format::{manifest::Meta, paths::CheckpointKey},
+    tier::TierKind,
+};
+
+impl Reader {
+    /// The reasons to keep each of `steps` on the disk or in the bucket, by the settings of the last start.
+    /// `None` if those are unknown: earlier releases do not record them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn kept_for(
+        &self,
+        steps: &[StepInfo],
+    ) -> Option<BTreeMap<CheckpointKey, Vec<&'static str>>> {
+        let (attempts, kind) = (self.attempts().ok()?, self.home().kind());
+        let start = attempts.start_info(&attempts.newest()?.attempt)?;
+        let is_bucket = kind == TierKind::Object;
+        let rules = if is_bucket { &start.bucket_keeps } else { &start.disk_keeps }.as_ref()?;
+        let (steps, found): (Vec<_>, Vec<_>) =
+            steps.iter().filter_map(|info| Some((info, listing(info, kind)?))).unzip();
+        let lineage = attempts.lineage(steps.iter().filter(|it| it.in_lineage).map(|it| &it.key));
+        let mut facts = Facts::new(&found, &lineage, &attempts);
+        facts.is_bucket = is_bucket;
+        facts.hold(Hold::Pinned, steps.iter().filter(|it| it.pinned).map(|it| it.key.clone()));
+        for (info, found) in steps.iter().zip(&found).filter(|it| it.1.sealed() && !it.1.deleted())
+        {
+            let (metrics, saved_unix_ms) = (info.metrics.clone(), info.saved_unix_ms);
+            let meta = Meta { metrics, saved_unix_ms, tags: Vec::new() };
+            facts.add_meta(rules, found, (saved_unix_ms > 0).then_some(&meta));
+        }
+        let all = holds(rules, &facts).into_iter();
+        Some(all.map(|(key, holds)| (key, holds.into_iter().map(word).collect())).collect())
+    }
+}
+
+/// `None` if the tier has no shard of the step.
+fn listing(info: &StepInfo, kind: TierKind) -> Option<CheckpointListing> {
+    let (_, ranks) = info.ranks.iter().find(|(tier, ranks)| *tier == kind && !ranks.is_empty())?;
+    let listing = TierListing {
+        manifests: ranks.clone(),
+        sealed: info.sealed,
+        deleted: matches!(info.reach, Availability::Deleted),
+        non_finite: info.non_finite,
+        ..TierListing::default()
+    };
+    Some(CheckpointListing { key: info.key.clone(), listings: vec![listing] })
+}
+
+fn word(hold: Hold) -> &'static str {
+    match hold {
+        Hold::Newest => "keep_last",
+        Hold::Multiple => "keep_every",
+        Hold::FirstOfPeriod => "keep_hours",
+        Hold::Best => "keep_best",
+        Hold::LastFinite => "last_finite",
+        Hold::Pinned => "pin",
+        Hold::Parent => "resume",
+        Hold::Protected => "replicas",
+        Hold::Copying => "copying",
+        Hold::Abandoned => "branch",
+        Hold::Unknown => "unreadable",
+    }
+}

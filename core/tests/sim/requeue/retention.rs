@@ -1,0 +1,246 @@
+//! Once the faults have ended, the bucket and each disk hold exactly the steps that [`kept`] names.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tierkeep::{
+    catalog::survey::survey,
+    config::best::Mode,
+    format::paths::step_dir,
+    ids::Step,
+    persist::save::Level,
+    tier::{Tier, disk::DiskTier},
+};
+
+use super::{
+    Trial, launch,
+    setup::{Disks, OBJECT_EVERY, RUN, Setup},
+};
+use crate::{
+    bucket::{Denial, Health},
+    cluster::{Cluster, NEVER},
+    dice::Dice,
+    job::{Calls, METRIC, Outcome},
+    os::{self, disk},
+    run::SAVE_WITHIN,
+};
+
+/// Neither fits the schedules.
+const KEEP_EVERY: u64 = 3;
+const OBJECT_KEEP_EVERY: u64 = 7;
+
+const KEEP_LAST: usize = 2;
+
+/// An upload without progress fails after this time.
+const UPLOAD_WAIT: Duration = Duration::from_secs(2);
+
+struct Saved {
+    step: u64,
+    loss: Option<f64>,
+    is_pinned: bool,
+}
+
+/// The model of the policy.
+fn kept(saves: &[Saved], keep_every: u64, keep_best: usize) -> BTreeSet<u64> {
+    let mut ranked = Vec::from_iter(saves.iter().filter(|it| it.loss.is_some_and(f64::is_finite)));
+    ranked.sort_by_key(|it| (it.loss.unwrap() as i64, it.step));
+    let for_ever = saves.iter().filter(|it| it.is_pinned || it.step % keep_every == 0);
+    let newest = saves.iter().rev().take(KEEP_LAST);
+    ranked.into_iter().take(keep_best).chain(for_ever).chain(newest).map(|it| it.step).collect()
+}
+
+struct Run {
+    trial: Trial,
+    keep_best: usize,
+    saves: Vec<Saved>,
+    /// So many of the saves were on disks that are lost.
+    lost_on_disk: usize,
+}
+
+/// Runs the trial of a seed.
+pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
+    let mut dice = Dice::new(seed);
+    let (setup, keep_best) = (Setup::choose(&mut dice), 1 + dice.below(2));
+    let trial = Trial::new(cluster, dice, Setup { has_bucket: true, ..setup });
+    let mut run = Run { trial, keep_best, saves: Vec::new(), lost_on_disk: 0 };
+    let outcome = run.live();
+    run.trial.job.events().concat().iter().for_each(|it| note!("  {}: {}", it.kind, it.text));
+    outcome
+}
+
+impl Run {
+    fn live(&mut self) -> Outcome<()> {
+        self.start_on_new_nodes()?;
+        let first = self.save_to_all_tiers()?;
+        let read_only = self.trial.dice.once_in(4).then_some(first);
+        if read_only.is_some() {
+            happens!("ReadOnlyStep");
+            self.trial.bucket.deny(Denial::Change, Some(step_dir(Step(first))));
+        }
+        (0..6).try_for_each(|_| self.train())?;
+        self.trial.bucket.deny(Denial::Read, None);
+        (0..3).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
+        let last = self.next(|_| true);
+        self.save(last, None, Level::Ram)?;
+        // As Python's `close` does.
+        all(self
+            .trial
+            .job
+            .each(move |ckpt| ckpt.promote(last).and(ckpt.close(SAVE_WITHIN, false))))?;
+
+        let mut expected = kept(&self.saves, OBJECT_KEEP_EVERY, self.keep_best);
+        expected.extend(read_only);
+        check("the bucket", &*self.trial.bucket, &expected)?;
+        os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
+        let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
+        let Trial { nodes, cluster, setup, .. } = &self.trial;
+        nodes.iter().filter(|_| setup.disks != Disks::None).try_for_each(|node| {
+            check("a disk", &DiskTier::reader(&cluster.destination(*node, RUN)), &expected)
+        })
+    }
+
+    fn start_on_new_nodes(&mut self) -> Outcome<()> {
+        let trial = &mut self.trial;
+        (0..trial.setup.job_size).for_each(|_| trial.add_node());
+        trial.nodes = trial.up.iter().copied().collect();
+        trial.wait_for_gossip();
+        trial.start_own_agents();
+        self.start()
+    }
+
+    fn start(&mut self) -> Outcome<()> {
+        let trial = &mut self.trial;
+        trial.starts += 1;
+        trial.job = trial.setup.job(trial.cluster, trial.nodes.len());
+        trial.job.has_loss_by_rank = true;
+        let config = &mut trial.job.config;
+        (config.keep_last, config.keep_every) = (KEEP_LAST, Some(KEEP_EVERY));
+        (config.keep_best, config.metric) = (Some(self.keep_best), Some(METRIC.into()));
+        config.mode = Some(Mode::Min);
+        let bucket = config.bucket.as_mut().unwrap();
+        (bucket.keep_last, bucket.keep_every) = (KEEP_LAST, Some(OBJECT_KEEP_EVERY));
+        (bucket.grace, bucket.wait) = (Duration::ZERO, UPLOAD_WAIT);
+        match launch(&mut trial.job, &trial.nodes).result()?? {
+            step if step + 1 == self.next(|_| true) => Ok(()),
+            step => Err(format!("progress, the job resumes from another step: {step}")),
+        }
+    }
+
+    /// Saves a step, perhaps with a fault.
+    fn train(&mut self) -> Outcome<()> {
+        let (disks, node) = (self.trial.setup.disks, *self.trial.dice.pick(&self.trial.nodes));
+        match self.trial.dice.below(10) {
+            0 if disks == Disks::Local => {
+                happens!("DiskFull");
+                self.save_to_all_tiers()?;
+                disk::set_health(node, disk::Health::Full);
+                self.save(self.next(|step| step % KEEP_EVERY == 0), None, Level::Ram)?;
+                self.trial.job.wait(Level::Disk, SAVE_WITHIN).within(SAVE_WITHIN);
+                disk::set_health(node, disk::Health::Good);
+                if self.trial.dice.once_in(2) {
+                    return self.save_to_all_tiers().map(drop);
+                }
+                os::sleep(Duration::from_secs(4));
+            }
+            1 if disks != Disks::None => {
+                happens!("UploadFails");
+                self.trial.bucket.set_health(Health { down_until: NEVER, refusals: 0 });
+                self.save(self.next(|step| step % OBJECT_KEEP_EVERY == 0), None, Level::Ram)?;
+                self.trial.job.wait(Level::Object, SAVE_WITHIN).within(SAVE_WITHIN);
+                self.trial.bucket.set_health(Health::default());
+            }
+            2 => {
+                happens!("Crash");
+                self.evaluate()?;
+                self.trial.pause(Duration::from_millis(200));
+                self.trial.job.kill();
+                self.start()?;
+            }
+            3 => {
+                happens!("StepArchived");
+                let best = kept(&self.saves, u64::MAX, 1).pop_first().unwrap();
+                (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
+                self.trial.job.kill();
+                self.trial.bucket.deny(Denial::Read, Some(step_dir(Step(best))));
+                self.start()?;
+                self.save_to_all_tiers()?;
+            }
+            4 if disks != Disks::Shared => self.lose_nodes_during_upload()?,
+            _ => self.evaluate()?,
+        }
+        Ok(())
+    }
+
+    /// Saves a step whose metric is missing, NaN or often equal to another one, and may come late.
+    fn evaluate(&mut self) -> Outcome<()> {
+        let step = self.next(|_| true) + self.trial.dice.below(3) as u64;
+        let dice = &mut self.trial.dice;
+        let loss = *dice.pick(&[None, Some(f64::NAN), Some(1.0), Some(1.0), Some(2.0), Some(3.0)]);
+        let (is_late, is_pinned) = (dice.once_in(3), dice.once_in(5));
+        let pinning_rank = dice.below(self.trial.nodes.len()) as u32;
+        self.save(step, if is_late { None } else { loss }, Level::Ram)?;
+        self.trial.pause(Duration::from_millis(300));
+        if is_late {
+            happens!("LateMetric");
+            self.saves.pop();
+            self.save(step, loss, Level::Ram)?;
+        }
+        if is_pinned {
+            happens!("Pin");
+            self.trial.job.pin(step, Some(pinning_rank)).within(SAVE_WITHIN).remove(0)?;
+            self.saves.last_mut().unwrap().is_pinned = true;
+        }
+        Ok(())
+    }
+
+    fn lose_nodes_during_upload(&mut self) -> Outcome<()> {
+        happens!("NodesLostDuringUpload");
+        (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
+        os::sleep(Duration::from_secs(1)); // Failed uploads are repeated.
+        self.trial.bucket.deny(Denial::Create, Some("rank-000000.json".into()));
+        self.save(self.next(|step| step % OBJECT_EVERY == 0), None, Level::Ram)?;
+        os::sleep(Duration::from_millis(300));
+        for node in std::mem::take(&mut self.trial.up) {
+            self.trial.cluster.power_off(node);
+        }
+        self.trial.bucket.deny(Denial::Create, None);
+        self.saves.pop();
+        self.lost_on_disk = self.saves.len();
+        self.start_on_new_nodes()
+    }
+
+    fn next(&self, fits: impl Fn(u64) -> bool) -> u64 {
+        (self.saves.last().map_or(1, |it| it.step + 1)..).find(|step| fits(*step)).unwrap()
+    }
+
+    /// Saves a step that is due for all tiers, and that only `keep_last` keeps.
+    fn save_to_all_tiers(&mut self) -> Outcome<u64> {
+        let is_plain = |step| step % KEEP_EVERY != 0 && step % OBJECT_KEEP_EVERY != 0;
+        let step = self.next(|step| step % OBJECT_EVERY == 0 && is_plain(step));
+        self.save(step, None, Level::Object).map(|()| step)
+    }
+
+    fn save(&mut self, step: u64, loss: Option<f64>, level: Level) -> Outcome<()> {
+        note!("step {step} with the loss {loss:?}");
+        self.saves.push(Saved { step, loss, is_pinned: false });
+        all(self.trial.job.save(step, loss, level, SAVE_WITHIN))
+    }
+}
+
+fn all(calls: Calls<bool>) -> Outcome<()> {
+    let outcomes = calls.within(2 * SAVE_WITHIN);
+    match outcomes.iter().all(|it| *it == Ok(true)) {
+        true => Ok(()),
+        false => Err(format!("progress, a call fails: {outcomes:?}")),
+    }
+}
+
+/// The tier must have the expected steps sealed, and no file of another one.
+fn check(name: &str, tier: &dyn Tier, expected: &BTreeSet<u64>) -> Outcome<()> {
+    let found = survey(&[tier]).unwrap();
+    let found =
+        Vec::from_iter(found.iter().map(|it| (it.key.step.0, it.sealed() && !it.deleted())));
+    match found.iter().copied().eq(expected.iter().map(|step| (*step, true))) {
+        true => Ok(()),
+        false => Err(format!("retention, {name} should have {expected:?}, and has {found:?}")),
+    }
+}
