@@ -10,7 +10,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use super::{CheckpointListing, unless_a_file};
+use super::{CheckpointListing, drop_deleted_copy, unless_a_file};
 use crate::{
     catalog::commit::TierListing,
     error::Result,
@@ -87,6 +87,7 @@ impl<'a> Survey<'a> {
                     at
                 });
                 self.found[at].listings[index] = listing;
+                drop_deleted_copy(&self.tiers, &mut self.found[at].listings);
             }
         }
         let rest = &self.found[self.found.partition_point(|it| it.key.step < *steps.start())..];

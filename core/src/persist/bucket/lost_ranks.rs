@@ -70,7 +70,7 @@ impl BucketLane {
             self.send_shard(key, Rank(rank))?;
         }
         match survivors.first() == Some(&config.rank) {
-            true => self.seal(key),
+            true => self.seal(key, &config.savers),
             false => self.tier.open(&key.file(SEAL)).map(drop),
         }
     }
