@@ -446,7 +446,7 @@ $(KUBE): | $(TOOLS)
 
 # Of these files, the tests of the system tier run too.
 ADAPTER_TESTS := $(patsubst %,python/tests/test_%.py,accelerate dcp deepspeed deepspeed_ranks export_state jax \
-	killed_adapters lightning orbax resume_from sharded torch_checkpointing transformers)
+	killed_adapters lightning lightning_best orbax resume_from sharded torch_checkpointing transformers)
 QUICK_TESTS := $(patsubst %,python/tests/test_%.py,accelerate killed_adapters nnx trainable_only transformers \
 	trainer_versions) python/tests/test_dcp.py::test_async_save_captures_the_state_at_call_time
 

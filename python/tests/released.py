@@ -27,6 +27,7 @@ DIFFERENCES = {
     "test_export_refuses_a_model_that_does_not_match_its_config[value_head": (
         "an added head is exported with a warning, instead of being refused"
     ),
+    "test_metric_for_an_unsaved_step_warns_once[7": "the step is saved, instead of a warning",
     "test_reader_and_writer_report_the_same_save_id": "it reads the private _items.VERSION",
     "test_a_tilde_is_the_home_directory": "it calls the private _address.expanded",
 }

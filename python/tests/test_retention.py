@@ -1,5 +1,7 @@
 """Schedules that leave out a step which the script wants to keep: it is kept, or that is told."""
 
+import math
+import random
 import re
 import shlex
 import subprocess
@@ -11,6 +13,7 @@ import torch
 from agents import COMMAND
 
 import tierkeep
+from tierkeep._run import _saver
 
 BEST = {"keep_best": 1, "metric": "val loss", "mode": "min"}
 
@@ -39,11 +42,52 @@ def test_retention_interval_that_is_not_a_multiple_of_the_save_interval_warns(
         assert caplog.text.count("keeps only the multiples of") == warning_count
 
 
+@pytest.mark.parametrize("seed", range(12))
+def test_step_keeps_the_best_evaluations_whatever_the_schedule(run, caplog, seed):
+    pick = random.Random(seed)
+    every, period = [(5, 7), (100, 3), ("auto", 4), ("auto", 1)][seed % 4]
+    count, mode, restart = pick.choice([1, 2]), pick.choice(["min", "max"]), pick.randrange(2, 4)
+    steps = range(period, 31, period)
+    values = dict(zip(steps, pick.sample(range(100), len(steps)), strict=True))
+    values[pick.choice(steps)] = math.nan
+    options = {"every": every, "keep_last": 1, **BEST, "keep_best": count, "mode": mode}
+    for last in (restart * period, 31):
+        with tierkeep.Checkpointer(run, **options) as ckpt:
+            found = ckpt.restore({"n": 0})
+            for step in range(found.step + 1 if found else 1, last + 1):
+                ckpt.step(step, {"n": step}, metrics={"val loss": values.get(step)})
+            ckpt.save(last, {"n": last})
+    finite = (step for step in values if not math.isnan(values[step]))
+    best = sorted(finite, key=values.get, reverse=mode == "max")[:count]
+    assert durable(run) == sorted({*best, 31}) and "keep_best" not in caplog.text
+
+
+def test_repeated_metric_saves_only_the_step_that_was_evaluated(run):
+    with tierkeep.Checkpointer(run, every=100, keep_last=9, **BEST) as ckpt:
+        train(ckpt, 30, lambda step: {"val loss": abs(step // 7 - 2.0) if step >= 7 else None})
+    assert durable(run) == [7, 14]
+
+
+def test_metric_that_always_improves_warns_instead_of_slowing_the_job(run, caplog, monkeypatch):
+    monkeypatch.setattr(_saver, "_BEST_SECONDS", -math.inf)
+    with tierkeep.Checkpointer(run, every="auto", **BEST) as ckpt:
+        train(ckpt, 100, lambda step: {"val loss": -step})
+    assert ckpt.counters()["saves"] < 100 and caplog.text.count("keep_best cannot keep it") == 1
+
+
 @pytest.mark.parametrize(("evaluates_every", "warning_count"), [(7, 1), (10, 0), (1, 0)])
-def test_metric_for_an_unsaved_step_warns_once(run, caplog, evaluates_every, warning_count):
-    with tierkeep.Checkpointer(run, every=5, **BEST) as ckpt:
-        train(ckpt, 30, lambda step: {"val loss": None if step % evaluates_every else 1.0})
+def test_several_ranks_warn_once_of_an_unsaved_evaluation(
+    run, caplog, evaluates_every, warning_count
+):
+    with tierkeep.Checkpointer(run, every=5, rank=0, world_size=2, ranks=[0], **BEST) as ckpt:
+        train(ckpt, 30, lambda step: {"val loss": None if step % evaluates_every else 1 / step})
     assert caplog.text.count("keep_best cannot keep it") == warning_count
+
+
+def test_keep_best_without_any_metric_warns(run, caplog):
+    with tierkeep.Checkpointer(run, **BEST) as ckpt:
+        train(ckpt, 2)
+    assert "no save had the metric 'val loss'" in caplog.text
 
 
 @pytest.mark.parametrize("total", [230, 234])

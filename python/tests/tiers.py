@@ -24,10 +24,11 @@ SYSTEM_FILES = {
 #: These run jobs under other trainers, whose imports alone take most of the time.
 SYSTEM_FILES |= {
     "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
-    "test_lightning_stop", "test_orbax", "test_torch_checkpointing",
+    "test_lightning_best", "test_lightning_stop", "test_orbax", "test_torch_checkpointing",
 }  # fmt: skip
 LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
 LONG_FILES |= {"test_requeues"}
+LONG_FILES |= {"test_export_sentences"}
 #: CI runs this one on the oldest libraries only.
 LONG_FILES |= {"test_killed_adapters"}
 

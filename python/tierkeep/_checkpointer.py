@@ -407,14 +407,14 @@ class Checkpointer:
         tags: Iterable[str] = (),
     ) -> Save | None:
         """Saves `state` if `step`, or a step since the last call, is divisible by `every`, or if
-        `every="auto"` chooses it; else returns None at once.
+        `every="auto"` chooses it or `keep_best` needs it; else returns None at once.
 
         Raises:
             InvalidError: as `save`, but at the first call already, even if no save is due.
         """
         if self._saver.wants(step, metrics):
             return self.save(step, state, metrics=metrics, tags=tags)
-        self._saver.skip(state, metrics)
+        self._saver.skip(state)
         return None
 
     def save(

@@ -74,7 +74,7 @@ def load(
     chosen: list[tuple[int, int]] = []
     for tries_left in reversed(range(_TRIES)):
         try:
-            return _with_log(_read(reader, (step, attempt), *how, chosen))
+            return _with_log(read(reader, (step, attempt), *how, chosen))
         except (CheckpointNotFoundError, CorruptError, UnavailableError) as error:
             # A live job may have replaced the checkpoint with a newer one during the read.
             if step is not None or not tries_left:
@@ -144,7 +144,7 @@ def _newest(reader: Reader) -> tuple[int, int]:
 
 
 @collector_paused()
-def _read(
+def read(
     reader: Reader,
     which: tuple[int | None, int | None],
     rank: int | None,

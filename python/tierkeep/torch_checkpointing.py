@@ -215,7 +215,7 @@ class Storage(host.Storage):
                 "ram_dir": self._config.ram_dir,
                 "storage_options": self._config.storage_options,
             }
-            ckpt = _runs.handle(at.run, *who, None, options, explicit=False).ckpt
+            ckpt = _runs.handle(at.run, *who, None, options, explicit=False, adapter=__name__).ckpt
             _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
             save = ckpt.save(at.step, {_FILES: {n: _tensor(data) for n, data in files.items()}})
             level = self._config.level or ("object" if not save.is_due_for_disk else "disk")

@@ -38,7 +38,7 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal
 
 from tierkeep import _versions
@@ -53,7 +53,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts import _accelerate_common, _unfinished
+from tierkeep._hosts import _accelerate_common, _best_model, _trainer_best, _unfinished
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
@@ -64,7 +64,7 @@ from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import before_best_model, running_loss, skip_epochs_if
+from tierkeep._versions.transformers import around_best_model, running_loss, skip_epochs_if
 from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
@@ -90,6 +90,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     the script reads `stopped`. If it trains again with this keeper, only another signal stops it.
 
     A finished job that is started again does not train, also if a callback has stopped it early.
+
+    With `keep_best`, each evaluated step is saved with its metric. `load_best_model_at_end` sets
+    `keep_best=1` by default, and loads the best model from the run if `output_dir` has lost it.
 
     With `capture="overlap"` the optimizer waits for the copy before it steps. So does the end of an
     epoch, because other weights may follow (`load_best_model_at_end`). A callback that writes to
@@ -117,6 +120,11 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._trainable_only = trainable_only
         self._log = Log()
         self._rules = StopRules()
+        self._evaluations = _trainer_best.Evaluations()
+        #: The Trainer's best checkpoint, if it was gone when this training began.
+        self._lost: str | None = None
+        #: The newest step that the schedule has chosen.
+        self._scheduled: int | None = None
         self._trainer: Trainer | None = None
         self._held: RankState | None = None
         self._exclude: Iterable[str] | None = None
@@ -126,7 +134,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         #: Whether random numbers are still to be put back: at the beginning of the first epoch,
         #: and of its first step.
         self._resumes = False
-        #: The step at which this training has begun.
+        #: This training saves only later steps.
         self._begun_at = 0
         #: Between two epochs: whether the newest step is not saved yet.
         self._unsaved = False
@@ -175,19 +183,23 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
         self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
         skip_epochs_if(trainer, self._is_finished)
-        self.ckpt = ckpt = Checkpointer(**self._open)
+        args, self._scheduled, self._lost = trainer.args, None, None
+        best = args.metric_for_best_model if args.load_best_model_at_end else None
+        self.ckpt = ckpt = _best_model.open_run(
+            self._open,
+            best and _trainer_best.full_name(best),
+            "max" if args.greater_is_better else "min",
+        )
+        follows_trainer = not _best_model.is_chosen_by_user(self._open)
+        self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
         theirs: tuple[int, str] | None = None
         if ckpt.rank == 0 and not flag(self._open.get("fresh")):
             theirs = _of_trainer(trainer.args.output_dir)
-        group = _ranks.distributed()
-        if group is not None and ckpt.world_size > 1:
-            # Each node may have an `output_dir` of its own, so all ranks use
-            # what the first rank sees.
-            theirs = broadcast(group, "trainer", theirs)
+        theirs = _of_first_rank(ckpt, theirs)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         self._found = found = driver(ckpt).find()
         if theirs is not None and theirs[0] > _step_of(found):
-            return theirs[1]
+            return self._resume_from(theirs[1])
         if found is None:
             return None
         only: State = {"trainer": {"state": {}}}
@@ -203,6 +215,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
             json.dump(fields, file, default=plain)
         _without_weights(trainer, path)
+        return self._resume_from(path)
+
+    def _resume_from(self, path: str) -> str:
+        assert self.ckpt is not None and self._trainer is not None
+        if self._trainer.args.load_best_model_at_end:
+            lost = _trainer_best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
+            self._lost = _of_first_rank(self.ckpt, lost)
         return path
 
     def _is_finished(self, path: str, max_steps: int) -> bool:
@@ -274,11 +293,16 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
         self._held = RankState(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
         ckpt.guard(optimizer)
-        before_best_model(trainer, lambda: self._save_last(trainer.state))
+        if self._lost and state.global_step and state.best_model_checkpoint is None:
+            state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
+        around_best_model(trainer, self._load_best_model)
         keep_epoch_when_skipping(transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
             driver(ckpt).prepare(self._held.saved)
+            self._evaluations.resume(state)
+            if self._evaluations.due is not None:
+                self._begun_at, self._unsaved = state.global_step - 1, True
             return
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
@@ -308,9 +332,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._resumes:
             self._rng.put_back()
             self._resumes = False
-        elif step > self._begun_at and driver(self.ckpt).is_scheduled(step, step - 1):
+        elif step > self._begun_at and step in (self._scheduled, self._evaluations.due):
             self._rng.note()
-            driver(self.ckpt).allow_skip()
+            if step != self._evaluations.due:
+                driver(self.ckpt).allow_skip()
             self._save(state)
 
     def on_pre_optimizer_step(
@@ -328,9 +353,22 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Stops the training after this step if the job was asked to stop."""
         assert self.ckpt is not None
         step = driver(self.ckpt).note_step(state.global_step)
-        driver(self.ckpt).is_scheduled(step, step - 1)  # Decides now; `on_step_begin` saves.
+        if driver(self.ckpt).is_scheduled(step, step - 1):
+            self._scheduled = step  # `on_step_begin` saves.
         if self.ckpt.stop_requested():
             self._stopped = control.should_training_stop = True
+
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Notes the metrics for the save of this step."""
+        self._evaluations.was_evaluated(state.global_step, more.get("metrics") or {})
+
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
+    ) -> None:
+        """Notes a step that may have become the Trainer's best checkpoint."""
+        self._evaluations.was_written(state.global_step)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -344,7 +382,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._is_cut_short(state) and not _is_between_epochs(state):
             # An undisturbed run does none of this here, and it could replace the best model.
             control.should_log = control.should_evaluate = control.should_save = False
-        if control.should_training_stop and not (control.should_log or control.should_evaluate):
+        has_more = control.should_log or control.should_evaluate or control.should_save
+        if control.should_training_stop and not has_more:
             self._save_last(state)
         # Other code may put other weights in place before the next optimizer step, so
         # wait for the copy here.
@@ -388,6 +427,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             owners = [self._trainer, *self._trainer.model.modules()]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
+    def _load_best_model(self, load_files: Callable[[], None]) -> None:
+        assert self._trainer is not None
+        state = self._trainer.state
+        self._save_last(state)
+        if self._held is not None and self._lost and self._lost == state.best_model_checkpoint:
+            _trainer_best.load_from_run(self._trainer, self._held, self._lost)
+        else:
+            load_files()
+
     def _is_cut_short(self, state: TrainerState) -> bool:
         """Whether the training would have continued without the signal."""
         return self._stopped and not self._stops_early() and state.global_step < state.max_steps
@@ -421,7 +469,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control[_FINISHED] = self._rules.record if has_finished_early else None
         self._held.saved["trainer"].update(exported)
-        self.ckpt.save(state.global_step, self._held.saved)
+        metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
+        self.ckpt.save(state.global_step, self._held.saved, metrics=metrics)
 
 
 class _Numbers:
@@ -453,6 +502,12 @@ class _Numbers:
 
 
 # -- the Trainer ------------------------------------------------------------------------------
+
+
+def _of_first_rank(ckpt: Checkpointer, seen: Any) -> Any:
+    """Each node may have an `output_dir` of its own, so all ranks use what the first one sees."""
+    group = _ranks.distributed()
+    return broadcast(group, "trainer", seen) if group is not None and ckpt.world_size > 1 else seen
 
 
 def _step_of(found: Found | None) -> int:

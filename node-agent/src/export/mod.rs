@@ -16,6 +16,7 @@ mod assemble;
 mod cast;
 mod encoded;
 mod expression;
+mod final_model;
 mod folder;
 mod model;
 mod model_card;
@@ -140,6 +141,9 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
         Format::Folder => export.folder(card)?,
         _ => export.file(format)?,
     };
+    if !args.state {
+        final_model::report(&export, &reader);
+    }
     match outcome {
         Outcome::Written(format, plan, files) => export.report(context, format, &plan, &files),
         Outcome::ForPython(task) => task.hand_over(context, args, Some(&export.key)),

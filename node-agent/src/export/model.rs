@@ -55,6 +55,13 @@ pub(super) fn select<'a>(export: &'a Export<'_>) -> Result<(Option<&'a Model>, P
     if args.state && !inner.is_empty() {
         return Ok((None, plan)); // The Trainer loads into the outer module.
     }
+    if named.is_none() && !model.inners()[1].is_empty() && !model.files.contains_key("modules.json")
+    {
+        print_line(&format!(
+            "note: the folder has {}, without what the module around it computes, such as pooling",
+            model.prefix()
+        ));
+    }
     plan.outputs.retain(|output| output.name.starts_with(inner));
     plan.outputs.iter_mut().for_each(|output| output.name.replace_range(..inner.len(), ""));
     Ok((Some(model), plan))

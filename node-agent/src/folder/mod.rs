@@ -31,6 +31,7 @@ mod shard;
 mod layout;
 mod listing;
 mod formats;
+mod metrics;
 mod messages;
 
 pub(crate) use self::{

@@ -25,6 +25,7 @@ use super::{
     launcher::Position,
     listing::{Entry, Listing, last_modified_ns, leaves_step, list},
     messages::{Result, error, failure, info, warn},
+    metrics,
     shard::{self, Index},
 };
 use crate::{
@@ -40,6 +41,9 @@ const CLOSE: Duration = Duration::from_secs(1800);
 const CLOSE_ALONE: Duration = Duration::from_secs(10);
 /// Two writes within one tick of the kernel's clock give a file the same time.
 const CLOCK_TICK_MS: u64 = 20;
+/// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
+const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \
+    BUSY MAX_FAILURES CHECK_STATE";
 
 pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     let mut config = Config::new(&job.dest)?;
@@ -59,6 +63,11 @@ pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     }
     config.never_skips = true;
     config.check()?;
+    for name in IGNORED.split(' ').map(|name| format!("TIERKEEP_{name}")) {
+        if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
+            warn(format_args!("{name} has no effect on steps that the trainer writes itself"));
+        }
+    }
     Ok(config)
 }
 
@@ -80,6 +89,7 @@ pub(super) struct Rank {
     /// The newest step that this attempt has resumed from or may have published.
     newest: Option<u64>,
     save: Option<Save>,
+    warned_of_metric: bool,
 }
 
 impl Rank {
@@ -117,7 +127,17 @@ impl Rank {
             }
         });
         let fallback = if job.accept_older { Fallback::AnyStep } else { Fallback::of(None)? };
-        Ok(Self { group, owners, handle, planner, logger, fallback, newest: None, save: None })
+        Ok(Self {
+            group,
+            owners,
+            handle,
+            planner,
+            logger,
+            fallback,
+            newest: None,
+            save: None,
+            warned_of_metric: false,
+        })
     }
 
     /// Whether this node is the first of those that share its folder.
@@ -209,7 +229,8 @@ impl Rank {
         });
         let mut share = self.share_of(index);
         share.entries.retain(|name, entry| borrowed.get(name) != Some(entry));
-        let request = shard::request(step, folder, share, after_read);
+        let mut request = shard::request(step, folder, share, after_read);
+        request.meta.metrics.extend(self.metric(&folder.join(&index.name)));
         // SAFETY: the request owns the memory that it points to.
         let save = unsafe { self.handle.save(request) };
         let save = save.and_then(|it| it.poll(Level::Staged, true, Duration::ZERO).map(|_| it));
@@ -232,6 +253,18 @@ impl Rank {
             ));
         }
         Ok(true)
+    }
+
+    /// The name and the value of the metric of `keep_best`.
+    fn metric(&mut self, step: &Path) -> Option<(String, f64)> {
+        let name = self.handle.config().metric.clone()?;
+        let value = metrics::of_step(step, &name).unwrap_or_else(|why| {
+            if self.group.rank == 0 && !std::mem::replace(&mut self.warned_of_metric, true) {
+                warn(format_args!("TIERKEEP_KEEP_BEST cannot rank {}: {why}", step.display()));
+            }
+            None
+        });
+        Some((name, value?))
     }
 
     pub(super) fn pin(&self, step: u64) -> Result<()> {

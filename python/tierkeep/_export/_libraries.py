@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import importlib
+import json
 import re
 import sys
 import tempfile
@@ -81,8 +82,37 @@ def adapter_files(model: Any, name: str) -> dict[str, str]:
         return _read(folder)
 
 
+def sentence_files(outer: Any, model: Any) -> dict[str, str]:
+    """The files for the pooling, normalization and prompts around `model`, if `outer` has it in a
+    model of sentence-transformers that has no other weights.
+    """
+    for owner in outer.modules():
+        packages = (cls.__module__.partition(".")[0] for cls in type(owner).__mro__)
+        if isinstance(owner, torch.nn.Sequential) and "sentence_transformers" in packages:
+            first, *rest = owner.children()
+            if model in first.children() and not any(part.state_dict() for part in rest):
+                return _sentence_files(owner, first)
+    return {}
+
+
+def _sentence_files(owner: Any, first: Any) -> dict[str, str]:
+    def save_config(folder: str, **_: Any) -> None:
+        # Newer releases store the length with the tokenizer, which a checkpoint does not have.
+        config = {**first.get_config_dict(), "max_seq_length": first.max_seq_length}
+        Path(folder, "sentence_bert_config.json").write_text(json.dumps(config), "utf-8")
+
+    first.save = save_config  # Its own method writes the weights.
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            owner.save(folder, create_model_card=False)
+            return _read(folder)
+    finally:
+        del first.save
+
+
 def _read(folder: str) -> dict[str, str]:
-    return {file.name: file.read_text("utf-8") for file in Path(folder).iterdir()}
+    files = filter(Path.is_file, Path(folder).rglob("*"))
+    return {str(file.relative_to(folder)): file.read_text("utf-8") for file in files}
 
 
 # -- tensors ---------------------------------------------------------------------------------

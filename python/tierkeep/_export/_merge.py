@@ -52,8 +52,12 @@ def write(stored: TaskCheckpoint, folder: Path, task: dict[str, Any]) -> None:
     if model.can_generate():  # `save_pretrained` refuses settings that `from_pretrained` accepts.
         model.generation_config = transformers.GenerationConfig()
     model.save_pretrained(folder, max_shard_size=details["shard_bytes_max"])
-    if text := details["files"].get("generation_config.json"):
-        (folder / "generation_config.json").write_text(text, "utf-8")
+    for name, text in details["files"].items():
+        path = folder / name
+        is_inside = path.resolve().is_relative_to(folder.resolve())
+        if is_inside and name.endswith(".json") and name != "config.json":
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text, "utf-8")
     for name, path in details["copied"]:
         if not (folder / name).exists() and not Path(task["to"], name).exists():
             (folder / name).parent.mkdir(exist_ok=True)

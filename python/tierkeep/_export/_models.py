@@ -204,8 +204,10 @@ class _Model:
         from tierkeep._export import _libraries  # It imports torch.
 
         base, holder = base_of(model), self.holder()
-        adapters = {name: _libraries.adapter_files(model, name) for name in adapters_of(model)}
-        self.record.update(files=_libraries.model_files(base), adapters=adapters)
+        outer = holder.model if isinstance(holder, Trained) else holder
+        around = _libraries.sentence_files(outer, model) if self._inner else {}
+        adapters = {n: _libraries.adapter_files(model, n) | around for n in adapters_of(model)}
+        self.record.update(files=_libraries.model_files(base) | around, adapters=adapters)
         layer = next((part for part in model.modules() if "merged_adapters" in vars(part)), None)
         self._adapted_layer = None if layer is None else weakref.ref(layer)
         params = _libraries.plain_names(dict(model.named_parameters(remove_duplicate=False)))

@@ -40,6 +40,10 @@ class Driver:
         self.is_scheduled = saver.is_scheduled
         #: Before such a save, unless it is the last one: an outage may skip it.
         self.allow_skip = saver.allow_skip
+        #: Before the rank is taken: chooses the NUMA node for a state.
+        self.place_near = session.place_near
+        #: What `keep_best` has seen.
+        self.best = saver.best
         #: Closes after an exception.
         self.abort = saver.abort
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tierkeep._run import _stop
+from tierkeep._run._best import BestSteps
 from tierkeep._run._keeping import RetentionCheck
 from tierkeep._run._optimizer_guard import Guarded
 from tierkeep._run._restorer import Restorer
@@ -45,6 +46,9 @@ _ABORT_SECONDS = 5.0
 # The same with the job's own agents: without progress, and in all. They need about 15 s to notice a
 # lost node and to begin writing its shards.
 _STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
+# A metric that every step has may improve at every step. It causes saves only while all saves have
+# taken less than these seconds plus this share of the job's time.
+_BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
 
 
 @dataclass(slots=True)
@@ -101,9 +105,10 @@ class Saver:
             _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
+        self.best = BestSteps(session.settings)
         self._last_step = _stop.LastStep(policy.stop_signals)
         _stop.protect_workers(policy.stop_signals)
-        self._saved_at = time.monotonic()
+        self._saved_at = self._opened_at = time.monotonic()
         # How often `step` was called.
         self._steps = 0
         # The step of the last call of `save`, even if that failed.
@@ -118,10 +123,6 @@ class Saver:
     def wants(self, step: int, metrics: Mapping[str, float | None] | None = None) -> bool:
         """Whether `step` has to be saved. Called once for each step."""
         before, number = self._restorer.newest_step, self.note_step(step)
-        # A script that accumulates gradients may skip the numbers that `every` divides.
-        is_passed = (
-            number - before > 1 and number // self._policy.every > before // self._policy.every
-        )
         self._steps += 1
         if self._steps == 1:
             self._keeping.check_multiples()
@@ -140,21 +141,28 @@ class Saver:
                 # No tier skips this step.
                 self._session.handle.stop_requested(number, self._policy.every, True)
             return True
-        if self._policy.auto:
-            # Only a single process can be sure that all ranks have the metric.
-            is_evaluated = self._session.world_size == 1 and self._keeping.is_evaluation(metrics)
-            self._is_asked = is_evaluated or self.is_scheduled(number, before)
-            return self._is_asked
-        if (number % self._policy.every and not is_passed) or not self._is_due(number):
+        is_evaluation = self.best.is_evaluation(number, metrics)
+        # A script that accumulates gradients may skip the numbers that `every` divides.
+        self._is_asked = self.is_scheduled(number, min(before, number - 1))
+        may_count = metrics is not None and (is_evaluation or self._policy.auto)
+        if may_count and not self._is_asked and self.best.is_among_best(metrics):
+            # Only a single process can be sure that all ranks have this value.
+            self._is_asked = self._session.world_size == 1 and (is_evaluation or self._has_time())
+            # A first call cannot tell an evaluation from a metric that every step has.
+            if not self._is_asked and self._steps > 1:
+                self.best.was_not_saved(number)
+        if not self._is_asked:
             self._restorer.check_begun()
-            return False
-        self._is_asked = True
-        return True
+        return self._is_asked
+
+    def _has_time(self) -> bool:
+        allowed = _BEST_SECONDS + _BEST_SHARE * (time.monotonic() - self._opened_at)
+        return self._session.counters()["stall_seconds"] < allowed
 
     def is_scheduled(self, step: int, before: int) -> bool:
-        """Whether `every` saves `step`, which follows `before`. Call it before `stop_requested`."""
+        """Whether `step`, which follows `before`, is due. Call it before `stop_requested`."""
         if not self._policy.auto:
-            return step // self._policy.every > before // self._policy.every
+            return step // self._policy.every > before // self._policy.every and self._is_due(step)
         self._restorer.begin_if_new()
         return self._session.handle.auto_is_due(step, self._policy.auto)
 
@@ -162,9 +170,8 @@ class Saver:
         """The next save is only due by the schedule, so an outage may skip it."""
         self._is_asked = True
 
-    def skip(self, state: Any, metrics: Mapping[str, float | None] | None) -> None:
+    def skip(self, state: Any) -> None:
         """Called in place of `save` for a step that is not due."""
-        self._keeping.was_not_saved(self._restorer.newest_step, metrics)
         self._restorer.rank_check.after_step(self._restorer.newest_step, state, is_saved=False)
 
     def save(
@@ -179,7 +186,7 @@ class Saver:
         self._restorer.begin_if_new()
         self._session.handle.will_save()
         metadata = (numbers(metrics), words("tags", tags))
-        self._keeping.was_saved(number, metadata[0])
+        self.best.was_saved(number, metadata[0])
         may_skip = self._policy.busy == "skip" if self._policy.busy else self._is_asked
         self._is_asked, self._is_extra = False, self._steps > 0 and not self._is_asked
         guarded = self.guarded.live() if self._policy.capture == "overlap" else None
@@ -244,6 +251,8 @@ class Saver:
             self._session.handle.end_with(newest.step)
         done = self._session.close(left, _ABORT_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
+        if newest is not None:
+            self.best.was_closed()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))
         if newest is not None and self.saves.is_expected(newest):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import inspect
 import re
 import sys
@@ -55,17 +56,13 @@ def skip_epochs_if(trainer: Any, is_finished: Callable[[str, int], bool]) -> Non
     trainer.set_initial_training_values = plan_once
 
 
-def before_best_model(trainer: Any, callback: Callable[[], None]) -> None:
-    """Calls `callback` before `load_best_model_at_end` replaces the weights. Older releases send no
-    event between the last evaluation and that.
+def around_best_model(trainer: Any, callback: Callable[[Callable[[], None]], None]) -> None:
+    """Makes `load_best_model_at_end` call `callback` with the function that replaces the weights.
+    Older releases send no event between the last evaluation and that.
     """
-    load = trainer._load_best_model
-
-    def call_and_load() -> None:
-        callback()
-        load()
-
-    trainer._load_best_model = call_and_load
+    load = getattr(trainer._load_best_model, "original", trainer._load_best_model)
+    trainer._load_best_model = functools.partial(callback, load)
+    trainer._load_best_model.original = load
 
 
 # -- loading a model -------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from deepspeed.runtime.checkpoint_engine.checkpoint_engine import (
 )
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere
 from tierkeep._settings._broadcast import barrier
 from tierkeep._tierkeep import Reader, parse_path
@@ -138,7 +139,7 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         step: a function that returns the number of completed steps. Default: the number in the tag.
         level: the tier that a save waits for: `"ram"`, `"peer"`, `"disk"` or `"object"`.
         timeout_s: how many seconds a save waits at most.
-        options: passed to `tierkeep.Checkpointer`.
+        options: passed to `tierkeep.Checkpointer`. `metric` is a key of `client_state`.
 
     Raises:
         InvalidError: `busy="skip"`: DeepSpeed's `latest` would name a skipped step.
@@ -162,6 +163,9 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
             )
         self.name = "tierkeep"
         self.ckpt = Checkpointer(destination, **options)
+        ignored = _ignored.STORAGE | _ignored.OVERLAP | _ignored.MODEL
+        del ignored["stop_signals"]  # The script may call `ckpt.stop_requested`.
+        _ignored.warn("DeepSpeed", self.ckpt.rank, options, ignored)
         self._run = parse_path(destination)
         self._own = own
         self._step = step
@@ -238,7 +242,10 @@ class CheckpointEngine(_CheckpointEngine):  # type: ignore[misc]
         tree = {name: _values.plain(state) for name, state in files.items()}
         if self._own is not None:
             tree[OWN] = self._own
-        save = self.ckpt.save(step, tree, tags=[tag])
+        metric = self.ckpt.settings["metric"]  # The model's file has the keys of `client_state`.
+        dicts = (state for state in files.values() if metric and isinstance(state, dict))
+        metrics = next(({metric: state[metric]} for state in dicts if metric in state), None)
+        save = self.ckpt.save(step, tree, metrics=metrics, tags=[tag])
         save.wait(self._level, self._timeout_s)
         self._saved = (step, tag)
         place = _files.Place(self._run, step) if _is_first_here() else None

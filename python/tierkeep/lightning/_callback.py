@@ -14,12 +14,13 @@ from typing import Any, Literal
 from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
-from tierkeep._hosts import _unfinished
+from tierkeep._hosts import _best_model, _unfinished
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
+from tierkeep._settings import _ignored
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _host
+from tierkeep.lightning import _best, _host
 from tierkeep.lightning._loaders import orders, put_back
 from tierkeep.lightning._state import LightningState, state_of
 
@@ -42,6 +43,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     Steps are counted by `trainer.global_step`. If it jumps past a step that is due, the next step
     is saved instead. Saves happen between two batches, after the hooks, schedulers and validation
     of the first, or between two epochs. A resume therefore repeats and skips nothing.
+
+    With `keep_best`, each validated step is saved with its logged metric. A `ModelCheckpoint` with
+    a `monitor` sets `keep_best=1` by default, and its `best_model_path` is put back if it is lost.
 
     Under DDP, every rank saves a full copy. With `ranks=[0]` only rank 0 saves, and all ranks
     restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
@@ -94,6 +98,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
         self._rules = StopRules()
+        self._validations = _best.Validations()
         self._loaders: list[dict[str, Any]] = []
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
@@ -132,7 +137,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._options.get("resume_from") is not None:
             raise InvalidError("with Lightning, pass fit(ckpt_path=...) instead of resume_from")
         self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
-        self._ckpt = ckpt = Checkpointer(self._destination, **self._options)
+        self._ckpt = ckpt = self._open(trainer)
         if self._stopped:
             _stop.forget()
             self._stopped = self._is_cut_short = False
@@ -156,7 +161,18 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                     self.restored.step,
                 )
             self._go_on(trainer)
+            _best.put_file_back(trainer, ckpt)
         self._watch(trainer)
+
+    def _open(self, trainer: Any) -> Checkpointer:
+        options = {"destination": self._destination, **self._options}
+        monitor = None if _best_model.is_chosen_by_user(options) else _best.monitor_of(trainer)
+        metric, mode = (monitor.monitor, monitor.mode) if monitor else (None, "min")
+        ckpt = _best_model.open_run(options, metric, mode, self._state)
+        self._validations = _best.Validations(ckpt.settings["metric"], monitor)
+        signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
+        _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
+        return ckpt
 
     def _go_on(self, trainer: Any) -> None:
         """Prepares the resume. The loops have their positions already. Loaders and random numbers
@@ -202,6 +218,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     # -- every step --------------------------------------------------------------------------
 
+    def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
+        """Notes that the logged metrics belong to the current weights."""
+        self._validations.has_run = not trainer.sanity_checking and self._ckpt is not None
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        """Without validation, the metrics of each epoch count."""
+        self._validations.has_run |= not trainer.enable_validation
+
     def _watch(self, trainer: Any) -> None:
         """Calls `_look` between two batches.
 
@@ -234,6 +258,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         trainer.fit_loop._restarting = False
         step, before = trainer.global_step, self._seen
         if self._ckpt is None or step == before:
+            self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = driver(self._ckpt).note_step(step)
         is_due = driver(self._ckpt).is_scheduled(step, before)
@@ -244,12 +269,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._stop_on_sigterm and self._ckpt.stop_requested():
             self._is_cut_short |= not is_last
             is_last = trainer.should_stop = self._stopped = True
-        if is_last or is_due:
-            self._is_due = True
-            if not ends_epoch:
-                if not (is_last or trainer.should_stop):
-                    driver(self._ckpt).allow_skip()
-                self._save(trainer)
+        self._is_due |= is_last or is_due
+        if not ends_epoch:
+            self._save(trainer, may_skip=not (is_last or trainer.should_stop))
 
     def save_epoch(self, trainer: Any) -> None:
         """Saves the end of the previous epoch, if a save was left to it."""
@@ -259,8 +281,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def save_end(self, trainer: Any) -> None:
         """Saves the end of the training, if it is the end of an epoch."""
-        self._is_due |= trainer.fit_loop.epoch_loop._num_ready_batches_reached()
-        self._save_boundary(trainer)
+        if trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+            self._is_due = True
+            self._save_boundary(trainer)
 
     def _save_boundary(self, trainer: Any) -> None:
         if self._rest is not None:
@@ -268,12 +291,15 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             self._save(trainer)
             self._rest.at_epoch_start = False
 
-    def _save(self, trainer: Any) -> None:
+    def _save(self, trainer: Any, may_skip: bool = False) -> None:
         is_due, self._is_due = self._is_due, False
-        if self._ckpt is not None and self._rest is not None and is_due:
+        metrics = self._validations.take(trainer)
+        if self._ckpt is not None and self._rest is not None and (is_due or metrics is not None):
+            if may_skip and metrics is None:
+                driver(self._ckpt).allow_skip()
             self._rest.finished = self._rules.record if self._has_finished_early(trainer) else None
             # Use the current step, because hooks may have stepped since the save became due.
-            self._ckpt.save(trainer.global_step, self._state)
+            self._ckpt.save(trainer.global_step, self._state, metrics=metrics)
 
     def _has_finished_early(self, trainer: Any) -> bool:
         early = trainer.early_stopping_callbacks

@@ -176,7 +176,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._used.add(run)
         is_bucket_alone = is_url(run) and self._options.get("disk") is None
         kept = "object_keep_last" if is_bucket_alone else "keep_last"
-        return _runs.handle(run, 0, 1, None, {kept: 1, **self._options}, explicit=False).ckpt
+        options = {kept: 1, **self._options}
+        return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
 
     def _settle(self, run: str, note: str) -> None:
         """Finishes the change that a note describes. This process may have begun it, or one that

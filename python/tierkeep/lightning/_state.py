@@ -112,6 +112,10 @@ class LightningState:
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
         for callback in trainer.early_stopping_callbacks:  # The script may have raised it.
             tree["callbacks"].get(callback.state_key, {})["patience"] = callback.patience
+        for callback in trainer.checkpoint_callbacks:
+            # By default each start has a new folder, and Lightning would forget the best score.
+            if getattr(callback, "monitor", None) and hasattr(callback, "dirpath"):
+                tree["callbacks"].get(callback.state_key, {})["dirpath"] = callback.dirpath
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
         connector._loaded_checkpoint = {

@@ -36,6 +36,7 @@ from tierkeep._restore._builder import Builder
 from tierkeep._restore._plan import RestoreOptions
 from tierkeep._run._restorer import Part, fill
 from tierkeep._run._saves import most_durable
+from tierkeep._settings import _ignored
 from tierkeep._settings._address import anywhere, places, run_key
 from tierkeep._settings._checks import names
 from tierkeep._settings._ranks import detect
@@ -265,6 +266,7 @@ def _for_saving(run: str, at: _places.Place, how: HandlerSettings) -> Open:
     for path in (run, str(at.pins)):
         _cleanup.mark(at.root, path)
     known = _open[key] = Open(Checkpointer(run, **how.options), at, how)
+    _ignored.warn("Orbax", known.ckpt.rank, how.options, _ignored.STORAGE | _ignored.METRICS)
     _begin(known.ckpt, run, at.step)
     return known
 

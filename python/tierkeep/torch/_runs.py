@@ -15,6 +15,7 @@ from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._notes import add_note
+from tierkeep._settings import _ignored
 from tierkeep._settings._address import run_key
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import LastWrite
@@ -99,7 +100,14 @@ def opened(run: str) -> Open | None:
 
 
 def handle(
-    run: str, rank: int, world: int, start: str | None, options: dict[str, Any], *, explicit: bool
+    run: str,
+    rank: int,
+    world: int,
+    start: str | None,
+    options: dict[str, Any],
+    *,
+    explicit: bool,
+    adapter: str = "DCP",
 ) -> Open:
     """The handle of this process on the run; opened if there is none. `explicit`: the coordinator
     has sent `start`, so a handle of another start is replaced.
@@ -112,6 +120,8 @@ def handle(
         known.ckpt.close()
     _take_back(run)
     ckpt = Checkpointer(run, rank=rank, world_size=world, attempt_id=start, **options)
+    ignored = _ignored.STORAGE | _ignored.METRICS | _ignored.OVERLAP
+    _ignored.warn(adapter, rank, options, ignored | ({} if adapter == "DCP" else _ignored.MODEL))
     _open[run_key(run)] = Open(ckpt, who, start)
     return _open[run_key(run)]
 

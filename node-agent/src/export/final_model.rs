@@ -1,0 +1,41 @@
+//! Reports if the training framework would have ended with another model than the exported one.
+
+use tierkeep::{
+    catalog::resume_point::ResumeRequest,
+    ids::Step,
+    restore::{gather::packed, reader::Reader},
+    state::value::Value,
+};
+
+use super::{Export, record::at};
+use crate::exit::print_line;
+
+/// Lightning's weights, which a checkpoint has only if a hook has replaced the module's own.
+const REPLACED: &str = "lightning/state_dict";
+
+pub(super) fn report(export: &Export<'_>, reader: &Reader) {
+    let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
+    let (args, step) = (export.args, export.key.step.0);
+    if let Some(Value::Str(path)) = at(&tree, "trainer/state/best_model_checkpoint")
+        && let Some(best) = path.rsplit('-').next().and_then(|number| number.parse().ok())
+        && best != step
+        && args.which.step.is_none()
+    {
+        let request = ResumeRequest { step: Some(Step(best)), attempt: None, accept_older: false };
+        let how = match reader.choose(&request) {
+            Ok(_) => format!("--step {best} exports it"),
+            Err(_) => format!("the Trainer has written it to {path}"),
+        };
+        print_line(&format!(
+            "warning: this is the newest step, {step}. The Trainer's best model is step {best}: {how}"
+        ));
+    }
+    if at(&tree, REPLACED).is_some()
+        && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(REPLACED))
+    {
+        print_line(&format!(
+            "warning: `model` has the weights that the optimizer trains. Lightning's own checkpoint \
+             has others, as with weight averaging: --prefix {REPLACED} exports those"
+        ));
+    }
+}

@@ -1,0 +1,34 @@
+//! Reads the metric of `keep_best` from the files of a step.
+
+use std::{fs, path::Path};
+
+use serde_json::Value;
+
+/// The value that the Trainer of transformers has logged at this very step, if it has evaluated it. An error
+/// suggests that no step will have one.
+pub(super) fn of_step(step: &Path, metric: &str) -> Result<Option<f64>, String> {
+    let path = step.join("trainer_state.json");
+    let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
+    let text = is_file.then(|| fs::read_to_string(&path).ok()).flatten();
+    let words = ["NaN", "-Infinity", "Infinity"]; // Python writes them, and JSON has none of them.
+    let strict = |text: String| words.iter().fold(text, |text, word| text.replace(word, "null"));
+    let state: Value = text
+        .and_then(|text| serde_json::from_str(&strict(text)).ok())
+        .ok_or("tierkeep reads metrics only from a step's trainer_state.json")?;
+    let rows = state["log_history"].as_array().map_or(&[][..], Vec::as_slice);
+    let is_current = |row: &&Value| row["step"] == state["global_step"];
+    let current = || rows.iter().rev().take_while(is_current);
+    // As in `metric_for_best_model`, the prefix is optional.
+    let name = format!("eval_{}", metric.strip_prefix("eval_").unwrap_or(metric));
+    if let Some(value) = current().find_map(|row| row.get(&name)) {
+        return Ok(value.as_f64());
+    }
+    let names = current().filter_map(Value::as_object).flat_map(|row| row.keys());
+    let others: Vec<_> = names.map(String::as_str).filter(|it| it.starts_with("eval_")).collect();
+    if others.is_empty() {
+        let may_come = rows.iter().any(|row| row.get(&name).is_some())
+            || state["eval_steps"].as_f64() > state["global_step"].as_f64();
+        return if may_come { Ok(None) } else { Err(format!("no {name} was logged so far")) };
+    }
+    Err(format!("the evaluation has no {name}, only {}", others.join(", ")))
+}

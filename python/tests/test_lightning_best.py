@@ -1,0 +1,134 @@
+"""Lightning's best model survives kills, a new folder for logs, and the loss of that folder."""
+
+import contextlib
+import math
+import random
+import shutil
+import subprocess
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from agents import COMMAND
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from processes import ended, start
+from torchdata.stateful_dataloader import StatefulDataLoader
+from versions import needs
+
+import tierkeep
+from tierkeep.lightning import CheckpointCallback
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))]
+BEST = {"keep_best": 1, "metric": "val", "mode": "min", "keep_last": 1}
+
+
+class Killed(Exception):
+    pass
+
+
+class Counter(pl.LightningModule):
+    """Its weight is the number of its steps. Other ranks than 0 log the opposite losses."""
+
+    def __init__(self, losses, kill=None):
+        super().__init__()
+        self.losses, self.kill = losses, kill
+        self.count = torch.nn.Parameter(torch.zeros(1))
+
+    def training_step(self, batch):
+        return -self.count.sum()
+
+    def validation_step(self, batch):
+        self.log("val", self.losses[self.global_step] * (-1.0 if self.global_rank else 1.0))
+
+    def test_step(self, batch):
+        self.log("count", self.count)
+
+    def on_validation_end(self):
+        if self.global_step == self.kill:
+            raise Killed
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 1.0)
+
+
+def fit(model, out, *callbacks, **options):
+    trainer = pl.Trainer(
+        accelerator="cpu", max_epochs=3, callbacks=list(callbacks), logger=CSVLogger(out),
+        enable_progress_bar=False, enable_model_summary=False, **options,
+    )  # fmt: skip
+    with contextlib.suppress(Killed):
+        trainer.fit(model, StatefulDataLoader(range(4)), StatefulDataLoader(range(1)))
+    return trainer
+
+
+def plan(seed):
+    """Losses by step, the interval of validations, the best step, kills, and `every`."""
+    pick, interval = random.Random(seed), [1.0, 2][seed % 2]
+    steps = range(4, 13, 4) if interval == 1 else range(2, 13, 2)
+    losses, best = [pick.choice([2, 3, math.nan]) for _ in range(13)], pick.choice(steps[:-1])
+    losses[0], losses[best] = 0, 1  # The sanity check does not count.
+    return losses, interval, best, (best, 12, None, None), pick.choice([1, 5, 100, "auto"])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_best_model_path_has_the_best_model_of_all_starts(run, tmp_path, caplog, seed):
+    losses, interval, best, kills, every = plan(seed)
+    for kill in kills:
+        keeper, monitor = CheckpointCallback(run, every=every), ModelCheckpoint(monitor="val")
+        model, out = Counter(losses, kill), tmp_path / "out"
+        trainer = fit(model, out, keeper, monitor, val_check_interval=interval)
+        if kill is None:
+            assert model.count == 12
+            assert Counter.load_from_checkpoint(monitor.best_model_path, losses=[]).count == best
+            rows = StatefulDataLoader(range(1))
+            assert trainer.test(model, rows, ckpt_path="best", verbose=False) == [{"count": best}]
+        if seed % 3:
+            shutil.rmtree(out)
+    assert "best" not in "".join(
+        it.message for it in caplog.records if it.name == "tierkeep"
+    ).replace(str(tmp_path), "")
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_keep_best_keeps_the_weights_that_were_validated(run, tmp_path, seed):
+    losses, interval, best, kills, every = plan(seed)
+    for kill in kills[:3]:
+        keeper = CheckpointCallback(run, every=every, **BEST)
+        fit(Counter(losses, kill), tmp_path, keeper, val_check_interval=interval)
+    assert [info.step for info in tierkeep.steps(run)] == [best, 12]
+    assert tierkeep.load(run, best)["model"]["count"] == best
+
+
+def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, caplog):
+    keeper = CheckpointCallback(run, every=100, **BEST | {"metric": "vall"})
+    fit(Counter(range(13)), tmp_path, keeper, val_check_interval=1, accumulate_grad_batches=2)
+    assert caplog.text.count("the metric 'vall', and this save has only 'val'") == 1
+    assert caplog.text.count("multiple of accumulate_grad_batches") == 1
+
+
+@needs("lightning", "2.6", "WeightAveraging")
+def test_export_names_the_averaged_weights(run, tmp_path):
+    model, file = Counter(range(13)), tmp_path / "averaged.pt"
+    fit(model, tmp_path, CheckpointCallback(run, every=100), pl.callbacks.WeightAveraging())
+    export = [COMMAND, "export", run, "--to"]
+    advice = subprocess.run([*export, f"{tmp_path}/model/"], capture_output=True, text=True).stderr
+    assert "--prefix lightning/state_dict" in advice
+    subprocess.run([*export, file, "--prefix", "lightning/state_dict"], check=True)
+    assert torch.load(file)["count"] == model.count != 12
+
+
+@pytest.mark.long
+def test_rank_0_decides_if_ranks_log_different_values(run):
+    script = """
+        import os, sys
+        import lightning
+        from test_lightning_best import BEST, CheckpointCallback, Counter, fit
+        os.environ["LOCAL_RANK"] = os.environ["RANK"]
+        keeper = CheckpointCallback(sys.argv[1], every=100, **BEST)
+        fit(Counter([0, 0, 1, 0, 3, 0, 2]), sys.argv[1] + "-out", keeper, devices=2, strategy="ddp")
+    """
+    results = [ended(rank) for rank in start(2, script, run)]
+    assert [code for code, *_ in results] == [0, 0], results
+    assert [info.step for info in tierkeep.steps(run) if info.complete] == [2, 6]

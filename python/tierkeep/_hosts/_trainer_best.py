@@ -1,0 +1,104 @@
+"""The evaluations of a Trainer: their metrics for `keep_best`, and `load_best_model_at_end`."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import numbers
+import os
+from typing import Any
+
+from transformers.trainer import TRAINER_STATE_NAME
+
+from tierkeep._checkpointer import driver
+from tierkeep._hosts._accelerate_common import RankState
+from tierkeep.errors import CheckpointNotFoundError
+
+
+def full_name(metric: str) -> str:
+    """The name under which the Trainer logs a metric of an evaluation."""
+    return f"eval_{metric.removeprefix('eval_')}"
+
+
+class Evaluations:
+    """The newest evaluation of one call of `train`.
+
+    Args:
+        metric: that of `keep_best`, if it is set.
+        follows_trainer: the run keeps the Trainer's best checkpoint, and not a choice of the user.
+    """
+
+    def __init__(self, metric: str | None = None, follows_trainer: bool = False) -> None:
+        self._metric, self._follows_trainer = metric, follows_trainer
+        self._step: int | None = None
+        self._values: dict[str, Any] = {}
+        #: The step that must be saved. It depends on no value, so all ranks agree on it.
+        self.due: int | None = None
+
+    def was_evaluated(self, step: int, values: dict[str, Any]) -> None:
+        """Called once for each data set of an evaluation."""
+        self._values = {**self._values, **values} if step == self._step else dict(values)
+        self._step = step
+        if self._metric and not self._follows_trainer:
+            self.due = step
+
+    def was_written(self, step: int) -> None:
+        """Called after the Trainer has written a checkpoint of its own."""
+        if self._metric and step == self._step:
+            self.due = step
+
+    def resume(self, state: Any) -> None:
+        """Called if the Trainer resumes from its own checkpoint, whose step the run lacks."""
+        if values := {k: v for k, v in _logged(state).items() if k.startswith("eval_")}:
+            self.was_evaluated(state.global_step, values)
+            self.was_written(state.global_step)
+
+    def metrics(self, state: Any, evaluates: bool) -> dict[str, Any]:
+        """The metrics of the current weights. `evaluates`: the job has evaluations."""
+        name, step = self._metric, state.global_step
+        if name is None:
+            return {}
+        if self._follows_trainer:
+            is_best = step == self.due == getattr(state, "best_global_step", step)
+            return {name: state.best_metric} if is_best else {}
+        if step != self._step:
+            return {} if evaluates else {name: _logged(state).get(name)}
+        values = _logged(state) | self._values
+        if (value := values.get(full_name(name), values.get(name))) is not None:
+            return {name: value}
+        # The warning about the missing metric lists these.
+        return {key: one for key, one in values.items() if isinstance(one, numbers.Real)}
+
+
+def _logged(state: Any) -> dict[str, Any]:
+    step, newest_first = state.global_step, reversed(state.log_history)
+    rows = itertools.takewhile(lambda row: row.get("step") == step, newest_first)
+    return {name: value for row in rows for name, value in row.items()}
+
+
+def lost_checkpoint(resumed: str) -> str | None:
+    """The path of the best checkpoint that the one at `resumed` names, if it is gone."""
+    with open(os.path.join(resumed, TRAINER_STATE_NAME), encoding="utf-8") as file:
+        path: str | None = json.load(file).get("best_model_checkpoint")
+    return None if path and os.path.isfile(os.path.join(path, TRAINER_STATE_NAME)) else path
+
+
+def load_from_run(trainer: Any, held: RankState, path: str) -> None:
+    """Loads the model of the lost checkpoint at `path`. Also writes it to `output_dir`, because
+    the Trainer and scripts use that folder after training.
+    """
+    run, step = driver(held.ckpt), int(path.rpartition("-")[2])
+    try:
+        found = run.reader().choose_for(held.ckpt.rank, step, None)
+    except CheckpointNotFoundError as error:
+        if held.ckpt.rank > 0:
+            return  # Without a shared folder, only rank 0 knows the Trainer's best checkpoint.
+        raise CheckpointNotFoundError(
+            f"load_best_model_at_end needs {path}, which is gone, and the run has not kept step "
+            f"{step}. Put that folder back, or turn the option off to end with the last model"
+        ) from error
+    shard = found if "model" in held.saved else held.first(found)
+    run.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
+    folder = os.path.join(trainer.args.output_dir, os.path.basename(path))
+    trainer.save_model(folder, _internal_call=True)
+    trainer.state.best_model_checkpoint = folder

@@ -1,0 +1,35 @@
+"""Warns of the settings of `Checkpointer` that have no effect under an adapter.
+
+Each table maps settings to the reason. `tests/test_adapter_settings.py` checks that all other
+settings have an effect.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from tierkeep._settings._checks import setting
+
+logger = logging.getLogger("tierkeep")
+
+#: For an adapter that only stores what its framework saves.
+STORAGE = {
+    **dict.fromkeys(
+        ("every", "every_minutes", "disk_bytes_per_day_max", "object_bytes_per_day_max"),
+        "the framework decides when to save",
+    ),
+    "stop_signals": "the framework decides when to stop",
+    "init_from": "the framework loads the first weights",
+}
+METRICS = {"keep_best": "its saves have no metrics. Let the framework keep the best, or pin them"}
+OVERLAP = {"capture": "the framework may change the tensors right after a save"}
+MODEL = {"publish": "its checkpoints have no entry `model`. Use `tierkeep export`"}
+
+
+def warn(adapter: str, rank: int, options: Mapping[str, Any], ignored: Mapping[str, str]) -> None:
+    """Warns, on rank 0, of each of the `ignored` settings that is in `options` or a variable."""
+    for name, why in ignored.items() if rank == 0 else ():
+        if setting(name, options.get(name), "") not in ("", "now"):
+            logger.warning("%s has no effect with %s: %s", name, adapter, why)
