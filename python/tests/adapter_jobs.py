@@ -160,7 +160,7 @@ def orbax(run, hook, **options):
 
     how = {"item_handlers": Handler(run, **options)}
     how["options"] = ocp.CheckpointManagerOptions(max_to_keep=1)
-    with tempfile.TemporaryDirectory() as out, ocp.CheckpointManager(out, **how) as manager:
+    with ocp.CheckpointManager(tempfile.mkdtemp(dir=run.parent), **how) as manager:
         for step in LOSSES:
             hook(step)
             manager.save(step, args=Save({"model": {"weight": jnp.ones(1)}}))

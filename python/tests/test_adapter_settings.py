@@ -38,7 +38,7 @@ EFFECTS = {
     "keep_best": (BEST, lambda it: 2 in it.kept and 3 not in it.kept),
     "keep_last": ({"keep_last": 5, "slots": 1}, lambda it: 2 in it.kept),
     "keep_every": ({"keep_every": 2}, lambda it: 2 in it.kept and 1 not in it.kept),
-    "disk_every": ({"disk_every": 3}, lambda it: 5 not in it.kept and 6 in it.kept),
+    "disk_every": ({"disk_every": 3}, lambda it: it.for_disk == [3, 6]),
     "capture": ({"capture": "overlap"}, lambda it: it.may_overlap),
     "stop_signals": ({"stop_signals": ["SIGWINCH"]}, lambda it: it.saved[-1] < 6),
     "init_from": ({"init_from": "weights.pt"}, lambda it: it.weight == 7),
@@ -66,13 +66,17 @@ def test_every_setting_and_adapter_is_listed():
 
 
 def observe(job, run, options, caplog, monkeypatch):
-    seen = types.SimpleNamespace(saved=[], sent=[], asked=False, may_overlap=False, weight=None)
+    seen = types.SimpleNamespace(
+        saved=[], for_disk=[], sent=[], asked=False, may_overlap=False, weight=None
+    )
     save, is_scheduled = Saver.save, Saver.is_scheduled
 
     def note_save(saver, step, *rest):
         seen.saved.append(step)
         seen.may_overlap = job is orbax or bool(saver.guarded.live())  # JAX needs no guard.
-        return save(saver, step, *rest)
+        if (done := save(saver, step, *rest)).is_due_for_disk:
+            seen.for_disk.append(step)
+        return done
 
     def note_schedule(*arguments):
         seen.asked = True
@@ -111,8 +115,7 @@ def test_setting_has_an_effect_or_a_warning(run, tmp_path, caplog, monkeypatch, 
     try:
         seen = observe(job, run, options, caplog, monkeypatch)
     except tierkeep.InvalidError as error:
-        # An adapter that waits for the disk needs `level="ram"` with `disk_every`.
-        assert name in ("resume_from", "disk_every") and name in str(error)
+        assert name == "resume_from" and name in str(error)
     else:
         assert bool(has_effect(seen)) != (f"{name} has no effect" in seen.first_log), seen
 

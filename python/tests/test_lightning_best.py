@@ -86,9 +86,7 @@ def test_best_model_path_has_the_best_model_of_all_starts(run, tmp_path, caplog,
             assert trainer.test(model, rows, ckpt_path="best", verbose=False) == [{"count": best}]
         if seed % 3:
             shutil.rmtree(out)
-    assert "best" not in "".join(
-        it.message for it in caplog.records if it.name == "tierkeep"
-    ).replace(str(tmp_path), "")
+    assert "keep_best" not in caplog.text and "cannot be put back" not in caplog.text
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -218,7 +218,7 @@ class Storage(host.Storage):
             ckpt = _runs.handle(at.run, *who, None, options, explicit=False, adapter=__name__).ckpt
             _runs.make_room(ckpt, at.run, at.step, _runs.newest_seen(at.run, at.step))
             save = ckpt.save(at.step, {_FILES: {n: _tensor(data) for n, data in files.items()}})
-            level = self._config.level or ("object" if not save.is_due_for_disk else "disk")
+            level = self._config.level or _runs.default_level(save)
             save.wait(level, timeout_s)
             _runs.note(at.run, [at.step])
             self._committed = at

@@ -93,7 +93,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._warned)
         save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
-        level = self._level or ("object" if not save.is_due_for_disk else "disk")
+        level = self._level or _runs.default_level(save)
         save.wait(level, self._timeout_s)
         attempt = driver(ckpt).attempt
         assert attempt is not None

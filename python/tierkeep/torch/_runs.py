@@ -13,10 +13,12 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._checkpointer import Checkpointer, Level, driver
 from tierkeep._notes import add_note
+from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
 from tierkeep._settings._address import run_key
+from tierkeep._tierkeep import Save
 from tierkeep.errors import InvalidError
 from tierkeep.torch._staged import LastWrite
 
@@ -233,6 +235,11 @@ def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
         every = _setting(ckpt, "keep_every")
         steps = [info for info in steps if info.pinned or (every and info.step % every == 0)]
     return max((info.step for info in steps), default=None)
+
+
+def default_level(save: Save) -> Level:
+    """The tier that a host's save waits for. `disk_every` may leave a step in RAM."""
+    return "disk" if save.is_due_for_disk else most_durable(save)
 
 
 def next_step(ckpt: Checkpointer, requested: int | None = None) -> int:

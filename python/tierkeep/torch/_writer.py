@@ -265,7 +265,7 @@ class StorageWriter(_StorageWriter, BlockingAsyncStager):
         save = self._save
         if save is None:
             raise InvalidError("call write_data before finish")
-        level = self._level or ("object" if not save.is_due_for_disk else "disk")
+        level = self._level or _runs.default_level(save)
         save.wait(level, self._timeout_s)
         known = _runs.opened(place(self.path).run)
         if self._pin and known is not None:
