@@ -93,7 +93,7 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         step = max(int(checkpoint.get("global_step", 0)), driver(ckpt).newest_step + 1)
         tree = without_code(checkpoint, self._allow_pickle, self._warned)
         save = ckpt.save(step, tree, tags=[os.path.basename(os.fspath(path))])
-        level = self._level or ("object" if not save.is_due_for_disk else "disk")
+        level = self._level or _runs.default_level(save)
         save.wait(level, self._timeout_s)
         attempt = driver(ckpt).attempt
         assert attempt is not None
@@ -176,7 +176,8 @@ class CheckpointIO(_host.CheckpointIO):  # type: ignore[misc]
         self._used.add(run)
         is_bucket_alone = is_url(run) and self._options.get("disk") is None
         kept = "object_keep_last" if is_bucket_alone else "keep_last"
-        return _runs.handle(run, 0, 1, None, {kept: 1, **self._options}, explicit=False).ckpt
+        options = {kept: 1, **self._options}
+        return _runs.handle(run, 0, 1, None, options, explicit=False, adapter="CheckpointIO").ckpt
 
     def _settle(self, run: str, note: str) -> None:
         """Finishes the change that a note describes. This process may have begun it, or one that
