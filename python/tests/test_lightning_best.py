@@ -69,7 +69,7 @@ def plan(seed):
     steps = range(4, 13, 4) if interval == 1 else range(2, 13, 2)
     losses, best = [pick.choice([2, 3, math.nan]) for _ in range(13)], pick.choice(steps[:-1])
     losses[0], losses[best] = 0, 1  # The sanity check does not count.
-    return losses, interval, best, (best, 12, None, None), pick.choice([1, 5, 100, "auto"])
+    return losses, interval, best, (best, 12, None, None), [1, 100, 5, "auto", 3][seed % 5]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

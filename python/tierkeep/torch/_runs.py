@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from tierkeep._checkpointer import Checkpointer, Level, driver
+from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._notes import add_note
 from tierkeep._run._saves import most_durable
 from tierkeep._settings import _ignored
@@ -237,7 +237,7 @@ def _complete_before(ckpt: Checkpointer, step: int) -> int | None:
     return max((info.step for info in steps), default=None)
 
 
-def default_level(save: Save) -> Level:
+def default_level(save: Save) -> str:
     """The tier that a host's save waits for. `disk_every` may leave a step in RAM."""
     return "disk" if save.is_due_for_disk else most_durable(save)
 
