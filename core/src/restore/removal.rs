@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - A removal closes the [`Gate`] and then checks the ranks' locks. A rank takes its lock and then checks the
-//!   gate. So the removal is refused before it deletes anything, or the rank waits for its end.
+//! - A removal closes the [`Gate`] and then checks the ranks' locks. A rank takes its lock and then checks
+//!   the gate. So the removal is refused before it deletes anything, or the rank waits for its end.
 //! - Only files that tierkeep writes are deleted. The bucket is not touched.
 
 use std::{

@@ -118,7 +118,7 @@ fn resumed_step_deleted_from_the_bucket_during_startup_is_uploaded_again() {
 
 #[test]
 fn requests_of_readers_and_starts_do_not_grow_with_kept_steps() {
-    let (kept, world) = (24_u64, 2_u32);
+    let (kept, world) = (28_u64, 2_u32);
     let proxy = Proxy::start(servers::s3_port(), |_| Behavior::Passes);
     let place = servers::s3_at(proxy.port);
     let start = |places: &Places, rank| {

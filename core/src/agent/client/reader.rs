@@ -14,7 +14,6 @@
 //!   error then, because its runs exist only behind the agent.
 //! - A folder that was written without agents is never mixed with another run of the same path.
 
-mod local_removal;
 mod runs;
 mod tunnel;
 

@@ -25,7 +25,7 @@ pub(crate) const ALL_STEPS: RangeInclusive<Step> = Step(0)..=Step(u64::MAX);
 /// So many steps are listed one by one, before a search lists all the others.
 const FEW: usize = 4;
 
-/// One listing of the run replaces those of the wanted steps if it has at most so many files for each of them.
+/// One listing of the run replaces those of the wanted steps if it has at most so many files for each.
 /// Its pages of 1,000 files come one after the other, whereas 16 steps are listed in parallel.
 const FILES_PER_STEP_MAX: usize = 64;
 

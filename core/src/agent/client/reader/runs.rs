@@ -8,6 +8,8 @@
 //! - From before these checks until the end, the agents let no job start. Older agents and trainers cannot
 //!   be held, so their job may interrupt a removal. That is a failure of its own, never a refusal.
 
+mod local_removal;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -17,9 +19,8 @@ use std::{
 
 use serde::{Serialize, de::IgnoredAny};
 
-use super::{
-    Access, Tunnel, check_all, details_of, failures_of, local_removal::last_nodes, refusal,
-};
+use self::local_removal::last_nodes;
+use super::{Access, Tunnel, check_all, details_of, failures_of, refusal};
 use crate::{
     agent::protocol::query::{Details, Query, Removal, RunOnNode, Scope},
     catalog::{attempt::Attempts, nodes::names, pointer::Pointer},
@@ -197,12 +198,12 @@ impl Access {
     }
 }
 
-pub(super) fn in_use(run: &Path, nodes: &str) -> Error {
+fn in_use(run: &Path, nodes: &str) -> Error {
     let message = format!("{} is in use on {nodes}: stop its job first", run.display());
     Error::Shared { kind: ErrorKind::Fenced, message }
 }
 
-pub(super) fn may_be_in_use<'a>(run: &Path, nodes: impl IntoIterator<Item = &'a String>) -> Error {
+fn may_be_in_use<'a>(run: &Path, nodes: impl IntoIterator<Item = &'a String>) -> Error {
     let message = format!(
         "a job may still use {}, because there is no answer from {}, where it last ran: try \
          again later, or pass --force if the job has ended",

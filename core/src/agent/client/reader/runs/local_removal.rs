@@ -13,10 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    Access, Removed,
-    runs::{in_use, may_be_in_use},
-};
+use super::{Access, Removed, in_use, may_be_in_use};
 use crate::{
     catalog::last_start::LastStart,
     config::{
