@@ -32,7 +32,8 @@ def break_disk(node: Node) -> None:
         os.close(folder)
 
 
-@pytest.mark.parametrize("broken", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("broken", [0, 1])
 def test_steps_stay_durable_and_readable(lab: Lab, broken: int) -> None:
     run, job = f"{lab.here}/disk/gpt", Job(lab.nodes[:2])
     assert job.restore(run) == 0

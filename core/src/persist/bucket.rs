@@ -34,7 +34,6 @@ use self::progress::{AGAIN_MAX, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn, closed},
-    peers::PeerLane,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -119,12 +118,12 @@ impl BucketLane {
     }
 
     /// The loop of the thread that uploads. It returns after the `Persister` was stopped.
-    pub(super) fn run(&self, peers: Option<&PeerLane>) {
+    pub(super) fn run(&self, before_turn: impl Fn()) {
         let report = |text| self.context.event_log.warn("object_away", None, text);
         self.with_collector(|collect| {
             self.context.run(report, || {
                 collect();
-                peers.iter().for_each(|peers| self.rescue(peers));
+                before_turn();
                 Ok(match self.turn()? {
                     true => Turn::Moved,
                     false if locked(&self.state).now.is_some() => Turn::Waits,

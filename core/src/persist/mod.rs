@@ -307,7 +307,12 @@ impl Persister {
 
     /// The loop of the thread that uploads to the bucket.
     pub(crate) fn run_to_bucket(&self) {
-        self.bucket.iter().for_each(|bucket| bucket.run(self.peers.as_deref()));
+        let Some(bucket) = &self.bucket else { return };
+        bucket.run(|| {
+            if let Some(peers) = &self.peers {
+                bucket.rescue(peers.complete(), || peers.surviving_ranks());
+            }
+        });
     }
 
     /// The loop of the thread that checks the shards in the bucket.

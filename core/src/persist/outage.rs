@@ -24,9 +24,6 @@ use crate::{
     },
 };
 
-/// The reason for a skipped save begins with this, if the rank has decided that by itself.
-pub(crate) const OUTAGE: &str = "no RAM buffer is free during an outage";
-
 /// How long a save waits before it starts a probe, and a probe before it asks again.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Whatever is silent for this long is away.

@@ -20,6 +20,9 @@ use crate::{
     util::notify::{Notifier, locked},
 };
 
+/// The reason for a skipped save begins with this, if the rank has decided that by itself.
+pub(crate) const OUTAGE: &str = "no RAM buffer is free during an outage";
+
 /// How far a checkpoint has come. Each level stands for itself: a checkpoint may reach one although it
 /// skipped the level before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -476,7 +479,7 @@ impl Save {
 
     /// Skips the step by a decision of all ranks, or because of an outage.
     pub(crate) fn skip(&self, why: &str) {
-        self.lock().alone |= why.starts_with(super::outage::OUTAGE);
+        self.lock().alone |= why.starts_with(OUTAGE);
         self.lock().skipped = Some(why.into());
         let error = Error::Skipped { step: crate::ids::Step(self.step()), why: why.into() };
         self.reach(Level::Staged, false);

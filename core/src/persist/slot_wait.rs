@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Persister, outage::OUTAGE};
+use super::{Persister, save::OUTAGE};
 use crate::{
     cluster::decisions::{Lane, RankProgress, Saving},
     config::SLOT_WAIT,

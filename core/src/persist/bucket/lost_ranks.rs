@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
-use super::BucketLane;
+use super::{BucketLane, progress::Rescue};
 use crate::{
     error::Result,
     format::paths::{CheckpointKey, SEAL},
     ids::Rank,
-    persist::{earlier::in_charge::assign, peers::PeerLane, save::Level},
+    persist::{earlier::in_charge::assign, save::Level},
     util::notify::locked,
 };
 
@@ -21,23 +21,21 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-#[derive(Debug, Default)]
-pub(super) struct Rescue {
-    sealed: Option<u64>,
-    not_before: Duration,
-    pause: Duration,
-}
-
 impl BucketLane {
     /// The step that got to the bucket without the ranks of a lost node.
     pub(in crate::persist) fn rescued(&self) -> Option<u64> {
         locked(&self.state).rescue.sealed
     }
 
-    /// Takes this rank's part, if a node is lost and that step or a later one is due.
-    pub(super) fn rescue(&self, peers: &PeerLane) {
+    /// Takes this rank's part, if a node is lost and the step `with_replicas` or a later one is due.
+    /// `survivors` returns the saving ranks on live nodes, or `None` if no node is lost.
+    pub(in crate::persist) fn rescue(
+        &self,
+        with_replicas: Option<CheckpointKey>,
+        survivors: impl FnOnce() -> Option<Vec<u32>>,
+    ) {
         let context = &self.context;
-        let Some(key) = peers.complete().filter(|key| context.is_own(key)) else { return };
+        let Some(key) = with_replicas.filter(|key| context.is_own(key)) else { return };
         let (step, not_before) = (key.step.0, locked(&self.state).rescue.not_before);
         if self.sealed() >= Some(step)
             || context.clock.monotonic() < not_before
@@ -47,7 +45,7 @@ impl BucketLane {
         }
         let later = Vec::from_iter(self.shards.lock().shards.range(step..).map(|it| *it.0));
         let is_due = later.into_iter().any(|step| self.is_due(step));
-        let Some(survivors) = is_due.then(|| peers.surviving_ranks()).flatten() else { return };
+        let Some(survivors) = is_due.then(survivors).flatten() else { return };
         let sent = self.send_with(&key, &survivors);
         let mut state = locked(&self.state);
         if let Err(e) = sent {

@@ -68,11 +68,19 @@ pub struct ToBucket {
     pub trouble_for: Option<Duration>,
 }
 
+/// The upload without the ranks of a lost node.
+#[derive(Debug, Default)]
+pub(super) struct Rescue {
+    pub(super) sealed: Option<u64>,
+    pub(super) not_before: Duration,
+    pub(super) pause: Duration,
+}
+
 /// The state of the lane that uploads.
 #[derive(Debug, Default)]
 pub(super) struct BucketProgress {
     pub(super) now: Option<BucketTransfer>,
-    pub(super) rescue: super::lost_ranks::Rescue,
+    pub(super) rescue: Rescue,
     /// Steps that are due for the bucket and sealed on disk or, without a disk tier, complete in RAM.
     pub(super) offered: BTreeSet<u64>,
     /// Kept steps that the last step of a stopping job has gone ahead of.

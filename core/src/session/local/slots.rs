@@ -19,7 +19,12 @@ use crate::{
         paths::CheckpointKey,
     },
     ids::{Rank, Step},
-    persist::{Persister, outage::OUTAGE, save::Save, shards::Shard, slot_wait::SlotWait},
+    persist::{
+        Persister,
+        save::{OUTAGE, Save},
+        shards::Shard,
+        slot_wait::SlotWait,
+    },
     restore::probe::filesystem,
     session::{CancelCheck, FilledSlot},
     tier::memory::{
