@@ -192,7 +192,7 @@ pub(super) fn read_metas<'a>(
 ) -> Result<Vec<(&'a CheckpointListing, Option<Meta>)>> {
     let keys = BTreeSet::from_iter(found.iter().map(|it| &it.key));
     cache.retain(|key, _| keys.contains(key));
-    let (notes, mut all) = (Notes::of(&[tier])?, Vec::new());
+    let (notes, mut all, mut failure) = (Notes::of(&[tier])?, Vec::new(), None);
     for found @ CheckpointListing { key, listings } in found {
         let first = listings.iter().flat_map(|it| &it.manifests).min();
         let (Some(&rank), true) = (first, found.sealed() && !found.deleted()) else { continue };
@@ -210,10 +210,13 @@ pub(super) fn read_metas<'a>(
                 return Err(e);
             }
             Err(e) => {
-                tracing::warn!("{key} is kept, because its metrics cannot be read: {}", e.chain());
+                failure = Some(e);
                 all.push((found, None));
             }
         }
+    }
+    if let Some(e) = failure {
+        tracing::warn!("retention keeps the steps whose metrics cannot be read: {}", e.chain());
     }
     Ok(all)
 }

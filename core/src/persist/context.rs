@@ -327,6 +327,14 @@ impl PersistContext {
         }
     }
 
+    /// Warns of a failed deletion, unless the last one in this tier has failed too.
+    pub(super) fn report_deletion(&self, has_failed: &mut bool, failure: Option<Error>) {
+        if let (false, Some(e)) = (std::mem::replace(has_failed, failure.is_some()), failure) {
+            let text = format!("could not delete an old checkpoint, which stays: {}", e.chain());
+            self.event_log.warn("not_deleted", None, text);
+        }
+    }
+
     /// Fails the disk level of a save whose step will not be copied to disk, because `newer` is copied or
     /// the step is not due. Without effect if that level is decided, or if there is no disk.
     pub(super) fn skip_disk(&self, save: &Save, newer: u64) {

@@ -129,7 +129,7 @@ fn step_with_an_unreadable_metric_stays_and_displaces_no_other() {
         run([1, 2]);
         let root = places.destination();
         truncate(&match damages_note {
-            true => files(&root.join("_notes")).into_iter().min().unwrap(),
+            true => root.join("_notes").join(files(&root.join("_notes")).iter().min().unwrap()),
             false => root.join(visible(&root)[0].manifest(Rank(0))),
         });
         run([3, 4]);

@@ -152,6 +152,7 @@ impl Run {
         // Whoever lives on and loses a request tells it, and asks again.
         let is_lost = trial.aim.is_some_and(|aim| aim.end == End::Lost) && !trial.alone.is_zero();
         reports.strange.retain(|logged| !is_lost || !logged.contains("event object_away: "));
+        reports.strange.retain(|logged| !is_lost || !logged.contains("event not_deleted: "));
         // On a busy machine, one rank may start seconds after the other.
         reports.strange.retain(|logged| !logged.contains("event waiting: the restore waits for "));
         // If the tests run under a memory limit.

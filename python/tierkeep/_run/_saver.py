@@ -231,7 +231,7 @@ class Saver:
         """Closes the session. Returns the newest save, which is where it should be."""
         newest = self.saves.newest
         if newest is not None:
-            self._send_to_all_tiers(newest, timeout_s)
+            self._send_to_all_tiers(newest)
         done = self._session.close(left, _ABORT_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
         if not done:
@@ -243,13 +243,11 @@ class Saver:
                 raise with_way_out(error, newest, run, self._keeping.gc_flags())
         return newest
 
-    def _send_to_all_tiers(self, last: Save, timeout_s: float) -> None:
+    def _send_to_all_tiers(self, last: Save) -> None:
         """No schedule applies to the last save of a job."""
         session, has_bucket = self._session, "object" in self._session.settings
-        if session.world_size == 1 or session.nodes.has_own_agents:
-            if has_bucket:  # The last step would go ahead of kept steps that wait.
-                self.saves.wait_for_uploads(time.monotonic() + timeout_s / 2)
-            session.handle.end_with(last.step)
+        if session.nodes.has_own_agents or (session.world_size == 1 and session.settings["agent"]):
+            session.handle.end_with(last.step)  # Agents of all releases know this request.
         elif session.rank in session.settings["savers"] and not (
             last.is_due_for_object if has_bucket else last.is_due_for_disk
         ):

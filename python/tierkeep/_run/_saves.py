@@ -113,12 +113,6 @@ class Saves:
         if newest is not None and self.is_expected(newest):
             _wait(newest, level, end)
 
-    def wait_for_uploads(self, end: float) -> None:
-        """Waits until the saves before the newest one are done, at most until `end`."""
-        for save in [one.save for one in self._open if one.save is not self.newest]:
-            with contextlib.suppress(TierkeepError):  # Failures are logged where they happen.
-                _wait(save, "object", end)
-
 
 def _wait(save: Save, level: str, end: float) -> None:
     if level == "object" and not save.is_due_for_object:

@@ -153,6 +153,7 @@ impl BucketLane {
         {
             return Ok(()); // Unfinished uploads may be those of the newer start.
         }
+        self.context.report_deletion(&mut locked(&self.state).cannot_delete, collected.err());
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
@@ -164,7 +165,7 @@ impl BucketLane {
         if swept > 0 {
             tracing::info!("removed {swept} unfinished uploads of dead processes from the bucket");
         }
-        collected.map(drop)
+        Ok(())
     }
 }
 

@@ -96,6 +96,8 @@ pub(super) struct BucketProgress {
     /// Metrics and tags of the checkpoints in the bucket, as far as they were read.
     pub(super) metas: Metas,
     pub(super) survey: crate::catalog::survey::RepeatedSurvey,
+    /// The last collection could not delete some checkpoint.
+    pub(super) cannot_delete: bool,
     /// When a step was last chosen.
     pub(super) chosen_at: Option<Duration>,
     /// The newest step whose upload has ended, until the leader has deleted old checkpoints after it.

@@ -106,14 +106,10 @@ impl DiskLane {
     pub(super) fn retain(&self) {
         let failure = self.retain_here().err();
         self.replica.iter().for_each(|replica| replica.was_retained(self.now()));
-        let had_failed =
-            std::mem::replace(&mut locked(&self.state).cannot_delete, failure.is_some());
-        if let Some(e) = failure
-            && !(had_failed || (self.failures.is_failing() && is_broken(&e)))
-        {
-            let text = format!("could not delete an old checkpoint, which stays: {}", e.chain());
-            self.context.event_log.warn("not_deleted", None, text);
-        }
+        let is_logged = self.failures.is_failing() && failure.as_ref().is_some_and(is_broken);
+        let cannot_delete = &mut locked(&self.state).cannot_delete;
+        *cannot_delete |= is_logged;
+        self.context.report_deletion(cannot_delete, failure);
     }
 
     /// Applies retention again if it has run before the leader's decision about the best checkpoints.

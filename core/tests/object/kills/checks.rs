@@ -46,6 +46,7 @@ impl RankReports {
                 // Slots were wanted faster than disk gave them back.
                 "event" if rest.contains(": skipped: ") => {}
                 "event" if rest.contains("object_away: ") && is_slow(&rest) => reports.slow += 1,
+                "event" if rest.contains("not_deleted: ") && is_slow(&rest) => reports.slow += 1,
                 _ => reports.strange.push(format!("rank {rank}: {word} {rest}")),
             }
         }

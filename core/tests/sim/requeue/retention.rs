@@ -16,7 +16,7 @@ use super::{
     setup::{Disks, OBJECT_EVERY, RUN, Setup},
 };
 use crate::{
-    bucket::{Denial, Health},
+    bucket::{Denial, Health, RETRIED_FOR},
     cluster::{Cluster, NEVER},
     dice::Dice,
     job::{Calls, METRIC, Outcome},
@@ -147,6 +147,7 @@ impl Run {
                 self.save(self.next(|step| step % OBJECT_KEEP_EVERY == 0), None, Level::Ram)?;
                 self.trial.job.wait(Level::Object, SAVE_WITHIN).within(SAVE_WITHIN);
                 self.trial.bucket.set_health(Health::default());
+                os::sleep(RETRIED_FOR); // The requests of the outage end.
             }
             2 => {
                 happens!("Crash");
