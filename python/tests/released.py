@@ -29,6 +29,8 @@ DIFFERENCES = {
     ),
     "test_last_step_only_in_ram_warns": "the last save goes to disk, instead of a warning",
     "test_pinning_keeps_a_step_on_disk_and_warns": "the step goes to disk, instead of a warning",
+    "test_orbax_can_list_and_restore_a_step_that_is_only": "the last save goes to disk too",
+    "test_random_operation_sequences_match": "the last save and keep_every ignore disk_every",
     "test_reader_and_writer_report_the_same_save_id": "it reads the private _items.VERSION",
     "test_a_tilde_is_the_home_directory": "it calls the private _address.expanded",
 }

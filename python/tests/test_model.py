@@ -92,6 +92,8 @@ class Run(RuleBasedStateMachine):
     def end(self, how):
         if how == "close":
             self.call("close")
+            if self.contents and max(self.contents) not in self.on_disk:
+                self.write(max(self.contents))
         elif how != "cell":
             self.kill()
         if how == "reboot":
@@ -135,7 +137,8 @@ class Run(RuleBasedStateMachine):
     def save(self, strides):
         for stride in strides:
             step, self.saves = max(self.contents, default=0) + stride, self.saves + 1
-            is_due = step % self.options["disk_every"] == 0
+            intervals = (self.options["disk_every"], self.options["keep_every"])
+            is_due = any(every and step % every == 0 for every in intervals)
             self.call("save", (step, self.saves, "disk" if is_due else "ram"))
             self.keep(self.on_disk)
             self.contents[step] = self.saves
@@ -161,8 +164,8 @@ class Run(RuleBasedStateMachine):
     @precondition(lambda self: self.on_disk)
     @rule(how=ENDS, options=OPTIONS, data=st.data())
     def roll_back(self, how, options, data):
-        step = self.some_step(data)
         self.end(how)
+        step = self.some_step(data)
         self.keep(range(step + 1))
         self.start(options, step=step, rollback=True)
 

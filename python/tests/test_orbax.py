@@ -312,7 +312,7 @@ def test_orbax_can_list_and_restore_a_step_that_is_only_in_ram(root: Path) -> No
         one.wait_until_finished()
         assert one.latest_step() == 11
         assert equal(one.restore(11, args=Restore(made(0))), made(11))
-    assert on_disk(root / "tierkeep/default") == {10}
+    assert on_disk(root / "tierkeep/default") == {10, 11}  # Closing writes the last step.
 
 
 def test_checkpoints_follow_the_retention_policy_of_orbax(root: Path) -> None:

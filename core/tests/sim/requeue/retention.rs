@@ -78,7 +78,9 @@ impl Run {
         }
         (0..6).try_for_each(|_| self.train())?;
         self.trial.bucket.deny(Denial::Read, None);
-        (0..3).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
+        self.save_to_all_tiers()?;
+        os::sleep(Duration::from_secs(2)); // Failed uploads are repeated.
+        (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         let last = self.next(|_| true);
         self.save(last, None, Level::Ram)?;
         // As Python's `close` does.
@@ -196,7 +198,7 @@ impl Run {
     fn lose_nodes_during_upload(&mut self) -> Outcome<()> {
         happens!("NodesLostDuringUpload");
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
-        os::sleep(Duration::from_secs(1)); // Failed uploads are repeated.
+        os::sleep(Duration::from_secs(2)); // Failed uploads are repeated.
         self.trial.bucket.deny(Denial::Create, Some("rank-000000.json".into()));
         self.save(self.next(|step| step % OBJECT_EVERY == 0), None, Level::Ram)?;
         os::sleep(Duration::from_millis(300));
