@@ -171,6 +171,7 @@ impl BucketLane {
         {
             return Ok(()); // Unfinished uploads may be those of the newer start.
         }
+        self.context.report_deletion(&mut locked(&self.state).cannot_delete, collected.err());
         if !victims.is_empty() {
             notes::forget(tier, &found)?;
         }
@@ -182,7 +183,7 @@ impl BucketLane {
         if swept > 0 {
             tracing::info!("removed {swept} unfinished uploads of dead processes from the bucket");
         }
-        collected.map(drop)
+        Ok(())
     }
 }
 
