@@ -31,7 +31,7 @@ pub(crate) enum Hold {
     /// All newer ones have NaN or infinity.
     LastFinite,
     Pinned,
-    /// A start has resumed from it and has no complete checkpoint here, or the next start would resume from it.
+    /// A start has resumed from it and has no complete checkpoint here, or the next start would.
     Parent,
     /// It is the newest one with replicas on other nodes.
     Protected,
@@ -110,7 +110,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Whether `found` is an upload that an earlier start left without all its shards, and the run is past it.
+    /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.
     fn is_dead_upload(&self, found: &CheckpointListing, newest: &CheckpointKey) -> bool {
         let key = &found.key;
         let lacks_shards = || {

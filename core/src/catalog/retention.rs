@@ -95,7 +95,7 @@ pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
     victims(&rules, &facts, &holds(&rules, &facts))
 }
 
-/// The checkpoints without a hold, oldest first. Also pinned ones with a tombstone, which [`collect`] removes.
+/// The checkpoints without a hold. Also pinned ones with a tombstone, which [`collect`] removes.
 pub(crate) fn victims(rules: &Rules, facts: &Facts<'_>, holds: &Holds) -> Vec<Victim> {
     let victim = |found: &CheckpointListing| {
         let key = found.key.clone();

@@ -82,9 +82,10 @@ fn step_that_the_bucket_is_deleting_is_restored_from_disk() {
     }
     close(&ckpt);
     assert!(root.join(visible(&places.destination())[0].file(TOMBSTONE)).exists());
-    let wish = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
+    let request = ResumeRequest { step: Some(Step(1)), ..ResumeRequest::default() };
     let ckpt = Checkpointer::open(config).unwrap();
-    let found = ckpt.begin(&StartOptions { wish, rollback: true, ..StartOptions::default() });
+    let found =
+        ckpt.begin(&StartOptions { wish: request, rollback: true, ..StartOptions::default() });
     read_all(&found.unwrap().unwrap(), &SIZES).unwrap();
 }
 

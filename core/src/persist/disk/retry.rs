@@ -1,10 +1,10 @@
-//! Writes the chosen step again after its copy to disk has failed: if it is a kept one, or a drain asks for it.
+//! Writes the chosen step again after its copy has failed: if it is kept, or a drain asks for it.
 //!
 //! # Invariants
 //!
 //! - A kept step is tried until its slot is reused, and once more before a newer step is chosen.
 //! - The leader begins a try by deleting the record of the failure, and the other ranks follow.
-//! - A node keeps the shard that it has written, because its report to the leader counts for the next try too.
+//! - A node keeps the shard that it has written, because its report counts for the next try too.
 
 use std::time::Duration;
 

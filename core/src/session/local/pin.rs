@@ -37,7 +37,7 @@ impl LocalSession {
             Ok(pins.into_iter().flatten().rfind(|key| key.step == step))
         };
         let before = pin_here()?;
-        if !(is_pinned && storage.is_spread() && self.pin_among_nodes(step)?) {
+        if !(is_pinned && self.pin_among_nodes(step)?) {
             Reader::of(self.tiers()).pin(step, None, is_pinned)?;
         }
         self.running().iter().try_for_each(|(_, it)| it.was_pinned(step.0, is_pinned))?;
@@ -55,11 +55,18 @@ impl LocalSession {
     }
 
     /// Pins `step` on this node's disk and in the bucket, if it is complete by what the nodes know. False: it
-    /// is not, or the job has no other nodes.
+    /// is not, or only a reader can find out.
     fn pin_among_nodes(&self, step: Step) -> Result<bool> {
         let storage = &self.storage;
-        let (Some(peers), Some((record, persister))) = (&storage.peers, self.running()) else {
-            return Ok(false);
+        let Some((record, persister)) = self.running() else { return Ok(false) };
+        let pin = |key: Option<CheckpointKey>| {
+            let Some(key) = key else { return Ok(false) };
+            let mut tiers = std::iter::once(&storage.disk).chain(&storage.bucket);
+            tiers.try_for_each(|tier| retention::pin(&**tier, &key)).map(|()| true)
+        };
+        let in_ram = persister.complete_in_ram(step.0);
+        let (Some(peers), true) = (&storage.peers, storage.is_spread()) else {
+            return pin(in_ram); // Nodes that only share a folder do not see each other's RAM.
         };
         let lineage = Attempts::load(&[&*storage.disk, &*storage.ram])?.lineage_of(&record.attempt);
         let sealed_in = |disk: &dyn Tier| -> Result<Option<CheckpointKey>> {
@@ -68,15 +75,12 @@ impl LocalSession {
             };
             Ok(survey(&[disk])?.into_iter().rfind(is_meant).map(|found| found.key))
         };
-        let in_ram = persister.complete_in_ram(step.0);
         let key = match in_ram.map_or_else(|| sealed_in(&*storage.disk), |key| Ok(Some(key)))? {
             Some(key) => Some(key),
             // This node may have joined the job after that step.
             None => sealed_in(&PeersTier::both(&Inventory::of_others(peers).0)[1])?,
         };
-        let Some(key) = key else { return Ok(false) };
-        let mut tiers = std::iter::once(&storage.disk).chain(&storage.bucket);
-        tiers.try_for_each(|tier| retention::pin(&**tier, &key)).map(|()| true)
+        pin(key)
     }
 
     /// If this rank is the leader: sends a changed pin to the other nodes, unless it has done so. `key` is

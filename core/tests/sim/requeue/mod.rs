@@ -75,7 +75,7 @@ pub fn run(cluster: &'static Cluster, seed: u64) -> Outcome<()> {
 impl Trial {
     fn new(cluster: &'static Cluster, dice: Dice, setup: Setup) -> Self {
         note!("{setup:?}");
-        // Files have real times. With a later clock, a rank would take the new files of another for leftovers.
+        // Files have real times. With a later clock, a rank would take another's new files for leftovers.
         os::process::skew(&[0], -100_000_000);
         cluster.state().agents = setup.agents;
         cluster.state().fan_out = 64;
