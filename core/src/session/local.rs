@@ -27,7 +27,7 @@ mod timeline;
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::JoinHandle,
 };
@@ -111,6 +111,8 @@ pub(crate) struct LocalSession {
     /// See [`lease_run`]. Released with `start_lock`.
     run_lease: Mutex<Option<Ownership>>,
     bucket_lease: Mutex<Option<BucketLease>>,
+    /// The trainer is gone, so a start that is still under way takes no lease.
+    has_ended: AtomicBool,
     running: Mutex<Option<Running>>,
     /// Number of resume decisions so far. Locked while one is being made.
     resume_decisions: Mutex<u32>,
@@ -226,6 +228,7 @@ impl LocalSession {
             start_lock: Mutex::new(start_lock),
             run_lease: Mutex::default(),
             bucket_lease: Mutex::default(),
+            has_ended: false.into(),
             running: Mutex::new(None),
             resume_decisions: Mutex::new(0),
             preparing: Mutex::new(None),

@@ -235,6 +235,7 @@ impl LocalSession {
     /// Releases the lock of this start of the job, so that no rank follows its attempt record any more.
     pub(crate) fn end_start(&self) {
         self.leading().has_ended.store(true, Ordering::Release);
+        self.has_ended.store(true, Ordering::Release);
         let start_lock = locked(&self.start_lock).take();
         locked(&self.run_lease).take();
         locked(&self.bucket_lease).take();

@@ -137,7 +137,8 @@ impl LocalSession {
     pub(super) fn lease_bucket(&self, record: &AttemptRecord) -> Result<()> {
         let mut held = locked(&self.bucket_lease);
         if let Some(bucket) = &self.storage.bucket
-            && locked(&self.start_lock).is_some()
+            && self.storage.config.leads()
+            && !self.has_ended.load(Ordering::Acquire)
         {
             *held = Some(BucketLease::hold(bucket.clone(), record.attempt)?);
         }

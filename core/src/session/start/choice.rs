@@ -81,7 +81,9 @@ pub(super) fn choose(
         };
         highest = facts.run().1.max(highest);
         match verdict {
-            Verdict::Start(_) if wait_for_bucket_lease(storage, &sources, &facts.attempts)? => {}
+            Verdict::Start(_)
+                if wait_for_bucket_lease(storage, &sources, &facts.attempts, waiting.outage())? => {
+            }
             Verdict::Start(plan) => return Ok(Ok(Choice { round, facts, plan, highest })),
             Verdict::Wait { until, who } => waiting.pause(until, &who)?,
             Verdict::SetAside(conflict) if times_set_aside < SET_ASIDE_MAX => {

@@ -100,6 +100,7 @@ pub(super) fn wait_for_bucket_lease(
     storage: &RankStorage,
     sources: &Sources<'_>,
     attempts: &Attempts,
+    outage: Duration,
 ) -> Result<bool> {
     let Some((bucket, last)) = sources.bucket().zip(attempts.newest()) else { return Ok(false) };
     let mut near = sources.tiers.iter().filter(|tier| tier.kind() != TierKind::Object);
@@ -111,7 +112,7 @@ pub(super) fn wait_for_bucket_lease(
     let (clock, config) = (&*storage.clock, &storage.config);
     let deadline = Deadline::after(clock, config.lock_wait.min(config.attempt_wait / 2));
     let mut was_alive = false;
-    while bucket_lease::is_alive(bucket, &last.attempt, clock)? {
+    while bucket_lease::is_alive(bucket, &last.attempt, outage, clock)? {
         if deadline.left(clock).is_none() {
             return Err(Error::Fenced { why: refusal(bucket.address(), &last.host) });
         }

@@ -57,6 +57,13 @@ impl<'a> ResumeWait<'a> {
         }
     }
 
+    /// How long a tier may have kept this start waiting, as far as the other ranks can wait that long again.
+    pub(super) fn outage(&self) -> Duration {
+        let clock = &*self.storage.clock;
+        let waited = clock.monotonic().saturating_sub(self.begun + FIRST_ANSWER_WITHIN);
+        waited.min(self.deadline.left(clock).unwrap_or_default() / 4)
+    }
+
     /// Pauses before the next round, each time for longer. Reports a long wait to the other ranks, so that
     /// they wait as long.
     ///
