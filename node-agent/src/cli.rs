@@ -483,7 +483,7 @@ pub(crate) struct Gc {
     #[arg(long, value_name = "N", requires = "keep_last",
           value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep_hours: Option<u64>,
-    /// Also keep this many of the best by --metric [default: TIERKEEP_KEEP_BEST]
+    /// Also keep this many of the best by --metric [default: TIERKEEP_KEEP_BEST, else as the job did]
     #[arg(long, value_name = "N", requires = "keep_last")]
     pub(crate) keep_best: Option<usize>,
     /// The metric's name in `save(metrics=...)` [default: TIERKEEP_METRIC]

@@ -143,6 +143,43 @@ def test_gc_command_suggested_on_a_full_disk_keeps_long_term_checkpoints(run):
         train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
     subprocess.run([COMMAND, "gc", run, *shlex.split(ckpt._saver._keeping.gc_flags())], check=True)
     assert durable(run) == [3, 4, 8, 10]
+    for flags, left in [([], [3, 10]), (["--keep-best", "0"], [10])]:
+        subprocess.run([COMMAND, "gc", run, "--keep-last", "1", *flags], check=True)
+        assert durable(run) == left
+
+
+def test_restart_with_a_misspelt_metric_keeps_the_best_step(run):
+    with tierkeep.Checkpointer(run, **BEST) as ckpt:
+        train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
+    with tierkeep.Checkpointer(run, **(BEST | {"metric": "val los"})) as ckpt:
+        for step in range(ckpt.restore({"n": 0}).step + 1, 15):
+            ckpt.save(step, {"n": step}, metrics={"val loss": step}).wait("disk")
+    assert durable(run)[0] == 3 and [step for step in durable(run) if step > 10] == [13, 14]
+
+
+def test_finished_job_that_starts_again_gets_no_warning_about_its_metric(run, caplog):
+    state = {"w": np.zeros(4)}
+    for metrics in [{"val loss": 1.0}, None]:
+        with tierkeep.Checkpointer(run, **BEST) as ckpt:
+            ckpt.restore(state)
+            ckpt.save(1, state, metrics=metrics)
+            if metrics:
+                ckpt.save(1, state, metrics={"accuracy": 1.0})
+    assert "keep_best" not in caplog.text
+
+
+def test_start_uploads_an_old_kept_step_behind_many_that_the_bucket_has(tmp_path):
+    url, state = f"file://{tmp_path}/bucket/gpt", {"w": np.zeros(4)}
+    options = {"disk": tmp_path / "disk", "keep_every": 1, "object_keep_every": 1}
+    with tierkeep.Checkpointer(url, **options) as ckpt:
+        for step in range(1, 36):
+            ckpt.save(step, state).wait("object")
+    first = tmp_path / f"bucket/gpt/{1:020}"
+    first.rename(tmp_path / "lost")
+    with tierkeep.Checkpointer(url, **options) as ckpt:
+        ckpt.restore(state)
+        ckpt.save(36, state).wait("object")
+    assert list(first.glob("*/CHECKPOINT.json"))
 
 
 def test_nan_weights_give_one_warning_whose_rollback_advice_works(run, caplog):

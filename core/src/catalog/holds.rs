@@ -102,12 +102,27 @@ impl<'a> Facts<'a> {
                 let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
+                if rules.best.as_ref().is_some_and(|it| !meta.metrics.contains_key(&it.metric))
+                    && self.was_ranked(&of.key, meta)
+                {
+                    self.hold(Hold::Unknown, [of.key.clone()]); // The new name may be misspelt.
+                }
             }
             None if rules.best.is_some() && self.lineage.contains(&of.key) => {
                 self.hold(Hold::Unknown, [of.key.clone()]);
             }
             None => {}
         }
+    }
+
+    /// Whether a checkpoint of the lineage has the metric by which the start that saved it kept the best.
+    fn was_ranked(&self, key: &CheckpointKey, meta: &Meta) -> bool {
+        let record = self.attempts.find(&key.attempt).filter(|_| self.lineage.contains(key));
+        let rules =
+            record.and_then(|it| self.attempts.start_info(&it.attempt)?.disk_keeps.as_ref());
+        rules
+            .and_then(|it| it.best.as_ref())
+            .is_some_and(|it| meta.metrics.contains_key(&it.metric))
     }
 
     /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.

@@ -10,11 +10,21 @@ use crate::{
         holds::{Facts, Hold, holds},
         survey::CheckpointListing,
     },
+    config::best::KeepBest,
+    error::Result,
     format::{manifest::Meta, paths::CheckpointKey},
     tier::TierKind,
 };
 
 impl Reader {
+    /// The `keep_best` of the last start, unless an earlier release made that.
+    #[doc(hidden)]
+    pub fn recorded_best(&self) -> Result<Option<KeepBest>> {
+        let attempts = self.attempts()?;
+        let start = attempts.newest().and_then(|last| attempts.start_info(&last.attempt));
+        Ok(start.and_then(|start| start.disk_keeps.clone()?.best))
+    }
+
     /// The reasons to keep each of `steps` on the disk or in the bucket, by the settings of the last start.
     /// `None` if those are unknown: earlier releases do not record them.
     #[doc(hidden)]

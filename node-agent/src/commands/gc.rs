@@ -47,7 +47,12 @@ pub(super) fn run(context: &mut Context<'_>, args: &Gc) -> Result<i32, Failure> 
         keep_hours: args.keep_hours,
         abandoned: args.abandoned,
     };
-    let best = KeepBest::or_env(args.keep_best, args.metric.clone(), args.mode)?;
+    let best = match args.keep_best {
+        Some(0) => None,
+        count => {
+            KeepBest::or_env(count, args.metric.clone(), args.mode)?.or(reader.recorded_best()?)
+        }
+    };
     let plan = plan_beside(&reader, &policy, best.as_ref())?;
     if !(args.force || args.dry_run || plan.victims.is_empty()) && may_miss_pins(&reader) {
         let nodes = reader.unreached().unwrap_or_default();

@@ -28,6 +28,7 @@ class BestSteps:
         self._best: list[float] = []
         self._last_value: Any = None
         self._was_new = False
+        self._ranked_step: int | None = None
         # A step that should have been saved. The script may still do that itself.
         self._unsaved: int | None = None
         self._warned_unsaved = self._warned_missing = False
@@ -53,11 +54,11 @@ class BestSteps:
     def was_saved(self, step: int, metrics: Mapping[str, float]) -> None:
         """Warns once if a save has metrics, but not the one that `keep_best` compares."""
         if self._metric in metrics:
-            self.may_be_misspelt = False
+            self.may_be_misspelt, self._ranked_step = False, step
             self._unsaved = None if step == self._unsaved else self._unsaved
             if self.is_among_best(metrics):
                 self._best = sorted([*self._best, self._loss(metrics)])[: self._count]
-        elif metrics and self._metric and not self._warned_missing:
+        elif metrics and self._metric and step != self._ranked_step and not self._warned_missing:
             self._warned_missing, self.may_be_misspelt = True, False
             logger.warning(
                 "keep_best looks at the metric %r, and this save has only %s: it does not count "

@@ -241,7 +241,7 @@ class Saver:
             self._send_to_all_tiers(newest)
         done = self._session.close(left, _ABORT_SECONDS, failed=False)
         self.warn_of_unsaved_steps()
-        if newest is not None:
+        if newest is not None and newest.step > self.saves.resumed_step:
             self.best.was_closed()
         if not done:
             raise DeadlineError(not_there(newest, timeout_s))

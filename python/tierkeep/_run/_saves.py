@@ -35,7 +35,7 @@ class Saves:
         self._lock = threading.Lock()
         self._in_ram = 0
         self._on_disk = 0
-        self._saved_step = 0
+        self._saved_step = self.resumed_step = 0
         self.newest: Save | None = None
         self.last_error: TierkeepError | None = None
 
@@ -60,7 +60,7 @@ class Saves:
     def resume_from(self, step: int) -> None:
         """Records that the checkpoint of `step` is the newest one, whatever was saved before."""
         with self._lock:
-            self._saved_step = step
+            self._saved_step = self.resumed_step = step
             for one in self._open:
                 one.is_outdated = True
 

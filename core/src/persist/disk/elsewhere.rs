@@ -86,8 +86,7 @@ impl RemoteSteps {
             }
             all.partial.extend((!missing.is_empty()).then(|| key.clone()));
             if missing.contains(&first.0) {
-                // A bucket gets the best steps too. There each lost node would leave these shards for ever.
-                all.unknown.extend(context.config.bucket.is_none().then_some(key));
+                all.unknown.insert(key);
                 continue;
             }
             let places = inventory.places(&key).remove(&first.0).unwrap_or_default();

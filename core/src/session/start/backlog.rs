@@ -33,7 +33,10 @@ use crate::{
         inventory::{Inventory, PeersTier},
     },
     error::Result,
-    format::{manifest::head::Head, paths::CheckpointKey},
+    format::{
+        manifest::head::Head,
+        paths::{CheckpointKey, parse_step_dir},
+    },
     ids::Rank,
     persist::{earlier::BacklogStep, kept::Reason},
     session::context::RankStorage,
@@ -43,6 +46,9 @@ use crate::{
 
 /// For how many of the newest kept steps the bucket is asked. Fewer can wait for it at any time.
 const ASKED_MAX: usize = 32;
+
+/// For older steps than so many, one listing of the run first shows which ones the bucket has.
+const ASKED_FIRST: usize = 3;
 
 /// The trainer waits for the search, and requests to a bucket that is away are retried for a minute.
 const BUCKET_WITHIN: Duration = Duration::from_secs(5);
@@ -137,6 +143,18 @@ impl Search<'_> {
                     BacklogStep { key: key.clone(), reason, for_disk, for_bucket },
                 ));
             }
+        }
+        if backlog.len() > ASKED_FIRST {
+            let root = self.ask_bucket(|bucket| bucket.list("")).unwrap_or_default();
+            let begun = BTreeSet::from_iter(root.iter().filter_map(|it| parse_step_dir(&it.name)));
+            // If such an upload has not finished, retention deletes it, and a later start repeats it.
+            let may_wait = |BacklogStep { key, for_disk, .. }: &BacklogStep| {
+                let stays_on_disk = pinned.contains(key)
+                    || config.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every));
+                stays_on_disk && !for_disk && !config.is_bucket_only() && begun.contains(&key.step)
+            };
+            let older = backlog.split_off(ASKED_FIRST);
+            backlog.extend(older.into_iter().filter(|(_, step)| !may_wait(step)));
         }
         backlog.truncate(ASKED_MAX);
         let checked =
