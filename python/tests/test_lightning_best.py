@@ -3,6 +3,7 @@
 import contextlib
 import math
 import random
+import re
 import shutil
 import subprocess
 
@@ -13,6 +14,7 @@ from agents import COMMAND
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from processes import ended, start
+from safetensors.torch import load_file
 from torchdata.stateful_dataloader import StatefulDataLoader
 from versions import needs
 
@@ -106,15 +108,33 @@ def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, 
     assert caplog.text.count("multiple of accumulate_grad_batches") == 1
 
 
+def test_older_best_file_on_a_former_node_is_replaced(run, tmp_path):
+    losses, file = [abs(step - 4) for step in range(13)], tmp_path / "best.ckpt"
+    files = []
+    for kill in (4, 8, None):
+        monitor = ModelCheckpoint(tmp_path, "best", monitor="val", enable_version_counter=False)
+        keeper = CheckpointCallback(run, every=1)
+        fit(Counter(losses, kill), tmp_path, keeper, monitor, val_check_interval=2)
+        files.append((file.read_bytes(), Counter.load_from_checkpoint(file, losses=[]).count))
+        file.write_bytes(files[0][0])
+    assert [count for _, count in files] == [2, 4, 4]
+    export = [COMMAND, "export", run, "--prefix", "model", "--to", tmp_path / "model.safetensors"]
+    assert "--step 4" in subprocess.run(export, capture_output=True, text=True).stderr
+
+
 @needs("lightning", "2.6", "WeightAveraging")
-def test_export_names_the_averaged_weights(run, tmp_path):
-    model, file = Counter(range(13)), tmp_path / "averaged.pt"
-    fit(model, tmp_path, CheckpointCallback(run, every=100), pl.callbacks.WeightAveraging())
+@pytest.mark.parametrize("is_stochastic", [False, True])
+def test_export_names_the_averaged_weights(run, tmp_path, is_stochastic):
+    model, file = Counter(range(13)), tmp_path / "averaged.safetensors"
+    stochastic = pl.callbacks.StochasticWeightAveraging(1.0, 1, device="cpu")
+    average = stochastic if is_stochastic else pl.callbacks.WeightAveraging()
+    fit(model, tmp_path, CheckpointCallback(run, every=100), average)
     export = [COMMAND, "export", run, "--to"]
     advice = subprocess.run([*export, f"{tmp_path}/model/"], capture_output=True, text=True).stderr
-    assert "--prefix lightning/state_dict" in advice
-    subprocess.run([*export, file, "--prefix", "lightning/state_dict"], check=True)
-    assert torch.load(file)["count"] == model.count != 12
+    subprocess.run(
+        [*export, file, *re.search(r"--prefix lightning\S+", advice)[0].split()], check=True
+    )
+    assert load_file(file)["count"] == model.count != 12
 
 
 @pytest.mark.long

@@ -25,6 +25,23 @@ impl Reader {
         Ok(start.and_then(|start| start.disk_keeps.clone()?.best))
     }
 
+    /// The best step by that setting, and the metric's name, if they can be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn best_step(&self) -> Option<(u64, String)> {
+        let best = KeepBest { count: 1, ..self.recorded_best().ok()?? };
+        let steps = self.overview_checking(|_| false).ok()?.steps.into_iter();
+        let score = |it: StepInfo| {
+            Some((it.key.step.0, best.score_of(*it.metrics.get(&best.metric)?, it.non_finite)?))
+        };
+        let complete =
+            steps.filter(|it| it.in_lineage && matches!(it.reach, Availability::Whole(_)));
+        Some((
+            best.choose(&BTreeMap::from_iter(complete.filter_map(score))).pop_first()?,
+            best.metric,
+        ))
+    }
+
     /// The reasons to keep each of `steps` on the disk or in the bucket, by the settings of the last start.
     /// `None` if those are unknown: earlier releases do not record them.
     #[doc(hidden)]

@@ -10,8 +10,9 @@ use tierkeep::{
 use super::{Export, record::at};
 use crate::exit::print_line;
 
-/// Lightning's weights, which a checkpoint has only if a hook has replaced the module's own.
-const REPLACED: &str = "lightning/state_dict";
+/// Where Lightning's callbacks and hooks store weights that take the place of the module's own.
+const REPLACED: [&str; 2] =
+    ["lightning/state_dict", "lightning/callbacks/StochasticWeightAveraging/average_model_state"];
 
 pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
@@ -29,13 +30,22 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
         print_line(&format!(
             "warning: this is the newest step, {step}. The Trainer's best model is step {best}: {how}"
         ));
-    }
-    if at(&tree, REPLACED).is_some()
-        && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(REPLACED))
+    } else if args.which.step.is_none()
+        && let Some((best, metric)) = reader.best_step()
+        && best != step
     {
         print_line(&format!(
-            "warning: `model` has the weights that the optimizer trains. Lightning's own checkpoint \
-             has others, as with weight averaging: --prefix {REPLACED} exports those"
+            "note: this is the newest step, {step}. The best by {metric:?} is step {best}: --step {best} \
+             exports it"
+        ));
+    }
+    let has_weights = |path: &&str| at(&tree, path).is_some_and(|it| !matches!(it, Value::None));
+    if let Some(other) = REPLACED.into_iter().find(has_weights)
+        && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(other))
+    {
+        print_line(&format!(
+            "warning: `model` has the weights that the optimizer trains. Lightning ends with others, as \
+             with weight averaging: --prefix {other} exports those"
         ));
     }
 }

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import pickletools
+import zipfile
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
@@ -15,10 +18,10 @@ from tierkeep.lightning._state import with_configs
 logger = logging.getLogger("tierkeep")
 
 
-def monitor_of(trainer: Any) -> Any:
-    """The first `ModelCheckpoint` that keeps the best model, or None."""
+def monitors_of(trainer: Any) -> list[Any]:
+    """Each `ModelCheckpoint` that keeps a best model."""
     monitors = (one for one in trainer.checkpoint_callbacks if getattr(one, "monitor", None))
-    return next((one for one in monitors if getattr(one, "save_top_k", 0)), None)
+    return [one for one in monitors if getattr(one, "save_top_k", 0)]
 
 
 class Validations:
@@ -63,23 +66,37 @@ class Validations:
             )
 
 
-def put_file_back(trainer: Any, ckpt: Checkpointer) -> None:
-    """Writes `best_model_path` again if it is gone, without the optimizers."""
-    monitor = monitor_of(trainer)
-    path = monitor and monitor.best_model_score is not None and monitor.best_model_path
-    if not path or not trainer.is_global_zero or _host.get_filesystem(path).exists(path):
+def put_file_back(trainer: Any, monitor: Any, ckpt: Checkpointer) -> None:
+    """Writes `best_model_path` again, without the optimizers, if it is gone or has another step.
+    A node that the job has used before may have an older file of that name.
+    """
+    path = monitor.best_model_score is not None and monitor.best_model_path
+    if not path or not trainer.is_global_zero:
         return
-    score = float(monitor.best_model_score)
+    exists, score = _host.get_filesystem(path).exists(path), float(monitor.best_model_score)
     why = "the run has not kept that step"
     try:
-        for info in ckpt.steps():
-            if info.complete and info.in_lineage and info.metrics.get(monitor.monitor) == score:
-                checkpoint = _checkpoint(trainer.lightning_module, ckpt, info.step)
+        steps = (info for info in ckpt.steps() if info.complete and info.in_lineage)
+        if best := [info.step for info in steps if info.metrics.get(monitor.monitor) == score]:
+            if not exists or _step_in(path) not in (None, *best):
+                checkpoint = _checkpoint(trainer.lightning_module, ckpt, best[0])
                 _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
-                return
+            return
     except (TierkeepError, OSError) as error:  # Training may still find a better model.
         why = str(error)
-    logger.warning("%s, the best model so far, is gone and cannot be put back: %s", path, why)
+    if not exists:
+        logger.warning("%s, the best model so far, is gone and cannot be put back: %s", path, why)
+
+
+def _step_in(path: str) -> int | None:
+    """The `global_step` of a file, read without running its pickle. None for other formats."""
+    unreadable = contextlib.suppress(OSError, ValueError, StopIteration, zipfile.BadZipFile)
+    with unreadable, _host.get_filesystem(path).open(path) as file, zipfile.ZipFile(file) as parts:
+        name = next(name for name in parts.namelist() if name.endswith("/data.pkl"))
+        codes = pickletools.genops(parts.read(name))
+        next(value for _, value, _ in codes if value == "global_step")
+        return next(value for code, value, _ in codes if code.name.startswith("BININT"))
+    return None
 
 
 def _checkpoint(module: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:

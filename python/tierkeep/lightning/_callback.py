@@ -161,12 +161,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                     self.restored.step,
                 )
             self._go_on(trainer)
-            _best.put_file_back(trainer, ckpt)
+            for monitor in _best.monitors_of(trainer):
+                _best.put_file_back(trainer, monitor, ckpt)
         self._watch(trainer)
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
-        monitor = None if _best_model.is_chosen_by_user(options) else _best.monitor_of(trainer)
+        monitors = [] if _best_model.is_chosen_by_user(options) else _best.monitors_of(trainer)
+        monitor = monitors[0] if monitors else None
         metric, mode = (monitor.monitor, monitor.mode) if monitor else (None, "min")
         ckpt = _best_model.open_run(options, metric, mode, self._state)
         self._validations = _best.Validations(ckpt.settings["metric"], monitor)
