@@ -74,6 +74,31 @@ def test_start_skips_missing_storage_but_never_restarts_at_step_0(
     assert "the restore skipped the object tier" in caplog.text
 
 
+def test_run_that_began_on_an_empty_mount_point_does_not_replace_the_buckets(open_on, tmp_path):
+    store = tmp_path / "store"
+    mounted = store.rename(tmp_path / "mounted")
+    store.mkdir()
+    with open_on("new") as ckpt:
+        ckpt.save(7, state_at(7))
+    store.rename(tmp_path / "hidden")
+    mounted.rename(store)
+    with open_on("new") as ckpt, pytest.raises(tierkeep.InvalidError, match="the bucket's run"):
+        ckpt.restore(state_at(0))
+    with open_on("third") as ckpt:
+        assert ckpt.restore(state_at(0)).step == 1
+
+
+def test_node_with_an_earlier_run_of_the_url_follows_the_bucket(tmp_path, ram):
+    url = f"file://{tmp_path}/gpt"
+    for node, resumed, step in [("a", None, 7), ("b", None, 1), ("a", 1, 2), ("b", 2, 3)]:
+        with tierkeep.Checkpointer(url, ram_dir=ram / node, agent=False) as ckpt:
+            found = ckpt.restore(state_at(0))
+            assert (found and found.step) == resumed
+            ckpt.save(step, state_at(step))
+        if step == 7:
+            (tmp_path / "gpt").rename(tmp_path / "deleted")
+
+
 def test_explicit_no_refuses_the_fallback(bucket, open_on, monkeypatch):
     with open_on("old") as ckpt, outage(bucket):
         with pytest.raises(tierkeep.UnavailableError, match="TIERKEEP_ACCEPT_OLDER=1"):

@@ -63,3 +63,14 @@ def test_job_without_an_agent_continues_with_its_bucket(lab: Lab, ranks: int) ->
         job.close()
         if step == 0:
             break_disk(node)
+
+
+@pytest.mark.long
+def test_job_does_not_start_over_if_only_a_failed_disk_knows_its_run(lab: Lab) -> None:
+    run, job = f"{lab.here}/disk/gpt", Job(lab.nodes[:2])
+    assert job.restore(run) == 0
+    job.save(1, "disk")
+    job.close()
+    break_disk(lab.nodes[0])
+    job = Job([lab.nodes[2], lab.nodes[0]], TIERKEEP_STATE_DIR=f"{lab.root}/other-home")
+    job.refuses([f"cannot be written on {lab.nodes[0].name}"], run)

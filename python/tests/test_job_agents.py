@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -212,6 +213,8 @@ def test_job_moved_to_other_nodes_neither_starts_over_nor_rolls_back(lab):
         job.save(step + 1, "peer")
         job.close()
         Job(others).refuses([f"--nodelist={nodes[0].name},{nodes[1].name}"], lab.run)
+    removal = a.command("env", f"TIERKEEP_STATE_DIR={lab.root}/home", COMMAND, "rm", lab.run)
+    assert subprocess.run(removal, check=False).returncode == 5
     for node in (b, c):
         node.run("mount", "-t", "tmpfs", "empty", f"{lab.here}/disk")
     Job([b, c]).refuses(["check that they are mounted"], lab.run)

@@ -70,7 +70,8 @@ class Place:
             host=host,
             node=f"{host} {boot} {nearest(Path(ram)).stat().st_dev} {ram}",
             saves=settings["rank"] in settings["savers"],
-            is_writable=os.access(nearest(Path(facts["home"])), os.W_OK),
+            is_writable=os.access(nearest(Path(facts["home"])), os.W_OK)
+            and not _is_unreadable(Path(facts["home"], _MARKER)),
             needs_bucket="object" in settings
             and not is_url(path)
             and _is_broken(Path(facts["home"])),
@@ -104,6 +105,14 @@ class Place:
 def nearest(path: Path) -> Path:
     """`path`, or the nearest folder above it that exists."""
     return next(folder for folder in (path, *path.parents) if os.path.isdir(folder))
+
+
+def _is_unreadable(file: Path) -> bool:
+    try:
+        file.read_bytes()
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
 
 
 def _is_broken(home: Path) -> bool:

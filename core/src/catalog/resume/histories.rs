@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, Attempts, StartInfo},
+        attempt::{AttemptRecord, Attempts, StartInfo, read},
         history::History,
         nodes::names,
         survey::survey,
@@ -126,6 +126,8 @@ pub(super) struct Histories {
     branches: Vec<Branch>,
     /// The records in the bucket, which are never set aside.
     in_bucket: Attempts,
+    /// The run has no folder on disk, which another experiment could have too.
+    is_bucket_only: bool,
 }
 
 impl Histories {
@@ -144,9 +146,7 @@ impl Histories {
         let nodes_agree = attempts.records().iter().all(|record| record.run_id == newest.run_id)
             && dirs.iter().all(|dir| attempts.find_or_rebuild(dir).is_some())
             && is_one_line(evidence, attempts);
-        if (nodes_agree || sources.others.is_none())
-            && !sources.bucket().map_or(Ok(false), |bucket| attempts.contradict(bucket))?
-        {
+        if (nodes_agree || sources.others.is_none()) && !bucket_differs(sources, attempts)? {
             return Ok(None);
         }
         let (mut branches, mut asked) = (Vec::<Branch>::new(), BTreeMap::new());
@@ -166,7 +166,12 @@ impl Histories {
                 None => branches.push(found),
             }
         }
-        Ok(Some(Self { branches, in_bucket: Attempts::load(sources.bucket().as_slice())? }))
+        let is_bucket_only = sources.dirs.as_ref().is_some_and(|(ram, home)| home.starts_with(ram));
+        Ok(Some(Self {
+            branches,
+            in_bucket: Attempts::load(sources.bucket().as_slice())?,
+            is_bucket_only,
+        }))
     }
 
     /// `None`: the records do not contradict each other after all. `me` is the leader's node.
@@ -217,13 +222,14 @@ impl Histories {
         for known in self.branches.iter().map(|branch| &branch.attempts).chain([attempts]) {
             if known.records().iter().any(|record| record.run_id != chosen.run_id)
                 && !known.began_without_bucket()
+                && !self.is_bucket_only
             {
                 return None; // Another experiment has the same folder on disk.
             }
             foreign.extend(chosen.foreign(known.records()));
         }
         let given_up = vec![format!(
-            "the steps from {} on, which began while the bucket did not answer and had a later start",
+            "the steps from {} on, because the bucket has another start in its place",
             foreign.first()?
         )];
         let is_consistent = chosen.foreign(self.in_bucket.records()).is_empty();
@@ -244,6 +250,19 @@ impl Histories {
                 .max_by_key(|at| (is_restorable(&all[*at]), all[*at].began_unix_ms)),
         }
     }
+}
+
+/// Whether the bucket has other records than the nodes under the same numbers. It has another run if a job
+/// has begun anew while the bucket's folder was not mounted.
+fn bucket_differs(sources: &Sources<'_>, attempts: &Attempts) -> Result<bool> {
+    let Some((bucket, first)) = sources.bucket().zip(attempts.records().first()) else {
+        return Ok(false);
+    };
+    let number = first.attempt.number;
+    let mut near = sources.tiers.iter().filter(|tier| tier.kind() != TierKind::Object);
+    Ok(attempts.contradict(bucket)?
+        || (near.any(|tier| read(&[*tier], number).is_ok())
+            && read(&[bucket], number).is_ok_and(|(theirs, _)| theirs.run_id != first.run_id)))
 }
 
 /// Whether all shards of `key` are there now. `None`: it never was complete, or its attempt is unknown.

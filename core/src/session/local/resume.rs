@@ -91,6 +91,7 @@ impl LocalSession {
             KnownReplicas { fallback, backlog, ..KnownReplicas::default() },
             found,
         )?;
+        self.lease_bucket(&record)?;
         // The agents that knew the leader may all be gone, because agents are upgraded one after the
         // other.
         self.announce(&record)

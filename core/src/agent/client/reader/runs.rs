@@ -38,6 +38,7 @@ use crate::{
         clock::{Clock, SystemClock},
         files,
         lock::Holder,
+        sys::host,
     },
 };
 
@@ -99,11 +100,15 @@ impl Access {
     /// Removes a run from the RAM and the disks of all nodes.
     pub fn remove(&self, destination: &Path, dry_run: bool, force: bool) -> Result<Removed> {
         let destination = &config::absolute(destination)?;
-        let removed = match self.connect(Some(destination))? {
-            Some(tunnel) => Self::remove_with_agents(tunnel, destination, dry_run, force),
-            None => self.remove_here(destination, dry_run, force),
+        let last = last_nodes(destination);
+        let removed = match (self.connect(Some(destination))?, &last) {
+            (Some(tunnel), _) => Self::remove_with_agents(tunnel, destination, dry_run, force),
+            (None, Some((_, hosts))) if !force && !hosts.contains(&host()) => {
+                Err(may_be_in_use(destination, hosts))
+            }
+            (None, _) => self.remove_here(destination, dry_run, force),
         };
-        let Some((record, hosts)) = last_nodes(destination) else { return removed };
+        let Some((record, hosts)) = last else { return removed };
         let mut removed = match removed {
             Err(e) if e.is_not_found() && !force => return Err(may_be_in_use(destination, &hosts)),
             Err(e) if e.is_not_found() => {
