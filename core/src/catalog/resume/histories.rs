@@ -253,7 +253,7 @@ impl Histories {
 }
 
 /// Whether the bucket has other records than the nodes under the same numbers. It has another run if a job
-/// has begun anew while the bucket's folder was not mounted.
+/// has started over while the bucket's folder was not mounted.
 fn bucket_differs(sources: &Sources<'_>, attempts: &Attempts) -> Result<bool> {
     let Some((bucket, first)) = sources.bucket().zip(attempts.records().first()) else {
         return Ok(false);
