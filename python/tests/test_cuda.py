@@ -97,12 +97,15 @@ def test_new_process_resumes_bit_for_bit(run: Path, capture: Capture, tier: str)
     state = make()
     # A run whose end is on disk gives its memory back.
     every = 1 if tier == "disk" else 100
-    with tierkeep.Checkpointer(run, capture=capture, disk_every=every) as ckpt:
+    ckpt = tierkeep.Checkpointer(run, capture=capture, disk_every=every)
+    with contextlib.suppress(InterruptedError), ckpt:
         ckpt.restore(state)
         ckpt.guard(state["optim"])
         for step in range(3):
             train(state)
             ckpt.save(step + 1, state)
+        if tier == "ram":
+            raise InterruptedError
     fresh = make()  # No moments yet.
     with tierkeep.Checkpointer(run) as ckpt:
         found = ckpt.restore(fresh)

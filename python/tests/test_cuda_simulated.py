@@ -341,8 +341,9 @@ def test_restart_reads_shared_memory_by_dma_or_falls_back(
     monkeypatch.setattr(_pinning, "PIECE_BYTES", 128 * KIB)
     monkeypatch.setattr(_direct, "_STAGE_BYTES", 64 * KIB)
     state = {"a": torch.randn(9), "b": torch.randn(300, 301), "c": torch.tensor(3).half()}
-    with tierkeep.Checkpointer(run, disk_every=100) as ckpt:
+    with contextlib.suppress(InterruptedError), tierkeep.Checkpointer(run, disk_every=100) as ckpt:
         ckpt.step(1, state)
+        raise InterruptedError  # A normal end would move the step to disk.
     register, pieces = cuda.cudaHostRegister, {"refused": 0, "refused later": 1}.get(platform, 99)
     monkeypatch.setattr(
         cuda, "cudaHostRegister", lambda *args: len(cuda.registered) >= pieces or register(*args)

@@ -111,7 +111,7 @@ def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, 
 def test_older_best_file_on_a_former_node_is_replaced(run, tmp_path):
     losses, file = [abs(step - 4) for step in range(13)], tmp_path / "best.ckpt"
     files = []
-    for kill in (4, 8, None):
+    for kill in (2, 8, None):
         monitor = ModelCheckpoint(tmp_path, "best", monitor="val", enable_version_counter=False)
         keeper = CheckpointCallback(run, every=1)
         fit(Counter(losses, kill), tmp_path, keeper, monitor, val_check_interval=2)

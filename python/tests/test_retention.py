@@ -64,8 +64,9 @@ def test_step_keeps_the_best_evaluations_whatever_the_schedule(run, caplog, seed
 
 def test_repeated_metric_saves_only_the_step_that_was_evaluated(run):
     with tierkeep.Checkpointer(run, every=100, keep_last=9, **BEST) as ckpt:
-        train(ckpt, 30, lambda step: {"val loss": abs(step // 7 - 2.0) if step >= 7 else None})
-    assert durable(run) == [7, 14]
+        losses = {step: abs(step // 7 - 2.0) if step >= 7 else None for step in range(1, 31)}
+        saved = [n for n in losses if ckpt.step(n, {"n": n}, metrics={"val loss": losses[n]})]
+    assert saved == [7, 14]
 
 
 def test_metric_that_always_improves_warns_instead_of_slowing_the_job(run, caplog, monkeypatch):

@@ -348,10 +348,10 @@ class Session:
             return True
         try:
             is_logged = failed or "object" not in self.settings
-            while (
-                not (done := self.opened.close(min(left(), _QUIET_SECONDS), False, failed))
-                and left()
-            ):
+            while True:
+                seconds = left() if is_logged else min(left(), _QUIET_SECONDS)
+                if (done := self.opened.close(seconds, False, failed)) or not left():
+                    break
                 if not is_logged and self.opened.idle_s() >= _QUIET_SECONDS:
                     is_logged = True
                     logger.warning(

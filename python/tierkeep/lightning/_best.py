@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import pickletools
 import zipfile
 from typing import Any
@@ -84,7 +85,7 @@ def put_file_back(trainer: Any, monitor: Any, ckpt: Checkpointer) -> None:
             return
     except (TierkeepError, OSError) as error:  # Training may still find a better model.
         why = str(error)
-    if not exists:
+    if not exists and math.isfinite(score):  # Else any later model replaces it.
         logger.warning("%s, the best model so far, is gone and cannot be put back: %s", path, why)
 
 
