@@ -173,7 +173,7 @@ def test_device_tensors_round_trip(run: Path, cuda: Cuda) -> None:
     with tierkeep.Checkpointer(run) as ckpt:
         found = ckpt.restore(live)
         assert found is not None
-        assert (found.step, found.tier, found.damaged) == (3, "ram", ())
+        assert (found.step, found.tier, found.damaged) == (3, "disk", ())
     assert same(live, state_at(3))
     del ckpt
     gc.collect()

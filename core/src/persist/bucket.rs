@@ -444,11 +444,12 @@ impl BucketLane {
                 None => return Ok(false),
             },
         };
-        if outcome != StepOutcome::Whole && locked(&self.state).trouble.is_none() {
+        self.end_upload(step, &outcome);
+        let is_outage = config.leads() && locked(&self.state).trouble.is_some();
+        if outcome != StepOutcome::Whole && !is_outage {
             // The leader may have been fenced, and then it decides nothing more.
             let _ = self.keep_records().and_then(|()| self.check_successor());
         }
-        self.end_upload(step, &outcome);
         Ok(true)
     }
 

@@ -33,8 +33,8 @@ pub(super) struct RankEntry {
 #[derive(Debug, Default)]
 struct RankWaiters {
     trainers: usize,
-    /// The flag of a session that the agent recovers at this moment (`SessionContext::is_awaited`).
-    recovered: Option<Arc<AtomicBool>>,
+    /// The attempt and the flag of a session that is being recovered (`SessionContext::is_awaited`).
+    recovered: Option<(u32, Arc<AtomicBool>)>,
 }
 
 /// A session that is being recovered.
@@ -44,21 +44,27 @@ impl RankEntry {
     /// Locks the entry for a trainer. If the agent is recovering the rank, it stops waiting for a leader that
     /// may be gone for good.
     pub(super) fn lock_for_trainer(&self) -> RankGuard<'_> {
-        {
-            let mut waiting = locked(&self.waiting);
-            waiting.trainers += 1;
-            waiting.recovered.iter().for_each(|awaited| awaited.store(true, Ordering::Release));
-        }
+        locked(&self.waiting).trainers += 1;
+        self.end_recovery_if(&|_| true);
         let taken = self.lock();
         locked(&self.waiting).trainers -= 1;
         taken
     }
 
+    /// Ends the wait of a recovery for its leader, if its attempt `is_over`.
+    pub(super) fn end_recovery_if(&self, is_over: &dyn Fn(u32) -> bool) {
+        if let Some((attempt, is_awaited)) = &locked(&self.waiting).recovered
+            && is_over(*attempt)
+        {
+            is_awaited.store(true, Ordering::Release);
+        }
+    }
+
     /// The agent recovers the rank with this session until the result is dropped.
-    pub(super) fn recovers(&self, is_awaited: &Arc<AtomicBool>) -> Recovering<'_> {
+    pub(super) fn recovers(&self, attempt: u32, is_awaited: &Arc<AtomicBool>) -> Recovering<'_> {
         let mut waiting = locked(&self.waiting);
         is_awaited.store(waiting.trainers > 0, Ordering::Release);
-        waiting.recovered = Some(is_awaited.clone());
+        waiting.recovered = Some((attempt, is_awaited.clone()));
         Recovering(self)
     }
 
@@ -96,7 +102,7 @@ impl RankEntry {
 
 impl Drop for Recovering<'_> {
     fn drop(&mut self) {
-        if let Some(is_awaited) = locked(&self.0.waiting).recovered.take() {
+        if let Some((_, is_awaited)) = locked(&self.0.waiting).recovered.take() {
             is_awaited.store(false, Ordering::Release);
         }
     }

@@ -193,7 +193,8 @@ impl AgentServer {
         let Some(record) = newest else { return Ok(()) };
         // Each record of this start stands for one resume decision, counted from 0.
         {
-            let _recovering = rank_entry.recovers(&session.storage.is_awaited);
+            let _recovering =
+                rank_entry.recovers(record.attempt.number, &session.storage.is_awaited);
             let dir = crate::config::real(&session.storage.config.destination);
             let had_leader = self.node.cluster.led_at(&dir, uid).is_some();
             session.go_on(record, record.decision + 1).inspect_err(|_| {

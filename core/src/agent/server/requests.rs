@@ -274,8 +274,10 @@ impl Connection {
                 let hosted = Arc::new(HostedRank::new(session, open, self.id, self.peer.clone()));
                 if let Some(back) = open.back.as_ref().filter(|back| !back.record.is_empty()) {
                     // This trainer may be of an old start, whose leader is gone, and the next one waits.
-                    let _recovering = rank_entry.recovers(&hosted.session.storage.is_awaited);
-                    hosted.session.go_on(&convert::record_of(&back.record)?, back.decisions)?;
+                    let record = convert::record_of(&back.record)?;
+                    let _recovering = rank_entry
+                        .recovers(record.attempt.number, &hosted.session.storage.is_awaited);
+                    hosted.session.go_on(&record, back.decisions)?;
                     self.remember(&hosted);
                 }
                 *taken = Some(hosted.clone());

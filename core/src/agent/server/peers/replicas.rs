@@ -195,6 +195,7 @@ impl PeerService {
         is_over: &dyn Fn(u32) -> bool,
     ) {
         let Some(rank_entry) = self.entry_at(place) else { return };
+        rank_entry.end_recovery_if(is_over);
         let has_ended = |hosted: &HostedRank| {
             let running = hosted.session.running();
             hosted.who.uid == location.uid
