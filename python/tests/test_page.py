@@ -160,6 +160,7 @@ def test_status_page_updates_live_and_shows_when_the_agent_is_gone(
         agent.log.unlink()
 
 
+@pytest.mark.long
 def test_status_page_shows_other_nodes_and_a_lost_node(
     browser: Browser, ram: Path, run: Path, tmp_path: Path
 ) -> None:

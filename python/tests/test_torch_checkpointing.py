@@ -92,6 +92,7 @@ RANKS = """
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["with_sync_save", "with_async_save"])
 def test_checkpoint_saved_on_two_ranks_loads_on_three(run: Path, kind: str) -> None:
     for world, what in ((2, "save"), (3, "load")):
