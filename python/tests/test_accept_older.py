@@ -99,6 +99,19 @@ def test_node_with_an_earlier_run_of_the_url_follows_the_bucket(tmp_path, ram):
             (tmp_path / "gpt").rename(tmp_path / "deleted")
 
 
+def test_start_on_other_nodes_skips_a_step_that_the_last_one_found_damaged(open_on, bucket):
+    with open_on("old") as ckpt:
+        ckpt.restore(state_at(0))
+        ckpt.save(2, state_at(2))
+    (shard,) = bucket.glob("gpt/0*2/*/*.safetensors")
+    shard.write_bytes(bytes(shard.stat().st_size))
+    with open_on("second") as ckpt, pytest.raises(tierkeep.CorruptError):
+        ckpt.restore(state_at(0))
+    for disk, step in [("third", 1), ("old", 2)]:
+        with open_on(disk) as ckpt:
+            assert ckpt.restore(state_at(0)).step == step
+
+
 def test_explicit_no_refuses_the_fallback(bucket, open_on, monkeypatch):
     with open_on("old") as ckpt, outage(bucket):
         with pytest.raises(tierkeep.UnavailableError, match="TIERKEEP_ACCEPT_OLDER=1"):

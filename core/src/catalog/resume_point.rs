@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     catalog::attempt::{AttemptRecord, Attempts, Lineage, Parent},
     error::{Error, ErrorKind, Hint, Result},
-    format::paths::{ATTEMPTS, CheckpointKey},
+    format::paths::{ATTEMPTS, BAD, CheckpointKey},
     ids::{AttemptRef, Id, Step},
     tier::{Entry, Tier, TierKind},
 };
@@ -115,10 +115,13 @@ pub(crate) fn decide_once(
 ) -> Result<ResumePoint> {
     let mut decision =
         ResumePoint { parent: None, savers: vec![], passed_over: vec![], has_history: false };
-    let mut survey = Survey::default();
+    let (mut survey, mut bad_in_bucket) = (Survey::default(), Vec::new());
     for tier in tiers {
         if let Some(root) = list_or_skip(*tier, "", request, &mut decision.passed_over)? {
             survey.add(*tier, &root, |_| true)?;
+            if tier.kind() == TierKind::Object && root.iter().any(|entry| entry.name == BAD) {
+                bad_in_bucket = bad_marks(*tier)?;
+            }
         }
     }
     let answering = survey.tiers.clone();
@@ -140,8 +143,11 @@ pub(crate) fn decide_once(
             decision.passed_over.push(format!("{}: {why}", found.key));
             broken.push((found.key.clone(), why));
         };
+        // The start that marked the bucket may not have had this node's copy.
+        let copies = |rank| found.listings.iter().filter(|listing| listing.has(rank)).count();
+        let only_in_bucket = bad_in_bucket.iter().filter(|(.., rank)| copies(*rank) <= 1);
         if let Some((.., rank)) =
-            bad.iter().find(|(s, n, _)| *s == found.key.step && *n == found.key.attempt.number)
+            bad.iter().chain(only_in_bucket).find(|(s, n, _)| *s == found.key.step && *n == found.key.attempt.number)
         {
             pass(format!(
                 "{rank} found no good copy of its shard in an earlier restore (`tierkeep verify` \

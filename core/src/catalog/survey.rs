@@ -296,12 +296,21 @@ pub fn bad_mark_name(key: &CheckpointKey, rank: Rank) -> String {
     format!("{BAD}/{}-{}-{}.json", key.step.0, key.attempt.number, rank.0)
 }
 
-/// Marks a shard as bad, so that the next resume skips this checkpoint.
-pub(crate) fn mark_bad(tier: &dyn Tier, event_log: &EventLog, key: &CheckpointKey, rank: Rank) {
+/// Marks a shard as bad, so that the next resume skips this checkpoint. If the bucket has one of the bad
+/// copies, it gets a mark too, because the next start may have nothing else of this one.
+pub(crate) fn mark_bad(
+    (tier, bucket): (&dyn Tier, Option<&dyn Tier>),
+    event_log: &EventLog,
+    key: &CheckpointKey,
+    rank: Rank,
+) {
     let body = format!("{{\"format\":{},\"host\":{:?}}}", record::FORMAT, host());
     let name = bad_mark_name(key, rank);
-    if let Err(e) = tier.create(&name, &record::seal(body.as_bytes())) {
-        let text = format!("could not record that this shard of {key} is bad: {}", e.chain());
-        event_log.error("mark_failed", Some(key.step.0), text);
+    let bucket = bucket.filter(|bucket| has_manifest(*bucket, key, rank).unwrap_or(false));
+    for tier in std::iter::once(tier).chain(bucket) {
+        if let Err(e) = tier.create(&name, &record::seal(body.as_bytes())) {
+            let text = format!("could not record that this shard of {key} is bad: {}", e.chain());
+            event_log.error("mark_failed", Some(key.step.0), text);
+        }
     }
 }

@@ -269,12 +269,14 @@ impl ShardReader {
     /// Marks this rank's shard as bad after no good copy was found, so that the next
     /// resume skips the checkpoint.
     pub(crate) fn mark_lost(&self) {
-        // The next resume decision reads the marks beside this node's run records, not those in a bucket.
+        let bucket = self.tiers.iter().map(|tier| &**tier).find(|it| it.kind() == TierKind::Object);
         let home = self.tiers.iter().rev().find(|tier| tier.kind() != TierKind::Object);
         match (&self.repair_service, home) {
             _ if !self.marks => {}
             (Some(repair_service), _) => repair_service.lost(self.rank),
-            (None, Some(home)) => mark_bad(&**home, &self.event_log, &self.key, self.rank),
+            (None, Some(home)) => {
+                mark_bad((&**home, bucket), &self.event_log, &self.key, self.rank)
+            }
             (None, None) => {}
         }
     }

@@ -112,7 +112,7 @@ fn find_shard_of(
         tracing::warn!("{key}, {rank}: could not fetch a replica from other nodes: {}", e.chain());
     }
     if matches!(found, Err(Error::Lost { .. })) && storage.config.saves() {
-        mark_bad(&*storage.disk, &storage.event_log, key, rank);
+        mark_bad((&*storage.disk, storage.bucket.as_deref()), &storage.event_log, key, rank);
     }
     let further = storage.bucket.as_ref().filter(|_| !storage.is_hosted).map(|bucket| {
         let (bucket, key, run_id) = (bucket.clone(), key.clone(), record.run_id);
