@@ -19,6 +19,9 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use crate::{
     cluster::decisions::Lane,
     config::{best::KeepBest, retention::Score},
+    format::{manifest::head::Head, paths::CheckpointKey},
+    ids::Rank,
+    tier::{Tier, find_record},
     util::notify::locked,
 };
 
@@ -96,6 +99,18 @@ struct KeptState {
     newly_due: Vec<u64>,
     /// The marks that this rank records with its next save.
     late: Vec<(u64, Reason)>,
+}
+
+/// Whether a pin of `key` only keeps it from retention, and leaves its tiers to the schedules. The handler for
+/// Orbax pins every step, and asks for this with a tag.
+pub(crate) fn pin_follows_schedule(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> bool {
+    head_in(tiers, key, rank).meta.tags.iter().any(|tag| tag == "tierkeep.orbax")
+}
+
+/// The head of a shard's manifest. It is empty if no tier has the manifest.
+pub(crate) fn head_in(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> Head {
+    let read = |tier: &&dyn Tier| find_record(*tier, &key.manifest(Rank(rank))).ok().flatten();
+    tiers.iter().find_map(read).map(|bytes| Head::of(&bytes)).unwrap_or_default()
 }
 
 /// The kept steps that one rank knows of.

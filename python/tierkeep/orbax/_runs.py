@@ -124,7 +124,8 @@ def save(directory: epath.Path, tree: Any, how: HandlerSettings) -> Commit:
     run = how.run or at.run
     stored, kinds = _trees.without_keys(tree)
     known = _for_saving(run, at, how)
-    saved = known.ckpt.save(at.step, stored)
+    # With this tag, the pin does not override `disk_every` and `object_every`.
+    saved = known.ckpt.save(at.step, stored, tags=["tierkeep.orbax"])
     attempt = driver(known.ckpt).attempt
     assert attempt is not None
     _seen.setdefault(run_key(run), {})[at.step] = attempt

@@ -8,6 +8,7 @@ use crate::{
     error::Result,
     format::paths::CheckpointKey,
     ids::Rank,
+    persist::kept::pin_follows_schedule,
     util::notify::locked,
 };
 
@@ -42,6 +43,9 @@ impl BucketLane {
     pub(super) fn send_missed(&self, is_lacking: impl Fn(&CheckpointKey) -> bool) -> Result<()> {
         let disk = &*self.context.disk;
         let (mut keys, postponed) = (pins(disk)?, locked(&self.state).postponed.clone());
+        keys.retain(|key| {
+            is_lacking(key) && !pin_follows_schedule(&[disk], key, self.context.config.rank)
+        });
         keys.extend(self.missed());
         for key in keys.iter().filter(|key| is_lacking(key) && !postponed.contains(&key.step.0)) {
             let here = TierListing::of(disk, key)?;

@@ -9,7 +9,7 @@
 //!   ranks may have closed, and the leader would wait for their shards in vain. So a step that is pinned or
 //!   evaluated after its save becomes due with the next save.
 
-use super::Reason;
+use super::{Reason, pin_follows_schedule};
 use crate::{
     error::Result,
     format::manifest::{Meta, head::Head},
@@ -97,6 +97,10 @@ impl Persister {
         context.mark(step, reason);
         if context.is_earlier(step) {
             return Ok(()); // The bucket's collector finds the pin.
+        }
+        let (tiers, key) = ([&*context.ram, &*context.disk], context.key_of(step));
+        if reason == Reason::Pinned && pin_follows_schedule(&tiers, &key, context.config.rank) {
+            return Ok(());
         }
         let (was_due, chosen) = match &self.bucket {
             Some(bucket) if context.is_bucket_only() => (bucket.is_due(step), bucket.chosen()),

@@ -38,9 +38,12 @@ use crate::{
         paths::{CheckpointKey, parse_step_dir},
     },
     ids::Rank,
-    persist::{earlier::BacklogStep, kept::Reason},
+    persist::{
+        earlier::BacklogStep,
+        kept::{Reason, head_in, pin_follows_schedule},
+    },
     session::context::RankStorage,
-    tier::{Tier, find_record},
+    tier::Tier,
     util::parallel::try_parallel_map,
 };
 
@@ -123,14 +126,19 @@ impl Search<'_> {
         };
         let finite = has_nan.then(|| candidates.iter().find(is_finite)).flatten();
         let mut backlog = Vec::new();
-        for candidate @ (found, _) in &candidates {
+        for candidate @ (found, savers) in &candidates {
             let (key, step) = (&found.key, found.key.step.0);
             let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
             let is_multiple = config.keep_every.is_some_and(|every| step.is_multiple_of(every));
             let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
             let (reason, for_bucket) = match () {
                 () if best.contains(key) => (Reason::Best, storage.bucket.is_some()),
-                () if pinned.contains(key) => (Reason::Pinned, storage.bucket.is_some()),
+                () if pinned.contains(key) => {
+                    let is_scheduled =
+                        config.bucket.as_ref().map(|it| keeps || step.is_multiple_of(it.every));
+                    let is_due = |it| it || !pin_follows_schedule(&self.tiers, key, savers[0]);
+                    (Reason::Pinned, is_scheduled.is_some_and(is_due))
+                }
                 () if keeps || (is_due && is_multiple) => (Reason::Multiple, keeps),
                 () if finite.is_some_and(|(it, _)| it.key == *key) => (Reason::LastFinite, false),
                 () => continue,
@@ -253,10 +261,4 @@ impl Search<'_> {
         self.record.parent.is_some_and(|parent| parent.key() == *key)
             && matches!(self.record.parent_in_bucket, Some(InBucket::Sealed | InBucket::Complete))
     }
-}
-
-/// The head of a shard's manifest. It is empty if no tier has the manifest.
-fn head_in(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> Head {
-    let read = |tier: &&dyn Tier| find_record(*tier, &key.manifest(Rank(rank))).ok().flatten();
-    tiers.iter().find_map(read).map(|bytes| Head::of(&bytes)).unwrap_or_default()
 }
