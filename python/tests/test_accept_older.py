@@ -80,8 +80,16 @@ def test_run_that_began_on_an_empty_mount_point_does_not_replace_the_buckets(ope
     store.mkdir()
     with open_on("new") as ckpt:
         ckpt.save(7, state_at(7))
-    store.rename(tmp_path / "hidden")
-    mounted.rename(store)
+    (store / "gpt").rename(tmp_path / "first")
+    with open_on("third") as ckpt:
+        ckpt.restore(state_at(0))
+    with open_on("running") as ckpt:
+        (store / "gpt").rename(tmp_path / "second")
+        ckpt.restore(state_at(0))
+        (link := tmp_path / "link").symlink_to(mounted)
+        link.replace(tmp_path / "bucket")
+        with pytest.raises(tierkeep.FencedError):
+            ckpt.save(9, state_at(9)).wait("object", 60)
     with open_on("new") as ckpt, pytest.raises(tierkeep.InvalidError, match="the bucket's run"):
         ckpt.restore(state_at(0))
     with open_on("third") as ckpt:

@@ -220,6 +220,9 @@ def test_job_moved_to_other_nodes_neither_starts_over_nor_rolls_back(lab):
     Job([b, c]).refuses(["check that they are mounted"], lab.run)
     c.run("umount", f"{lab.here}/disk")
     started([c], 2).kill()
+    job = Job([a, d], TIERKEEP_ACCEPT_OLDER="1")
+    assert job.restore(lab.run) == 1
+    job.kill()
 
 
 @pytest.mark.parametrize(("ranks", "disk_every"), [([0], 100), ([0], 1), (None, 1), (None, None)])

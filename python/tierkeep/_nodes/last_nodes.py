@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tierkeep._nodes.group import listed
 from tierkeep._nodes.place import Place, read, replace
+from tierkeep._settings._checks import switch
 from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError
 
@@ -62,12 +63,17 @@ def refusal(places: list[Place]) -> str | None:
     if any(place.folder_id in hosts for place in places):
         return None
     names = sorted({*hosts.values()})
+    has_older = any(place.folder_id for place in places)
+    if has_older and switch("TIERKEEP_ACCEPT_OLDER", default=False):
+        logger.warning("the restore skips newer steps of %s on %s", run, listed(names))
+        return None
+    older = "set TIERKEEP_ACCEPT_OLDER=1" if has_older else f"delete {_file(run)}"
     advice = f"Run it there (Slurm: --nodelist={','.join(names)})"
     if {*names} <= {place.host for place in places}:
         advice = "Unless the run was deleted, check that they are mounted and were not wiped"
     return (
         f"{run} was last saved on the local disks of {listed(names)}, and this job finds it on "
         f"none of those disks. {advice}. To start at step 0, run `tierkeep rm --force {run}`. To "
-        f"resume from what this job's nodes have, delete {_file(run)}. A run in a bucket or a "
+        f"resume from what this job's nodes have, {older}. A run in a bucket or a "
         "shared folder can move to any nodes"
     )

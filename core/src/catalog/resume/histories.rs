@@ -126,8 +126,8 @@ pub(super) struct Histories {
     branches: Vec<Branch>,
     /// The records in the bucket, which are never set aside.
     in_bucket: Attempts,
-    /// The run has no folder on disk, which another experiment could have too.
-    is_bucket_only: bool,
+    /// Another run on the nodes gives way to the bucket's: it has no step, or no folder on disk.
+    may_give_way: bool,
 }
 
 impl Histories {
@@ -166,12 +166,10 @@ impl Histories {
                 None => branches.push(found),
             }
         }
-        let is_bucket_only = sources.dirs.as_ref().is_some_and(|(ram, home)| home.starts_with(ram));
-        Ok(Some(Self {
-            branches,
-            in_bucket: Attempts::load(sources.bucket().as_slice())?,
-            is_bucket_only,
-        }))
+        let may_give_way = sources.dirs.as_ref().is_some_and(|(ram, home)| home.starts_with(ram))
+            || survey(&sources.without_bucket())?.is_empty();
+        let in_bucket = Attempts::load(sources.bucket().as_slice())?;
+        Ok(Some(Self { branches, in_bucket, may_give_way }))
     }
 
     /// `None`: the records do not contradict each other after all. `me` is the leader's node.
@@ -222,7 +220,7 @@ impl Histories {
         for known in self.branches.iter().map(|branch| &branch.attempts).chain([attempts]) {
             if known.records().iter().any(|record| record.run_id != chosen.run_id)
                 && !known.began_without_bucket()
-                && !self.is_bucket_only
+                && !self.may_give_way
             {
                 return None; // Another experiment has the same folder on disk.
             }
@@ -259,9 +257,8 @@ fn bucket_differs(sources: &Sources<'_>, attempts: &Attempts) -> Result<bool> {
         return Ok(false);
     };
     let number = first.attempt.number;
-    let mut near = sources.tiers.iter().filter(|tier| tier.kind() != TierKind::Object);
     Ok(attempts.contradict(bucket)?
-        || (near.any(|tier| read(&[*tier], number).is_ok())
+        || (sources.nodes_have(number)
             && read(&[bucket], number).is_ok_and(|(theirs, _)| theirs.run_id != first.run_id)))
 }
 

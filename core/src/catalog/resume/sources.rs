@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 use super::request::Target;
 use crate::{
     catalog::{
-        attempt::{AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts},
         commit::TierListing,
         nodes::{Roster, names},
     },
@@ -89,6 +89,16 @@ impl<'a> Sources<'a> {
     pub(crate) fn durable_first(&self) -> Vec<&'a dyn Tier> {
         let others = self.others.into_iter().flat_map(OtherNodes::tiers);
         self.own.iter().rev().copied().chain(others).chain(self.bucket()).collect()
+    }
+
+    /// All tiers but the bucket.
+    pub(super) fn without_bucket(&self) -> Vec<&dyn Tier> {
+        self.tiers.iter().copied().filter(|tier| tier.kind() != TierKind::Object).collect()
+    }
+
+    /// Whether one of those has a readable record of the attempt `number`.
+    pub(crate) fn nodes_have(&self, number: u32) -> bool {
+        self.without_bucket().into_iter().any(|tier| attempt::read(&[tier], number).is_ok())
     }
 
     pub(crate) fn attempts(&self) -> Result<Attempts> {

@@ -55,15 +55,19 @@ impl BucketLane {
     /// Ends this rank's work if another job has taken over through the bucket.
     pub(super) fn check_successor(&self) -> Result<()> {
         let own = self.context.record.attempt;
-        let next = own.number + 1;
-        match attempt::read_file(&*self.tier, &attempt_file(next), next) {
-            Ok((newer, _)) if newer.attempt.id != own.id => Err(self.fence(&format!(
-                "a newer start of this run has begun (attempt {next}) on {}: {own} stops writing",
-                newer.host
-            ))),
-            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
-            _ => Ok(()),
+        for number in [own.number + 1, own.number] {
+            match attempt::read_file(&*self.tier, &attempt_file(number), number) {
+                Ok((other, _)) if other.attempt.id != own.id => {
+                    return Err(self.fence(&format!(
+                        "another launch of this run has begun (attempt {number}) on {}: {own} stops writing",
+                        other.host
+                    )));
+                }
+                Err(e) if e.kind() == ErrorKind::Unavailable => return Err(e),
+                _ => {}
+            }
         }
+        Ok(())
     }
 
     fn fence(&self, why: &str) -> Error {

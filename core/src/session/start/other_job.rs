@@ -34,7 +34,7 @@ use crate::{
     },
     error::{Error, Result},
     session::context::RankStorage,
-    tier::{TierKind, fallback::is_broken},
+    tier::fallback::is_broken,
     util::{
         clock::Deadline,
         lock::{
@@ -103,9 +103,8 @@ pub(super) fn wait_for_bucket_lease(
     outage: Duration,
 ) -> Result<bool> {
     let Some((bucket, last)) = sources.bucket().zip(attempts.newest()) else { return Ok(false) };
-    let mut near = sources.tiers.iter().filter(|tier| tier.kind() != TierKind::Object);
     if (last.pid == std::process::id() && last.host == host())
-        || near.any(|tier| attempt::read(&[*tier], last.attempt.number).is_ok())
+        || sources.nodes_have(last.attempt.number)
     {
         return Ok(false);
     }
