@@ -146,9 +146,8 @@ pub(crate) fn decide_once(
         // The start that marked the bucket may not have had this node's copy.
         let copies = |rank| found.listings.iter().filter(|listing| listing.has(rank)).count();
         let only_in_bucket = bad_in_bucket.iter().filter(|(.., rank)| copies(*rank) <= 1);
-        if let Some((.., rank)) =
-            bad.iter().chain(only_in_bucket).find(|(s, n, _)| *s == found.key.step && *n == found.key.attempt.number)
-        {
+        let mut marks = bad.iter().chain(only_in_bucket);
+        if let Some((.., rank)) = marks.find(|it| (it.0, it.1) == (key.step, key.attempt.number)) {
             pass(format!(
                 "{rank} found no good copy of its shard in an earlier restore (`tierkeep verify` \
                  checks the step again)"

@@ -101,8 +101,8 @@ struct KeptState {
     late: Vec<(u64, Reason)>,
 }
 
-/// Whether a pin of `key` only keeps it from retention, and leaves its tiers to the schedules. The handler for
-/// Orbax pins every step, and asks for this with a tag.
+/// Whether a pin of `key` only keeps it from retention, and leaves its tiers to the schedules. The handler
+/// for Orbax pins every step, and asks for this with a tag.
 pub(crate) fn pin_follows_schedule(tiers: &[&dyn Tier], key: &CheckpointKey, rank: u32) -> bool {
     head_in(tiers, key, rank).meta.tags.iter().any(|tag| tag == "tierkeep.orbax")
 }
