@@ -126,7 +126,6 @@ def test_job_resumes_after_any_node_is_killed_and_wiped(four: Lab) -> None:
     kill_and_resume(four, world=8, replicas=1, victims=1, trials=KILLS)
 
 
-@pytest.mark.long
 def test_job_with_two_replicas_resumes_after_any_two_nodes_are_wiped() -> None:
     with lab(4) as made:
         kill_and_resume(made, world=8, replicas=2, victims=2, trials=KILLS)
@@ -148,7 +147,6 @@ def test_job_with_parity_resumes_after_any_node_is_killed() -> None:
         print(f"1 of 4 nodes with parity killed: {kills.summary()}")
 
 
-@pytest.mark.long
 def test_job_resumes_after_two_nodes_are_killed_while_a_third_hangs() -> None:
     """One node more is silent than two copies allow for. If the others have every shard, the job
     goes on without the one that hangs. If not, it takes nothing older, and goes on when that wakes.

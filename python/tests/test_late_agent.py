@@ -103,7 +103,6 @@ def test_a_full_or_read_only_disk_does_not_keep_the_agent_from_starting(
     assert re.search(r"^warning +disk +could not", node.run(*doctor, "--for-agent"), re.MULTILINE)
 
 
-@pytest.mark.long
 def test_job_with_replicas_needs_its_agent_only_if_it_refuses_older_steps(nodes: Lab) -> None:
     node = nodes.nodes[0]
     nodes.start_agents()
