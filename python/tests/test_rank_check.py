@@ -167,6 +167,7 @@ DRAWS = """
         state = {"rng": tierkeep.Rng()}
         with tierkeep.Checkpointer(f"{sys.argv[1]}/{name}", ranks=[0]) as ckpt:
             first = found.step + 1 if (found := ckpt.restore(state)) else 1
+            dist.barrier()  # As the first all-reduce of a real job does.
             for step in (first, first + 1):
                 for generator, draw in draws.items():
                     for _ in range(counts.get(generator, 1)):
