@@ -59,7 +59,8 @@ OF_TRAINERS = {
 def pytest_itemcollected(item: pytest.Item) -> None:
     for test, reason in DIFFERENCES.items():
         if item.name.startswith(test):
-            item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+            # A generated test meets its difference only with some seeds.
+            item.add_marker(pytest.mark.xfail(reason=reason, strict="_random_" not in test))
 
 
 def public_files(tests: Path) -> list[str]:

@@ -382,6 +382,7 @@ impl BucketLane {
             let outcome = self.context.decisions.was_in_bucket(step)?;
             let is_there = match outcome {
                 Some(StepOutcome::Whole) => true,
+                None if self.sealed() == Some(step) => true, // A drain has uploaded it already.
                 None if *is_doubtful => {
                     TierListing::of(&*self.tier, &self.context.key_of(step))?.sealed
                 }
