@@ -92,7 +92,7 @@ def test_a_job_that_fits_uses_memory_beside_page_cache_and_other_jobs(
     [
         pytest.param(1, 195, {"mib": 30}, id="less than one copy is left"),
         pytest.param(1, 195, {"mib": 30, "ram_bytes_max": 2**30}, id="ram_bytes_max is too high"),
-        pytest.param(3, 290, {"mib": 10}, id="ranks share the limit", marks=pytest.mark.long),
+        pytest.param(3, 290, {"mib": 10}, id="ranks share the limit"),
         pytest.param(1, 250, {"mib": 10, "peaks": [140] * 3}, id="activations need the memory"),
         pytest.param(1, 250, {"mib": 10, "start_up": 190}, id="loading needs the memory"),
     ],

@@ -67,6 +67,24 @@ impl Version {
         own.into_iter().flat_map(Path::ancestors).map(|at| Path::new(self.mount).join(at)).collect()
     }
 
+    /// Those of them that have a limit.
+    fn groups(&self, membership: &str, read: &dyn Fn(&Path) -> Option<String>) -> Vec<Group> {
+        let (mut all, mut children) = (Vec::new(), Vec::<PathBuf>::new());
+        for dir in self.dirs(membership) {
+            let read_current = |file: &str| {
+                // While a child has changes that nobody has read, the kernel may report statistics that are
+                // 2 s old. Cache that was evicted since would count as free memory.
+                if file == "memory.stat" {
+                    children.iter().for_each(|child| drop(read(&child.join(file))));
+                }
+                read(&dir.join(file))
+            };
+            all.extend(self.group(&dir, &read_current));
+            children.push(dir);
+        }
+        all
+    }
+
     /// The group whose files `read` returns, if it has a limit.
     fn group(&self, dir: &Path, read: &dyn Fn(&str) -> Option<String>) -> Option<Group> {
         let number = |file| read(file)?.trim().parse::<u64>().ok();
@@ -92,13 +110,8 @@ fn is_limit(bytes: &u64) -> bool {
 /// All control groups of this process that have a limit.
 pub(crate) fn groups() -> Vec<Group> {
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let mut all = Vec::new();
-    for version in [V2, V1] {
-        for dir in version.dirs(&membership) {
-            all.extend(version.group(&dir, &|file| fs::read_to_string(dir.join(file)).ok()));
-        }
-    }
-    all
+    let read = |path: &Path| fs::read_to_string(path).ok();
+    [V2, V1].iter().flat_map(|version| version.groups(&membership, &read)).collect()
 }
 
 /// The memory that control groups leave to this process. `None` if there is no limit.
@@ -134,6 +147,18 @@ mod tests {
         assert_eq!(group(&V1, &files).unwrap().used, 150);
         assert!(group(&V2, &[(V2.max, "max\n"), (V2.usage, "1\n")]).is_none());
         assert!(group(&V1, &[(V1.max, "9223372036854771712\n"), (V1.usage, "1\n")]).is_none());
+    }
+
+    #[test]
+    fn statistics_of_a_parent_include_the_unread_changes_of_its_child() {
+        let cache = std::cell::Cell::new(800);
+        let read = |path: &Path| match path.strip_prefix(V2.mount).ok()?.to_str()? {
+            "job/task/memory.stat" => Some(format!("active_file {}", cache.replace(100))),
+            "job/memory.stat" => Some(format!("active_file {}", cache.get())),
+            "job/memory.max" | "job/memory.current" => Some("1000".into()),
+            _ => None,
+        };
+        assert_eq!(V2.groups("0::/job/task", &read)[0].free(), 100);
     }
 
     #[test]
