@@ -475,7 +475,7 @@ impl BucketLane {
             Ok(outcome) => Ok(outcome),
             // The next owner goes on with the upload.
             Err(e) if !missing.is_empty() && self.context.lifecycle.is_stopped() => Err(e),
-            Err(e) if is_worth_retrying(&e) && !is_late => {
+            Err(e) if self.may_retry(step, &e) && !is_late => {
                 locked(&self.state).is_away(self.context.clock.monotonic(), e.chain());
                 Err(e)
             }

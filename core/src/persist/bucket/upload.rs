@@ -16,7 +16,7 @@ use crate::{
     format::paths::CheckpointKey,
     ids::Rank,
     persist::activity,
-    persist::save::Level,
+    persist::{kept::Reason, save::Level},
     restore::{
         priority::{RESTORES, wait_within},
         reader::Reader,
@@ -54,7 +54,7 @@ impl BucketLane {
                 Ok(true)
             }
             Err(_) if self.context.lifecycle.is_stopped() => Ok(false),
-            Err(e) if is_worth_retrying(&e) && self.has_time_left() => {
+            Err(e) if self.may_retry(step, &e) && self.has_time_left() => {
                 self.wait_for_answer(step, &e);
                 Ok(false)
             }
@@ -66,6 +66,13 @@ impl BucketLane {
                 Ok(true)
             }
         }
+    }
+
+    /// Without a disk, a kept step has no later try (`bucket::missed`). So no error of the bucket ends this one.
+    pub(super) fn may_retry(&self, step: u64, e: &Error) -> bool {
+        let is_kept = self.why_kept(step).is_some_and(|reason| reason != Reason::Promoted);
+        is_worth_retrying(e)
+            || (is_kept && self.context.is_bucket_only() && matches!(e, Error::Io { .. }))
     }
 
     fn has_time_left(&self) -> bool {
