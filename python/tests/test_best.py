@@ -127,3 +127,33 @@ def test_saving_faster_than_the_disk_loses_no_best_pinned_or_long_term_checkpoin
                 ckpt.pin(step)
     for step in (50, 77, 100, 123, 150, 200, 250, 300):
         assert tierkeep.load(run, step=step) == {"n": step}
+
+
+BEST = {"keep_best": 1, "metric": "loss", "mode": "min"}
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_start_without_keep_best_leaves_the_best_step_to_gc(run, scheme):
+    for steps, options in ((range(1, 5), BEST), (range(5, 12), {})):
+        with tierkeep.Checkpointer(f"{scheme}{run}", **options) as ckpt:
+            ckpt.restore({"n": 0})
+            for step in steps:
+                ckpt.save(step, {"n": step}, metrics={"loss": abs(step - 2)})
+                ckpt.wait_all()
+    for flags, left in (([], [2, 11]), (["--keep-best=0"], [11])):
+        subprocess.run([CLI, "gc", run, "--keep-last=1", "--force", *flags], check=True)
+        assert [info.step for info in tierkeep.steps(run) if info.complete] == left
+
+
+def test_best_step_without_a_disk_survives_an_error_of_the_bucket(run):
+    with tierkeep.Checkpointer(f"file://{run}", **BEST) as ckpt:
+        ckpt.save(1, {"n": 1}, metrics={"loss": 1}).wait("object")
+        (first,) = run.glob("0*1")
+        (obstacle := first.with_name(f"{first.name[:-1]}2")).touch()
+        best = ckpt.save(2, {"n": 2}, metrics={"loss": 0})
+        with pytest.raises(tierkeep.TierkeepError):
+            best.wait("object", 0.5)
+        obstacle.unlink()
+        for step in range(3, 8):
+            ckpt.save(step, {"n": step}, metrics={"loss": 1})
+    assert tierkeep.load(run, 2) == {"n": 2}

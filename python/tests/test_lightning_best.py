@@ -43,6 +43,8 @@ class Counter(pl.LightningModule):
 
     def validation_step(self, batch):
         self.log("val", self.losses[self.global_step] * (-1.0 if self.global_rank else 1.0))
+        if len(self.trainer.checkpoint_callbacks) > 1:
+            self.log("other", float(self.global_step * 5 % 7))
 
     def test_step(self, batch):
         self.log("count", self.count)
@@ -99,6 +101,30 @@ def test_keep_best_keeps_the_weights_that_were_validated(run, tmp_path, seed):
         fit(Counter(losses, kill), tmp_path, keeper, val_check_interval=interval)
     assert [info.step for info in tierkeep.steps(run)] == [best, 12]
     assert tierkeep.load(run, best)["model"]["count"] == best
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_all_best_files_are_those_of_an_undisturbed_run(run, tmp_path, caplog, seed):
+    pick = random.Random(seed)
+    losses, top = [pick.randrange(5) for _ in range(13)], pick.choice([1, 2, 3])
+    options = {"val_check_interval": 3, "accumulate_grad_batches": 1 + seed % 2}
+    own = BEST | {"mode": "max"} if seed % 4 == 0 else {"keep_last": 1}
+
+    def best_files(out, kill, *keeper):
+        first = ModelCheckpoint(out / "a", monitor="val", save_top_k=top)
+        second = ModelCheckpoint(out / "b", monitor="other", mode="max")
+        fit(Counter(losses, kill), out, first, second, *keeper, **options)
+        files = {it.relative_to(out): torch.load(it)["state_dict"] for it in out.rglob("*.ckpt")}
+        shutil.rmtree(out)
+        return files
+
+    expected, every = best_files(tmp_path / "plain", None), pick.choice([1, 2, 100])
+    for kill in (pick.choice([[7, 11], [3, 5]][seed % 2]), None, None):
+        files = best_files(tmp_path / "out", kill, CheckpointCallback(run, every=every, **own))
+        assert kill or files == expected
+    assert len(tierkeep.steps(run)) <= top + 3 and "best" not in " ".join(
+        it.message for it in caplog.records if it.name == "tierkeep" and it.levelname != "INFO"
+    )
 
 
 def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, caplog):

@@ -97,17 +97,28 @@ def test_keep_best_keeps_the_weights_that_were_evaluated(run, tmp_path, caplog, 
     assert kept == {step: plain.evaluated[step] for step in (*best, 10)}
 
 
-def test_best_model_that_is_nowhere_is_an_error(run, tmp_path, caplog):
-    def train():
-        keeper = CheckpointCallback(run, every=100, **SCORE | {"metric": "scor"})
-        job(keeper, tmp_path / "out", range(11, 0, -1), **LOADS_BEST)
+@pytest.mark.parametrize("way", ["misspelt keep_best", "before tierkeep", "too large"])
+def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeypatch, way):
+    def train(kill=None, is_kept=True):
+        own = SCORE | {"metric": "scor"} if way == "misspelt keep_best" else {}
+        keeper = CheckpointCallback(run, every=1, **own) if is_kept else None
+        trainer = job(keeper, tmp_path / "out", range(11, 0, -1), Watch(kill), **LOADS_BEST)
+        return weights(trainer.model.state_dict())
 
-    train()
-    assert caplog.text.count("keep_best looks at the metric 'scor'") == 1
-    assert "'eval_score'" in caplog.text
+    expected = train(is_kept=False)
     shutil.rmtree(tmp_path / "out")
-    with pytest.raises(tierkeep.CheckpointNotFoundError, match="has not kept step 2"):
-        train()
+    if way == "too large":
+        monkeypatch.setattr("tierkeep._hosts._best_model._FILE_BYTES_MAX", 100)
+    train(("step", 5), is_kept=way == "misspelt keep_best")
+    assert ("'eval_score'" in caplog.text) == (way == "misspelt keep_best")
+    train(("step", 5))
+    shutil.rmtree(tmp_path / "out")
+    if way == "too large":
+        assert caplog.text.count("no room for the best model") == 1
+        with pytest.raises(tierkeep.CheckpointNotFoundError, match="has not kept step 2"):
+            train()
+    else:
+        assert train() == expected
 
 
 @pytest.mark.long

@@ -295,6 +295,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         ckpt.guard(optimizer)
         if self._lost and state.global_step and state.best_model_checkpoint is None:
             state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
+        self._best = _best_model.BestModels(
+            ckpt, bool(state.best_model_checkpoint) and not ckpt.rank
+        )
         around_best_model(trainer, self._load_best_model)
         keep_epoch_when_skipping(transformers.trainer)
         if state.global_step > _step_of(found):
@@ -432,7 +435,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         state = self._trainer.state
         self._save_last(state)
         if self._held is not None and self._lost and self._lost == state.best_model_checkpoint:
-            _trainer_best.load_from_run(self._trainer, self._held, self._lost)
+            _trainer_best.load_from_run(self._trainer, self._held, self._lost, load_files)
         else:
             load_files()
 
@@ -470,7 +473,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         control[_FINISHED] = self._rules.record if has_finished_early else None
         self._held.saved["trainer"].update(exported)
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
-        self.ckpt.save(state.global_step, self._held.saved, metrics=metrics)
+        _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
 
 
 class _Numbers:

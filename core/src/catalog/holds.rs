@@ -15,9 +15,13 @@ use crate::{
         notes::Notes,
         survey::CheckpointListing,
     },
-    config::retention::{Rules, Score},
+    config::{
+        best::KeepBest,
+        retention::{Rules, Score},
+    },
     error::{ErrorKind, Result},
     format::{manifest::Meta, paths::CheckpointKey},
+    ids::AttemptRef,
     tier::{Tier, TierKind, read_outline},
 };
 
@@ -67,6 +71,8 @@ pub(crate) struct Facts<'a> {
     /// These lack shards whose nodes may come back, so they displace none of the best.
     pub(crate) partial: BTreeSet<CheckpointKey>,
     pub(crate) is_bucket: bool,
+    /// The rules are those of a `gc`, and not the settings of the last start.
+    pub(crate) is_gc: bool,
 }
 
 impl<'a> Facts<'a> {
@@ -75,8 +81,8 @@ impl<'a> Facts<'a> {
         lineage: &'a Lineage,
         attempts: &'a Attempts,
     ) -> Self {
-        let (given, failed, saved, scores, partial, is_bucket) = Default::default();
-        Self { found, lineage, attempts, given, failed, saved, scores, partial, is_bucket }
+        let (given, failed, saved, scores, partial, is_bucket, is_gc) = Default::default();
+        Self { found, lineage, attempts, given, failed, saved, scores, partial, is_bucket, is_gc }
     }
 
     pub(crate) fn hold(&mut self, hold: Hold, keys: impl IntoIterator<Item = CheckpointKey>) {
@@ -103,7 +109,9 @@ impl<'a> Facts<'a> {
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
                 if rules.best.as_ref().is_some_and(|it| !meta.metrics.contains_key(&it.metric))
-                    && self.was_ranked(&of.key, meta)
+                    && self
+                        .ranking_of(&of.key)
+                        .is_some_and(|it| meta.metrics.contains_key(&it.metric))
                 {
                     self.hold(Hold::Unknown, [of.key.clone()]); // The new name may be misspelt.
                 }
@@ -115,14 +123,10 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Whether a checkpoint of the lineage has the metric by which the start that saved it kept the best.
-    fn was_ranked(&self, key: &CheckpointKey, meta: &Meta) -> bool {
-        let record = self.attempts.find(&key.attempt).filter(|_| self.lineage.contains(key));
-        let rules =
-            record.and_then(|it| self.attempts.start_info(&it.attempt)?.disk_keeps.as_ref());
-        rules
-            .and_then(|it| it.best.as_ref())
-            .is_some_and(|it| meta.metrics.contains_key(&it.metric))
+    /// The `keep_best` of the start that saved a checkpoint of the lineage.
+    fn ranking_of(&self, key: &CheckpointKey) -> Option<&KeepBest> {
+        let record = self.attempts.find(&key.attempt).filter(|_| self.lineage.contains(key))?;
+        best_of(self.attempts, &record.attempt)
     }
 
     /// Whether `found` is an upload that an earlier start left incomplete, and the run is past it.
@@ -135,6 +139,11 @@ impl<'a> Facts<'a> {
         let is_past = key.attempt.number < newest.attempt.number && key.step <= newest.step;
         self.is_bucket && !found.sealed() && is_past && lacks_shards()
     }
+}
+
+/// The `keep_best` that a start has recorded.
+pub(crate) fn best_of<'a>(attempts: &'a Attempts, attempt: &AttemptRef) -> Option<&'a KeepBest> {
+    attempts.start_info(attempt)?.disk_keeps.as_ref()?.best.as_ref()
 }
 
 /// The reasons to keep each checkpoint. Reads no tier.
@@ -156,7 +165,7 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         hold(&finite.key, Hold::LastFinite);
     }
     let mut last_period = None;
-    for key in keys {
+    for key in keys.clone() {
         if policy.keep_every.is_some_and(|every| every > 0 && key.step.0.is_multiple_of(every)) {
             hold(key, Hold::Multiple);
         }
@@ -171,6 +180,11 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         let scores = facts.scores.iter().filter(|(key, _)| facts.lineage.contains(key));
         let certain = scores.clone().filter(|(key, _)| !facts.partial.contains(key));
         best.choose(scores).union(&best.choose(certain)).for_each(|key| hold(key, Hold::Best));
+    } else if !facts.is_gc
+        && facts.attempts.newest().is_some_and(|it| best_of(facts.attempts, &it.attempt).is_none())
+    {
+        // A start without the setting reads no metrics, so any of these may be the best.
+        keys.filter(|key| facts.ranking_of(key).is_some()).for_each(|key| hold(key, Hold::Best));
     }
     if let Some(mut child) = facts.attempts.newest().map(|record| record.attempt) {
         for parent in facts.attempts.ancestors(&child.clone()) {

@@ -90,6 +90,7 @@ pub fn learn_times(tier: &dyn Tier, found: &[CheckpointListing], saved: &mut Sav
 pub fn plan(policy: &Policy, known: &RetentionFacts<'_>) -> Vec<Victim> {
     let mut facts = Facts::new(known.found, known.lineage, known.attempts);
     (facts.failed, facts.saved) = (known.given_up.clone(), known.saved.clone());
+    facts.is_gc = true;
     facts.hold(Hold::Copying, known.pins | known.in_flight);
     let rules = Rules { policy: policy.clone(), best: None };
     victims(&rules, &facts, &holds(&rules, &facts))

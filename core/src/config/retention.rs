@@ -69,33 +69,50 @@ pub(crate) fn singles_out(keep_every: Option<u64>, step: u64) -> bool {
     keep_every.is_some_and(|every| every > 1 && step.is_multiple_of(every))
 }
 
-/// How good a checkpoint is. Smaller is better.
-#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+/// Starts a tag `tierkeep.best:STEP:FILE`. A step in which a training framework finds a new best model has
+/// one for each of the framework's best files: for itself, and for the older steps that still count.
+const NAMES_STEP: &str = "tierkeep.best:";
+
+/// What may make a checkpoint one of the best.
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Score {
-    /// Some weights always contain NaN, as in padding. So such checkpoints are ranked too, after all others.
-    has_non_finite: bool,
-    cost: f64,
+    /// Whether the weights have NaN or infinity, and the metric. Smaller is better. Some weights always
+    /// contain NaN, as in padding. So such checkpoints are ranked too, after all others.
+    cost: Option<(bool, f64)>,
+    /// The steps that its tags name. The last is its own.
+    named: BTreeSet<u64>,
 }
 
 impl KeepBest {
-    /// `None` if the metric is missing, NaN or infinite. Such a checkpoint is never among the best.
+    /// `None` if the checkpoint cannot be among the best.
     pub(crate) fn score(&self, meta: &Meta, has_non_finite: bool) -> Option<Score> {
-        self.score_of(*meta.metrics.get(&self.metric)?, has_non_finite)
+        let step_of = |tag: &String| tag.strip_prefix(NAMES_STEP)?.split_once(':')?.0.parse().ok();
+        let named = BTreeSet::from_iter(meta.tags.iter().filter_map(step_of));
+        let value = meta.metrics.get(&self.metric);
+        let cost = value.and_then(|value| self.score_of(*value, has_non_finite)?.cost);
+        (cost.is_some() || !named.is_empty()).then_some(Score { cost, named })
     }
 
+    /// `None` for NaN and infinity.
     pub(crate) fn score_of(&self, value: f64, has_non_finite: bool) -> Option<Score> {
-        let cost = if self.mode == Mode::Min { value } else { -value };
-        value.is_finite().then_some(Score { has_non_finite, cost })
+        let cost = Some((has_non_finite, if self.mode == Mode::Min { value } else { -value }));
+        value.is_finite().then_some(Score { cost, named: BTreeSet::new() })
     }
 
-    /// The best steps. Of equal scores the older wins, because some scripts pass their last evaluation with
-    /// every save.
+    /// The best steps by the metric, and those that the framework has named last. Of equal metrics the older
+    /// wins, because some scripts pass their last evaluation with every save.
     pub(crate) fn choose<'a, K: Clone + Ord + 'a>(
         &self,
         scores: impl IntoIterator<Item = (&'a K, &'a Score)>,
     ) -> BTreeSet<K> {
-        let mut ranked = Vec::from_iter(scores.into_iter().map(|(step, score)| (score, step)));
+        let scores = Vec::from_iter(scores);
+        let mut ranked =
+            Vec::from_iter(scores.iter().filter_map(|(key, it)| Some((it.cost?, *key))));
         ranked.sort_by(|a, b| a.partial_cmp(b).unwrap_or(std::cmp::Ordering::Equal));
-        ranked.into_iter().take(self.count).map(|(_, step)| step.clone()).collect()
+        let last = scores.iter().map(|(_, it)| &it.named).max_by_key(|named| named.last());
+        let is_named =
+            |it: &Score| last.zip(it.named.last()).is_some_and(|(all, own)| all.contains(own));
+        let named = scores.iter().filter(|(_, it)| is_named(it)).map(|(key, _)| *key);
+        ranked.into_iter().take(self.count).map(|(_, key)| key).chain(named).cloned().collect()
     }
 }

@@ -120,6 +120,7 @@ pub fn plan_beside(reader: &Reader, policy: &Policy, best: Option<&KeepBest>) ->
     let unsealed = found.iter().filter(|f| !f.sealed() && (is_own(f) || lineage.contains(&f.key)));
     let rules = Rules { policy: policy.clone(), best: best.cloned() };
     let mut facts = Facts::new(&found, &lineage, &attempts);
+    facts.is_gc = true;
     facts.read(disk, &rules, &mut Metas::new())?;
     facts.hold(Hold::Pinned, retention::pins(disk)?);
     facts.hold(Hold::Copying, unsealed.filter(may_grow).map(|f| f.key.clone()));

@@ -7,7 +7,7 @@ use crate::{
     catalog::{
         availability::Availability,
         commit::TierListing,
-        holds::{Facts, Hold, holds},
+        holds::{Facts, Hold, best_of, holds},
         survey::CheckpointListing,
     },
     config::best::KeepBest,
@@ -17,12 +17,11 @@ use crate::{
 };
 
 impl Reader {
-    /// The `keep_best` of the last start, unless an earlier release made that.
+    /// The `keep_best` of the last start that had one. Earlier releases do not record it.
     #[doc(hidden)]
     pub fn recorded_best(&self) -> Result<Option<KeepBest>> {
         let attempts = self.attempts()?;
-        let start = attempts.newest().and_then(|last| attempts.start_info(&last.attempt));
-        Ok(start.and_then(|start| start.disk_keeps.clone()?.best))
+        Ok(attempts.newest_first().find_map(|it| best_of(&attempts, &it).cloned()))
     }
 
     /// The best step by that setting, and the metric's name, if they can be read.
@@ -63,7 +62,7 @@ impl Reader {
         for (info, found) in steps.iter().zip(&found).filter(|it| it.1.sealed() && !it.1.deleted())
         {
             let (metrics, saved_unix_ms) = (info.metrics.clone(), info.saved_unix_ms);
-            let meta = Meta { metrics, saved_unix_ms, tags: Vec::new() };
+            let meta = Meta { metrics, saved_unix_ms, tags: info.tags.clone() };
             facts.add_meta(rules, found, (saved_unix_ms > 0).then_some(&meta));
         }
         let all = holds(rules, &facts).into_iter();

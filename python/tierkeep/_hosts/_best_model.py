@@ -1,16 +1,39 @@
-"""Opens a run so that it keeps the step that the training framework considers the best.
+"""Keeps the models that the training framework considers the best.
 
-The framework writes that model to a file of its own, which is lost with the node.
+The framework writes each to a file of its own, which is lost with the node.
+
+Invariants:
+- A step of the run stands for each such file, from the first save after the file was written.
+- Usually that step has the same weights. If not, it contains the file itself: one from before
+  tierkeep was used, or from between two steps of the optimizer.
+- Such a step has a tag for every file that counts then. Retention keeps the steps that the newest
+  tags name (`config/retention.rs`), so a tier deletes a model only when it has the successor.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+import logging
+import os
+import uuid
+from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
+import torch
+
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._restore._builder import Builder
 from tierkeep._settings._checks import setting
-from tierkeep.errors import InvalidError
+from tierkeep._state._markers import BEST_FILES
+from tierkeep.errors import InvalidError, TierkeepError
+
+logger = logging.getLogger("tierkeep")
+
+_TAG = "tierkeep.best:"
+
+#: Files in a checkpoint enlarge its slot in RAM for the rest of the job.
+_FILE_BYTES_MAX = 4 << 30
 
 
 def is_chosen_by_user(options: Mapping[str, Any]) -> bool:
@@ -36,3 +59,100 @@ def open_run(
             raise
         return Checkpointer(**options)
     return ckpt
+
+
+class BestModels:
+    """Which step stands for each of the framework's best models. A name identifies one model.
+
+    Args:
+        has_some: the job resumes, and the framework has a best model.
+    """
+
+    def __init__(self, ckpt: Checkpointer, has_some: bool) -> None:
+        self._ckpt = ckpt
+        self._too_large: set[str] = set()
+        self.steps: dict[str, int] = {}
+        # If a tier does not answer, the next save takes the files.
+        with contextlib.suppress(TierkeepError):
+            for info in ckpt.steps() if has_some else ():
+                own = f"{_TAG}{info.step}:"
+                names = (tag.removeprefix(own) for tag in info.tags if tag.startswith(own))
+                if info.complete and info.in_lineage:
+                    self.steps.update(dict.fromkeys(names, info.step))
+
+    def save(
+        self,
+        step: int,
+        state: dict[str, Any],
+        metrics: Mapping[str, Any] | None,
+        paths: Mapping[str, str],
+        current: Collection[str],
+    ) -> None:
+        """Saves a step. `paths` has the file or folder of each best model, by name. `current` are
+        the names of those with the weights of `state`.
+        """
+        if self._ckpt.rank > 0 or not paths:
+            self._ckpt.save(step, state, metrics=metrics)
+            return
+        known = {name: at for name, at in self.steps.items() if name in paths}
+        known.update(dict.fromkeys(current, step))
+        others = paths.keys() - known.keys() - self._too_large
+        files = {name: found for name in others if (found := _mapped(Path(paths[name])))}
+        known.update(dict.fromkeys(files, step))
+        tags = [f"{_TAG}{at}:{name}" for name, at in known.items()] if current or files else []
+        if not files:
+            self._ckpt.save(step, state, metrics=metrics, tags=tags)
+        elif not self._save_with(files, step, state, metrics=metrics, tags=tags):
+            self._too_large.update(files)
+            logger.warning(
+                "the run has no room for the best model so far, %s: copy it if this node may be "
+                "lost",
+                ", ".join(paths[name] for name in files),
+            )
+            self.save(step, state, metrics, paths, current)
+            return
+        self.steps = known
+
+    def _save_with(
+        self, files: dict[str, dict[str, Any]], step: int, state: dict[str, Any], **meta: Any
+    ) -> bool:
+        if sum(len(data) for model in files.values() for data in model.values()) > _FILE_BYTES_MAX:
+            return False
+        save = self._ckpt.save(step, {**state, BEST_FILES: files}, **meta)
+        try:
+            save.staged()
+        except TierkeepError:
+            return False
+        return True
+
+    def put_files_back(self, name: str, path: str) -> bool:
+        """Writes a model to `path`, if its step contains the files themselves."""
+        if (step := self.steps.get(name)) is None:
+            return False
+        found = driver(self._ckpt).reader().choose_for(0, step, None)
+        models = dict(found.tree.entries).get(BEST_FILES)
+        if (saved := models and dict(models.entries).get(name)) is None:
+            return False
+        builder = Builder(found, frozenset(), None)
+        make = builder.make(saved, (BEST_FILES, name))
+        builder.read(None)
+        for relative, data in make().items():
+            file = Path(path, relative)
+            if not Path(os.path.abspath(file)).is_relative_to(os.path.abspath(path)):
+                raise InvalidError(f"step {step} has a file outside {path}: {relative}")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            partial = file.with_name(f".{uuid.uuid4().hex}")  # Several ranks may write it.
+            partial.write_bytes(data.numpy().data)
+            partial.replace(file)
+        return True
+
+
+def _mapped(path: Path) -> dict[str, torch.Tensor]:
+    """The bytes of a file, or of a Trainer's folder without the optimizer, by relative path."""
+    files = (it for it in (path, *path.rglob("*")) if it.is_file() and it.name != "optimizer.pt")
+    return {
+        str(it.relative_to(path)): torch.from_file(
+            str(it), size=it.stat().st_size, dtype=torch.uint8, device="cpu"
+        )
+        for it in files
+    }

@@ -6,12 +6,14 @@ import itertools
 import json
 import numbers
 import os
+from collections.abc import Callable
 from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._accelerate_common import RankState
+from tierkeep._hosts._best_model import BestModels
 from tierkeep.errors import CheckpointNotFoundError
 
 
@@ -83,11 +85,23 @@ def lost_checkpoint(resumed: str) -> str | None:
     return None if path and os.path.isfile(os.path.join(path, TRAINER_STATE_NAME)) else path
 
 
-def load_from_run(trainer: Any, held: RankState, path: str) -> None:
+def save(trainer: Any, best: BestModels, state: dict[str, Any], metrics: dict[str, Any]) -> None:
+    """Saves the current step, and keeps the model that `load_best_model_at_end` will load."""
+    step, path = trainer.state.global_step, trainer.state.best_model_checkpoint
+    paths = {os.path.basename(path): path} if path and trainer.args.load_best_model_at_end else {}
+    best.save(step, state, metrics, paths, [name for name in paths if name.endswith(f"-{step}")])
+
+
+def load_from_run(trainer: Any, held: RankState, path: str, load_files: Callable[[], None]) -> None:
     """Loads the model of the lost checkpoint at `path`. Also writes it to `output_dir`, because
     the Trainer and scripts use that folder after training.
     """
     run, step = driver(held.ckpt), int(path.rpartition("-")[2])
+    folder = os.path.join(trainer.args.output_dir, name := os.path.basename(path))
+    if BestModels(held.ckpt, has_some=True).put_files_back(name, folder):
+        trainer.state.best_model_checkpoint = folder
+        load_files()
+        return
     try:
         found = run.reader().choose_for(held.ckpt.rank, step, None)
     except CheckpointNotFoundError as error:
@@ -99,6 +113,5 @@ def load_from_run(trainer: Any, held: RankState, path: str) -> None:
         ) from error
     shard = found if "model" in held.saved else held.first(found)
     run.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
-    folder = os.path.join(trainer.args.output_dir, os.path.basename(path))
     trainer.save_model(folder, _internal_call=True)
     trainer.state.best_model_checkpoint = folder

@@ -14,6 +14,8 @@ from typing import Any
 SCRIPT = "tierkeep:script"
 #: Its field, in a state that is a dataclass or a NamedTuple.
 SCRIPT_FIELD = "tierkeep_script_"
+#: The key of the files that `BestModels` has added to a state. A restore skips it.
+BEST_FILES = "tierkeep:best"
 
 
 @dataclass(slots=True, eq=False)

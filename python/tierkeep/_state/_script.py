@@ -99,10 +99,10 @@ def split_record(tree: Any) -> tuple[Any, Record | None]:
         # The record is the last entry, unless an older release has saved the state since.
         rows = reversed(tree.entries)
         stored = next((value for key, value in rows if key == _markers.SCRIPT), None)
-        if _merge.is_gap(stored):
-            tree = dataclasses.replace(
-                tree, entries=[r for r in tree.entries if r[1] is not stored]
-            )
+        ours = {_markers.BEST_FILES, *([_markers.SCRIPT] if _merge.is_gap(stored) else [])}
+        own = [row for row in tree.entries if type(row[0]) is not str or row[0] not in ours]
+        if len(own) < len(tree.entries):
+            tree = dataclasses.replace(tree, entries=own)
     elif isinstance(tree, _markers.NamedTuple | _markers.Dataclass):
         tree = dataclasses.replace(tree, fields=dict(tree.fields))
         stored = tree.fields.pop(_markers.SCRIPT_FIELD, None)

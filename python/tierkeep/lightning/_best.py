@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
+import operator
+import os
 import pickletools
 import zipfile
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._hosts._best_model import BestModels
 from tierkeep._load import read
 from tierkeep._torch._wrappers import as_in_torch
-from tierkeep.errors import TierkeepError
+from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _host
 from tierkeep.lightning._state import with_configs
 
@@ -25,29 +27,57 @@ def monitors_of(trainer: Any) -> list[Any]:
     return [one for one in monitors if getattr(one, "save_top_k", 0)]
 
 
+def _files_of(monitors: list[Any]) -> dict[str, str]:
+    """The path of each best model, by a name. A path alone may be used for several models."""
+    return {
+        f"{index}/{os.path.basename(path)}/{float(score):.9g}": path
+        for index, monitor in enumerate(monitors)
+        for path, score in monitor.best_k_models.items()
+        if monitor.save_top_k > 0 or path == monitor.best_model_path
+    }
+
+
 class Validations:
-    """Gives each value of `metric` to the save of the weights that it was measured on.
+    """Saves the weights that were validated, with the metric of `keep_best`.
 
     Args:
-        metric: that of `keep_best`, if it is set.
-        monitor: the `ModelCheckpoint` to follow, unless the user has set `keep_best`.
+        ckpt: has restored the state of `trainer`, if there is one.
+        follows_monitor: `keep_best` is that of the first `ModelCheckpoint`, and not the user's.
     """
 
-    def __init__(self, metric: str | None = None, monitor: Any = None) -> None:
-        self._metric, self._monitor = metric, monitor
-        self._score = monitor and monitor.current_score
+    def __init__(self, trainer: Any, ckpt: Checkpointer, follows_monitor: bool) -> None:
+        self._ckpt, self._metric = ckpt, ckpt.settings["metric"]
+        self._monitors = monitors_of(trainer)
+        self._follows_monitor = follows_monitor
+        self._scores = [monitor.current_score for monitor in self._monitors]
+        self._files = _files_of(self._monitors)
+        self._best = BestModels(ckpt, bool(self._files) and trainer.is_global_zero)
         self._has_warned = False
-        #: Whether a validation has ended since `take`.
+        #: Whether a validation has ended since the last `save`.
         self.has_run = False
 
-    def take(self, trainer: Any) -> dict[str, Any] | None:
-        """The metrics that are new since the last call. Unless they are None, which all ranks
-        agree on, the step must be saved.
-        """
+    def save(self, trainer: Any, state: dict[str, Any], is_due: bool, may_skip: bool) -> None:
+        """Saves the current step if it is due, or may be among the best. All ranks agree on it."""
+        metrics, before = self._take_metrics(trainer), self._files
+        may_be_best = self._take_files() or metrics is not None
+        if is_due or may_be_best:
+            if may_skip and not may_be_best:
+                driver(self._ckpt).allow_skip()
+            current = self._files.keys() - before.keys()
+            self._best.save(trainer.global_step, state, metrics, self._files, current)
+
+    def _take_files(self) -> bool:
+        """Whether a monitor has written a file since the last call. Only then it reads a tensor."""
+        before, self._scores = self._scores, [one.current_score for one in self._monitors]
+        if has_written := any(map(operator.is_not, before, self._scores)):
+            self._files = _files_of(self._monitors)
+        return has_written
+
+    def _take_metrics(self, trainer: Any) -> dict[str, Any] | None:
         has_run, self.has_run = self.has_run, False
-        if self._metric and self._monitor is not None:
-            before, self._score = self._score, self._monitor.current_score
-            return None if self._score is before else {self._metric: self._score}
+        if self._metric and self._follows_monitor:
+            score = self._monitors[0].current_score
+            return None if score is self._scores[0] else {self._metric: score}
         if not (self._metric and has_run):
             return None
         values = trainer.callback_metrics
@@ -57,8 +87,9 @@ class Validations:
         return {name: one for name, one in values.items() if getattr(one, "ndim", 1) == 0}
 
     def drop(self, trainer: Any) -> None:
-        """In place of `take` while gradients accumulate, where no checkpoint can be saved."""
-        is_lost = self.take(trainer) is not None and self._monitor is None
+        """In place of `save` while gradients accumulate, where no checkpoint can be saved."""
+        is_lost = self._take_metrics(trainer) is not None and not self._follows_monitor
+        self._take_files()
         if is_lost and trainer.is_global_zero and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -66,27 +97,22 @@ class Validations:
                 "val_check_interval a multiple of accumulate_grad_batches"
             )
 
-
-def put_file_back(trainer: Any, monitor: Any, ckpt: Checkpointer) -> None:
-    """Writes `best_model_path` again, without the optimizers, if it is gone or has another step.
-    A node that the job has used before may have an older file of that name.
-    """
-    path = monitor.best_model_score is not None and monitor.best_model_path
-    if not path or not trainer.is_global_zero:
-        return
-    exists, score = _host.get_filesystem(path).exists(path), float(monitor.best_model_score)
-    why = "the run has not kept that step"
-    try:
-        steps = (info for info in ckpt.steps() if info.complete and info.in_lineage)
-        if best := [info.step for info in steps if info.metrics.get(monitor.monitor) == score]:
-            if not exists or _step_in(path) not in (None, *best):
-                checkpoint = _checkpoint(trainer.lightning_module, ckpt, best[0])
-                _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
-            return
-    except (TierkeepError, OSError) as error:  # Training may still find a better model.
-        why = str(error)
-    if not exists and math.isfinite(score):  # Else any later model replaces it.
-        logger.warning("%s, the best model so far, is gone and cannot be put back: %s", path, why)
+    def put_files_back(self, trainer: Any) -> None:
+        """Writes each best model again, without the optimizers, if it is gone or has another step.
+        A node that the job has used before may have an older file of that name.
+        """
+        for name, path in self._files.items() if trainer.is_global_zero else ():
+            exists, step = _host.get_filesystem(path).exists(path), self._best.steps.get(name)
+            if exists and (step is None or _step_in(path) in (None, step)):
+                continue
+            try:
+                if step is None:
+                    raise CheckpointNotFoundError("the run has not kept that step")
+                if not self._best.put_files_back(name, path):
+                    checkpoint = _checkpoint(trainer.lightning_module, self._ckpt, step)
+                    _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
+            except (TierkeepError, OSError) as error:  # Training may still find a better model.
+                logger.warning("%s, one of the best models, cannot be put back: %s", path, error)
 
 
 def _step_in(path: str) -> int | None:

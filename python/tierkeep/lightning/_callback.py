@@ -44,8 +44,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     is saved instead. Saves happen between two batches, after the hooks, schedulers and validation
     of the first, or between two epochs. A resume therefore repeats and skips nothing.
 
-    With `keep_best`, each validated step is saved with its logged metric. A `ModelCheckpoint` with
-    a `monitor` sets `keep_best=1` by default, and its `best_model_path` is put back if it is lost.
+    With `keep_best`, each validated step is saved with its logged metric. The best files of each
+    `ModelCheckpoint` with a `monitor` are kept too, and put back if they are lost.
 
     Under DDP, every rank saves a full copy. With `ranks=[0]` only rank 0 saves, and all ranks
     restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
@@ -98,7 +98,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
         self._rules = StopRules()
-        self._validations = _best.Validations()
+        self._validations: _best.Validations | None = None
         self._loaders: list[dict[str, Any]] = []
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
@@ -161,17 +161,17 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                     self.restored.step,
                 )
             self._go_on(trainer)
-            for monitor in _best.monitors_of(trainer):
-                _best.put_file_back(trainer, monitor, ckpt)
+        follows_monitor = not _best_model.is_chosen_by_user(self._options)
+        self._validations = _best.Validations(trainer, ckpt, follows_monitor)
+        if self.restored is not None:
+            self._validations.put_files_back(trainer)
         self._watch(trainer)
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
-        monitors = [] if _best_model.is_chosen_by_user(options) else _best.monitors_of(trainer)
-        monitor = monitors[0] if monitors else None
+        monitor = next(iter(_best.monitors_of(trainer)), None)
         metric, mode = (monitor.monitor, monitor.mode) if monitor else (None, "min")
         ckpt = _best_model.open_run(options, metric, mode, self._state)
-        self._validations = _best.Validations(ckpt.settings["metric"], monitor)
         signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt
@@ -222,11 +222,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         """Notes that the logged metrics belong to the current weights."""
-        self._validations.has_run = not trainer.sanity_checking and self._ckpt is not None
+        if self._validations is not None:
+            self._validations.has_run = not trainer.sanity_checking
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         """Without validation, the metrics of each epoch count."""
-        self._validations.has_run |= not trainer.enable_validation
+        if self._validations is not None:
+            self._validations.has_run |= not trainer.enable_validation
 
     def _watch(self, trainer: Any) -> None:
         """Calls `_look` between two batches.
@@ -259,7 +261,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # Otherwise Lightning would skip ReduceLROnPlateau at the end of a resumed epoch.
         trainer.fit_loop._restarting = False
         step, before = trainer.global_step, self._seen
-        if self._ckpt is None or step == before:
+        if self._ckpt is None or self._validations is None:
+            return
+        if step == before:
             self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = driver(self._ckpt).note_step(step)
@@ -295,13 +299,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def _save(self, trainer: Any, may_skip: bool = False) -> None:
         is_due, self._is_due = self._is_due, False
-        metrics = self._validations.take(trainer)
-        if self._ckpt is not None and self._rest is not None and (is_due or metrics is not None):
-            if may_skip and metrics is None:
-                driver(self._ckpt).allow_skip()
+        if self._validations is not None and self._rest is not None:
             self._rest.finished = self._rules.record if self._has_finished_early(trainer) else None
-            # Use the current step, because hooks may have stepped since the save became due.
-            self._ckpt.save(trainer.global_step, self._state, metrics=metrics)
+            self._validations.save(trainer, self._state, is_due, may_skip)
 
     def _has_finished_early(self, trainer: Any) -> bool:
         early = trainer.early_stopping_callbacks
@@ -342,7 +342,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             _unfinished.guard(os.fspath(self._destination), pl_module.modules())
 
     def _forget(self) -> Checkpointer | None:
-        ckpt, self._ckpt = self._ckpt, None
+        ckpt, self._ckpt, self._validations = self._ckpt, None, None
         self._state, self._rest, self._rng, self._loaders = {}, None, None, []
         loop, self._loop = self._loop, None
         if loop is not None:

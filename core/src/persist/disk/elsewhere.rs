@@ -49,7 +49,7 @@ impl DiskLane {
         for (key, score) in &remote.scores {
             // This rank may have evaluated the resumed checkpoint since.
             if !(context.is_parent(key.step.0) && facts.scores.contains_key(key)) {
-                facts.scores.insert(key.clone(), *score);
+                facts.scores.insert(key.clone(), score.clone());
             }
         }
         facts.partial.clone_from(&remote.partial);

@@ -338,7 +338,7 @@ impl Folder {
         };
         // What no `gc` deletes stays here too.
         let mut least = Rules::new(1, 1, None);
-        least.policy.abandoned = true;
+        (least.policy.abandoned, facts.is_gc) = (true, true);
         let (mut victims, collected) =
             (plan(&least, &facts), disk_replicas::collected(&self.disk)?);
         victims.retain(|victim| collected.contains(&victim.key));
@@ -346,6 +346,7 @@ impl Folder {
             victim.why = "`tierkeep gc` has deleted the checkpoint on another node".into()
         });
 
+        facts.is_gc = false;
         facts.hold(Hold::Best, rules.best.iter().flat_map(|best| best.keys.clone()));
         // This node may have missed the rules, the seal of a step that stays for ever, or the last ranking.
         let is_unknown = |key: &CheckpointKey| {

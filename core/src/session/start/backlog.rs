@@ -9,7 +9,7 @@
 //! - No failure here stops a start, and a bucket that does not answer delays it by seconds only.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -23,6 +23,7 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         availability::{Availability, availability},
         commit::TierListing,
+        holds::{Facts, Hold, Holds, holds},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -119,28 +120,25 @@ impl Search<'_> {
         if every == [None; 2] && config.keep_best.is_none() && pinned.is_empty() && !has_nan {
             return Ok(Vec::new());
         }
-        let candidates = self.candidates()?;
-        let best = self.best(&candidates)?;
-        let is_finite = |(found, savers): &&Candidate| {
-            !found.non_finite() && !self.head(&found.key, savers[0]).has_non_finite
-        };
-        let finite = has_nan.then(|| candidates.iter().find(is_finite)).flatten();
+        let attempts = Attempts::load(&self.tiers[..2])?;
+        let candidates = self.candidates(&attempts)?;
+        let held = self.holds(&candidates, &attempts, has_nan)?;
         let mut backlog = Vec::new();
         for candidate @ (found, savers) in &candidates {
             let (key, step) = (&found.key, found.key.step.0);
             let keeps = config.bucket.as_ref().is_some_and(|bucket| bucket.keeps(step));
-            let is_multiple = config.keep_every.is_some_and(|every| step.is_multiple_of(every));
+            let has = |hold| held.get(key).is_some_and(|all| all.contains(&hold));
             let is_due = step.is_multiple_of(config.disk_every) || config.singles_out(step);
             let (reason, for_bucket) = match () {
-                () if best.contains(key) => (Reason::Best, storage.bucket.is_some()),
+                () if has(Hold::Best) => (Reason::Best, storage.bucket.is_some()),
                 () if pinned.contains(key) => {
                     let is_scheduled =
                         config.bucket.as_ref().map(|it| keeps || step.is_multiple_of(it.every));
                     let is_due = |it| it || !pin_follows_schedule(&self.tiers, key, savers[0]);
                     (Reason::Pinned, is_scheduled.is_some_and(is_due))
                 }
-                () if keeps || (is_due && is_multiple) => (Reason::Multiple, keeps),
-                () if finite.is_some_and(|(it, _)| it.key == *key) => (Reason::LastFinite, false),
+                () if keeps || (is_due && has(Hold::Multiple)) => (Reason::Multiple, keeps),
+                () if has(Hold::LastFinite) => (Reason::LastFinite, false),
                 () => continue,
             };
             let for_disk =
@@ -186,8 +184,7 @@ impl Search<'_> {
     }
 
     /// The checkpoints of the lineage that have shards on some node, newest first.
-    fn candidates(&self) -> Result<Vec<Candidate>> {
-        let attempts = Attempts::load(&self.tiers[..2])?;
+    fn candidates(&self, attempts: &Attempts) -> Result<Vec<Candidate>> {
         let lineage = attempts.lineage_of(&self.record.attempt);
         let notes = SealNotes::new(&self.storage.config, self.record.attempt);
         let counts = |found: &CheckpointListing| {
@@ -234,21 +231,25 @@ impl Search<'_> {
         Ok(is_complete.then(|| BacklogStep { for_bucket, ..step.clone() }))
     }
 
-    /// The best of `candidates`.
-    fn best(&self, candidates: &[Candidate]) -> Result<BTreeSet<CheckpointKey>> {
-        let Some(best) = self.storage.config.best()? else { return Ok(BTreeSet::new()) };
-        let (notes, mut scores) = (Notes::of(&[&*self.storage.disk])?, BTreeMap::new());
-        for (found, savers) in candidates {
-            let mut head = self.head(&found.key, savers[0]);
-            notes.add_to(&found.key, Rank(savers[0]), &mut head.meta)?;
-            let score = best.score(&head.meta, head.has_non_finite || found.non_finite());
-            scores.extend(score.map(|score| (found.key.clone(), score)));
+    /// Why the disk would keep each of `candidates`, if it had them all.
+    fn holds(&self, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
+        let (rules, notes) = (self.storage.config.disk_rules(), Notes::of(&[&*self.storage.disk])?);
+        let (mut complete, mut metas) = (Vec::new(), Vec::new());
+        for (found, savers) in candidates.iter().rev() {
+            let mut head = Head::default();
+            if has_nan || rules.best.is_some() {
+                head = head_in(&self.tiers, &found.key, savers[0]);
+                notes.add_to(&found.key, Rank(savers[0]), &mut head.meta)?;
+            }
+            let non_finite = head.has_non_finite || found.non_finite();
+            let listings = vec![TierListing { sealed: true, non_finite, ..TierListing::default() }];
+            complete.push(CheckpointListing { key: found.key.clone(), listings });
+            metas.push(head.meta);
         }
-        Ok(best.choose(&scores))
-    }
-
-    fn head(&self, key: &CheckpointKey, rank: u32) -> Head {
-        head_in(&self.tiers, key, rank)
+        let lineage = attempts.lineage_of(&self.record.attempt);
+        let mut facts = Facts::new(&complete, &lineage, attempts);
+        complete.iter().zip(&metas).for_each(|(it, meta)| facts.add_meta(&rules, it, Some(meta)));
+        Ok(holds(&rules, &facts))
     }
 
     /// Judged by the leader's shard, if this node has it.
