@@ -1,6 +1,8 @@
 //! How long capture and restore take, as ratios to memcpy of the same pieces into the same memory.
 //!
-//! `cargo run --release --bin bench-copy [ROUNDS]`. Each round runs every line once, so that
+//! `cargo run --release --bin bench-copy [ROUNDS] [--kernel=vpclmulqdq|pclmulqdq|portable]`.
+//!
+//! Each round runs every line once, so that
 //! whatever else the machine does falls on all alike; a ratio is the median of the rounds' ratios.
 //! Rounds start at another line each time, but each line has the same one before it: what that left
 //! in the caches shows in tables smaller than the last-level cache.
@@ -16,8 +18,8 @@ use std::{
 
 use tierkeep::state::{
     copy::{
-        Memory, Piece, Plan, capture, capture_now, capture_rest, restore, restore_chunk,
-        threads_for,
+        Memory, Piece, Plan, capture, capture_now, capture_rest, force_kernel, restore,
+        restore_chunk, threads_for,
     },
     strided::{Address, Strided},
 };
@@ -261,6 +263,11 @@ fn machine() -> String {
 
 fn main() {
     let rounds = std::env::args().skip(1).find_map(|arg| arg.parse().ok()).unwrap_or(11);
+    if let Some(name) =
+        std::env::args().find_map(|arg| arg.strip_prefix("--kernel=").map(String::from))
+    {
+        assert!(force_kernel(&name), "this processor has no kernel {name}");
+    }
     println!("machine: {}; threads_for(1 GiB) = {}", machine(), threads_for(1 << 30));
     let slot = slot(1_200 << 20);
     pieces("GPT, f32 with both moments", &gpt(), rounds, slot);

@@ -28,38 +28,11 @@
 //! # Which bytes are checksummed
 //!
 //! For small and strided pieces, the checksum is computed from the slot, 8 KiB at a time, while the cache
-//! still has the bytes of the copy. Long contiguous pieces are written past the cache, so their checksum
-//! is computed from the *source* right after the copy. The caller promises that no thread writes to the
-//! source meanwhile, so both have the same bytes.
+//! still has the bytes of the copy. That of long contiguous pieces is computed from the registers of the
+//! copy (`fused`). The caller promises that no thread writes to the source meanwhile: no checksum can show
+//! that one half of a state belongs to the next step.
 //!
-//! If a thread breaks that promise between copy and checksum, the slot does not match its checksum, and a
-//! restore reports an error. The same happens if a bit flips on its way into the slot. A write before the
-//! copy is saved like any other byte: no checksum can show that one half of a state belongs to the next
-//! step.
-//!
-//! # Measured
-//!
-//! Times relative to memcpy of the same pieces into the same pre-faulted memory in /dev/shm. Medians of
-//! 15 interleaved rounds of benches/copy.rs, Intel Xeon (family 6 model 207, AVX-512), 2 cores:
-//!
-//! | f32 parameters and moments, 444 pieces, 1,052 MiB | 1 thread | 2 threads |
-//! |---|---|---|
-//! | memcpy, no checksum | 1.00 | 0.56 |
-//! | capture | 0.82 | 0.42 |
-//! | restore | 0.83 | 0.43 |
-//! | restore_chunk of each: check, then copy | 1.27 | |
-//!
-//! 2,000 tensors of 1 KiB: capture 1.09 (0.14 ms), restore 1.06. 64 MiB that are still in a third-level
-//! cache of 260 MiB: capture 1.16, restore 1.06; after the sources were flushed from the cache, capture
-//! 0.77 (one run of 9 rounds).
-//!
-//! Alternatives for the long pieces, 1 thread, 5 rounds:
-//!
-//! - Through the cache in blocks of 8, 16, 32, 64 KiB: 1.18, 1.17, 1.21, 1.27.
-//! - Past the cache with AVX2 in blocks of 4, 8, 16, 32, 64 KiB: 0.88, 0.84, 0.87, 0.91, 0.92. With
-//!   prefetch 0.80 at 8 KiB, and 0.79 without a checksum, so the checksum costs almost nothing.
-//! - AVX-512: 0.78, and 0.75 with four pages at a time. That gain is too small for a second loop.
-//! - Checksum before copy: 0.90 at best, with AVX2.
+//! `benches/copy.rs` measures each kernel. AVX-512 gains about 5 %, which is too little for another one.
 
 use std::{
     ops::Range,
@@ -75,6 +48,8 @@ use crc32fast::Hasher;
 
 pub(crate) use self::fill::restore_mapped;
 use self::floats::{Numbers, numbers};
+#[doc(hidden)]
+pub use self::fused::force_kernel;
 pub use self::{
     excerpt::Excerpt,
     fill::{restore, restore_chunk, restore_passing},
@@ -90,14 +65,9 @@ const BLOCK_BYTES: usize = 8 << 10;
 /// half of a second-level cache of 512 KiB.
 const BLOCK_BYTES_STRIDED: usize = 256 << 10;
 
-/// The length from which on a contiguous piece is written past the cache. 512 MiB in pieces of 4, 8, 16,
-/// 64 KiB took 0.79, 0.74, 0.72, 0.72 of memcpy's time that way, and 0.99, 0.99, 1.01, 1.02 through the
-/// cache. In pieces shorter than one block the cost of the fence begins to show, and such tensors are
-/// few.
-const STREAM_BYTES_MIN: usize = BLOCK_BYTES;
-
-/// The length from which on a restore uses `fused`, which takes some microseconds to combine checksums.
-const FUSED_BYTES_MIN: usize = 32 << 10;
+/// The length from which on a contiguous piece is copied by `fused`. In shorter ones the cost of its fence
+/// begins to show.
+const FUSED_BYTES_MIN: usize = BLOCK_BYTES;
 
 /// The bytes for which another thread is worth its start. Starting a thread takes about 50 us, and
 /// copying 4 MiB five to ten times as long.
@@ -323,9 +293,11 @@ impl Work {
 
 /// The checksum of a range while it is copied. It is behind the copy by one block at most.
 struct Checksum {
-    hasher: Option<Hasher>,
-    /// The checksum of the bytes before the last cut. `hasher` has the bytes after it.
-    before: Option<Hasher>,
+    is_wanted: bool,
+    /// The checksum of the bytes after the last cut.
+    crc: u32,
+    /// The place of that cut, and the checksum of the bytes before it.
+    before: Option<(usize, u32)>,
     /// Start of the range in the slot.
     slot: *const u8,
     done: usize,
@@ -339,12 +311,11 @@ impl Checksum {
     /// The range is readable up to `upto`, and no thread writes to it.
     unsafe fn follow(&mut self, upto: usize, least: usize) {
         let n = upto - self.done;
-        if let Some(hasher) = &mut self.hasher
-            && n >= least
-        {
+        if self.is_wanted && n >= least {
             // SAFETY: `done <= upto`, both are inside the range, and the caller promises that it is
             // readable.
-            hasher.update(unsafe { std::slice::from_raw_parts(self.slot.add(self.done), n) });
+            let bytes = unsafe { std::slice::from_raw_parts(self.slot.add(self.done), n) };
+            self.crc = fused::continued(self.crc, bytes);
             self.done = upto;
         }
     }
@@ -358,23 +329,15 @@ impl Checksum {
     unsafe fn cut(&mut self, upto: usize) -> u32 {
         // SAFETY: the caller's promise.
         unsafe { self.follow(upto, 1) };
-        let Some(hasher) = &mut self.hasher else { return 0 };
-        let since = std::mem::take(hasher);
-        match &mut self.before {
-            Some(before) => before.combine(&since),
-            None => self.before = Some(since.clone()),
-        }
-        since.finalize()
+        self.before = Some((self.done, self.total()));
+        std::mem::take(&mut self.crc)
     }
 
-    fn finish(self) -> u32 {
-        match (self.before, self.hasher) {
-            (Some(mut before), Some(since)) => {
-                before.combine(&since);
-                before.finalize()
-            }
-            (_, hasher) => hasher.map_or(0, Hasher::finalize),
-        }
+    fn total(&self) -> u32 {
+        let Some((cut, before)) = self.before else { return self.crc };
+        let mut all = Hasher::new_with_initial(before);
+        all.combine(&Hasher::new_with_initial_len(self.crc, (self.done - cut) as u64));
+        all.finalize()
     }
 }
 
@@ -398,8 +361,7 @@ struct PassResult {
 /// that `work` moves is readable, or writable if not `work.to_slot`. The two do not overlap. No other
 /// thread accesses what this writes, or writes to what this reads.
 unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> PassResult {
-    let hasher = work.checksum.then(Hasher::new);
-    let mut checksum = Checksum { hasher, before: None, slot, done: 0 };
+    let mut checksum = Checksum { is_wanted: work.checksum, crc: 0, before: None, slot, done: 0 };
     let (mut parts, mut all) = (Vec::new(), Vec::new());
     for (index, piece) in plan.pieces_in(&range) {
         let start = piece.offset.max(range.start);
@@ -448,19 +410,10 @@ unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> P
                 Memory::Bytes(memory) => {
                     let ends = (memory.get().add(within), slot.add(at));
                     let (from, to) = if work.to_slot { ends } else { (ends.1, ends.0) };
-                    if !work.to_slot && work.checksum && n >= FUSED_BYTES_MIN {
+                    if n >= FUSED_BYTES_MIN {
                         checksum.follow(at, 1);
-                        fused::copy(from, to, n, checksum.hasher.get_or_insert_default());
-                        checksum.done = at + n;
-                    } else if n >= STREAM_BYTES_MIN && stream::available() {
-                        checksum.follow(at, 1);
-                        let hasher = &mut checksum.hasher;
-                        let looked = float.map(|float| (float, start));
-                        seen = stream::copy(from, to, n, looked, |bytes| {
-                            if let Some(hasher) = hasher.as_mut() {
-                                hasher.update(bytes);
-                            }
-                        });
+                        let check = float.map(|float| (float, start));
+                        seen = fused::copy(from, to, n, &mut checksum.crc, check);
                         checksum.done = at + n;
                     } else {
                         blocks(at, n, BLOCK_BYTES, &mut checksum, |done, m| {
@@ -480,7 +433,7 @@ unsafe fn pass(plan: &Plan, range: Range<usize>, slot: *mut u8, work: Work) -> P
     }
     // SAFETY: all bytes of the range have been moved or were in place.
     unsafe { checksum.follow(range.len(), 1) };
-    PassResult { crc: checksum.finish(), parts, numbers: all }
+    PassResult { crc: checksum.total(), parts, numbers: all }
 }
 
 /// Moves `n` bytes block by block, and updates the checksum after each block.
@@ -543,8 +496,5 @@ pub(crate) mod floats;
 mod fused;
 /// The plan: where every byte of a payload lies in memory.
 mod plan;
-/// Copies past the cache. Nobody reads a slot again soon, and a store through the cache first reads the
-/// cache line that it is about to overwrite, which is half as much memory traffic again.
-mod stream;
 #[cfg(test)]
 mod tests;

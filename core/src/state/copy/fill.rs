@@ -2,11 +2,14 @@
 
 use crc32fast::Hasher;
 
-use super::{Address, CopySelection, FUSED_BYTES_MIN, Memory, Plan, Work, fused, on_threads, pass};
+use super::{Address, CopySelection, Memory, Plan, Work, fused, on_threads, pass};
 use crate::util::sys::populate_if_new;
 
 /// For smaller parts of tensors, asking the kernel costs more than it saves.
 const POPULATED_BYTES_MIN: usize = 128 << 10;
+
+/// Shorter pieces of a mapped file are read together with their neighbours.
+const MAPPED_BYTES_MIN: usize = 32 << 10;
 
 /// Gives memory to the new tensors of a chunk: those of `load`, and the moments of a new optimizer.
 fn populate(plan: &Plan, chunk: usize) {
@@ -119,12 +122,20 @@ pub(crate) unsafe fn restore_mapped<E>(
     for (_, piece) in plan.pieces_in(&range) {
         let start = piece.offset.max(range.start);
         let len = piece.end().min(range.end) - start;
-        if let (Some(map), Memory::Bytes(tensor), FUSED_BYTES_MIN..) = (map, &piece.memory, len) {
+        if let (Some(map), Memory::Bytes(tensor), MAPPED_BYTES_MIN..) = (map, &piece.memory, len) {
             through_buffer(done, start, &mut sum)?;
+            let mut crc = sum.finalize();
             // SAFETY: the range is inside the payload and inside the tensor.
             unsafe {
-                fused::copy(map.add(start), tensor.get().add(start - piece.offset), len, &mut sum)
+                fused::copy(
+                    map.add(start),
+                    tensor.get().add(start - piece.offset),
+                    len,
+                    &mut crc,
+                    None,
+                )
             };
+            sum = Hasher::new_with_initial(crc);
             done = start + len;
         }
     }

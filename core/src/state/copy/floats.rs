@@ -96,9 +96,10 @@ pub(crate) struct Numbers {
 }
 
 impl Numbers {
+    /// From two registers: the greatest number of each lane, and sums of words.
     #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
-    pub(super) fn of(greatest: u64, sum: u64) -> Self {
-        Self { greatest, sum }
+    pub(super) fn of_lanes(float: Float, greatest: &[u8], sums: &[u8]) -> Self {
+        Self { sum: sum(sums, 0), ..plain(float, greatest, 0) }
     }
 
     pub(crate) fn add(&mut self, other: Self) {

@@ -382,7 +382,7 @@ fn a_panic_on_a_copying_thread_reaches_the_caller() {
 fn large_copies_that_bypass_the_cpu_cache_are_exact() {
     // Odd starts, odd lengths, and chunk borders inside pieces exercise the heads and tails of the
     // streaming loop.
-    let lens = [STREAM_BYTES_MIN * 3 + 13, 777, STREAM_BYTES_MIN * 50 + 4_099];
+    let lens = [FUSED_BYTES_MIN * 3 + 13, 777, FUSED_BYTES_MIN * 50 + 4_099];
     let mut chance = Chance(5);
     let pattern = chance.bytes(1 << 20);
     let fresh = |len| pattern.iter().copied().cycle().take(len).collect::<Vec<u8>>();
@@ -403,14 +403,13 @@ fn large_copies_that_bypass_the_cpu_cache_are_exact() {
         Piece { offset: offset - len, len, memory, now: false, tag: None }
     });
     let pieces: Vec<_> = pieces.collect();
-    let plan = Plan::new(pieces, offset, STREAM_BYTES_MIN * 2 + 5).unwrap();
+    let plan = Plan::new(pieces, offset, FUSED_BYTES_MIN * 2 + 5).unwrap();
     let mut slot = vec![0; offset + 1];
     // SAFETY: the memory of the plan belongs to `tensors`, and no other thread accesses it.
     let crcs = unsafe { capture(&plan, slot.as_mut_ptr(), 2) };
     let payload: Vec<u8> = tensors.iter().flat_map(|t| t.memory[3..].to_vec()).collect();
     assert!(slot[..offset] == payload[..] && slot[offset] == 0);
-    let expected: Vec<u32> =
-        payload.chunks(STREAM_BYTES_MIN * 2 + 5).map(crc32fast::hash).collect();
+    let expected: Vec<u32> = payload.chunks(FUSED_BYTES_MIN * 2 + 5).map(crc32fast::hash).collect();
     assert_eq!(crcs.chunks, expected);
     tensors.iter_mut().for_each(|tensor| tensor.memory.fill(0));
     // SAFETY: as above.
