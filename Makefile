@@ -305,9 +305,9 @@ develop: $(TOOLS)
 # Two wheels: one for the stable ABI, and one for free-threaded Python, which need not be installed.
 # The files of a source package have a fixed date, so cargo would reuse the build of an older source.
 dist: $(DIST)
-	@rm -rf build/dist $(TARGET)/release/.fingerprint/tierkeep-* $(TARGET)/*/release/.fingerprint/tierkeep-*
+	@rm -rf build/dist $(TARGET)/dist/.fingerprint/tierkeep-* $(TARGET)/*/dist/.fingerprint/tierkeep-*
 	@echo "building tierkeep from its source package: some minutes" >&2
-	PATH="$(abspath $(BIN)):$$PATH" CARGO_TARGET_DIR=$(abspath $(TARGET)) maturin build --release --locked $(QUIET) \
+	PATH="$(abspath $(BIN)):$$PATH" CARGO_TARGET_DIR=$(abspath $(TARGET)) maturin build --profile dist --locked $(QUIET) \
 		--manifest-path python/Cargo.toml --interpreter python python3.14t \
 		--zig --compatibility manylinux_2_28 --sdist --out build/dist
 	for wheel in build/dist/*.whl; do $(BIN)/auditwheel show $$wheel || exit 1; done

@@ -63,7 +63,7 @@ def _follow(containerfile: Path, root: Path, env: list[str]) -> dict[str, Any]:
     stage = containerfile.read_text().replace("\\\n", "").rpartition("\nFROM ")[2]
     for instruction, rest in re.findall(r"^([A-Z]+) (.*)$", stage, re.M):
         match instruction, rest.split():
-            case "COPY", ["--from=build", "/src/target/release/tierkeep", target]:
+            case "COPY", ["--from=build", "/src/target/dist/tierkeep", target]:
                 subprocess.run(["strip", "-o", _inside(root, target), AGENT], check=True)
             case "COPY", ["--from=build", source, target]:
                 shutil.copy(ROOT / Path(source).relative_to("/src"), _inside(root, target))
