@@ -121,3 +121,17 @@ def test_loader_that_would_advance_twice_is_refused(run):
 
     with pytest.raises(tierkeep.InvalidError, match="not subscriptable"):
         resumed(run, [Twice(7)], [Twice(0)])
+
+
+def test_restore_does_not_visit_all_rows_that_an_object_holds(run):
+    class Rows(list):
+        def __iter__(self):
+            yield from range(10_000)
+            pytest.fail("all rows were visited")
+
+    saved, loader = Advancing(3), Advancing(0)
+    loader.rows = Rows()
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"loader": saved}).wait("ram")
+        ckpt.restore({"loader": loader})
+    assert loader.n == 3

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 from tierkeep._restore import _arguments
@@ -28,6 +29,9 @@ from tierkeep._torch import (
     _tensors,
 )
 from tierkeep._torch._trained import Base, Trained
+
+#: So many items show what a container holds. A loader may hold millions of rows.
+_ITEMS_MAX = 1000
 
 
 class Objects:
@@ -181,6 +185,8 @@ def stage_of(live: Any) -> Stage:
         return Stage.EARLY
     kinds = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer)
     held = list(getattr(live, "__dict__", {}).values())
-    held += [one for value in held if isinstance(value, list | tuple) for one in value]
-    held += [one for value in held if isinstance(value, dict) for one in value.values()]
+    lists = [value for value in held if isinstance(value, list | tuple)]
+    held += [one for value in lists for one in itertools.islice(value, _ITEMS_MAX)]
+    dicts = [value for value in held if isinstance(value, dict)]
+    held += [one for value in dicts for one in itertools.islice(value.values(), _ITEMS_MAX)]
     return Stage.HOLDER if any(isinstance(value, kinds) for value in held) else Stage.EARLY
