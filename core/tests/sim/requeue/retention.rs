@@ -1,4 +1,4 @@
-//! Once the faults have ended, the bucket and each disk hold exactly the steps that [`kept`] names.
+//! Once the faults have ended, the bucket and the disks hold exactly the steps that [`kept`] names.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -91,13 +91,17 @@ impl Run {
 
         let mut expected = kept(&self.saves, OBJECT_KEEP_EVERY, self.keep_best);
         expected.extend(read_only);
-        check("the bucket", &*self.trial.bucket, &expected)?;
+        check("the bucket", &[&*self.trial.bucket], self.trial.nodes.len(), &expected)?;
         os::sleep(Duration::from_millis(200)); // Agents delete after the trainer has closed.
         let expected = kept(&self.saves[self.lost_on_disk..], KEEP_EVERY, self.keep_best);
         let Trial { nodes, cluster, setup, .. } = &self.trial;
-        nodes.iter().filter(|_| setup.disks != Disks::None).try_for_each(|node| {
-            check("a disk", &DiskTier::reader(&cluster.destination(*node, RUN)), &expected)
-        })
+        if setup.disks == Disks::None {
+            return Ok(());
+        }
+        let disks =
+            Vec::from_iter(nodes.iter().map(|it| DiskTier::reader(&cluster.destination(*it, RUN))));
+        let disks = Vec::from_iter(disks.iter().map(|disk| disk as &dyn Tier));
+        check("the disks", &disks, nodes.len(), &expected)
     }
 
     fn start_on_new_nodes(&mut self) -> Outcome<()> {
@@ -237,11 +241,13 @@ fn all(calls: Calls<bool>) -> Outcome<()> {
     }
 }
 
-/// The tier must have the expected steps sealed, and no file of another one.
-fn check(name: &str, tier: &dyn Tier, expected: &BTreeSet<u64>) -> Outcome<()> {
-    let found = survey(&[tier]).unwrap();
-    let found =
-        Vec::from_iter(found.iter().map(|it| (it.key.step.0, it.sealed() && !it.deleted())));
+/// Together the tiers must have all shards of the expected steps sealed, and no file of another step. The
+/// shard of a disk that was full is on another one.
+fn check(name: &str, tiers: &[&dyn Tier], ranks: usize, expected: &BTreeSet<u64>) -> Outcome<()> {
+    let found = Vec::from_iter(survey(tiers).unwrap().iter().map(|it| {
+        let shards = it.listings.iter().filter(|it| it.sealed).flat_map(|it| &it.manifests);
+        (it.key.step.0, BTreeSet::from_iter(shards).len() == ranks && !it.deleted())
+    }));
     match found.iter().copied().eq(expected.iter().map(|step| (*step, true))) {
         true => Ok(()),
         false => Err(format!("retention, {name} should have {expected:?}, and has {found:?}")),
