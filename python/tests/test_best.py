@@ -157,3 +157,15 @@ def test_best_step_without_a_disk_survives_an_error_of_the_bucket(run):
         for step in range(3, 8):
             ckpt.save(step, {"n": step}, metrics={"loss": 1})
     assert tierkeep.load(run, 2) == {"n": 2}
+
+
+@pytest.mark.parametrize("killed_at", [5, 6])
+def test_evaluation_that_a_kill_has_cost_is_reported(run, caplog, killed_at):
+    for steps in (range(1, killed_at + 1), range(killed_at + 1, 20)):
+        with tierkeep.Checkpointer(run, **BEST) as ckpt:
+            ckpt.restore({"n": 0})
+            for step in steps:
+                ckpt.step(step, {"n": step})
+                if step % 3 == 0 and step != killed_at:
+                    ckpt.save(step, {"n": step}, metrics={"loss": 1})
+    assert caplog.text.count("could not rank step") == (killed_at == 6)

@@ -119,6 +119,18 @@ def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeyp
             train()
     else:
         assert train() == expected
+    if way == "before tierkeep":
+        assert "the file of a best model" in export(run, tmp_path / "4.pt", "--step=4").stderr
+
+
+@pytest.mark.parametrize("options", [LOADS_BEST, {"save_strategy": "best"}])
+def test_best_model_survives_another_job_in_its_output_dir(run, tmp_path, options):
+    scores, out, watch = range(11, 0, -1), tmp_path / "out", Watch(("step", 9))
+    job(CheckpointCallback(run, every=1), out, scores, watch, **options)
+    job(None, out, scores, Watch(("step", 3)), weight_decay=0.9, **options)
+    trainer = job(CheckpointCallback(run, every=1), out, scores, **options)
+    best = trainer.model.state_dict() if options is LOADS_BEST else tierkeep.load(run, 2)["model"]
+    assert weights(best) == watch.evaluated[2]
 
 
 @pytest.mark.long

@@ -184,10 +184,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
         skip_epochs_if(trainer, self._is_finished)
         args, self._scheduled, self._lost = trainer.args, None, None
-        best = args.metric_for_best_model if args.load_best_model_at_end else None
         self.ckpt = ckpt = _best_model.open_run(
             self._open,
-            best and _trainer_best.full_name(best),
+            _trainer_best.metric_of(args),
             "max" if args.greater_is_better else "min",
         )
         follows_trainer = not _best_model.is_chosen_by_user(self._open)

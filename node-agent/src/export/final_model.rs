@@ -39,6 +39,12 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
              exports it"
         ));
     }
+    if at(&tree, "tierkeep:best").is_some() {
+        print_line(&format!(
+            "warning: step {step} is kept because it contains the file of a best model, whose weights are \
+             older than the exported ones: start the job again, which puts that file back"
+        ));
+    }
     let has_weights = |path: &&str| at(&tree, path).is_some_and(|it| !matches!(it, Value::None));
     if let Some(other) = REPLACED.into_iter().find(has_weights)
         && !args.prefix.as_ref().is_some_and(|prefix| prefix.starts_with(other))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import numbers
@@ -79,16 +80,32 @@ def _logged(state: Any) -> dict[str, Any]:
 
 
 def lost_checkpoint(resumed: str) -> str | None:
-    """The path of the best checkpoint that the one at `resumed` names, if it is gone."""
-    with open(os.path.join(resumed, TRAINER_STATE_NAME), encoding="utf-8") as file:
-        path: str | None = json.load(file).get("best_model_checkpoint")
-    return None if path and os.path.isfile(os.path.join(path, TRAINER_STATE_NAME)) else path
+    """The path of the best checkpoint that the one at `resumed` names, if it is gone or another
+    job has overwritten it.
+    """
+    ours = _state_in(resumed)
+    path: str | None = ours.get("best_model_checkpoint")
+    with contextlib.suppress(OSError, ValueError):
+        if path and _state_in(path)["log_history"][:1] == ours["log_history"][:1]:
+            return None
+    return path
+
+
+def _state_in(folder: str) -> Any:
+    with open(os.path.join(folder, TRAINER_STATE_NAME), encoding="utf-8") as file:
+        return json.load(file, parse_constant=str)  # So NaN equals NaN.
+
+
+def metric_of(args: Any) -> str | None:
+    """The metric by which the Trainer chooses a model that the user wants in the end."""
+    is_wanted = args.load_best_model_at_end or args.save_strategy == "best"
+    return full_name(args.metric_for_best_model or "loss") if is_wanted else None
 
 
 def save(trainer: Any, best: BestModels, state: dict[str, Any], metrics: dict[str, Any]) -> None:
-    """Saves the current step, and keeps the model that `load_best_model_at_end` will load."""
+    """Saves the current step, and keeps the Trainer's best model."""
     step, path = trainer.state.global_step, trainer.state.best_model_checkpoint
-    paths = {os.path.basename(path): path} if path and trainer.args.load_best_model_at_end else {}
+    paths = {os.path.basename(path): path} if path and metric_of(trainer.args) else {}
     best.save(step, state, metrics, paths, [name for name in paths if name.endswith(f"-{step}")])
 
 

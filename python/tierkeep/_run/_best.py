@@ -11,6 +11,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from tierkeep._run._saves import Saves
 from tierkeep._settings._checks import numbers
 
 logger = logging.getLogger("tierkeep")
@@ -19,7 +20,8 @@ logger = logging.getLogger("tierkeep")
 class BestSteps:
     """The values of the metric that one Checkpointer with these `settings` has seen."""
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
+    def __init__(self, settings: Mapping[str, Any], saves: Saves) -> None:
+        self._saves = saves
         self._metric: str | None = settings["metric"]
         self._count: int = settings["keep_best"] or 0
         self._sign = -1 if settings["mode"] == "max" else 1
@@ -29,6 +31,7 @@ class BestSteps:
         self._last_value: Any = None
         self._was_new = False
         self._ranked_step: int | None = None
+        self._first_ranked: int | None = None
         # A step that should have been saved. The script may still do that itself.
         self._unsaved: int | None = None
         self._warned_unsaved = self._warned_missing = False
@@ -54,6 +57,7 @@ class BestSteps:
     def was_saved(self, step: int, metrics: Mapping[str, float]) -> None:
         """Warns once if a save has metrics, but not the one that `keep_best` compares."""
         if self._metric in metrics:
+            self._warn_of_lost_evaluation(step)
             self.may_be_misspelt, self._ranked_step = False, step
             self._unsaved = None if step == self._unsaved else self._unsaved
             if self.is_among_best(metrics):
@@ -80,6 +84,20 @@ class BestSteps:
                 "check its name, and that the job evaluates and reports it",
                 self._metric,
             )
+
+    def _warn_of_lost_evaluation(self, step: int) -> None:
+        """The second metric of a start shows whether the resumed step should have had one."""
+        saves, first = self._saves, self._first_ranked
+        if first is None:
+            self._first_ranked = step
+        elif step > first == self._ranked_step and self._metric not in saves.resumed_metrics:
+            is_late = saves.newest is not None and saves.newest.step == step
+            if is_late and self._leads and 0 < saves.resumed_step == first - (step - first):
+                logger.warning(
+                    "keep_best could not rank step %d, because the last start ended between its "
+                    "save and its metric: evaluate first, then save the step with its metrics",
+                    saves.resumed_step,
+                )
 
     def _warn_of_unsaved(self) -> None:
         if self._unsaved is not None and self._leads and not self._warned_unsaved:

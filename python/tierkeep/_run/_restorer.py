@@ -306,6 +306,7 @@ class Restorer:
         self.has_begun, self._fresh = True, False
         self.newest_step = found.step if found else 0
         self._saves.resume_from(self.newest_step)
+        self._saves.resumed_metrics = {} if found is None else found.meta["metrics"]
 
     def _has_checkpoint(self) -> bool:
         return self._session.reader().latest_step() is not None

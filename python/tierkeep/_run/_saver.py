@@ -105,7 +105,7 @@ class Saver:
             _auto.check_tiers(session.settings)
         self.guarded = Guarded(session)
         self._keeping = RetentionCheck(session.settings, policy.every)
-        self.best = BestSteps(session.settings)
+        self.best = BestSteps(session.settings, saves)
         self._last_step = _stop.LastStep(policy.stop_signals)
         _stop.protect_workers(policy.stop_signals)
         self._saved_at = self._opened_at = time.monotonic()

@@ -36,6 +36,7 @@ class Saves:
         self._in_ram = 0
         self._on_disk = 0
         self._saved_step = self.resumed_step = 0
+        self.resumed_metrics: dict[str, float] = {}
         self.newest: Save | None = None
         self.last_error: TierkeepError | None = None
 
