@@ -27,6 +27,8 @@ class Driver:
         #: These three are arguments of the Checkpointer that its `settings` do not have as given.
         self.allow_pickle, self.ram_dir = session.allow_pickle, session.ram_dir
         self.init_from = restorer.init_from
+        #: What each checkpoint records about the script.
+        self.script = restorer.script
         #: Begins an attempt that saves a step again. The old checkpoint counts until the new one is
         #: complete. An agent of release 0.1 refuses this.
         self.replace = restorer.replace

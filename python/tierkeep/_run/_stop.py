@@ -70,6 +70,7 @@ class _Stop:
         #: The signals that `install` has looked at, whether they are handled here or not.
         self._seen: set[int] = set()
         self.first_term = 0.0
+        self.ignores_repeats = False
         self._has_warned = False
 
     def install(self, wanted: frozenset[int] | None) -> None:
@@ -104,7 +105,7 @@ class _Stop:
                 _end(number)
             return
         self.requested = True
-        if number != signal.SIGTERM:
+        if number != signal.SIGTERM or self.ignores_repeats:
             return
         now = time.monotonic()
         if not self.first_term:
@@ -151,6 +152,11 @@ def protect_workers(wanted: frozenset[int] | None) -> None:
         from tierkeep._run import _loader_workers
 
         _loader_workers.protect(_chosen(wanted))
+
+
+def ignore_repeats() -> None:
+    """No SIGTERM ends the process at once, because several launchers may pass on the same one."""
+    _stop.ignores_repeats = True
 
 
 def forget() -> None:

@@ -51,6 +51,8 @@ _LOGGED_MAX = 4
 _LOOSE_MAX = 1000
 
 Values = dict[str, Any]
+#: Descriptions of the model and of the data set (`_attach/inputs.py`).
+Inputs = dict[str, list[str]]
 
 
 class Record(NamedTuple):
@@ -73,6 +75,7 @@ class Record(NamedTuple):
     forms: int | None = None
     #: `Models.sources`.
     sources: dict[str, str] | None = None
+    inputs: Inputs | None = None
 
 
 class _Stored(NamedTuple):
@@ -151,7 +154,7 @@ def _decoded(fields: dict[str, Any]) -> Record | None:
             json.loads(fields.get("strides", "{}")),
             json.loads(fields.get("requires_grad", "[]")),
             json.loads(fields.get("aliases", "[]")),
-            *(members.get(name) for name in ("rank", "seeds", "forms", "sources")),
+            *(members.get(name) for name in ("rank", "seeds", "forms", "sources", "inputs")),
         )
     except (TypeError, ValueError, AttributeError):
         return None
@@ -170,6 +173,13 @@ class Script:
         self._params, self._models = _Params(), Models()
         self._stored: _Stored | _WithModels | None = None
         self._has_begun = False
+        self._inputs: Inputs = {}
+        #: Those of the restored checkpoint.
+        self.saved_inputs: Inputs | None = None
+
+    def record_inputs(self, inputs: Inputs) -> None:
+        """Adds `inputs` to all later saves."""
+        self._inputs, self._stored = inputs, None
 
     def look(self, state: Any) -> None:
         """Notes the script's settings before its first restore, because later the state has
@@ -189,7 +199,8 @@ class Script:
             self._stored = None
         if self._models.update(state):
             self._stored = None
-        if self._before is None and not self._params.names and not self._models.records():
+        has_content = self._inputs or self._params.names or self._models.records()
+        if self._before is None and not has_content:
             return state
         if self._stored is None:
             members = {
@@ -200,6 +211,7 @@ class Script:
                 "seeds": self.seeds,
                 "forms": self._forms,
                 "sources": self._models.sources(),
+                **({"inputs": self._inputs} if self._inputs else {}),
             }
             text, models = json.dumps(members), self._models.records()
             described = json.dumps(models, separators=(",", ":"))
@@ -224,6 +236,7 @@ class Script:
         """Warns of changed settings that a restore has undone, and notes the
         settings that apply now.
         """
+        self.saved_inputs = record.inputs if record else None
         if record is not None and record.sources:
             self._models.find(state)
             self._models.restore_sources(record.sources)
