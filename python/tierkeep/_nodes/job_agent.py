@@ -5,8 +5,8 @@
 
 - Only the holder of the lease starts or stops the agent, so a live job's agent is never replaced.
 - While the lease is held, an agent that dies is started again.
-- The agent shares no session and no pipe with the trainer, so it outlives it and holds up no
-  launcher.
+- The agent is no child of the trainer, and shares neither its session nor its output. So it
+  outlives the trainer, also under Ray, and holds up no launcher.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import hashlib
 import json
 import logging
 import os
+import select
 import shutil
 import signal
 import stat
@@ -35,7 +36,8 @@ logger = logging.getLogger("tierkeep")
 
 #: Loads only the extension module, and ignores the signals that schedulers send to a whole job.
 _PROGRAM = """\
-import _signal, sys
+import _signal, posix, sys
+if posix.fork(): posix._exit(0)
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 for name in "SIGHUP", "SIGUSR1", "SIGUSR2": _signal.signal(getattr(_signal, name), _signal.SIG_IGN)
 _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
@@ -70,7 +72,7 @@ class JobAgent:
 
     def __init__(self, place: Place) -> None:
         self._place, self._dir = place, Path(place.agent_dir)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._has_started = False
         self._released, self._starting = threading.Event(), threading.Lock()
         self._lease: IO[bytes] | None = None
         self.socket = self._dir / "agent.sock"
@@ -107,8 +109,6 @@ class JobAgent:
         return self._lease is not None
 
     def _is_alive(self) -> bool:
-        if self._process is not None and self._process.poll() is None:
-            return True
         try:
             with (self._dir / "run.lock").open("r+b") as file:
                 os.lockf(file.fileno(), os.F_TEST, 0)
@@ -160,17 +160,23 @@ class JobAgent:
             if self._released.is_set() or self._is_alive():
                 return
             python = [sys.executable, "-S", "-c", _PROGRAM, _tierkeep.__file__]
+            env = {"TIERKEEP_LOG": "warn", **os.environ, "PYTHONSAFEPATH": "1"}
+            env.pop("_TIERKEEP_ATTACH", None)  # `tierkeep run` ends the processes that have it.
             with log.open("ab") as file:
-                self._process = subprocess.Popen(
+                parent = subprocess.Popen(
                     [*python, "tierkeep", "agent", "job", self._dir],
-                    env={"TIERKEEP_LOG": "warn", **os.environ, "PYTHONSAFEPATH": "1"},
-                    stdin=subprocess.DEVNULL,
+                    env=env,
+                    stdin=subprocess.PIPE,
                     stdout=file,
                     stderr=file,
                     start_new_session=True,
                 )
-            threading.Thread(target=self._process.wait, daemon=True).start()  # Leaves no zombie.
-        until(lambda: self.peers() or not self._is_alive(), _START_SECONDS)
+            self._has_started = True
+            # Before the agent has its lock, only the closing of its input shows that it has died.
+            with parent:
+                assert parent.stdin is not None
+                (closed := select.poll()).register(parent.stdin, select.POLLERR)
+                until(lambda: self.peers() or closed.poll(0), _START_SECONDS)
         if not self.peers():
             last = " ".join((read(log) or "").splitlines()[-2:])
             raise UnavailableError(f"the job's agent on {self._place.host} did not start: {last}")
@@ -212,7 +218,7 @@ class JobAgent:
     def abandon(self) -> None:
         """After a start that has failed: leaves nothing that this start has created."""
         self._released.set()
-        if self._process is not None:
+        if self._has_started:
             self.stop()
         if not self._is_alive():
             with contextlib.suppress(OSError):

@@ -33,6 +33,9 @@ _UNLESS_HANDLED = frozenset({signal.SIGUSR1, signal.SIGUSR2})
 
 _NEVER = frozenset({signal.SIGKILL, signal.SIGSTOP})
 
+_ADVICE = "Call stop_requested() of any Checkpointer once on the main thread first"
+_ADVICE_FOR_RAY = "Under Ray Train, call save() when ray.train.get_preemption_info() is not None"
+
 
 def numbers(names: Iterable[str | int] | None) -> frozenset[int] | None:
     """The numbers of the named signals, as in `["SIGUSR1"]`; None means the default signals.
@@ -83,9 +86,10 @@ class _Stop:
                 logger.warning(
                     "stop_requested() cannot see %s in the thread %r, because only the main thread "
                     "can install signal handlers: the job will not save before such a signal ends "
-                    "it. Call stop_requested() of any Checkpointer once on the main thread first",
+                    "it. %s",
                     ", ".join(sorted(signal.Signals(one).name for one in numbers - self._seen)),
                     threading.current_thread().name,
+                    _ADVICE_FOR_RAY if _is_ray_worker() else _ADVICE,
                 )
             return
         self._pid = os.getpid()
@@ -113,6 +117,11 @@ class _Stop:
         elif now - self.first_term > _ONE_REQUEST_SECONDS:
             # A second SIGTERM ends the process at once.
             _end(number)
+
+
+def _is_ray_worker() -> bool:
+    """Whether the main thread belongs to Ray."""
+    return "ray" in sys.modules and "RAY_RAYLET_PID" in os.environ
 
 
 def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,6 +13,11 @@ from tierkeep import _rehearse
 from tierkeep._settings._checks import size
 from tierkeep._tierkeep import parse_path
 from tierkeep.errors import InvalidError
+
+logger = logging.getLogger("tierkeep")
+
+#: Ray runs its workers in these folders.
+_RAY_SESSION = r"/session_\d{4}-[\d_-]+/(artifacts|runtime_resources)/"
 
 
 def is_url(path: str) -> bool:
@@ -50,6 +57,12 @@ def places(
         if disk is not None:
             raise InvalidError(
                 f"disk= is only for a bucket (s3://...), and {path} is a directory: leave disk= out"
+            )
+        if "ray" in sys.modules and re.search(_RAY_SESSION, absolute(path)):
+            logger.warning(
+                "%s is in a temporary folder of Ray, so the job will start at step 0 if it is "
+                "submitted again: pass an absolute path outside it, or a bucket URL",
+                absolute(path),
             )
         return parse_path(path), None
     path = path.rstrip("/")
