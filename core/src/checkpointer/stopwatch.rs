@@ -64,6 +64,11 @@ impl Checkpointer {
         });
     }
 
+    /// Records that this start has failed, although the handle stays open for the next one.
+    pub fn note_failure(&self) {
+        self.inner.end_stopwatch(End::Failed);
+    }
+
     /// Training is blocked from now on, by the caller's preparations for the next `save`.
     pub fn will_save(&self) {
         let context = self.inner.context();

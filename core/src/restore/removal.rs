@@ -37,7 +37,7 @@ const GATE: &str = "_removing";
 pub(crate) const MARK: &str = "_removed";
 
 /// What a run's folder has besides its steps.
-const OURS: [&str; 21] = [
+const OURS: [&str; 22] = [
     ATTEMPTS,
     BAD,
     MARK,
@@ -47,6 +47,7 @@ const OURS: [&str; 21] = [
     "_claims",
     "_decisions",
     "_failed",
+    "_files",
     "_job_agents",
     "_locks",
     "_memory",

@@ -8,28 +8,29 @@ use clap::Args;
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) job: FolderJob,
-    /// The folder in which the trainer creates its steps
+    /// The trainer's output folder, with its steps, models and logs. Without it, tierkeep attaches its
+    /// callback to the Transformers Trainer or to Lightning in the command
     #[arg(long, value_name = "DIR")]
-    pub(crate) folder: PathBuf,
+    pub(crate) folder: Option<PathBuf>,
     /// The name of a step's folder or file, as in 'step-{step}' or ckpt.pt; `*` and `?` are wildcards
     /// [default: the names that known trainers use]
-    #[arg(long, value_name = "PATTERN")]
+    #[arg(long, value_name = "PATTERN", requires = "folder")]
     pub(crate) steps: Option<String>,
     /// The file that the trainer writes last: inside the step or, if its name contains {step}, beside it.
     /// If repeated, a step needs all of them
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", requires = "folder")]
     pub(crate) done: Vec<String>,
     /// The file or link beside the steps that names the newest finished one, in place of --done
-    #[arg(long, value_name = "FILE", conflicts_with = "done")]
+    #[arg(long, value_name = "FILE", conflicts_with = "done", requires = "folder")]
     pub(crate) latest: Option<String>,
     /// Only one node writes --done or --latest, after all nodes have finished the step
-    #[arg(long)]
+    #[arg(long, requires = "folder")]
     pub(crate) one_marker: bool,
     /// Only node 0 writes steps, as is usual with DDP
-    #[arg(long)]
+    #[arg(long, requires = "folder")]
     pub(crate) one_writer: bool,
     /// Restore only this node's and node 0's files, instead of all nodes' files
-    #[arg(long)]
+    #[arg(long, requires = "folder")]
     pub(crate) own_files: bool,
     /// Restart a failed command up to this many times
     #[arg(long, value_name = "N", default_value_t = 0)]

@@ -1,6 +1,7 @@
 //! The commands, one file each. A command asks the core or an agent, and prints the answer.
 
 pub(crate) mod cluster;
+mod attach;
 mod drain;
 mod gc;
 mod inspect;
@@ -40,7 +41,10 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
     let json = cli.json;
     rehearse::check_allowed(&cli.command)?;
     match &cli.command {
-        Command::Run(args) => folder::run(cli, args),
+        Command::Run(args) => match &args.folder {
+            Some(path) => folder::run(cli, args, path),
+            None => attach::run(cli, args),
+        },
         Command::Put(args) => folder::put(cli, args, out),
         Command::Ls(args) => match &args.dest {
             Some(dest) => on(cli, out, dest, |c| ls::run(c, args)),

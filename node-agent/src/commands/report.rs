@@ -10,6 +10,7 @@ use tierkeep::{
         availability::Availability,
         timeline::{End, STUCK_STARTS, StartTimes, Timeline, Times, advice},
     },
+    ids::Rank,
     restore::reader::{Overview, Reader},
 };
 
@@ -17,7 +18,7 @@ use super::{Context, no_run};
 use crate::{
     cli::Report,
     exit::{FAILED, Failure, OK},
-    text,
+    folder, text,
 };
 
 #[derive(Serialize)]
@@ -102,7 +103,22 @@ fn collect(context: &Context<'_>) -> Result<Data, Failure> {
                 .map(|why| format!("start {number} skipped {}", text::safe(why))),
         );
     }
-    let (starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
+    let (mut starts, saved) = (timeline.split(), view.resume.as_ref().map_or(0, |key| key.step.0));
+    let shard = view.resume.as_ref().and_then(|key| reader.shard(key, Rank(0)).ok());
+    if shard.as_ref().is_some_and(folder::has_files) {
+        let mut has_failed = false;
+        for start in &mut starts {
+            start.steps_lost.take_if(|_| has_failed);
+            has_failed = start.end != Some(End::Closed);
+            start.exact &= !has_failed;
+        }
+        notes.push(
+            "tierkeep saw only the trainer's files, so lost steps are unknown and count as downtime. \
+             The trainer's start-up and saves count as training. Save stalls are tierkeep's reads, \
+             which do not block the trainer"
+                .into(),
+        );
+    }
     let unsaved = starts.last().filter(|it| it.end != Some(End::Closed) && it.last_step > saved);
     notes.extend(unsaved.map(|it| {
         format!(

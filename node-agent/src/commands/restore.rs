@@ -60,16 +60,39 @@ pub(super) fn run(context: &mut Context<'_>, args: &Restore) -> Result<i32, Fail
         || args.to.join(ATTEMPTS).is_dir();
     let mut tries = 0;
     let (key, copied) = loop {
-        let (key, savers) = choose(&mut reader, &args.which)?;
+        let chosen = choose(&mut reader, &args.which);
+        // A command may have written a model and no step.
+        if chosen.is_err()
+            && !wants_run
+            && args.which.step.is_none()
+            && reader.steps().is_ok_and(|steps| steps.is_empty())
+            && folder::restore_other_files(&reader, 0, &args.to)?
+        {
+            print_line("note: the run has no step, only other files");
+            if context.json {
+                text::json(
+                    context.out,
+                    &serde_json::json!({"step": null, "to": args.to.to_string_lossy()}),
+                )?;
+            }
+            return Ok(OK);
+        }
+        let (key, savers) = chosen?;
         let ranks: Vec<Rank> = savers.iter().copied().map(Rank).collect();
         let copied = match reader.shards(&key, &ranks) {
             Ok(shards) if !wants_run && shards.iter().all(folder::has_files) => {
                 match folder::restore_files(shards, &args.to) {
-                    Ok(written) => return print_files(context, args, (&key, savers), written),
+                    Ok(written) => {
+                        folder::restore_other_files(&reader, key.step.0, &args.to)?;
+                        return print_files(context, args, (&key, savers), written);
+                    }
                     Err(e) => Err(e),
                 }
             }
             Ok(shards) => {
+                if shards.iter().all(folder::has_files) {
+                    print_line("note: only the step is copied, and not the folder's other files");
+                }
                 let sizes = shards.iter().map(|shard| shard.manifest().payload.length);
                 let bar = Bar::new("copying", sizes.sum());
                 let add = |bytes| bar.add(bytes);

@@ -134,6 +134,12 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let mut reader = context.open()?;
     let (key, savers) = choose(&mut reader, &args.which)?;
     let sources = sources(context, args, &reader, &key, &savers)?;
+    if !args.raw && sources.iter().any(crate::folder::has_files) {
+        let run = shell_word(context.dest);
+        let hint = format!("`tierkeep restore {run} --to DIR` writes them, with the final model");
+        let why = format!("{key} has a trainer's own files, and no tensors to export");
+        return Err(Failure::own(USAGE, why, hint));
+    }
     let models = if args.raw { Vec::new() } else { record::models(&sources[0])? };
     let export = Export { args, key, sources, models };
     let outcome = match format {

@@ -45,6 +45,16 @@ pub(super) fn pickled_number(path: &Path, key: &str) -> Option<u64> {
     find(read(&file, 0, 512).ok()?).or_else(|| find(pickle(&file, &zip_entries(&file)?)?))
 }
 
+/// The names of the `.ckpt` files whose paths are in a file of `torch.save`.
+pub(super) fn pickled_checkpoints(path: &Path) -> Option<Vec<String>> {
+    let file = File::open(path).ok()?;
+    let bytes = pickle(&file, &zip_entries(&file)?)?;
+    let text = String::from_utf8_lossy(&bytes);
+    let paths = text.split_inclusive(".ckpt").filter(|part| part.ends_with(".ckpt"));
+    let names = paths.filter_map(|path| Some(path.rsplit_once('/')?.1));
+    Some(names.filter(|name| name.len() < 256).map(Into::into).collect())
+}
+
 /// The number of files that DCP's `.metadata` refers to.
 pub(super) fn dcp_files(metadata: &Path) -> Option<u64> {
     let bytes = read(&File::open(metadata).ok()?, 0, u64::MAX).ok()?;

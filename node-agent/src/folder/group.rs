@@ -25,7 +25,7 @@ use tierkeep::{
 
 use super::{
     launcher::Position,
-    layout::OWN,
+    listing::OWN,
     messages::{At, Result, failure, info},
 };
 use crate::text;

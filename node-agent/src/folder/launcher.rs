@@ -42,7 +42,8 @@ pub(super) fn nodes_in_variables() -> Option<String> {
 /// Without a `command`, only `--nodes` makes a job of several nodes.
 pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position> {
     let line = command.join(" ".as_ref()).to_string_lossy().into_owned();
-    let words: Vec<_> = line.split([' ', '=', '\n']).filter(|word| !word.is_empty()).collect();
+    let words: Vec<_> =
+        line.split([' ', '=', '\n', '\r', '\t', '\\']).filter(|word| !word.is_empty()).collect();
     let written = |names: &[&str]| {
         let pair = words.windows(2).find(|pair| names.contains(&&*pair[0].replace('_', "-")))?;
         Some(pair[1].trim_matches(['"', '\'']))
@@ -67,7 +68,8 @@ pub(super) fn position(job: &FolderJob, command: &[OsString]) -> Result<Position
         };
         given.map(Ok).or_else(|| text.map(parse)).transpose()
     };
-    let flags = ["--nnodes", "--num-nodes", "--num-machines"];
+    // torchrun accepts abbreviations.
+    let flags = ["--nnodes", "--nnode", "--nnod", "--nno", "--num-nodes", "--num-machines"];
     let nodes = argument(&flags)
         .or_else(nodes_in_variables)
         .or_else(|| written(&flags).map(Into::into)) // What only the shell can expand is refused.

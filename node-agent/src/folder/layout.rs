@@ -13,20 +13,31 @@ use serde::{Deserialize, Serialize};
 use tierkeep::util::{glob, parse};
 
 use super::{
+    finished::RankFiles,
     formats::{dcp_files, pickled_number},
-    listing::{Listing, digest, is_contained, modified_ns},
-    messages::{At, Result, failure, info},
+    listing::{Listing, OWN, base_name, digest, is_contained, modified_ns},
+    messages::{At, Result, info},
 };
 use crate::{
     cli::Run,
     exit::{Failure, USAGE},
 };
 
-/// How the names of tierkeep's own entries in the trainer's folder begin.
-pub(super) const OWN: &str = ".tierkeep";
 const STEP: &str = "{step}";
 const ORBAX: &str = "_CHECKPOINT_METADATA";
 const TRACKER: &str = "latest_checkpointed_iteration.txt";
+/// The Trainer deletes this file last, when it saves after SIGTERM.
+const INCOMPLETE: &str = "checkpoint-is-incomplete.txt";
+/// Lightning and timm create a directory for each start. These count only if the folder itself has no step.
+const NESTED: [&str; 7] = [
+    "checkpoints/*.ckpt",
+    "*/checkpoints/*.ckpt",
+    "*logs/*/checkpoints/*.ckpt",
+    "*logs/*/version_*/checkpoints/*.ckpt",
+    "*/last.pth.tar",
+    "train/*/last.pth.tar",
+    "output/train/*/last.pth.tar",
+];
 
 #[derive(Clone, Debug, PartialEq)]
 enum Marker {
@@ -57,16 +68,20 @@ fn known_layouts() -> Vec<Layout> {
         layout("global_step{step}", &[latest("latest")]), // DeepSpeed
         layout("iter_{step}", &[latest(TRACKER)]),        // Megatron
         layout("global_step_{step}", &[latest(TRACKER)]), // verl
-        // Lightning writes a file, or a folder with FSDP and DeepSpeed.
+        // Lightning writes a file, or a folder with FSDP and DeepSpeed. `loss_step=2.5` is a metric.
         layout(
-            "*step={step}*.ckpt epoch=*.ckpt last.ckpt last-v*.ckpt",
+            "step={step}*.ckpt *[!_]step={step}*.ckpt *global_step={step}*.ckpt *_step=*.ckpt \
+             epoch=*.ckpt last.ckpt last-v*.ckpt",
             &[file("meta.pt"), file("latest"), Marker::Itself],
         ),
+        layout("last.pth.tar", &[Marker::Itself]), // timm, which numbers only its best epochs
+        layout("checkpoint.pth.tar", &[Marker::Itself]),
     ];
     // DCP, Orbax and DeepSpeed's tags leave the name to the script.
-    for pattern in ["step[-_]{step}", "checkpoint_{step}", "ckpt[-_]{step}", STEP] {
-        layouts.push(layout(pattern, &[file(".metadata"), file(ORBAX), latest("latest")]));
-    }
+    let markers = [file(".metadata"), file(ORBAX), latest("latest")];
+    let of_torchtitan = [file("metadata.pkl"), file("model.safetensors.index.json")];
+    layouts.push(layout("step[-_]{step}", &[&markers[..], &of_torchtitan].concat()));
+    layouts.extend(["checkpoint_{step}", "ckpt[-_]{step}", STEP].map(|it| layout(it, &markers)));
     for stem in ["ckpt[-_]{step}", "checkpoint[-_]{step}", "step[-_]{step}", "ckpt", "checkpoint"] {
         layouts.push(layout(&format!("{stem}.pt {stem}.pth"), &[Marker::Itself]));
     }
@@ -87,6 +102,25 @@ fn digits<'a>(pattern: &str, name: &'a str) -> Option<&'a str> {
             && glob::matches(after, &name[start + number.len()..]);
         fits.then_some(number)
     })
+}
+
+/// The paths in `dir` that match `pattern`, without following links.
+fn expand(dir: &Path, pattern: &str) -> Vec<String> {
+    let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
+    let mut names = vec![first.to_owned()];
+    if first.contains('*') {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        names = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        names.retain(|name| !name.starts_with('.') && glob::matches(first, name));
+    }
+    let below = |name: String| match dir.join(&name).symlink_metadata() {
+        Ok(_) if rest.is_empty() => vec![name],
+        Ok(found) if found.is_dir() => {
+            expand(&dir.join(&name), rest).iter().map(|path| format!("{name}/{path}")).collect()
+        }
+        _ => Vec::new(),
+    };
+    names.into_iter().flat_map(below).collect()
 }
 
 fn version_of(file: &fs::Metadata) -> u64 {
@@ -110,9 +144,21 @@ pub(super) struct Candidate {
     pub(super) marked_ns: Option<i64>,
 }
 
+impl Candidate {
+    /// Versions without a number are ordered by their markers.
+    pub(super) fn order(&self) -> (Option<u64>, Option<i64>) {
+        (self.number, self.marked_ns.filter(|_| self.number.is_none()))
+    }
+}
+
 /// Whether this is Lightning's `last.ckpt`, or a later version of it.
 pub(super) fn is_last(name: &str) -> bool {
-    name.starts_with("last") && name.ends_with(".ckpt")
+    base_name(name).starts_with("last") && name.ends_with(".ckpt")
+}
+
+/// Whether this is a best model of Lightning, which may have only weights.
+pub(super) fn is_best(name: &str) -> bool {
+    base_name(name).contains("best") && name.ends_with(".ckpt")
 }
 
 /// A small file beside the steps, by which the trainer finds the newest one.
@@ -160,10 +206,15 @@ impl Pointer {
 }
 
 /// The trainer's folder on this node.
+#[derive(Default)]
 pub(super) struct Folder {
     /// Without links.
     pub(super) path: PathBuf,
     layouts: Vec<Layout>,
+    /// Where steps may be, besides directly in the folder.
+    nested: &'static [&'static str],
+    /// The versions of nested steps that belong to other experiments, or to earlier starts.
+    foreign: HashSet<u64>,
     /// The user has described the steps.
     is_described: bool,
     /// Whether each name of the last scan is that of a step, because matching is most of a scan's work.
@@ -179,13 +230,17 @@ pub(super) struct Folder {
 
 impl Folder {
     pub(super) fn new(path: PathBuf) -> Self {
-        let (names, renamed, former_names, outdated) = Default::default();
-        let (layouts, is_described) = (known_layouts(), false);
-        Self { path, layouts, is_described, names, events: None, renamed, former_names, outdated }
+        Self { path, layouts: known_layouts(), nested: &NESTED, ..Self::default() }
+    }
+
+    pub(super) fn with_same_layouts(&self) -> Self {
+        let (path, layouts) = (self.path.clone(), self.layouts.clone());
+        let Self { nested, is_described, .. } = *self;
+        Self { path, layouts, nested, is_described, ..Self::default() }
     }
 
     /// Checks the flags, and creates the folder.
-    pub(super) fn described_by(args: &Run) -> Result<Self> {
+    pub(super) fn described_by(args: &Run, given: &Path) -> Result<Self> {
         let beside = args.done.iter().filter(|name| name.contains(STEP));
         let mut beside = args.steps.iter().chain(&args.latest).chain(beside);
         let wrong = beside.find(|name| name.contains('/') || !is_contained(name)).or_else(|| {
@@ -198,12 +253,12 @@ impl Folder {
                         {step}; --done is a path inside a step, without wildcards";
             return Err(Failure::own(USAGE, format!("{name:?} is not a valid name"), hint));
         }
-        if args.folder.to_string_lossy().contains("://") {
+        if given.to_string_lossy().contains("://") {
             let hint = "let the trainer write to a directory, and give the bucket as RUN";
             return Err(Failure::own(USAGE, "--folder cannot be a URL", hint));
         }
-        let path = &parse::path(&args.folder)?;
-        if *path != args.folder {
+        let path = &parse::path(given)?;
+        if *path != given {
             // A trainer may not expand `~`, and would then find no step.
             info(format_args!("--folder is {}: the trainer must use that folder", path.display()));
         }
@@ -217,20 +272,41 @@ impl Folder {
             let mut markers = known.unwrap_or(usual.into());
             markers.push(Marker::Itself);
             folder.layouts = vec![Layout { patterns: vec![pattern.clone()], markers }];
-            folder.is_described = true;
+            (folder.is_described, folder.nested) = (true, &[]);
         }
         let done = (!args.done.is_empty()).then(|| Marker::Files(args.done.clone()));
         if let Some(marker) = done.or(args.latest.clone().map(Marker::Latest)) {
             folder.layouts.iter_mut().for_each(|layout| layout.markers = vec![marker.clone()]);
+            folder.nested = &[];
         }
         folder.events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         Ok(folder)
     }
 
     fn find<'a>(&self, name: &'a str) -> Option<(&Layout, &'a str)> {
+        let depth = |path: &str| path.matches('/').count();
+        let fits = |pattern: &&str| depth(pattern) == depth(name) && glob::matches(pattern, name);
+        let name = (depth(name) == 0 || self.nested.iter().any(fits)).then(|| base_name(name))?;
         self.layouts.iter().find_map(|layout| {
             Some((layout, layout.patterns.iter().find_map(|pattern| digits(pattern, name))?))
         })
+    }
+
+    pub(super) fn is_named_like_step(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
+    fn nested_steps(&self) -> impl Iterator<Item = (String, fs::Metadata)> {
+        let names = self.nested.iter().flat_map(|pattern| expand(&self.path, pattern));
+        let names = names.filter(|name| self.is_named_like_step(name));
+        names.filter_map(|name| self.path.join(&name).symlink_metadata().ok().map(|it| (name, it)))
+    }
+
+    /// Nested steps from before `since_ns`, except `newest`, no longer count until they are rewritten.
+    pub(super) fn ignore_nested(&mut self, since_ns: i64, newest: Option<&str>) {
+        let old = self.nested_steps();
+        let old = old.filter(|(name, it)| Some(&**name) != newest && modified_ns(it) < since_ns);
+        self.foreign = old.map(|(_, it)| version_of(&it)).collect();
     }
 
     pub(super) fn number_in(&self, name: &str) -> Option<u64> {
@@ -241,6 +317,7 @@ impl Folder {
     pub(super) fn keep_layout_of(&mut self, name: &str) {
         if let Some((layout, _)) = self.find(name) {
             self.layouts = vec![layout.clone()];
+            self.nested = if name.contains('/') { self.nested } else { &[] };
             self.names.clear();
         }
     }
@@ -258,6 +335,12 @@ impl Folder {
             let is_step = || !name.starts_with(OWN) && self.find(&name).is_some();
             let is_step = before.remove(&name).unwrap_or_else(is_step);
             self.names.insert(name, is_step);
+        }
+        let is_step =
+            |(name, is_step): (&String, &bool)| *is_step && self.candidate(name).is_some();
+        if !self.nested.is_empty() && (self.layouts.len() == 1 || !self.names.iter().any(is_step)) {
+            let own = self.nested_steps().filter(|(_, it)| !self.foreign.contains(&version_of(it)));
+            self.names.extend(Vec::from_iter(own.map(|(name, _)| (name, true))));
         }
         let names = self.names.iter().filter(|(_, is_step)| **is_step).map(|(name, _)| name);
         let names = names.filter(|name| self.number_in(name).is_none_or(|number| number >= first));
@@ -343,7 +426,7 @@ impl Folder {
         };
         let mut number = digits.parse().ok();
         let marker = layout.markers.iter().find_map(|marker| match marker {
-            _ if is_link => None,
+            _ if is_link || path.join(INCOMPLETE).exists() => None,
             Marker::Files(files) => files.iter().try_fold(0, |sum, file| {
                 let dir = if file.contains(STEP) { &self.path } else { &path };
                 Some(sum ^ version(&dir.join(file.replace(STEP, digits)))?)
@@ -377,6 +460,7 @@ impl Folder {
     pub(super) fn missing_marker(&self, name: &str) -> String {
         let markers = self.find(name).map_or(&[][..], |(layout, _)| &layout.markers);
         match markers.first() {
+            _ if self.path.join(name).join(INCOMPLETE).exists() => format!("it has {INCOMPLETE}"),
             _ if self.is_described && markers.contains(&Marker::Itself) => {
                 "it has no known marker, and was not renamed into place under tierkeep".into()
             }
@@ -386,14 +470,19 @@ impl Folder {
         }
     }
 
-    /// Whether a finished step keeps its marker after a newer one is finished.
-    pub(super) fn has_lasting_marker(&self, name: &str) -> bool {
-        let lasts = |marker: &Marker| match marker {
-            Marker::Files(_) => true,
-            Marker::Latest(file) => !self.names.contains_key(file),
+    /// Whether `name` marks or names a step, so that it is saved with that step.
+    pub(super) fn is_pointer(&self, name: &str) -> bool {
+        let mut markers = self.layouts.iter().flat_map(|layout| &layout.markers);
+        let marks = |file: &String| file.contains(STEP) && digits(file, name).is_some();
+        let is_marker = markers.any(|marker| match marker {
+            Marker::Files(files) => files.iter().any(marks),
+            Marker::Latest(file) => file == name,
             Marker::Itself => false,
-        };
-        self.find(name).is_some_and(|(layout, _)| layout.markers.iter().all(lasts))
+        });
+        (is_marker || is_usual_pointer(name))
+            && Pointer::read(&self.path.join(name)).is_some_and(|it| {
+                is_marker || it.target().parse::<u64>().is_ok() || self.find(it.target()).is_some()
+            })
     }
 
     /// The trainer's "latest" files as they must read for the step `name`, and its markers beside it.
@@ -409,10 +498,8 @@ impl Folder {
             })
         };
         let pointer = |file: &String| {
-            let (is_marker, stem) = (is_marker(file), file.split('.').next()?);
-            let is_usual =
-                ["latest", "last", "latest_checkpoint", "last_checkpoint"].contains(&stem);
-            let is_pointer = file != name && (is_marker || is_usual || file == TRACKER);
+            let is_marker = is_marker(file);
+            let is_pointer = file != name && (is_marker || is_usual_pointer(file));
             let found = is_pointer.then(|| Pointer::read(&self.path.join(file)))??;
             let old = found.target();
             let new = match (self.find(old), old.parse::<u64>(), digits.parse::<u64>()) {
@@ -428,12 +515,9 @@ impl Folder {
     }
 }
 
-/// Files that each process writes, possibly on another node or after another process has written the marker.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct RankFiles {
-    pub(super) found: u64,
-    /// In all nodes together; 0 if this node cannot know.
-    pub(super) expected: u64,
+fn is_usual_pointer(name: &str) -> bool {
+    let stem = name.split('.').next().unwrap_or_default();
+    ["latest", "last", "latest_checkpoint", "last_checkpoint"].contains(&stem) || name == TRACKER
 }
 
 /// By a pattern for their names: the files of DCP and verl. With `has_late_ranks`, also the Trainer's random
@@ -450,10 +534,14 @@ pub(super) fn rank_files(
         kind.expected = expected.unwrap_or(kind.expected);
     };
     for (dir, file) in listing.keys().filter_map(|name| name.rsplit_once('/')) {
+        if file.ends_with(".metadata") || file == "metadata.pkl" {
+            add(format!("{dir}/.metadata"), 1, None);
+        }
         if file == ".metadata" {
             add(format!("{dir}/*.distcp"), 0, dcp_files(&folder.join(dir).join(file)));
         } else if file.ends_with(".distcp") {
             add(format!("{dir}/*.distcp"), 1, None);
+            add(format!("{dir}/.metadata"), 0, Some(1));
         } else if let Some((kind, rest)) = file.split_once("_world_size_")
             && let Some((size, _)) = rest.split_once("_rank_")
         {
@@ -480,18 +568,4 @@ pub(super) fn rank_files(
         _ => {}
     }
     kinds
-}
-
-/// Fails if the `parts` of a step together lack the file of a process.
-pub(super) fn check_rank_files(parts: &[&BTreeMap<String, RankFiles>]) -> Result<()> {
-    for (pattern, RankFiles { expected, .. }) in parts.iter().copied().flatten() {
-        let found: u64 = parts.iter().filter_map(|part| part.get(pattern)).map(|it| it.found).sum();
-        if found < *expected {
-            return Err(failure(format!(
-                "only {found} of {expected} files {pattern} exist (if other nodes have the rest, \
-                 see --nodes)"
-            )));
-        }
-    }
-    Ok(())
 }

@@ -1,14 +1,14 @@
 //! The files of one step at one moment, and the signs that somebody is still writing them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, Metadata},
     hash::{DefaultHasher, Hash, Hasher},
     io,
     mem::MaybeUninit,
     os::{fd::OwnedFd, unix::fs::MetadataExt},
     path::{Component, Path, PathBuf},
-    time::UNIX_EPOCH,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -19,6 +19,10 @@ use super::{
     messages::{At, Result, failure},
 };
 
+/// How the names of tierkeep's own entries in the trainer's folder begin.
+pub(super) const OWN: &str = ".tierkeep";
+/// Two writes within one tick of the kernel's clock give a file the same time.
+pub(super) const CLOCK_TICK_MS: u64 = 20;
 /// Inside a step's folder, the formats of files with these endings are checked.
 const CHECKED: [&str; 6] = [".pt", ".pth", ".ckpt", ".npz", ".safetensors", "/trainer_state.json"];
 
@@ -31,6 +35,23 @@ pub(super) enum Entry {
 }
 
 impl Entry {
+    /// `None` for sockets, pipes and devices.
+    pub(super) fn of(path: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
+        Ok(if metadata.is_symlink() {
+            let target = path.read_link()?.into_os_string().into_string();
+            Some(Self::Link(target.map_err(|_| io::Error::other("its target is not UTF-8"))?))
+        } else if metadata.is_file() {
+            let (bytes, mode) = (metadata.len(), metadata.mode() & 0o777);
+            Some(Self::File { bytes, mode, modified_ns: modified_ns(metadata) })
+        } else {
+            metadata.is_dir().then_some(Self::Dir)
+        })
+    }
+
+    pub(super) fn at(path: &Path) -> Option<Self> {
+        Self::of(path, &path.symlink_metadata().ok()?).ok()?
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         if let Self::File { bytes, .. } = self { *bytes } else { 0 }
     }
@@ -45,6 +66,11 @@ pub(super) type Listing = BTreeMap<String, Entry>;
 
 pub(super) fn modified_ns(metadata: &Metadata) -> i64 {
     metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
+}
+
+/// Of this thread. Listings are paced by what they cost.
+pub(super) fn cpu_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 pub(super) fn digest(value: impl Hash) -> u64 {
@@ -66,20 +92,12 @@ pub(super) fn list(folder: &Path, name: &str) -> Result<Listing> {
             Err(e) if e.kind() == io::ErrorKind::NotFound && next == name => break,
             other => other.at("read", &path)?,
         };
-        let entry = if metadata.is_dir() {
+        if metadata.is_dir() {
             for child in fs::read_dir(&path).at("list", &path)? {
                 left.push(text(Path::new(&next).join(child.at("list", &path)?.file_name()))?);
             }
-            Entry::Dir
-        } else if metadata.is_symlink() {
-            Entry::Link(text(path.read_link().at("read", &path)?)?)
-        } else if metadata.is_file() {
-            let (bytes, mode) = (metadata.len(), metadata.mode() & 0o777);
-            Entry::File { bytes, mode, modified_ns: modified_ns(&metadata) }
-        } else {
-            continue;
-        };
-        listing.insert(next, entry);
+        }
+        listing.extend(Entry::of(&path, &metadata).at("read", &path)?.map(|entry| (next, entry)));
     }
     Ok(listing)
 }
@@ -92,26 +110,43 @@ pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
     listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
 }
 
-/// A file of `listing` that existed at `marked_ns`, and was modified more than `slack_ns` later. Finds none
-/// on a file system that does not record when files were created.
-pub(super) fn modified_after<'a>(
+/// The files of `listing` that existed at `marked_ns`, and were modified later. Finds none on a file system
+/// that does not record when files were created.
+pub(super) fn straddling<'a>(
     folder: &Path,
     listing: &'a Listing,
     marked_ns: i64,
-    slack_ns: i64,
-) -> Option<&'a String> {
+) -> BTreeSet<&'a String> {
     let existed = |name: &str| {
         let created = folder.join(name).symlink_metadata().and_then(|file| file.created()).ok();
         let since = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         since.is_some_and(|it| it.as_nanos() <= u128::from(marked_ns.unsigned_abs()))
     };
-    let is_late = |entry: &Entry| entry.modified_ns() > Some(marked_ns.saturating_add(slack_ns));
-    listing.iter().find(|(name, entry)| is_late(entry) && existed(name)).map(|(name, _)| name)
+    let late = listing.iter().filter(|(_, entry)| entry.modified_ns() > Some(marked_ns));
+    late.map(|(name, _)| name).filter(|name| existed(name)).collect()
 }
 
 /// Whether `name` is a relative path that cannot leave its folder.
 pub(super) fn is_contained(name: &str) -> bool {
     name.split('/').all(|part| !matches!(part, "" | "." | ".."))
+}
+
+/// The same, and it is not in tierkeep's own directory.
+pub(super) fn is_users(name: &str) -> bool {
+    is_contained(name) && !is_below(name, OWN)
+}
+
+/// Whether `name` is `top`, or inside it.
+pub(super) fn is_below(name: &str, top: &str) -> bool {
+    name.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+pub(super) fn parent(name: &str) -> &str {
+    name.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+pub(super) fn base_name(name: &str) -> &str {
+    name.rsplit_once('/').map_or(name, |(_, base)| base)
 }
 
 /// Whether the link `name` leads out of its step.
@@ -125,23 +160,24 @@ pub(super) fn leaves_step(name: &str, target: &str) -> bool {
     Path::new(target).components().try_fold(name.matches('/').count(), follow).is_none()
 }
 
-/// Fails if a visible process has a file at or below `step` open for writing. Unlike a lease, this also
-/// works on network file systems.
+/// The files at or below `top` that a visible process has open for writing, with its pid. Unlike a lease,
+/// this also works on network file systems.
+pub(super) fn open_files(top: &Path) -> impl Iterator<Item = (u32, PathBuf)> {
+    let entries = |dir: String| fs::read_dir(dir).into_iter().flatten().flatten();
+    let pids = entries("/proc".into()).filter_map(|it| it.file_name().to_str()?.parse().ok());
+    pids.flat_map(move |pid: u32| {
+        entries(format!("/proc/{pid}/fd")).filter_map(move |descriptor| {
+            let file = descriptor.path().read_link().ok().filter(|file| file.starts_with(top))?;
+            let is_written = descriptor.metadata().ok()?.mode() & 0o200 != 0;
+            (is_written && file.is_file()).then_some((pid, file))
+        })
+    })
+}
+
 pub(super) fn check_closed(step: &Path) -> Result<()> {
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
-    for process in entries("/proc".into()) {
-        let Ok(pid) = process.file_name().to_string_lossy().parse::<u32>() else { continue };
-        for descriptor in entries(process.path().join("fd")) {
-            if let Ok(file) = descriptor.path().read_link()
-                && file.starts_with(step)
-                && descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
-                && file.is_file()
-            {
-                return Err(failure(format!("process {pid} is still writing {}", file.display())));
-            }
-        }
-    }
-    Ok(())
+    open_files(step).next().map_or(Ok(()), |(pid, file)| {
+        Err(failure(format!("process {pid} is still writing {}", file.display())))
+    })
 }
 
 /// Notes what first happens to the largest file of a step. Sees only the processes of this node.
@@ -175,7 +211,7 @@ fn is_empty_marker(path: &Path) -> bool {
 /// Fails if a file is truncated. Returns false for a single file whose format cannot show that.
 pub(super) fn check_formats(folder: &Path, listing: &Listing) -> Result<bool> {
     for (name, _) in listing.iter().filter(|(_, entry)| matches!(entry, Entry::File { .. })) {
-        let is_single = !name.contains('/');
+        let is_single = listing.len() == 1;
         if is_single || CHECKED.iter().any(|end| name.ends_with(end)) {
             let path = folder.join(name);
             match formats::is_complete(&path).at("read", &path)? {

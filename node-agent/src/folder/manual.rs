@@ -5,8 +5,9 @@ use std::{io::Write, path::Path};
 use tierkeep::restore::{fill::ShardRestore, shard::ShardReader};
 
 use super::{
+    finished::missing_rank_files,
     launcher,
-    layout::{Folder, check_rank_files, rank_files},
+    layout::{Folder, rank_files},
     listing::{Listing, check_closed, check_formats, count_files, list},
     messages::{At, Result, failure, warn},
     rank::{self, Rank},
@@ -52,14 +53,9 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
     let mut save = || {
         let index = rank.group.all_succeed(finished(&mut folder, name))?;
         let own = rank.owns_folder().then(|| rank_files(dir, &index.entries, false));
-        check_rank_files(&Vec::from_iter(rank.group.gather(own)?.iter().flatten()))?;
-        let has = |end: &str| index.entries.keys().any(|name| name.ends_with(end));
-        let dcp = rank.group.gather((has(".distcp"), has("/.metadata")))?;
-        if dcp.iter().any(|node| node.0) && !dcp.iter().any(|node| node.1) {
-            return Err(failure(format!(
-                "{name} has files of DCP but no .metadata, so it is unfinished (if another node has \
-                 that, see --nodes)"
-            )));
+        let parts = rank.group.gather(own)?;
+        if let Some(why) = missing_rank_files(&Vec::from_iter(parts.iter().flatten())) {
+            return Err(failure(why));
         }
         if let Some(found) = rank.resume()? {
             let newest = found.step().0;
@@ -72,7 +68,7 @@ pub(crate) fn put(cli: &Cli, args: &Put, out: &mut dyn Write) -> Result<i32> {
             }
         }
         let changed = || failure(format!("{name} changed while it was being read: try again"));
-        rank.save(step, dir, &index, &Listing::new())?.then_some(index).ok_or_else(changed)
+        rank.save(step, dir, &index, &Listing::new(), drop)?.then_some(index).ok_or_else(changed)
     };
     let (saved, closed) = (save(), rank.close(true));
     let index = saved.and_then(|index| closed.map(|()| index))?;

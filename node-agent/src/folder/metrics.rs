@@ -1,19 +1,37 @@
-//! Reads the metric of `keep_best` from the files of a step.
+//! Reads the metric of `keep_best`, and the trainer's own best steps, from the files of a step.
 
 use std::{fs, path::Path};
 
 use serde_json::Value;
 
-/// The value that the Trainer of transformers has logged at this very step, if it has evaluated it. An error
-/// suggests that no step will have one.
-pub(super) fn of_step(step: &Path, metric: &str) -> Result<Option<f64>, String> {
+use super::{formats::pickled_checkpoints, listing::base_name};
+
+fn trainer_state(step: &Path) -> Option<Value> {
     let path = step.join("trainer_state.json");
     let is_file = path.symlink_metadata().is_ok_and(|it| it.is_file());
     let text = is_file.then(|| fs::read_to_string(&path).ok()).flatten();
     let words = ["NaN", "-Infinity", "Infinity"]; // Python writes them, and JSON has none of them.
     let strict = |text: String| words.iter().fold(text, |text, word| text.replace(word, "null"));
-    let state: Value = text
-        .and_then(|text| serde_json::from_str(&strict(text)).ok())
+    serde_json::from_str(&strict(text?)).ok()
+}
+
+/// The steps beside `name` that the Trainer or Lightning has recorded in it as the best.
+pub(super) fn best_steps(folder: &Path, name: &str) -> Vec<String> {
+    let (step, dir) = (folder.join(name), &name[..name.len() - base_name(name).len()]);
+    let names = if name.ends_with(".ckpt") {
+        let inside = ["meta.pt", "checkpoint/mp_rank_00_model_states.pt"].map(|it| step.join(it));
+        [&step].into_iter().chain(&inside).find_map(|file| pickled_checkpoints(file))
+    } else {
+        let best = |state: Value| Some(base_name(state["best_model_checkpoint"].as_str()?).into());
+        trainer_state(&step).and_then(best).map(|best| vec![best])
+    };
+    names.iter().flatten().map(|best| format!("{dir}{best}")).collect()
+}
+
+/// The value that the Trainer of transformers has logged at this very step, if it has evaluated it. An error
+/// suggests that no step will have one.
+pub(super) fn of_step(step: &Path, metric: &str) -> Result<Option<f64>, String> {
+    let state = trainer_state(step)
         .ok_or("tierkeep reads metrics only from a step's trainer_state.json")?;
     let rows = state["log_history"].as_array().map_or(&[][..], Vec::as_slice);
     let is_current = |row: &&Value| row["step"] == state["global_step"];

@@ -6,13 +6,15 @@
 //! # Invariants
 //!
 //! - A step is saved only on evidence that it is finished: its marker exists, every node has its part, and
-//!   no file is open for writing or truncated (`watch`).
+//!   no file is open for writing or truncated (`finished`).
+//! - Whatever else the folder has is stored, or logged as left out (`others`).
 //! - No node publishes its shard unless the files of all nodes were the same before and after they were
 //!   read (`rank`).
 //! - No file of the user is deleted or overwritten. What is in the way is moved aside (`unpack`).
 //! - No link in a step is followed, and no name in a checkpoint leads out of the folder (`shard`).
 //! - Before the command starts, any failure ends the job on all nodes. Afterwards no failure of tierkeep
-//!   ends the command. If the newest step could not be stored, the exit code is never 0 (`supervise`).
+//!   ends the command. If the newest step or another result could not be stored, the exit code is never 0
+//!   (`supervise`).
 
 mod supervise;
 mod manual;
@@ -26,16 +28,20 @@ mod agents;
 mod group;
 mod launcher;
 
+mod others;
 mod unpack;
 mod shard;
 mod layout;
+mod finished;
+mod metrics;
 mod listing;
 mod formats;
-mod metrics;
 mod messages;
 
 pub(crate) use self::{
     manual::{put, restore_files},
+    others::restore_other_files,
+    rank::configure,
     shard::has_files,
     supervise::run,
 };

@@ -5,7 +5,8 @@
 //! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
 //! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
 //!   come from different starts, or it has no number and was not written under tierkeep.
-//! - A run that has a checkpoint takes no step that was written under another run.
+//! - A step of another run is adopted only by an empty run of the same name or command, with a warning.
+//! - An older step is moved only if it is a truncated file.
 
 use std::{
     fs,
@@ -27,12 +28,14 @@ use tierkeep::{
 };
 
 use super::{
-    layout::{Candidate, OWN, Pointer},
-    listing::{Entry, Listing, check_formats, count_files, last_modified_ns, list},
-    messages::{At, Result, failure, info, warn},
+    finished::{Phase, UNPROVEN},
+    layout::{Candidate, Folder, Pointer},
+    listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
+    messages::{At, Result, error, failure, info, warn},
+    others::{self, Others},
     shard::FileShard,
     unpack::{Merged, move_aside},
-    watch::{Newest, Phase, Sighting, UNPROVEN, Watcher},
+    watch::{Newest, Sighting, Watcher},
 };
 use crate::exit::Failure;
 
@@ -40,6 +43,8 @@ use crate::exit::Failure;
 const LAST_START: &str = "start";
 /// This file has the id of the run that has last used the folder.
 const LAST_RUN: &str = "run";
+/// This file has checksums of that run's name and of its command.
+const LAST_JOB: &str = "job";
 const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
@@ -82,13 +87,14 @@ impl Watcher<'_> {
     }
 
     /// Returns the path of the step to resume from, which is empty if there is none.
-    pub(super) fn prepare(&mut self, is_restart: bool) -> Result<PathBuf> {
+    pub(super) fn prepare(&mut self, id: &str, is_restart: bool) -> Result<PathBuf> {
         self.folder.outdated.clear();
-        let mut damaged = None;
+        self.others = None;
+        let (mut damaged, mut has_all_files) = (None, true);
         loop {
             let found = self.rank.resume()?;
             let key = found.as_ref().map(|shard| shard.key.clone());
-            let done = self.prepare_from(found, is_restart);
+            let done = self.prepare_from(found, is_restart, &mut has_all_files);
             let is_damaged = match &done {
                 Err(Failure::Core { error, .. }) => error.kind() == ErrorKind::Corrupt,
                 _ => false,
@@ -106,7 +112,17 @@ impl Watcher<'_> {
                 Err(e) => return Err(e),
             }
         }
+        let newest = self.newest.as_ref().map(|it| (it.number, &*it.name));
+        let entries = newest.and_then(|(_, name)| list(&self.folder.path, name).ok());
+        let (number, name) = newest.unwrap_or_default();
+        self.folder.ignore_nested(i64::MAX, Some(name));
+        let scope = self.scope(number, name, &entries.unwrap_or_default())?;
         self.reset()?;
+        if self.rank.owns_folder() {
+            let start = has_all_files.then(|| self.start_text(id, self.rank.group.rank));
+            self.others =
+                Some((Others::start(self.rank.store.clone(), start, scope.clone()), scope));
+        }
         if let Some(Newest { name, number, .. }) = &self.newest
             && self.rank.group.rank == 0
             && *number > 0
@@ -121,7 +137,12 @@ impl Watcher<'_> {
     }
 
     /// Returns false if the run has got a newer checkpoint, whose parts the nodes must now exchange.
-    fn prepare_from(&mut self, found: Option<ShardReader>, is_restart: bool) -> Result<bool> {
+    fn prepare_from(
+        &mut self,
+        found: Option<ShardReader>,
+        is_restart: bool,
+        has_all_files: &mut bool,
+    ) -> Result<bool> {
         let group = self.rank.group.clone();
         let number = found.as_ref().map(|shard| shard.step().0);
         let savers = found.as_ref().map_or(0, |shard| shard.manifest().identity.savers.len());
@@ -137,6 +158,12 @@ impl Watcher<'_> {
             self.folder.keep_layout_of(&name);
             self.newest = Some(Newest { number, name, files });
         }
+        // Only a start of this run that was cut short can have left nested steps to adopt.
+        let unfinished = Entry::at(&self.folder.path.join(OWN).join(UNFINISHED));
+        let is_same_run = self.note(LAST_RUN) == Some(self.rank.run_id());
+        let since_ns = unfinished.as_ref().filter(|_| is_same_run).and_then(Entry::modified_ns);
+        let newest = self.newest.as_ref().map(|it| &*it.name);
+        self.folder.ignore_nested(since_ns.unwrap_or(i64::MAX), newest);
         let mut newer = self.survey(0)?;
         let has_numbers = newer.iter().any(|it| it.step.number.is_some());
         newer.retain(|it| match it.step.number {
@@ -149,16 +176,15 @@ impl Watcher<'_> {
             .retain(|it| it.step.is_file || overwritten.is_none_or(|old| old.name != it.step.name));
         newer.reverse();
         // Without a number, a recent time may be that of a copy of an old version.
-        let is_unfinished = self.folder.path.join(OWN).join(UNFINISHED).exists();
-        let is_trusted = group.gather(is_unfinished)?.contains(&true) || self.newest.is_none();
+        let is_trusted =
+            group.gather(unfinished.is_some())?.contains(&true) || self.newest.is_none();
         let is_foreign = newer.iter().any(|it| it.step.number.is_none()) && !is_trusted;
         if is_foreign {
             newer.clear();
         }
         group.all_succeed(self.check_same_run(&newer))?;
         self.borrowed.clear();
-        let start = fs::read_to_string(self.folder.path.join(OWN).join(LAST_START)).ok();
-        let starts = group.gather(start)?;
+        let starts = group.gather(self.note(LAST_START))?;
         let is_adopted =
             self.are_one_start(&starts) && self.save_first(&newer, Phase::NotStarted)?;
         if is_adopted && !self.rank.has_one_folder() {
@@ -169,9 +195,22 @@ impl Watcher<'_> {
             self.check_understood(&newer, is_ours)?;
         }
         let steps = self.survey(0)?;
+        let is_done_known = merged.as_ref().is_none_or(|Merged { index, .. }| {
+            let has = |file: &String| index.entries.contains_key(&format!("{}/{file}", index.name));
+            self.args.done.iter().all(|file| has(file) || file.contains('{'))
+        });
         let merged = merged.filter(|_| !is_adopted);
-        let write = || {
-            self.clear(&steps)?;
+        let mut write = || {
+            self.clear(&steps, is_done_known)?;
+            let step = self.newest.as_ref().map(|it| (it.number, &*it.name));
+            let start = starts[group.rank].as_deref();
+            if let Err(e) = others::restore(&self.rank.store, &self.folder.path, step, start) {
+                *has_all_files = false;
+                error(format_args!(
+                    "files beside the steps are NOT restored: {}. The next start tries again",
+                    e.why()
+                ));
+            }
             merged.iter().try_for_each(|merged| self.restore(merged, &shards, savers, is_foreign))
         };
         group.all_succeed(if self.rank.owns_folder() { write() } else { Ok(()) })?;
@@ -189,17 +228,35 @@ impl Watcher<'_> {
         Ok(true)
     }
 
+    fn note(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.folder.path.join(OWN).join(name)).ok()
+    }
+
+    fn job_checksums(&self) -> [String; 2] {
+        let command = self.args.command.join(" ".as_ref());
+        let words = [self.args.job.dest.as_os_str(), &command];
+        words.map(|text| format!("{:08x}", crc32fast::hash(text.as_encoded_bytes())))
+    }
+
+    /// The next job of a sweep must not continue the last one. A job whose run was moved or lost may.
     fn check_same_run(&self, newer: &[Sighting]) -> Result<()> {
-        let last = fs::read_to_string(self.folder.path.join(OWN).join(LAST_RUN));
-        let is_other = self.newest.is_some() && last.is_ok_and(|id| id != self.rank.run_id());
-        match newer.first().filter(|_| is_other) {
-            Some(it) => Err(failure(format!(
-                "{} was written under another RUN, and is newer than this run's checkpoint: give \
+        let is_other = self.note(LAST_RUN).is_some_and(|id| id != self.rank.run_id());
+        let Some(found) = newer.first().filter(|_| is_other) else { return Ok(()) };
+        let path = self.folder.path.join(&found.step.name);
+        let is_same_job = |last: String| self.job_checksums().iter().any(|it| last.contains(it));
+        if self.newest.is_some() || !self.note(LAST_JOB).is_none_or(is_same_job) {
+            return Err(failure(format!(
+                "{} was written under another RUN, and the command would resume from it: give \
                  each run its own --folder, or save it with `tierkeep put` to continue from it",
-                self.folder.path.join(&it.step.name).display()
-            ))),
-            None => Ok(()),
+                path.display()
+            )));
         }
+        warn(format_args!(
+            "{} was written under another RUN, or a deleted one, and this run continues from it. \
+             To start from step 0, give a new RUN and an empty --folder",
+            path.display()
+        ));
+        Ok(())
     }
 
     /// The restored files that belong to a node with another folder.
@@ -315,24 +372,26 @@ impl Watcher<'_> {
         Ok(())
     }
 
-    /// Moves aside what the trainer must not resume from.
-    fn clear(&self, steps: &[Sighting]) -> Result<()> {
+    /// Moves aside what the trainer must not resume from. Unless `is_done_known`, the run's checkpoint lacks
+    /// the files of `--done` too, so their absence shows nothing.
+    fn clear(&self, steps: &[Sighting], is_done_known: bool) -> Result<()> {
         let (folder, newest) = (&self.folder.path, self.newest.as_ref());
         for sighting in steps.iter().filter(|it| newest.is_none_or(|new| new.name != it.step.name))
         {
             let (name, number) = (&sighting.step.name, sighting.step.number);
-            let why = if let Some(pending) = self.unsaved.pending.get(name) {
+            let by_library = || Folder::new(folder.clone()).candidate(name)?.marker;
+            let may_be_finished = match sighting.is_marked() {
+                true => sighting.twin.is_some(),
+                false => sighting.step.is_link || !is_done_known && by_library().is_some(),
+            };
+            let pending = self.unsaved.pending.get(name).filter(|_| !may_be_finished);
+            let why = if let Some(pending) = pending {
                 pending.why.clone()
-            } else if number > newest.map(|newest| newest.number) {
+            } else if !may_be_finished && number > newest.map(|newest| newest.number) {
                 OTHER_STARTS.into()
             } else if sighting.step.is_file {
                 let Err(e) = check_formats(folder, &list(folder, name)?) else { continue };
                 e.why()
-            } else if !sighting.is_marked()
-                && self.rank.has_one_folder()
-                && self.folder.has_lasting_marker(name)
-            {
-                self.folder.missing_marker(name)
             } else {
                 continue;
             };
@@ -369,6 +428,7 @@ impl Watcher<'_> {
             fs::create_dir_all(&own).at("create", &own)?;
             write_note(&own.join(UNFINISHED), b"")?;
             write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;
+            write_note(&own.join(LAST_JOB), self.job_checksums().join(" ").as_bytes())?;
             write_note(
                 &own.join(LAST_START),
                 self.start_text(id, self.rank.group.rank).as_bytes(),

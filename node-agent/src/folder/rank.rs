@@ -2,13 +2,14 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::mpsc,
+    sync::{Arc, mpsc},
     thread::JoinHandle,
     time::Duration,
 };
 
 use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
+    agent::client::reader::Access,
     config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
@@ -23,9 +24,10 @@ use super::{
     agents::Planner,
     group::Group,
     launcher::Position,
-    listing::{Entry, Listing, last_modified_ns, leaves_step, list},
+    listing::{CLOCK_TICK_MS, Entry, Listing, last_modified_ns, leaves_step, list},
     messages::{Result, error, failure, info, warn},
     metrics,
+    others::Store,
     shard::{self, Index},
 };
 use crate::{
@@ -36,16 +38,14 @@ use crate::{
 };
 
 /// How long closing waits for copies that make no progress.
-const CLOSE: Duration = Duration::from_secs(1800);
+pub(super) const CLOSE: Duration = Duration::from_secs(1800);
 /// The same if nodes are lost, without which those copies may never end.
 const CLOSE_ALONE: Duration = Duration::from_secs(10);
-/// Two writes within one tick of the kernel's clock give a file the same time.
-const CLOCK_TICK_MS: u64 = 20;
 /// Settings of a `Checkpointer` in the training process, after `TIERKEEP_`.
 const IGNORED: &str = "EVERY EVERY_MINUTES DISK_BYTES_PER_DAY_MAX OBJECT_BYTES_PER_DAY_MAX CAPTURE \
     BUSY MAX_FAILURES CHECK_STATE";
 
-pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
+pub(crate) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     let mut config = Config::new(&job.dest)?;
     if config.bucket.is_none() && (job.disk.is_some() || !cli.options.is_empty()) {
         let why = format!("{} is a directory", job.dest.display());
@@ -63,11 +63,6 @@ pub(super) fn configure(cli: &Cli, job: &FolderJob) -> Result<Config> {
     }
     config.never_skips = true;
     config.check()?;
-    for name in IGNORED.split(' ').map(|name| format!("TIERKEEP_{name}")) {
-        if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
-            warn(format_args!("{name} has no effect on steps that the trainer writes itself"));
-        }
-    }
     Ok(config)
 }
 
@@ -78,10 +73,20 @@ pub(super) fn real_home(config: &Config) -> PathBuf {
     home.ancestors().find_map(real).unwrap_or_else(|| home.clone())
 }
 
+/// In the bucket, or else in the run's directory.
+fn open_store(config: &Config, node: usize) -> Result<Store> {
+    let (run, access) = (Checkpointer::look(config)?, Access::of(config, None));
+    let is_writable = config.bucket.is_some() || !access.is_name_of_run(&config.destination);
+    let tier = is_writable.then(|| run.tiers().len() - 1);
+    Ok(Store::new(run, tier, node))
+}
+
 pub(super) struct Rank {
     pub(super) group: Group,
     /// For each node, the lowest rank that shares its folder.
     pub(super) owners: Vec<usize>,
+    /// For the folder's other files.
+    pub(super) store: Arc<Store>,
     handle: Checkpointer,
     planner: Option<Planner>,
     logger: JoinHandle<()>,
@@ -100,6 +105,11 @@ impl Rank {
         folder: &Path,
         settings: &str,
     ) -> Result<Self> {
+        for name in IGNORED.split(' ').map(|name| format!("TIERKEEP_{name}")) {
+            if std::env::var_os(&name).is_some_and(|value| !value.is_empty()) {
+                warn(format_args!("{name} has no effect on steps that the trainer writes itself"));
+            }
+        }
         let settings = format!("{:?}, {settings}", job.dest);
         let group = Group::join(position, &settings, job.join_timeout)?;
         let owners = group.owners(folder)?;
@@ -114,6 +124,7 @@ impl Rank {
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());
         let handle = group.all_succeed(handle.map_err(Into::into))?;
         planner.iter_mut().for_each(|planner| planner.send("opened"));
+        let store = Arc::new(group.all_succeed(open_store(handle.config(), group.rank))?);
         let events = handle.event_log().clone();
         let logger = std::thread::spawn(move || {
             while let Ok(event) = events.next(CLOSE) {
@@ -130,6 +141,7 @@ impl Rank {
         Ok(Self {
             group,
             owners,
+            store,
             handle,
             planner,
             logger,
@@ -152,6 +164,20 @@ impl Rank {
     /// Empty before the first attempt.
     pub(super) fn run_id(&self) -> String {
         self.handle.attempt().map(|record| record.run_id.to_string()).unwrap_or_default()
+    }
+
+    pub(super) fn attempt(&self) -> u32 {
+        self.handle.attempt().map_or(0, |record| record.attempt.number)
+    }
+
+    /// Those of the disk and RAM tiers.
+    pub(super) fn directories(&self) -> [PathBuf; 2] {
+        let config = self.handle.config();
+        [real_home(config), config.ram_root.canonicalize().unwrap_or_default()]
+    }
+
+    pub(super) fn note_failure(&self) {
+        self.handle.note_failure();
     }
 
     /// Begins an attempt. Returns this node's shard of the newest checkpoint.
@@ -197,13 +223,15 @@ impl Rank {
     }
 
     /// Saves the files of `index` that are not `borrowed`, on all nodes. Returns false, and publishes
-    /// nothing, if on any node they have changed since they were listed.
+    /// nothing, if on any node they have changed since they were listed. `before_publishing` gets the
+    /// attempt's number.
     pub(super) fn save(
         &mut self,
         step: u64,
         folder: &Path,
         index: &Index,
         borrowed: &Listing,
+        before_publishing: impl FnOnce(u32) + Send + 'static,
     ) -> Result<bool> {
         if self.newest >= Some(step) {
             drop(
@@ -218,12 +246,16 @@ impl Rank {
         let vote = |group: &Group, own: Result<bool>| -> Result<bool> {
             Ok(!group.gather(group.all_succeed(own)?)?.contains(&false))
         };
-        let (voted, votes) = mpsc::channel();
+        let ((voted, votes), attempt) = (mpsc::channel(), self.attempt());
         let (group, dir, listed) = (self.group.clone(), folder.to_owned(), index.clone());
         let after_read = Box::new(move |read: Result<()>| {
             let is_same = listed.entries.is_empty()
                 || list(&dir, &listed.name).is_ok_and(|now| now == listed.entries);
-            let all = vote(&group, if is_same { read.map(|()| true) } else { Ok(false) });
+            let mut all = vote(&group, if is_same { read.map(|()| true) } else { Ok(false) });
+            if matches!(all, Ok(true)) {
+                before_publishing(attempt);
+                all = group.gather(()).map(|_| true);
+            }
             let publishes = matches!(all, Ok(true));
             voted.send(all).is_ok() && publishes
         });

@@ -29,8 +29,8 @@ use tierkeep::{
 };
 
 use super::{
-    layout::{OWN, Pointers},
-    listing::{Entry, Listing, is_contained},
+    layout::Pointers,
+    listing::{Entry, Listing, is_users, parent},
     messages::{At, Result, failure},
 };
 
@@ -56,12 +56,12 @@ impl Index {
 
     /// Fails if writing the entries could touch anything outside the step, by name or through a link.
     pub(super) fn check(&self) -> Result<()> {
-        let is_top = |name: &str| is_contained(name) && !name.contains('/') && name != OWN;
-        let is_inside = |name: &str| match name.rsplit_once('/') {
-            Some((dir, _)) => is_contained(name) && self.entries.get(dir) == Some(&Entry::Dir),
-            None => name == self.name,
+        let is_inside = |name: &str| {
+            name == self.name
+                || is_users(name) && self.entries.get(parent(name)) == Some(&Entry::Dir)
         };
-        let wrong = self.pointers.keys().chain([&self.name]).find(|name| !is_top(name));
+        let wrong = self.pointers.keys().find(|name| !is_users(name) || name.contains('/'));
+        let wrong = wrong.or(Some(&self.name).filter(|name| !is_users(name)));
         match wrong.or_else(|| self.entries.keys().find(|name| !is_inside(name))) {
             Some(name) => Err(failure(format!("the checkpoint's file {name:?} leaves its folder"))),
             None => Ok(()),
@@ -100,7 +100,7 @@ fn segment_name(number: usize) -> String {
 }
 
 /// Calls `work` with each number below `count` and a buffer of its thread, until one call fails.
-fn in_parallel(
+pub(super) fn in_parallel(
     count: usize,
     work: impl Fn(usize, &mut Vec<u8>) -> Result<()> + Sync,
 ) -> Result<()> {

@@ -11,12 +11,15 @@ use tierkeep::util::clock::{Clock, Deadline, SystemClock};
 
 use super::{
     child::{self, Child},
+    finished::Phase,
     launcher,
-    layout::{Folder, OWN},
+    layout::Folder,
+    listing::{OWN, cpu_time},
     messages::{Result, error, failure, warn},
+    others::{STALL, Scope, is_model},
     prepare::record_end,
     rank::{self, Rank},
-    watch::{Phase, Watcher, cpu_time},
+    watch::Watcher,
 };
 use crate::{
     cli::{Cli, Run},
@@ -34,11 +37,11 @@ const REMINDER: Duration = Duration::from_secs(300);
 /// How long a command may run without any step before that is logged, in units of `--warn-after`.
 const FIRST_STEP: u32 = 30;
 
-pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
+pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
     child::handle_signals();
     let position = launcher::position(&args.job, &args.command)?;
     let config = rank::configure(cli, &args.job)?;
-    let folder = Folder::described_by(args)?;
+    let folder = Folder::described_by(args, folder)?;
     if folder.path.starts_with(rank::real_home(&config)) {
         let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
         return Err(Failure::own(USAGE, "--folder is inside RUN", hint));
@@ -68,7 +71,7 @@ pub(crate) fn run(cli: &Cli, args: &Run) -> Result<i32> {
 /// Whoever sees code 0 may delete the folder.
 fn unsaved() -> i32 {
     error(format_args!(
-        "the command has succeeded, but its newest step may be only in the folder. Keep that: \
+        "the command has succeeded, but its newest files may be only in the folder. Keep that: \
          `tierkeep put` saves a complete step by hand. The exit code is {FAILED}"
     ));
     FAILED
@@ -79,7 +82,7 @@ fn command(args: &Run, folder: &Path) -> Vec<OsString> {
     let expanded = |word: &OsString| {
         let text = word.to_str()?;
         let (flag, path) = text.split_at(text.find("=~").map_or(0, |at| at + 1));
-        let below = Path::new(path).strip_prefix(&args.folder).ok()?;
+        let below = Path::new(path).strip_prefix(args.folder.as_ref()?).ok()?;
         path.starts_with('~').then(|| format!("{flag}{}", folder.join(below).display()).into())
     };
     args.command.iter().map(|word| expanded(word).unwrap_or_else(|| word.clone())).collect()
@@ -89,8 +92,8 @@ fn command(args: &Run, folder: &Path) -> Vec<OsString> {
 fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     let (args, mut restarts) = (watcher.args, 0);
     loop {
-        let resume_from = watcher.prepare(restarts > 0)?;
         let id = watcher.rank.group.new_id()?.to_string();
+        let resume_from = watcher.prepare(&id, restarts > 0)?;
         watcher.rank.group.all_succeed(watcher.record_start(&id))?;
         if child::is_stopping() {
             return Err(failure("a signal has stopped the job before its restart"));
@@ -108,9 +111,13 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
                 break code;
             }
         };
-        if !matches!(watched, Ok(true)) {
-            return Ok((code, watched.is_ok() && !watcher.unsaved.has_last_step()));
+        let is_last = !matches!(watched, Ok(true));
+        let others = save_others(watcher, code, is_last);
+        let others = watched.and_then(|_| watcher.rank.group.all_succeed(others));
+        if is_last {
+            return Ok((code, others.is_ok() && !watcher.unsaved.has_last_step()));
         }
+        watcher.rank.note_failure();
         watcher.rank.group.all_succeed(end_remains(&tag))?;
         restarts += 1;
         warn(format_args!(
@@ -118,6 +125,24 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
             args.restarts
         ));
     }
+}
+
+/// Takes the snapshot after the command's end. Only the last start waits for a tier that is away.
+fn save_others(watcher: &Watcher<'_>, code: i32, is_last: bool) -> Result<()> {
+    let Some((others, scope)) = &watcher.others else { return Ok(()) };
+    let (attempt, has_succeeded) = (watcher.rank.attempt(), code == OK && !child::is_stopping());
+    let scope = Scope { attempt, has_ended: true, has_succeeded, ..scope.clone() };
+    let mut saved = others.save(scope.clone(), STALL);
+    if saved.is_none() && is_last && code == OK {
+        warn(format_args!(
+            "the command has ended, but the copy of its files makes no progress. tierkeep keeps \
+             trying for {} minutes. To give up, press Ctrl-C twice and keep the folder",
+            rank::CLOSE.as_secs() / 60
+        ));
+        saved = others.save(scope, others.silent_for() + rank::CLOSE);
+    }
+    let saved = saved.unwrap_or_else(|| Err(failure("the run's storage does not answer")));
+    saved.inspect_err(|e| error(format_args!("files beside the steps are NOT saved: {}", e.why())))
 }
 
 /// Workers that have outlived their launcher would write into the steps of the next start.
@@ -138,7 +163,7 @@ fn end_remains(tag: &str) -> Result<()> {
 
 /// Saves steps until the commands of all nodes have ended. Returns whether to restart them.
 fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) -> Result<bool> {
-    let (started, mut failed_at) = (SystemClock.monotonic(), None);
+    let (started, mut failed_at, mut model_at) = (SystemClock.monotonic(), None, None);
     let (mut is_recorded, mut is_warned, mut has_saved) = (false, false, false);
     loop {
         let (now, begun, code) = (SystemClock.monotonic(), cpu_time(), child.wait(Duration::ZERO));
@@ -162,7 +187,10 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
             for (name, step) in &watcher.unsaved.pending {
                 error(format_args!("{name} is NOT saved: {}", step.why));
             }
-            if !has_saved && (watcher.newest.is_none() || watcher.unsaved.stranger.is_some()) {
+            if !has_saved
+                && has_succeeded
+                && (watcher.newest.is_none() || watcher.unsaved.has_refused)
+            {
                 warn_of_no_step(watcher);
             }
             return have_ended
@@ -174,7 +202,11 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
         has_saved |= is_saved;
         // Without the record, the next start only distrusts the steps that were not saved.
         is_recorded = is_recorded || watcher.record_start(id).unwrap_or(true);
-        if !is_warned && !has_saved && (now - started) / FIRST_STEP >= watcher.args.warn_after {
+        let has_model =
+            watcher.newest.is_none() && watcher.unsaved.stranger.as_deref().is_some_and(is_model);
+        model_at = model_at.or(Some(now)).filter(|_| has_model);
+        let waited = model_at.map_or((now - started) / FIRST_STEP, |at| now - at);
+        if !is_warned && !has_saved && waited >= watcher.args.warn_after {
             is_warned = true;
             warn_of_no_step(watcher);
         }
@@ -197,8 +229,8 @@ fn warn_of_no_step(watcher: &Watcher<'_>) {
         let example = watcher.unsaved.stranger.as_ref().or(others.map(|(name, _)| name).max());
         let example = example.map(|name| format!(" (it has {name})"));
         warn(format_args!(
-            "found no new step in {}{}, so nothing was saved: check --folder, or describe the \
-             steps with --steps and --done",
+            "found no new step in {}{}, so its files are only copied, and are no checkpoint: check \
+             --folder, or describe the steps with --steps and --done",
             watcher.folder.path.display(),
             example.unwrap_or_default()
         ));

@@ -18,8 +18,8 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    layout::{OWN, Pointer},
-    listing::{Entry, Listing, check_closed, list},
+    layout::Pointer,
+    listing::{Entry, Listing, OWN, check_closed, list, parent},
     messages::{At, Result, warn},
     shard::{FileShard, Index, read_at},
 };
@@ -61,6 +61,7 @@ impl<'a> Merged<'a> {
 
     fn add(&self, folder: &Path, staging: &Path, present: &Listing) -> Result<()> {
         let missing = || self.index.entries.iter().filter(|(name, _)| !present.contains_key(*name));
+        [folder, staging].iter().try_for_each(|top| create_dirs(top, parent(&self.index.name)))?;
         for (name, _) in self.index.entries.iter().filter(|(_, entry)| **entry == Entry::Dir) {
             fs::create_dir(staging.join(name)).at("create", &staging.join(name))?;
         }
@@ -70,13 +71,8 @@ impl<'a> Merged<'a> {
                 File::options().write(true).create(true).truncate(false).mode(0o600).open(&path);
             let file = file.at("create", &path)?;
             file.write_all_at(bytes, offset).at("write", &path)?;
-            if let (true, Entry::File { mode, modified_ns, .. }) =
-                (is_last, &self.index.entries[name])
-            {
-                // Some file systems store neither.
-                let _ = file
-                    .set_modified(UNIX_EPOCH + Duration::from_nanos(modified_ns.unsigned_abs()));
-                let _ = file.set_permissions(Permissions::from_mode(mode & 0o777));
+            if is_last {
+                set_attributes(&file, &self.index.entries[name]);
             }
             Ok(())
         };
@@ -105,9 +101,7 @@ impl<'a> Merged<'a> {
             }
         }
         missing()
-            .filter(|(name, _)| {
-                name.rsplit_once('/').is_none_or(|(dir, _)| present.contains_key(dir))
-            })
+            .filter(|(name, _)| **name == self.index.name || present.contains_key(parent(name)))
             .try_for_each(|(name, _)| rename(&staging.join(name), &folder.join(name)))
     }
 
@@ -169,8 +163,30 @@ fn differing(
     Ok(first.into_inner())
 }
 
+/// Some file systems store neither times nor permissions.
+pub(super) fn set_attributes(file: &File, entry: &Entry) {
+    if let Entry::File { mode, modified_ns, .. } = entry {
+        let _ = file.set_modified(UNIX_EPOCH + Duration::from_nanos(modified_ns.unsigned_abs()));
+        let _ = file.set_permissions(Permissions::from_mode(mode & 0o777));
+    }
+}
+
+/// Creates the directory `name` and its parents. Fails if one of them is a link.
+pub(super) fn create_dirs(folder: &Path, name: &str) -> Result<()> {
+    let path = folder.join(name);
+    if name.is_empty() {
+        return fs::create_dir_all(folder).at("create", folder);
+    }
+    create_dirs(folder, parent(name))?;
+    if Entry::at(&path) == Some(Entry::Dir) {
+        Ok(())
+    } else {
+        fs::create_dir(&path).at("create", &path)
+    }
+}
+
 /// Runs `work` with an empty directory of our own, which is the only place where anything is deleted.
-fn staged(folder: &Path, work: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(super) fn staged(folder: &Path, work: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let (own, staging) = (folder.join(OWN), folder.join(OWN).join("restoring"));
     let _ = fs::remove_dir_all(&staging); // A killed restore has left it.
     fs::create_dir_all(&own).and_then(|()| fs::create_dir(&staging)).at("create", &staging)?;
@@ -187,14 +203,14 @@ pub(super) fn move_aside(folder: &Path, name: &str, why: &str) -> Result<()> {
     }
     check_closed(&from)?;
     let aside = folder.join(OWN).join("aside").join(SystemClock.unix_ms().to_string());
-    fs::create_dir_all(&aside).at("create", &aside)?;
+    create_dirs(&aside, parent(name))?;
     rename(&from, &aside.join(name))?;
     warn(format_args!("moved {name} to {}, because {why}", aside.display()));
     Ok(())
 }
 
 #[allow(clippy::disallowed_methods)] // These are the trainer's files, and not those of a tier.
-fn rename(from: &Path, to: &Path) -> Result<()> {
+pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
     match to.symlink_metadata() {
         Ok(_) => Err(io::ErrorKind::AlreadyExists).at("create", to),
         Err(_) => fs::rename(from, to).at("move", from),

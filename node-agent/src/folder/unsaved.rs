@@ -8,8 +8,10 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    layout::{Candidate, Folder, OWN, is_last},
+    layout::{Candidate, Folder, is_best, is_last},
+    listing::OWN,
     messages::{error, warn},
+    others::is_model,
 };
 
 /// How long a step waits after its save has failed.
@@ -79,7 +81,7 @@ impl Unsaved {
         }
         let (newest, last) = (number.unwrap_or(0), highest.filter(|it| is_last(&it.name)));
         for (name, is_step) in folder.names() {
-            if self.known_names.contains(name) || name.starts_with(OWN) {
+            if self.known_names.contains(name) || name.starts_with(OWN) || is_best(name) {
                 continue;
             }
             self.known_names.insert(name.clone());
@@ -90,13 +92,15 @@ impl Unsaved {
                      command resume from $TIERKEEP_RESUME_FROM, or give another RUN"
                 ));
             } else if !is_step {
-                self.stranger = Some(name.clone());
+                if is_model(name) || self.stranger.as_ref().is_none_or(|it| !is_model(it)) {
+                    self.stranger = Some(name.clone());
+                }
                 let Some((_, saved)) = saved else { continue };
                 let Some((pattern, number)) = folder.known_pattern(name) else { continue };
                 self.has_refused |= number > Some(newest);
-                if self.known_names.insert(format!("/{pattern}")) {
+                if number > Some(newest) && self.known_names.insert(format!("/{pattern}")) {
                     warn(format_args!(
-                        "{name} and others like it are NOT saved, because this run's steps are \
+                        "{name} and others like it are NOT saved as steps, because this run's are \
                          named like {saved}: if that is wrong, pass --steps and give another RUN"
                     ));
                 }

@@ -1,26 +1,27 @@
-//! Decides, with all nodes, which step is finished, and saves it.
+//! Lists the steps of all nodes, and saves those that are finished.
 //!
 //! # Invariants
 //!
 //! - Every node lists a step's files after the marker was seen, and before any node reads them.
-//! - A marker counts once. If a file changes after it was read, the step needs a new marker.
-//! - No decision that a step is finished depends on how much time has passed.
 
 use std::{
     collections::{BTreeMap, HashMap},
+    sync::Arc,
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
-    layout::{Candidate, Folder, RankFiles, check_rank_files, is_last, rank_files},
+    finished::{Facts, Observed, Part, Phase, Verdict, judge},
+    layout::{Candidate, Folder, is_best, is_last, rank_files},
     listing::{
-        Entry, FirstUse, Listing, check_closed, check_formats, count_files, digest, is_contained,
-        list, modified_after,
+        FirstUse, Listing, check_closed, check_formats, cpu_time, is_users, last_modified_ns, list,
+        straddling,
     },
-    messages::{Result, error, failure, warn},
+    messages::{Result, error, failure, info, warn},
+    metrics::best_steps,
+    others::{Others, STALL, Scope},
     rank::Rank,
     shard::Index,
     unsaved::{RETRY, Unsaved},
@@ -29,48 +30,20 @@ use crate::cli::Run;
 
 /// If more steps than this are waiting, the newest is saved and the others are skipped.
 const BACKLOG_MAX: usize = 8;
-pub(super) const UNPROVEN: &str = "it is written in place, and its format does not show whether it \
-                                   is complete (rename it into place, or see --done and --latest)";
-
-/// What is known about the trainer.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Phase {
-    NotStarted,
-    Running,
-    Succeeded,
-    /// It has failed, or was asked to stop, possibly in the middle of a save.
-    Interrupted,
-}
 
 /// A step that some node has, with each node's marker.
 pub(super) struct Sighting {
     pub(super) step: Candidate,
     markers: Vec<Option<u64>>,
-    /// The trainer has begun a later step. So it has left this one, but may be deleting it.
     has_successor: bool,
     /// Another entry with the same number, unless that is a version of this one.
-    twin: Option<String>,
+    pub(super) twin: Option<String>,
 }
 
 impl Sighting {
     pub(super) fn is_marked(&self) -> bool {
         self.markers.iter().any(Option::is_some)
     }
-}
-
-/// What one node has of a step.
-#[derive(Default, Serialize, Deserialize)]
-struct Part {
-    problem: Option<String>,
-    files: usize,
-    /// Of the names and sizes.
-    digest: u64,
-    rank_files: BTreeMap<String, RankFiles>,
-    is_unproven: bool,
-    is_atomic: bool,
-    /// Since the step was last read: anything has changed; a file that was there has changed or is gone.
-    is_changed: bool,
-    is_rewritten: bool,
 }
 
 /// The latest marked step that had fewer files than expected. The next one shows whether it was unfinished
@@ -103,6 +76,8 @@ pub(super) struct Watcher<'a> {
     pub(super) rank: Rank,
     pub(super) newest: Option<Newest>,
     pub(super) unsaved: Unsaved,
+    /// While the command runs, on the first node of each folder.
+    pub(super) others: Option<(Others, Scope)>,
     baselines: HashMap<String, Baseline>,
     /// The other nodes' files that the last restore has put here. Until they are rewritten they are not this
     /// node's to save, or a folder that is overwritten would keep old versions of them.
@@ -119,10 +94,6 @@ pub(super) struct Watcher<'a> {
     pub(super) survey_cost: Duration,
 }
 
-pub(super) fn cpu_time() -> Duration {
-    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
 impl<'a> Watcher<'a> {
     pub(super) fn new(args: &'a Run, folder: Folder, rank: Rank) -> Self {
         Self {
@@ -131,6 +102,7 @@ impl<'a> Watcher<'a> {
             rank,
             newest: None,
             unsaved: Unsaved::default(),
+            others: None,
             baselines: HashMap::new(),
             borrowed: Listing::new(),
             short: None,
@@ -164,9 +136,7 @@ impl<'a> Watcher<'a> {
         });
         let (mut steps, nodes) = (BTreeMap::new(), self.rank.group.nodes);
         for (node, found) in self.rank.group.gather(own)?.into_iter().enumerate() {
-            for step in
-                found.into_iter().filter(|it| is_contained(&it.name) && !it.name.contains('/'))
-            {
+            for step in found.into_iter().filter(|it| is_users(&it.name)) {
                 let marker = step.marker.filter(|_| node == 0 || !self.has_one_writer(&step));
                 let entry = steps.entry(step.name.clone());
                 let markers = vec![None; nodes];
@@ -184,6 +154,10 @@ impl<'a> Watcher<'a> {
             || steps.iter().any(|it| is_last(&it.step.name) && is_current(&it.step))
         {
             steps.retain(|it| is_last(&it.step.name));
+        }
+        let names = steps.iter().map(|it| &it.step.name);
+        if !names.chain(newest.map(|it| &it.name)).all(|name| is_best(name)) {
+            steps.retain(|it| !is_best(&it.step.name));
         }
         steps.sort_by_key(|it| (it.step.number, it.step.modified_ns));
         let highest = steps.last().and_then(|it| it.step.number);
@@ -328,14 +302,6 @@ impl<'a> Watcher<'a> {
         {
             return Err(failure("the trainer is changing it"));
         }
-        if !self.is_one_version(&sighting.step, &index, phase) {
-            return Err(failure("its files are of two versions, judging by their times"));
-        }
-        if let Some(file) = self.rewritten_file(name, &index, phase) {
-            return Err(failure(format!(
-                "{file} has changed since the step was marked as finished"
-            )));
-        }
         let is_unproven = self.rank.owns_folder()
             && !check_formats(&folder, &index.entries)?
             && !self.folder.is_vouched_for(name);
@@ -343,143 +309,81 @@ impl<'a> Watcher<'a> {
         let is_own_marker = sighting.step.is_file && !self.has_given_marker();
         let old = self.baselines.get(name);
         let is_replaced = is_own_marker && old.is_some_and(|old| old.markers != sighting.markers);
-        let old = old.map(|old| &old.index);
-        let mut old_entries = old.iter().flat_map(|old| &old.entries);
-        let mut own = index.entries.clone();
+        let (mut own, marked_ns) = (index.entries.clone(), self.marked_ns(name));
         own.retain(|name, entry| self.borrowed.get(name) != Some(entry));
-        let part = Part {
-            problem: None,
-            files: count_files(&own),
-            digest: digest(Vec::from_iter(
-                index.entries.iter().map(|(name, it)| (name, it.bytes())),
-            )),
-            rank_files: rank_files(&folder, &own, !self.has_given_marker()),
-            is_unproven,
-            is_atomic: self.folder.is_atomic(name),
-            is_changed: old != Some(&index) || is_replaced && marker.is_some(),
-            // A new file is visible, and empty, a moment before its descriptor is.
-            is_rewritten: old_entries.any(|(name, old)| {
-                index.entries.get(name).is_none_or(|now| now != old && old.bytes() > 0)
-            }),
+        let observed = Observed {
+            entries: &index.entries,
+            marked_ns,
+            old: old.map(|old| (&old.index.entries, old.marked_ns)),
+            own: &own,
+            borrowed: &self.borrowed,
+            straddling: straddling(&folder, &index.entries, marked_ns.unwrap_or(i64::MAX)),
         };
+        let mut part = observed.part(&self.facts(sighting, phase));
+        part.rank_files = rank_files(&folder, &own, !self.has_given_marker());
+        (part.is_unproven, part.is_atomic) = (is_unproven, self.folder.is_atomic(name));
+        part.is_changed |= is_replaced && marker.is_some()
+            || old.is_some_and(|old| old.index.pointers != index.pointers);
         Ok((index, part))
     }
 
-    /// For a step that was never read: a file that shows that the trainer has begun to rewrite it. A
-    /// library's marker may come a moment before other ranks have finished their files.
-    fn rewritten_file<'i>(&self, name: &str, index: &'i Index, phase: Phase) -> Option<&'i String> {
-        let slack_ns = match phase {
-            _ if self.baselines.contains_key(name) => return None,
-            _ if self.has_given_marker() => 0,
-            Phase::NotStarted => 1_000_000_000,
-            _ => return None,
-        };
-        modified_after(&self.folder.path, &index.entries, self.marked_ns(name)?, slack_ns)
-    }
-
-    /// A folder that is overwritten keeps its old marker meanwhile. So after a new marker, the files that
-    /// came before the old one must not be newer than it, and those that came after must have been rewritten.
-    fn is_one_version(&self, step: &Candidate, index: &Index, phase: Phase) -> bool {
-        let Some(marked) = self.marked_ns(&step.name) else { return true };
-        let time = |entry: &Entry| entry.modified_ns().unwrap_or(i64::MIN);
-        let Some(old) = self.baselines.get(&step.name) else {
-            let may_be_overwritten = step.number.is_none() && phase == Phase::NotStarted;
-            return !may_be_overwritten || index.entries.values().all(|it| time(it) <= marked);
-        };
-        let is_marker = |name: &str| {
-            name.split_once('/').is_some_and(|(_, file)| self.args.done.iter().any(|it| it == file))
-        };
-        old.marked_ns == Some(marked)
-            || old.index.entries.iter().all(|(name, before)| {
-                let now = index.entries.get(name).filter(|_| !self.borrowed.contains_key(name));
-                let Some(now) = now else { return true };
-                let old_marked = old.marked_ns.unwrap_or(i64::MAX);
-                let is_due = time(before) > old_marked || is_marker(name);
-                !(is_due && now == before || time(before) < old_marked && time(now) > marked)
-            })
-    }
-
-    /// The number of files of a finished step, or why the step is not finished. The same on all nodes.
-    fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
-        let (Sighting { step, markers, has_successor, .. }, args) = (sighting, self.args);
-        let old = self.baselines.get(&step.name);
-        let is_new = |node: usize| {
-            markers[node].is_some() && old.is_none_or(|old| old.markers[node] != markers[node])
-        };
-        let is_rewritten = parts.iter().any(|part| part.is_rewritten);
+    fn facts<'s>(&'s self, sighting: &'s Sighting, phase: Phase) -> Facts<'s> {
+        let (Sighting { step, markers, .. }, args) = (sighting, self.args);
         let is_described = args.steps.is_some() || self.has_given_marker();
-        let needs_all_markers = (is_described || step.is_file) && !args.one_marker;
-        let mut writers = Vec::new();
-        for (node, part) in parts.iter().enumerate() {
-            let owner = self.rank.owners[node];
-            let why = match &part.problem {
-                Some(problem) if parts.len() == 1 => problem.clone(),
-                Some(problem) => format!("on node {node}, {problem}"),
-                None if part.digest != parts[owner].digest => {
-                    format!("nodes {owner} and {node} see different files in it")
-                }
-                None if node != owner => continue,
-                None if node > 0 && self.has_one_writer(step) => {
-                    let is_copy = matches!(phase, Phase::NotStarted) || !part.is_changed;
-                    if part.files == 0 || is_copy {
-                        continue;
-                    }
-                    format!(
-                        "node {node} writes it too, but only node 0 was expected to (let only that \
-                         node save, or put the step's number into the name)"
-                    )
-                }
-                None if part.files == 0 => {
-                    format!("node {node} has no part of it (see --one-writer)")
-                }
-                None if needs_all_markers && markers[node].is_none() => {
-                    format!("node {node} has not marked it as finished (see --one-marker)")
-                }
-                None if is_rewritten
-                    && !(is_new(node) || !needs_all_markers && (0..parts.len()).any(is_new)) =>
-                {
-                    "its files have changed since it was marked as finished".into()
-                }
-                None if part.is_unproven && phase != Phase::Succeeded && !has_successor => {
-                    UNPROVEN.into()
-                }
-                None => {
-                    writers.push(part);
-                    continue;
-                }
-            };
-            return Err(failure(why));
+        Facts {
+            phase,
+            owners: &self.rank.owners,
+            markers,
+            old_markers: self.baselines.get(&step.name).map(|old| &*old.markers),
+            has_given_marker: self.has_given_marker(),
+            done: &args.done,
+            needs_all_markers: (is_described || step.is_file) && !args.one_marker,
+            has_one_writer: self.has_one_writer(step),
+            has_number: step.number.is_some(),
+            has_successor: sighting.has_successor,
+            usual_files: self.newest.as_ref().map_or(0, |last| match self.short {
+                Some(short) if short.order < step.order() => short.files,
+                Some(short) if short.order == step.order() => short.expected,
+                _ => last.files,
+            }),
         }
-        check_rank_files(&Vec::from_iter(writers.iter().map(|part| &part.rank_files)))?;
-        let files = writers.iter().map(|part| part.files).sum();
-        let is_certain = phase == Phase::Succeeded
-            || phase != Phase::NotStarted
-                && (self.has_given_marker() || writers.iter().all(|part| part.is_atomic));
-        if !is_certain || *has_successor {
-            self.check_count(step, files)?;
-        }
-        Ok(files)
     }
 
-    /// Scripts add files after a library has written its marker, and delete steps file by file.
-    fn check_count(&mut self, step: &Candidate, files: usize) -> Result<()> {
-        let Some(last) = &self.newest else { return Ok(()) };
-        let order = (step.number, step.marked_ns.filter(|_| step.number.is_none()));
-        let (expected, most) = match self.short {
-            Some(short) if short.order < order => (short.files, files),
-            Some(short) if short.order == order => (short.expected, files.max(short.files)),
-            _ => (last.files, files),
+    /// The number of files of a finished step, or why the step is not finished.
+    fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
+        let (facts, order) = (self.facts(sighting, phase), sighting.step.order());
+        let (files, expected) = match judge(&facts, parts) {
+            Verdict::Finished(files) => return Ok(files),
+            Verdict::Unfinished(why) => return Err(failure(why)),
+            Verdict::Short(files) => (files, facts.usual_files),
         };
-        if files >= expected {
-            return Ok(());
+        if self.short.is_none_or(|short| (short.order, short.files) < (order, files)) {
+            self.short = Some(Short { order, files, expected });
         }
-        if self.short.is_none_or(|short| short.order <= order) {
-            self.short = Some(Short { order, files: most, expected });
-        }
+        let (last, usual) = self.newest.as_ref().map_or(("", 0), |it| (&*it.name, it.files));
         Err(failure(format!(
-            "it has {files} files, and {} had {} (if that is right, name its last file with --done)",
-            last.name, last.files
+            "it has {files} files, and {last} had {usual} (if that is right, name its last file \
+             with --done)"
         )))
+    }
+
+    /// The scope of snapshots while `name` is the newest step. All nodes call this together.
+    pub(super) fn scope(&self, number: u64, name: &str, entries: &Listing) -> Result<Scope> {
+        let best = self.rank.group.gather(best_steps(&self.folder.path, name))?;
+        let mut folder = self.folder.with_same_layouts();
+        folder.keep_layout_of(name);
+        Ok(Scope {
+            folder: Arc::new(folder),
+            tiers: self.rank.directories(),
+            attempt: self.rank.attempt(),
+            number,
+            step: name.into(),
+            step_bytes: entries.values().map(|entry| entry.bytes()).sum(),
+            step_modified_ns: last_modified_ns(entries),
+            best: best.into_iter().flatten().collect(),
+            has_ended: false,
+            has_succeeded: false,
+        })
     }
 
     fn save(&mut self, sighting: &Sighting, phase: Phase) -> Result<bool> {
@@ -514,11 +418,20 @@ impl<'a> Watcher<'a> {
         let writes = self.rank.owners[own] == 0 || !self.has_one_writer(step);
         let number = step.number.unwrap_or(self.newest.as_ref().map_or(1, |it| it.number + 1));
         let files_to_save = if writes { &index } else { &nothing };
+        let scope = self.scope(number, name, &index.entries)?;
+        let others = self.others.as_ref().map(|(others, _)| (others.clone(), scope.clone()));
+        // The thread logs a failure, and the step is worth saving without the other files.
+        let save_others = move |attempt| {
+            let _ = others.map(|(others, scope)| others.save(Scope { attempt, ..scope }, STALL));
+        };
         let saved = self.keep_newest(step, phase).and_then(|()| {
-            self.rank.save(number, &self.folder.path, files_to_save, &self.borrowed)
+            self.rank.save(number, &self.folder.path, files_to_save, &self.borrowed, save_others)
         });
         let is_saved = matches!(saved, Ok(true));
         self.is_behind = !is_saved;
+        if let Some((_, current)) = self.others.as_mut().filter(|_| is_saved) {
+            *current = scope;
+        }
         if let Some(last) = self.newest.as_ref().filter(|last| is_saved && files < last.files)
             && self.has_given_marker()
             && own == 0
@@ -556,7 +469,7 @@ impl<'a> Watcher<'a> {
         let is_newer = |name: &String| self.folder.number_in(name) > Some(newest.number);
         for (name, skipped) in self.unsaved.pending.extract_if(.., |name, _| !is_newer(name)) {
             if !skipped.is_reported && self.rank.group.rank == 0 {
-                warn(format_args!("skipped {name}: {}", skipped.why));
+                info(format_args!("skipped {name}: {}", skipped.why));
             }
         }
         self.baselines.retain(|name, _| is_newer(name));

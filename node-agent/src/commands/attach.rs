@@ -1,0 +1,36 @@
+//! `tierkeep run` without `--folder`: the Python package attaches its callback to the command's trainer.
+
+use std::{collections::BTreeMap, os::unix::process::CommandExt, path::PathBuf, process::Command};
+
+use crate::{
+    cli::{Cli, Run},
+    exit::{FAILED, Failure, USAGE},
+    folder,
+};
+
+/// Replaces this process. Returns only if that fails.
+pub(super) fn run(cli: &Cli, args: &Run) -> Result<i32, Failure> {
+    let job = &args.job;
+    if job.nodes.is_some() || job.node_rank.is_some() || job.coordinator.is_some() {
+        let why = "--nodes, --node-rank and --coordinator need --folder";
+        return Err(Failure::own(USAGE, why, "leave them out: the trainer knows its ranks"));
+    }
+    folder::configure(cli, job)?;
+    let hint = "use the command from `pip install tierkeep`, or pass --folder";
+    let why = "run without --folder needs the `tierkeep` command of the Python package";
+    let python = job.python.as_ref().ok_or_else(|| Failure::own(USAGE, why, hint))?;
+    let text = |path: &PathBuf| path.to_string_lossy().into_owned();
+    let settings = serde_json::json!({
+        "destination": text(&job.dest),
+        "disk": job.disk.as_ref().map(text),
+        "ram_dir": cli.ram_dir.as_ref().map(text),
+        "storage_options": BTreeMap::from_iter(cli.options.iter().cloned()),
+        "accept_older": job.accept_older,
+        "restarts": args.restarts,
+        "warn_after_s": args.warn_after.as_secs_f64(),
+    });
+    let mut command = Command::new(python);
+    command.args(["-m", "_tierkeep_launcher.attach", &settings.to_string()]).args(&args.command);
+    let why = format!("could not start {}: {}", python.display(), command.exec());
+    Err(Failure::own(FAILED, why, hint))
+}

@@ -1,0 +1,136 @@
+//! The folder's other files: the best step, best-model files, logs and the final model.
+//!
+//! They change at other times than steps do, and most never change. So they are not part of a shard: a thread
+//! stores snapshots of them in the run's last tier, by content.
+//!
+//! # Invariants
+//!
+//! - A step is published after a snapshot for it, unless the tier fails or stalls. A start restores the last
+//!   snapshot that was taken before the next step.
+//! - No snapshot is taken before that restore. If the restore fails, no deletion is recorded.
+//! - Every entry of the folder belongs to a step, is in the snapshot, or is logged as left out (`select`).
+
+mod restore;
+mod snapshot;
+mod select;
+mod store;
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+use tierkeep::util::clock::{Clock, SystemClock};
+
+pub(crate) use self::restore::restore_other_files;
+pub(super) use self::{
+    restore::restore,
+    select::{Scope, is_model},
+    store::Store,
+};
+use self::{select::LeftOut, snapshot::Recorder};
+use super::{
+    listing::cpu_time,
+    messages::{Result, failure, info, warn},
+};
+
+/// Files often follow a step at once, so the pause between snapshots doubles from the first to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+/// How long a step waits for a snapshot that makes no progress.
+pub(super) const STALL: Duration = Duration::from_secs(10);
+const NAMES_IN_A_LINE: usize = 20;
+
+type Request = (Scope, mpsc::Sender<Result<()>>);
+
+/// The thread that takes snapshots during one start of the command. It ends with the last clone.
+#[derive(Clone)]
+pub(super) struct Others {
+    requests: mpsc::Sender<Request>,
+    store: Arc<Store>,
+}
+
+impl Others {
+    /// `start` is the id of this start, or `None` if the folder may lack stored files.
+    pub(super) fn start(store: Arc<Store>, start: Option<String>, scope: Scope) -> Self {
+        let (requests, queue) = mpsc::channel();
+        let (recorder, shared) = (Recorder::new(store.clone(), start), store.clone());
+        std::thread::spawn(move || serve(&shared, recorder, scope, &queue));
+        Self { requests, store }
+    }
+
+    /// For how long the tier has not answered.
+    pub(super) fn silent_for(&self) -> Duration {
+        self.store.silent_for()
+    }
+
+    /// Takes a snapshot, and uses `scope` for later ones. `None`: it has made no progress for `patience`.
+    pub(super) fn save(&self, scope: Scope, patience: Duration) -> Option<Result<()>> {
+        let (reply, answer) = mpsc::channel();
+        let _ = self.requests.send((scope, reply));
+        loop {
+            match answer.recv_timeout(Duration::from_millis(100)) {
+                Ok(done) => return Some(done),
+                Err(RecvTimeoutError::Timeout) if self.silent_for() < patience => {}
+                Err(RecvTimeoutError::Timeout) => return None,
+                Err(_) => return Some(Err(failure("a thread panicked"))),
+            }
+        }
+    }
+}
+
+fn serve(store: &Store, mut recorder: Recorder, mut scope: Scope, queue: &mpsc::Receiver<Request>) {
+    let (mut reply, mut logged) = (None::<mpsc::Sender<_>>, HashSet::new());
+    let mut requested = SystemClock.monotonic();
+    loop {
+        let begun = cpu_time();
+        let done = recorder.take(&scope).and_then(|left| report(&scope, &left, &mut logged));
+        if let Err(e) = &done
+            && !scope.has_ended
+            && logged.insert(String::new())
+        {
+            warn(format_args!("the files beside the steps are not saved yet: {}", e.why()));
+        }
+        // During an outage the request stays open, and its sender decides how long to wait.
+        if done.is_ok() || store.silent_for().is_zero() {
+            let _ = reply.take().map(|reply| reply.send(done));
+        }
+        let pause = (SystemClock.monotonic() - requested).clamp(PAUSES.0, PAUSES.1);
+        let pause = pause.max(cpu_time().saturating_sub(begun) * 20);
+        match queue.recv_timeout(if scope.has_ended && reply.is_none() {
+            Duration::MAX
+        } else {
+            pause
+        }) {
+            Ok(first) => {
+                let last = queue.try_iter().last().unwrap_or(first);
+                (scope, reply, requested) = (last.0, Some(last.1), SystemClock.monotonic());
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+/// Logs each entry that is left out once. Fails if the command has ended, and a result of it is among them.
+fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String>) -> Result<()> {
+    let mut lines = BTreeMap::<_, Vec<&str>>::new();
+    for (name, why) in left.iter().filter(|(_, why)| scope.has_ended || why.is_lasting()) {
+        if logged.insert(format!("{why}{name}")) {
+            lines.entry(why.to_string()).or_default().push(name);
+        }
+    }
+    for (why, mut names) in lines {
+        names.sort_unstable();
+        let more = names.split_off(names.len().min(NAMES_IN_A_LINE)).len();
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        info(format_args!("left out ({why}): {}{more}", names.join(", ")));
+    }
+    match left.iter().find(|(_, why)| scope.has_ended && matches!(why, LeftOut::Failed(_))) {
+        Some((name, why)) => Err(failure(format!("{name}: {why}"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,139 @@
+//! Puts the files of a snapshot back.
+//!
+//! # Invariants
+//!
+//! - A file in the folder stays, unless it is truncated or the command has written a later version elsewhere.
+//! - A folder that has not been lost since the snapshot gets back no file that its user has deleted.
+
+use std::{
+    fs::File,
+    os::unix::fs::{FileExt, OpenOptionsExt, symlink},
+    path::Path,
+};
+
+use tierkeep::{restore::reader::Reader, tier::TierKind};
+
+use super::{
+    select::is_model,
+    snapshot::is_truncated,
+    store::{CHUNK_BYTES, FILES, Store, Stored},
+};
+use crate::{
+    folder::{
+        listing::{Entry, is_below, parent},
+        messages::{At, Result, failure, info, warn},
+        shard::in_parallel,
+        unpack::{create_dirs, move_aside, rename, set_attributes, staged},
+    },
+    text,
+};
+
+/// Call this before `step`, a number and a name, is restored. `last_start` has last used the folder.
+pub(in crate::folder) fn restore(
+    store: &Store,
+    folder: &Path,
+    step: Option<(u64, &str)>,
+    last_start: Option<&str>,
+) -> Result<()> {
+    let Some(snapshot) = store.snapshot(step.map_or(0, |step| step.0))? else { return Ok(()) };
+    // Some trainers refuse a folder that has logs and no step.
+    if step.is_none() && !snapshot.has_succeeded && snapshot.files.iter().all(is_trivial) {
+        return Ok(());
+    }
+    let is_current = last_start.is_some() && snapshot.start.as_deref() == last_start;
+    let is_intact = is_current && step.is_some_and(|(_, name)| folder.join(name).exists());
+    let mut wanted = Vec::new();
+    for (name, file) in &snapshot.files {
+        let saved_ns = file.entry.modified_ns().filter(|time| *time >= snapshot.since_ns);
+        let replaces = match Entry::at(&folder.join(name)) {
+            _ if step.is_some_and(|(_, step)| is_below(name, step)) => continue,
+            None if !is_intact => None,
+            Some(found) if found != file.entry && is_truncated(folder, name, &found) => {
+                Some("it is truncated")
+            }
+            Some(Entry::File { modified_ns, .. })
+                if !is_current && Some(modified_ns) < saved_ns =>
+            {
+                Some("the run has a later version")
+            }
+            _ => continue,
+        };
+        wanted.push((name, file, replaces));
+    }
+    write_all(store, folder, &wanted)
+}
+
+/// Whether this is certainly no state to resume from.
+fn is_trivial((name, file): (&String, &Stored)) -> bool {
+    !is_model(name) && (file.entry.bytes() < 64 << 10 || super::select::is_log(name))
+}
+
+/// For `tierkeep restore`: adds the files of all nodes that `folder` lacks. False if the run has none.
+pub(crate) fn restore_other_files(run: &Reader, step: u64, folder: &Path) -> Result<bool> {
+    let (tiers, mut is_found) = (run.tiers(), false);
+    let home = tiers.iter().position(|tier| std::ptr::addr_eq(*tier, run.home()));
+    let has_files = matches!(run.home().kind(), TierKind::Disk | TierKind::Object);
+    let nodes = if has_files { run.home().list(FILES)? } else { Vec::new() };
+    for node in nodes.iter().filter_map(|node| node.name.parse().ok()) {
+        let store = Store::new(run.clone(), home, node);
+        let (files, mut wanted) = (store.snapshot(step)?.unwrap_or_default().files, Vec::new());
+        for (name, file) in &files {
+            match Entry::at(&folder.join(name)) {
+                None => wanted.push((name, file, None)),
+                Some(found) if found == file.entry => {}
+                Some(_) => warn(format_args!("{name} of node {node} is not restored: it exists")),
+            }
+        }
+        write_all(&store, folder, &wanted)?;
+        is_found |= !files.is_empty();
+    }
+    Ok(is_found)
+}
+
+/// Each file comes with the reason to move its present version aside. One damaged file costs no other.
+fn write_all(
+    store: &Store,
+    folder: &Path,
+    files: &[(&String, &Stored, Option<&str>)],
+) -> Result<()> {
+    let mut failures = Vec::new();
+    for (name, file, replaces) in files {
+        let written = match file.entry {
+            Entry::Dir => create_dirs(folder, name),
+            _ => staged(folder, |staging| {
+                let path = staging.join("file");
+                create_dirs(folder, parent(name))?;
+                write(store, file, &path)?;
+                replaces.iter().try_for_each(|why| move_aside(folder, name, why))?;
+                rename(&path, &folder.join(name))
+            }),
+        };
+        failures.extend(written.err().map(|e| format!("{name}: {}", e.why())));
+        if !store.silent_for().is_zero() {
+            break;
+        }
+    }
+    if let Some(first) = failures.first() {
+        return Err(failure(format!("{first} ({} in all)", text::count(failures.len(), "file"))));
+    }
+    if let count @ 1.. = files.iter().filter(|it| it.1.entry != Entry::Dir).count() {
+        let size = text::bytes(files.iter().map(|it| it.1.entry.bytes()).sum());
+        info(format_args!("restored {} ({size})", text::count(count, "other file")));
+    }
+    Ok(())
+}
+
+fn write(store: &Store, stored: &Stored, path: &Path) -> Result<()> {
+    if let Entry::Link(target) = &stored.entry {
+        return symlink(target, path).at("create", path);
+    }
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+    let file = file.at("create", path)?;
+    in_parallel(stored.chunks.len(), |number, _| {
+        let bytes = store.chunk(&stored.chunks[number])?;
+        file.write_all_at(&bytes, number as u64 * CHUNK_BYTES).at("write", path)
+    })?;
+    set_attributes(&file, &stored.entry);
+    // The next start trusts a file by its size and time.
+    file.sync_all().at("write", path)
+}

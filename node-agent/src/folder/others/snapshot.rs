@@ -1,0 +1,205 @@
+//! Takes snapshots of the folder's other files.
+//!
+//! # Invariants
+//!
+//! - A file whose size and time are unchanged is not read. A chunk of the last snapshot is not sent.
+//! - A file that is being written, or is truncated, never replaces its stored version. Logs are exempt.
+//! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    path::Path,
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use tierkeep::util::clock::{Clock, SystemClock};
+
+use super::{
+    select::{LeftOut, Scope, Selection, is_log, is_model},
+    store::{CHUNK_BYTES, Snapshot, Store, Stored, hash},
+};
+use crate::folder::{
+    formats::is_complete,
+    listing::{CLOCK_TICK_MS, Entry, Listing, is_below, open_files},
+    messages::Result,
+    shard::{in_parallel, read_at},
+};
+
+/// Between two steps, old snapshots are deleted after this many new ones.
+const UNCOLLECTED_MAX: usize = 8;
+
+type Files = BTreeMap<String, Stored>;
+type Left = Vec<(String, LeftOut)>;
+
+pub(super) struct Recorder {
+    store: Arc<Store>,
+    start: Option<String>,
+    began_ns: i64,
+    /// The last snapshot and its step, once the store has answered.
+    last: Option<(Snapshot, u64)>,
+    uncollected: usize,
+}
+
+/// JSON is not checked, because logs with one object in each line have that name too.
+pub(super) fn is_truncated(folder: &Path, name: &str, entry: &Entry) -> bool {
+    matches!(entry, Entry::File { .. })
+        && (is_model(name) || entry.bytes() > 0 && !name.ends_with(".json"))
+        && is_complete(&folder.join(name)).is_ok_and(|it| it == Some(false))
+}
+
+impl Recorder {
+    pub(super) fn new(store: Arc<Store>, start: Option<String>) -> Self {
+        let began_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
+        Self { store, start, began_ns, last: None, uncollected: 0 }
+    }
+
+    /// Returns what is left out.
+    pub(super) fn take(&mut self, scope: &Scope) -> Result<Left> {
+        let first = Snapshot { since_ns: self.began_ns, ..Snapshot::default() };
+        let (last, last_step) = match self.last.take() {
+            Some(last) => last,
+            None => (self.store.snapshot(scope.number)?.unwrap_or(first), scope.number),
+        };
+        let mut next = Snapshot {
+            start: self.start.clone(),
+            since_ns: last.since_ns,
+            has_succeeded: last.has_succeeded || scope.has_succeeded,
+            files: Files::new(),
+        };
+        let Selection { units, mut left, .. } = Selection::of(scope, &next);
+        if !self.store.exists() {
+            for (name, unit) in units.into_iter().filter(|(_, unit)| !unit.is_empty()) {
+                let is_lost = scope.has_succeeded && unit.keys().any(|name| is_model(name));
+                let why = LeftOut::NoTier;
+                left.push((name, if is_lost { LeftOut::Failed(why.to_string()) } else { why }));
+            }
+            return Ok(left);
+        }
+        next.files = self.store_units(scope, &units, &last.files, &mut left)?;
+        let is_wiped = match &*scope.step {
+            "" => next.files.is_empty(),
+            step => !scope.folder.path.join(step).exists(),
+        };
+        for (name, old) in &last.files {
+            let is_held = |(top, why): &(String, LeftOut)| match why {
+                LeftOut::Step | LeftOut::Private | LeftOut::Temporary => false,
+                LeftOut::Limit(_) if !is_model(name) => name == top && old.entry != Entry::Dir,
+                _ => top.is_empty() || is_below(name, top),
+            };
+            let is_missing = !next.files.contains_key(name) && !is_below(name, &scope.step);
+            if is_missing && (is_wiped || self.start.is_none()) {
+                next.start = None;
+            }
+            if is_missing
+                && (next.start.is_none()
+                    || scope.best.iter().any(|best| is_below(name, best))
+                    || left.iter().any(is_held))
+            {
+                next.files.insert(name.clone(), old.clone());
+            }
+        }
+        // An unchanged snapshot serves later steps too, but not earlier ones.
+        let is_new = next != last || scope.number < last_step;
+        if is_new && !(next.files.is_empty() && last.files.is_empty()) {
+            self.store.publish(scope.attempt, scope.number, &next)?;
+            self.uncollected += 1;
+        }
+        let is_due = scope.has_ended || scope.number != last_step;
+        if self.uncollected > if is_due { 0 } else { UNCOLLECTED_MAX } {
+            self.uncollected = 0;
+            if let Err(e) = self.store.collect(scope.attempt) {
+                tracing::warn!("could not delete old versions of the folder's files: {}", e.why());
+            }
+        }
+        self.last = Some((next, scope.number));
+        Ok(left)
+    }
+
+    fn store_units(
+        &self,
+        scope: &Scope,
+        units: &[(String, Listing)],
+        old: &Files,
+        left: &mut Left,
+    ) -> Result<Files> {
+        let (folder, mut files, mut changed) = (&scope.folder.path, Files::new(), Vec::new());
+        let (open, mut busy) = (OnceLock::new(), HashSet::new());
+        let is_open = |name: &str| {
+            let all = open.get_or_init(|| Vec::from_iter(open_files(folder)));
+            all.iter().any(|(_, file)| *file == folder.join(name))
+        };
+        // After the command's end, only a program such as `tee` still writes.
+        let may_grow = |name: &str| is_log(name) || scope.has_succeeded && !is_model(name);
+        for (name, entry) in units.iter().flat_map(|(_, unit)| unit) {
+            match old.get(name) {
+                Some(old) if old.entry == *entry => _ = files.insert(name.clone(), old.clone()),
+                _ if !may_grow(name) && is_open(name) => _ = busy.insert(name),
+                old if (old.is_some() || !scope.has_succeeded)
+                    && is_truncated(folder, name, entry) =>
+                {
+                    left.push((name.clone(), LeftOut::Truncated));
+                }
+                _ => changed.push((name, entry)),
+            }
+        }
+        for ((name, entry), chunks) in changed.iter().zip(self.upload(folder, &changed, old)?) {
+            let now = Entry::at(&folder.join(name));
+            let has_grown = now.as_ref().is_some_and(|now| now.bytes() > entry.bytes());
+            match chunks {
+                Some(chunks) if now.as_ref() == Some(entry) || has_grown && may_grow(name) => {
+                    files.insert((*name).clone(), Stored { entry: (*entry).clone(), chunks });
+                }
+                None if now.as_ref() == Some(entry)
+                    && entry.modified_ns() < Some(self.began_ns) =>
+                {
+                    left.push(((*name).clone(), LeftOut::Unreadable));
+                }
+                _ => _ = busy.insert(name),
+            }
+        }
+        for (top, unit) in units {
+            let mut names = Vec::from_iter(unit.keys().filter(|name| busy.contains(name)));
+            // The shards of a model must be of one version.
+            if names.iter().any(|name| is_model(name)) {
+                unit.keys().for_each(|name| _ = files.remove(name));
+                names = vec![top];
+            }
+            let why = LeftOut::Failed("still being written, or unreadable".into());
+            left.extend(names.into_iter().map(|name| (name.clone(), why.clone())));
+        }
+        Ok(files)
+    }
+
+    /// The chunks of each file, or `None` if it could not be read.
+    fn upload(
+        &self,
+        folder: &Path,
+        files: &[(&String, &Entry)],
+        old: &Files,
+    ) -> Result<Vec<Option<Vec<String>>>> {
+        let offsets = |entry: &Entry| (0..entry.bytes()).step_by(CHUNK_BYTES as usize);
+        let parts = files.iter().flat_map(|file| offsets(file.1).map(move |at| (file, at)));
+        let parts = Vec::from_iter(parts.map(|(file, at)| (file, at, OnceLock::new())));
+        if !parts.is_empty() {
+            SystemClock.pause(Duration::from_millis(CLOCK_TICK_MS));
+        }
+        // After a failed restore, stored chunks may be damaged. The tier then compares them.
+        let trusted = old.values().filter(|_| self.start.is_some());
+        let sent: Mutex<HashSet<_>> =
+            Mutex::new(trusted.flat_map(|it| it.chunks.clone()).collect());
+        in_parallel(parts.len(), |number, buffer| {
+            let ((name, entry), at, result) = &parts[number];
+            *buffer = vec![0; (entry.bytes() - at).min(CHUNK_BYTES) as usize];
+            if read_at(&folder.join(name), *at, buffer).is_err() {
+                return Ok(());
+            }
+            let hash = result.get_or_init(|| hash(buffer));
+            let is_sent = sent.lock().is_ok_and(|mut sent| !sent.insert(hash.clone()));
+            if is_sent { Ok(()) } else { self.store.put_chunk(hash, buffer) }
+        })?;
+        let mut hashes = parts.into_iter().map(|(.., hash)| hash.into_inner());
+        let mut next = |count| Vec::from_iter(hashes.by_ref().take(count)).into_iter().collect();
+        Ok(files.iter().map(|(_, entry)| next(offsets(entry).count())).collect())
+    }
+}

@@ -1,0 +1,210 @@
+//! Snapshots in a tier. `_files/<node>/chunks/<SHA-256>` has a part of a file, and
+//! `_files/<node>/<attempt>-<serial>-<step>-<SHA-256>.json` is a [`Snapshot`].
+//!
+//! # Invariants
+//!
+//! - A snapshot is written after its chunks, and deleted before them.
+//! - All bytes are checked against their name when they are read.
+//! - Each step that the tier has, or may still get, keeps its snapshot. Only the newest attempt deletes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tierkeep::{
+    format::paths::{ATTEMPTS, parse_step_dir},
+    restore::reader::Reader,
+    tier::{Payload, Tier, label, read_record},
+    util::{
+        buffer::{AlignedBuf, padded},
+        clock::{Clock, SystemClock},
+    },
+};
+
+use crate::folder::{
+    listing::{Entry, is_users},
+    messages::{Result, failure, warn},
+};
+
+pub(super) const FILES: &str = "_files";
+pub(super) const CHUNK_BYTES: u64 = 4 << 20;
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    pub(super) entry: Entry,
+    pub(super) chunks: Vec<String>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    /// The start whose folder had all these files.
+    pub(super) start: Option<String>,
+    /// Files from before this time were not written by the run's command.
+    pub(super) since_ns: i64,
+    /// The command has succeeded, in this start or an earlier one.
+    pub(super) has_succeeded: bool,
+    pub(super) files: BTreeMap<String, Stored>,
+}
+
+/// The name of a snapshot. Later ones sort last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    attempt: u32,
+    serial: u64,
+    step: u64,
+    file: String,
+}
+
+impl Name {
+    fn parse(file: String) -> Option<Self> {
+        let mut numbers = file.split('-').map(|part| part.parse::<u64>().ok());
+        let (attempt, serial, step) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        Some(Self { attempt: attempt.try_into().ok()?, serial, step, file })
+    }
+}
+
+pub(super) fn hash(bytes: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}"))).concat()
+}
+
+struct Chunk<'a>(&'a [u8]);
+
+impl Payload for Chunk<'_> {
+    fn len(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn block<'a>(
+        &'a self,
+        offset: u64,
+        len: usize,
+        scratch: &'a mut AlignedBuf,
+    ) -> tierkeep::Result<&'a [u8]> {
+        let bytes = &self.0[offset as usize..self.0.len().min(offset as usize + len)];
+        scratch.ensure(len);
+        scratch[..bytes.len()].copy_from_slice(bytes);
+        scratch[bytes.len()..padded(len)].fill(0);
+        Ok(&scratch[..padded(len)])
+    }
+}
+
+/// The snapshots of one node's folder.
+pub(in crate::folder) struct Store {
+    run: Reader,
+    /// The index of the run's tier that has them. `None`: this process can write to none.
+    tier: Option<usize>,
+    dir: String,
+    /// Since when requests have had no answer.
+    silent_since: Mutex<Option<Duration>>,
+}
+
+impl Store {
+    pub(in crate::folder) fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
+        Self { run, tier, dir: format!("{FILES}/{node}"), silent_since: Mutex::default() }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.tier.is_some()
+    }
+
+    fn request<T>(&self, call: impl FnOnce(&dyn Tier) -> tierkeep::Result<T>) -> Result<T> {
+        let tier = self.tier.ok_or_else(|| failure("the run has no tier for other files"))?;
+        let since = || self.silent_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since().get_or_insert(SystemClock.monotonic());
+        let answer = call(self.run.tiers()[tier]);
+        if !answer.as_ref().is_err_and(|e| e.kind() == tierkeep::ErrorKind::Unavailable) {
+            *since() = None;
+        }
+        Ok(answer?)
+    }
+
+    pub(super) fn silent_for(&self) -> Duration {
+        let since = *self.silent_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since.map_or(Duration::ZERO, |since| SystemClock.monotonic().saturating_sub(since))
+    }
+
+    fn list(&self, dir: &str) -> Result<impl Iterator<Item = String> + use<>> {
+        let entries = if self.exists() { self.request(|tier| tier.list(dir))? } else { Vec::new() };
+        Ok(entries.into_iter().map(|entry| entry.name))
+    }
+
+    fn names(&self) -> Result<BTreeSet<Name>> {
+        Ok(self.list(&self.dir)?.filter_map(Name::parse).collect())
+    }
+
+    /// The inner error: the file is damaged.
+    fn read(&self, file: &str) -> Result<Result<Vec<u8>>> {
+        let name = format!("{}/{file}", self.dir);
+        self.request(|tier| {
+            let bytes = read_record(tier, &name)?;
+            let damaged = || failure(format!("{} does not match its checksum", label(tier, &name)));
+            Ok(file.contains(&hash(&bytes)).then_some(bytes).ok_or_else(damaged))
+        })
+    }
+
+    pub(super) fn chunk(&self, hash: &str) -> Result<Vec<u8>> {
+        self.read(&format!("chunks/{hash}"))?
+    }
+
+    pub(super) fn put_chunk(&self, hash: &str, bytes: &[u8]) -> Result<()> {
+        let name = format!("{}/chunks/{hash}", self.dir);
+        self.request(|tier| tier.put(&name, &Chunk(bytes)).map(drop))
+    }
+
+    /// The snapshot that goes with `step`.
+    pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
+        for name in self.names()?.iter().rev().filter(|name| name.step <= step) {
+            match self.read(&name.file)? {
+                Ok(bytes) => return decode(&bytes).map(Some),
+                Err(e) => warn(format_args!("skipped a list of the folder's files: {}", e.why())),
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn publish(&self, attempt: u32, step: u64, snapshot: &Snapshot) -> Result<()> {
+        let serial = self.names()?.last().map_or(0, |last| last.serial + 1);
+        let bytes = serde_json::to_vec(snapshot).expect("a snapshot has only strings as keys");
+        let name = format!("{}/{attempt}-{serial}-{step}-{}.json", self.dir, hash(&bytes));
+        self.request(|tier| tier.create(&name, &bytes).map(drop))
+    }
+
+    /// Deletes the snapshots that no step needs, and the chunks that no snapshot needs.
+    pub(super) fn collect(&self, attempt: u32) -> Result<()> {
+        let (names, chunks) = (self.names()?, format!("{}/chunks", self.dir));
+        let mut unused: HashSet<_> = self.list(&chunks)?.collect();
+        let mut steps = BTreeSet::from_iter(self.list("")?.filter_map(|it| parse_step_dir(&it)));
+        // The newest directory may be that of an unfinished copy.
+        let certain = steps.iter().nth_back(1).map_or(0, |step| step.0);
+        let later = names.iter().filter(|name| name.step >= certain).chain(names.last());
+        steps.extend(later.map(|name| tierkeep::ids::Step(name.step)));
+        let kept: BTreeSet<_> =
+            steps.iter().filter_map(|step| names.iter().rfind(|it| it.step <= step.0)).collect();
+        for name in &kept {
+            let files = decode(&self.read(&name.file)??)?.files;
+            files.values().flat_map(|file| &file.chunks).for_each(|it| _ = unused.remove(it));
+        }
+        let number = |name: String| name.get(..8)?.parse::<u32>().ok();
+        if self.list(ATTEMPTS)?.filter_map(number).any(|other| other > attempt) {
+            return Ok(());
+        }
+        let old = names.iter().filter(|name| !kept.contains(name));
+        let old = Vec::from_iter(old.map(|name| format!("{}/{}", self.dir, name.file)));
+        let unused = Vec::from_iter(unused.iter().map(|hash| format!("{chunks}/{hash}")));
+        self.request(|tier| tier.delete_all(&old).and_then(|()| tier.delete_all(&unused)))
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Snapshot> {
+    let snapshot: Snapshot = serde_json::from_slice(bytes).map_err(|e| {
+        failure(format!("unknown list of files ({e}): written by a newer tierkeep?"))
+    })?;
+    match snapshot.files.keys().find(|name| !is_users(name)) {
+        Some(name) => Err(failure(format!("the stored file {name:?} leaves its folder"))),
+        None => Ok(snapshot),
+    }
+}
