@@ -37,6 +37,8 @@
 ##   make sanitize the tests of the unsafe code under AddressSanitizer
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
+##   make test-tools
+##                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
 ##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
 ##                 minutes; OBJECTS='timm/*' runs some of them
 ##
@@ -197,7 +199,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
-	semver test-released sim test-upgrade test-hosts zoo gameday soak fuzz sanitize \
+	semver test-released sim test-upgrade test-hosts test-tools zoo gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
@@ -503,7 +505,7 @@ test-long: $(TOOLS)
 	echo "to repeat this run: make test-long TIERKEEP_TEST_SEED=$$seed" >&2; \
 	TIERKEEP_TEST_SEED=$$seed $(BIN)/python scripts/stages.py \
 		system-tools semver test-released long-rust wheel long-python test-upgrade gameday test-newest test-hosts \
-		test-oldest test-between test-machines test-packages test-arm
+		test-tools test-oldest test-between test-machines test-packages test-arm
 
 semver:
 	@[ -x build/semver/bin/cargo-semver-checks ] || { echo "building cargo-semver-checks into build/semver" >&2; \
@@ -529,7 +531,7 @@ long-rust: system-tools
 long-python: system-tools $(ZOO) compile wheel
 	$(call python-tests,default,--numprocesses 3 --dist loadfile)
 	TIERKEEP_NODE_KILLS=40 $(call python-tests,system,--timeout 3600)
-	$(call python-tests,long,--ignore python/tests/test_machines.py)
+	$(call python-tests,long,$(addprefix --ignore ,python/tests/test_machines.py $(TOOL_TESTS)))
 
 # In an environment of its own, without the constraints.
 test-newest:
@@ -600,6 +602,17 @@ test-machines: $(SETUP) machine-tools wheel
 
 test-hosts: $(SYSTEM) wheel
 	$(BIN)/python python/tests/hosts/run.py $(HOSTS)
+
+TOOL_TESTS := python/tests/test_attach_tools.py python/tests/test_ray.py
+
+# Each tool has an environment of its own, because it pins other releases of its libraries.
+test-tools: $(SETUP) develop lab-tools
+	@set -e; for tool in llamafactory trl ray; do \
+		$(UV) venv --quiet --allow-existing --python $(BIN)/python build/tools/$$tool; \
+		$(UV) pip install $(QUIET) --python build/tools/$$tool --reinstall-package tierkeep build/test-wheel/*.whl \
+			$$(grep -o '^torch==[^ ]*' $(CONSTRAINTS)) --requirement python/tests/tools/$$tool.txt; \
+	done
+	$(BIN)/pytest --capture=no $(TOOL_TESTS) --junitxml $(REPORTS)/python-tools.xml $(PYTEST_ARGS)
 
 zoo: $(ZOO) develop
 	set -f; PYTHONPATH=python/tests $(BIN)/python -m zoo $(OBJECTS)

@@ -51,7 +51,8 @@ def environment(flags: dict[str, Any], reports: str) -> dict[str, str]:
 
 
 def _absolute(path: str) -> str:
-    return path if "://" in path or path.startswith("~") else os.path.join(os.getcwd(), path)
+    """The tool may change its directory. A mistyped URL stays as it is, to be refused."""
+    return path if ":/" in path or path.startswith("~") else os.path.join(os.getcwd(), path)
 
 
 class _Start:

@@ -29,6 +29,8 @@ SYSTEM_FILES |= {
 LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
 LONG_FILES |= {"test_requeues"}
 LONG_FILES |= {"test_export_sentences"}
+#: These need the environments of `make test-tools`.
+LONG_FILES |= {"test_attach_tools", "test_ray"}
 #: CI runs this one on the oldest libraries only.
 LONG_FILES |= {"test_killed_adapters"}
 

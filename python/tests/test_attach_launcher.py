@@ -1,0 +1,68 @@
+"""`tierkeep run` without `--folder`, around commands that import no trainer."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import processes
+import pytest
+from agents import COMMAND
+
+PYTHON = (sys.executable, "-c")
+TRAINS = "import os, signal, time\nfrom tierkeep import _attach\nwith _attach.training():\n    "
+
+
+def start(*words: object, **variables: str) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [COMMAND, "run", *map(str, words)],
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=os.environ | variables,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "message"),
+    [
+        ((*PYTHON, TRAINS + "pass"), 0, ""),
+        ((*PYTHON, TRAINS + "os._exit(0)"), 1, "has not finished"),
+        (("true",), 1, "--folder"),
+        (("sh", "-c", "kill -9 $$"), 137, "restart 1 of 1"),
+        (("/missing",), 127, "could not start /missing"),
+    ],
+)
+def test_exit_code(run: Path, command: tuple[str, ...], code: int, message: str) -> None:
+    found, _, log = processes.ended(start(run, "--restarts=1", "--", *command))
+    assert found == code and message in log and bool(log) == bool(code), log
+
+
+def test_command_without_a_trainer_is_reported_while_it_runs(run: Path) -> None:
+    process = start(run, "--warn-after=0s", "--", "sleep", 100)
+    assert process.stderr and "--folder" in process.stderr.readline()
+    process.terminate()
+    assert processes.ended(process)[0] == 143
+
+
+def test_sigterm_reaches_the_worker_of_a_shell_script_and_waits_for_it(run: Path) -> None:
+    worker = "signal.pthread_sigmask(signal.SIG_BLOCK, [15]); print(flush=True); "
+    worker += f"assert signal.sigtimedwait([15], 100); time.sleep(0.2); os.mkdir({str(run)!r})"
+    process = start(run, "--restarts=1", "--", "sh", "-c", '"$@"; :', "", *PYTHON, TRAINS + worker)
+    assert process.stdout and process.stdout.readline()
+    process.terminate()
+    assert process.wait() == 143 and run.exists()
+    assert processes.ended(process) == (143, "", "")
+
+
+def test_own_sitecustomize_works_and_tierkeep_is_not_imported(run: Path) -> None:
+    run.with_name("sitecustomize.py").write_text("owner = 'user'")
+    script = "import sys, sitecustomize; print(sitecustomize.owner, 'tierkeep' in sys.modules)"
+    process = start(run, "--", *PYTHON, script, PYTHONPATH=str(run.parent))
+    assert processes.ended(process)[1] == "user False\n"
+
+
+def test_environment_without_tierkeep_uses_that_of_the_launcher(run: Path) -> None:
+    venv.create(other := run.with_name("other"), symlinks=True)
+    process = start(run, "--", other / "bin/python", "-c", TRAINS + "pass")
+    assert processes.ended(process) == (0, "", "")
