@@ -9,6 +9,7 @@ sets the same flag, so only its code shows the difference: it reads a clock, a s
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import logging
@@ -65,7 +66,14 @@ def _names_in(cls: type) -> set[str]:
 
 
 def _settings(callback: object, may_pause: bool) -> tuple[str, list[tuple[str, float]]]:
-    numbers = [row for row in vars(callback).items() if type(row[1]) in (int, float)]
+    values = dict(vars(callback))
+    for method in filter(inspect.isfunction, vars(type(callback)).values()):
+        if _FLAGS.intersection(method.__code__.co_names):  # Its limit may be a variable around it.
+            with contextlib.suppress(ValueError):  # A variable has no value yet.
+                around = inspect.getclosurevars(method)
+                constants = {name: v for name, v in around.globals.items() if name.isupper()}
+                values = {**constants, **around.nonlocals, **values}
+    numbers = [row for row in values.items() if type(row[1]) in (int, float)]
     if may_pause:  # A deadline is different at each start.
         numbers = [row for row in numbers if "patience" in row[0]]
     return type(callback).__name__, sorted(numbers)
