@@ -27,6 +27,7 @@ DIFFERENCES = {
     "test_export_refuses_a_model_that_does_not_match_its_config[value_head": (
         "an added head is exported with a warning, instead of being refused"
     ),
+    "test_backend_that_manages_its_own_state_is_rejected[DEEPSPEED": "it is supported",
     "test_last_step_only_in_ram_warns": "the last save goes to disk, instead of a warning",
     "test_pinning_keeps_a_step_on_disk_and_warns": "the step goes to disk, instead of a warning",
     "test_metric_for_an_unsaved_step_warns_once[7": "the step is saved, instead of a warning",

@@ -324,7 +324,7 @@ def test_state_saved_by_rank_0_is_fetched_from_its_node(run: Path, world: int) -
         ckpt.close()
 
 
-@pytest.mark.parametrize("kind", ["DEEPSPEED", "MEGATRON_LM", "FSDP"])
+@pytest.mark.parametrize("kind", ["MEGATRON_LM", "FSDP"])
 def test_backend_that_manages_its_own_state_is_rejected(run: Path, kind: str) -> None:
     other: Any = SimpleNamespace(distributed_type=DistributedType[kind], is_fsdp2=False)
     with pytest.raises(tierkeep.InvalidError, match=r"keeps its state itself|set fsdp_version=2"):

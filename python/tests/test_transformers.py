@@ -495,11 +495,11 @@ def test_step_skipped_by_the_grad_scaler_also_waits_for_the_copy(run: Path, tmp_
     assert fence.waited == 4
 
 
-@pytest.mark.parametrize("kind", ["DEEPSPEED", "FSDP"])
+@pytest.mark.parametrize("kind", ["MEGATRON_LM", "FSDP"])
 def test_backend_that_manages_its_own_state_is_rejected(run: Path, kind: str) -> None:
     accelerator = SimpleNamespace(distributed_type=DistributedType[kind], is_fsdp2=False)
     other: Any = SimpleNamespace(accelerator=accelerator)
-    with pytest.raises(tierkeep.InvalidError, match=r"keeps its state itself|set fsdp_version=2"):
+    with pytest.raises(tierkeep.InvalidError, match=r"(state itself|fsdp_version=2).*--folder"):
         CheckpointCallback(run).newest(other)
 
 

@@ -26,6 +26,7 @@ SYSTEM_FILES |= {
     "test_accelerate", "test_deepspeed", "test_deepspeed_ranks", "test_examples", "test_lightning",
     "test_lightning_best", "test_lightning_stop", "test_orbax", "test_torch_checkpointing",
 }  # fmt: skip
+SYSTEM_FILES |= {"test_deepspeed_hosted"}
 LONG_FILES = {"test_folder_trainers", "test_gameday", "test_kube_faults", "test_lab_upgrade"}
 LONG_FILES |= {"test_requeues"}
 LONG_FILES |= {"test_export_sentences"}

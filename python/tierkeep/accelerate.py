@@ -47,9 +47,13 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _accelerate_common
 from tierkeep._hosts._accelerate_common import Order, RankState, State, numbered
-from tierkeep._hosts._accelerate_hooks import FILES, Hooks
+from tierkeep._hosts._accelerate_hooks import Hooks
+from tierkeep._hosts._carried_files import FILES
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
 from tierkeep._settings._address import keeping
+from tierkeep._settings._checks import flag
 from tierkeep._tierkeep import Save
 from tierkeep._versions.accelerate import fix_loader_positions
 from tierkeep.errors import InvalidError
@@ -69,7 +73,7 @@ class Keeper:
     random numbers then differ from those of a run without interruption.
 
     If all ranks have the same model (DistributedDataParallel), the first rank saves it, as in
-    Accelerate. If it is sharded (FSDP2, tensor parallelism), every rank saves its part.
+    Accelerate. If it is sharded (FSDP2, ZeRO, tensor parallelism), every rank saves its part.
 
     With `capture="overlap"` the prepared optimizers wait for the copy before they step. Call
     `keeper.ckpt.fence()` before the script itself writes to parameters in place after a save (to
@@ -83,7 +87,7 @@ class Keeper:
         trainable_only: as in `tierkeep.torch.training_state`.
 
     Raises:
-        InvalidError: the accelerator uses DeepSpeed, Megatron-LM or FSDP1, which are not supported.
+        InvalidError: the accelerator uses Megatron-LM or FSDP1, which are not supported.
     """
 
     def __init__(
@@ -112,8 +116,14 @@ class Keeper:
         self,
         *,
         step: int | None = None,
+        attempt: int | None = None,
         rollback: bool = False,
+        accept_older: bool | None = None,
+        strict: Strict = True,
         exclude: Iterable[str] | None = None,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
     ) -> Restored | None:
         """Restores the newest complete checkpoint, or `step`. See `Checkpointer.restore`. Call it
         on all ranks, after everything is prepared and before the loops over loaders begin.
@@ -123,8 +133,10 @@ class Keeper:
         if not self.accelerator._models and self.ckpt.latest_step() is None:
             raise InvalidError("nothing is prepared: call accelerator.prepare(...) first")
         held = self._all()
-        found = driver(self.ckpt).find(step, rollback=rollback)
-        restored = held.fill(found, exclude)
+        found = driver(self.ckpt).find(
+            step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
+        )
+        restored = held.fill(found, exclude, strict=strict, rename=rename, cast=cast, grow=grow)
         if found is not None:
             self._hooks.load(found, lambda: held.first(found))
             before, now = len(found.other_ranks) + 1, len(self.ckpt.settings["savers"])
@@ -201,10 +213,11 @@ class Keeper:
                 rest.update((numbered(name, index), part) for index, part in enumerate(some))
             if acc.scaler is not None:
                 rest["scaler"] = acc.scaler
-            big = _accelerate_common.named(acc._models, acc._optimizers, self._trained)
             internal = [key for key, part in rest.items() if isinstance(part, _Count | _Loader)]
-            self._held, self._parts = RankState(self.ckpt, big, rest, internal), parts
-            self.ckpt.guard(*map(_accelerate_common.own, acc._optimizers))
+            self._held = _accelerate_common.of_prepared(
+                self.ckpt, acc._models, acc._optimizers, self._trained, rest, internal
+            )
+            self._parts = parts
         return self._held
 
 

@@ -32,11 +32,11 @@ the run are complete. All ranks follow this one decision.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import logging
 import os
-import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal
@@ -47,25 +47,36 @@ _versions.check(__name__, "torch", "transformers", "accelerate")
 
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._hosts import _accelerate_common, _best_model, _trainer_best, _unfinished
+from tierkeep._hosts import (
+    _accelerate_common,
+    _best_model,
+    _carried_files,
+    _trainer_best,
+    _trainer_files,
+    _unfinished,
+)
 from tierkeep._hosts._accelerate_common import Order, RankState, State
+from tierkeep._hosts._carried_files import FILES
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
+from tierkeep._notes import add_note
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
 from tierkeep._settings._checks import flag
+from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
 from tierkeep._versions.transformers import around_best_model, running_loss, skip_epochs_if
-from tierkeep.errors import InvalidError
+from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
 
@@ -83,7 +94,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     The state is the model, optimizer, scheduler, gradient scaler, each rank's random numbers, the
     `TrainerState` with the state of stateful callbacks, the seed for the order of the rows, and the
     sums that are not logged yet. If all ranks have the same model (DistributedDataParallel), the
-    first rank saves it, as in the Trainer. If it is sharded (FSDP2), every rank saves its part.
+    first rank saves it, as in the Trainer. If it is sharded (FSDP2, DeepSpeed), every rank saves
+    its part. Files that a subclass of the Trainer adds to its checkpoints are saved too.
 
     After SIGTERM all ranks save the same step and stop, and `train` returns. See
     `Checkpointer.stop_requested`. The process then writes no final model and exits with 143, unless
@@ -106,6 +118,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         trainable_only: as in `tierkeep.torch.training_state`. With PEFT, it saves the adapters.
     """
 
+    #: Whether `newest` considers the Trainer's own checkpoints.
+    _uses_output_dir = True
+
     def __init__(
         self,
         destination: str | os.PathLike[str],
@@ -127,7 +142,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._scheduled: int | None = None
         self._trainer: Trainer | None = None
         self._held: RankState | None = None
-        self._exclude: Iterable[str] | None = None
+        self._how: State = {}
+        self._subclass: _trainer_files.SubclassFiles | None = None
         self._rng, self._epoch_rng = _Numbers(), _Numbers()
         #: The run's newest checkpoint, which all ranks have agreed on.
         self._found: Found | None = None
@@ -138,7 +154,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._begun_at = 0
         #: Between two epochs: whether the newest step is not saved yet.
         self._unsaved = False
-        self._folder: tempfile.TemporaryDirectory[str] | None = None
+        #: Removes the folder from which the Trainer resumes.
+        self._cleanup = contextlib.ExitStack()
 
     @property
     def stopped(self) -> bool:
@@ -152,18 +169,30 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def stopped(self, value: bool) -> None:
         self._stopped = value
 
-    def newest(self, trainer: Trainer, *, exclude: Iterable[str] | None = None) -> str | None:
+    def newest(
+        self,
+        trainer: Trainer,
+        *,
+        step: int | None = None,
+        attempt: int | None = None,
+        rollback: bool = False,
+        accept_older: bool | None = None,
+        strict: Strict = True,
+        exclude: Iterable[str] | None = None,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+    ) -> str | None:
         """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
         before `train`.
 
         It considers the Trainer's own checkpoints in `output_dir` too, if they are complete: with
         `trainer_state.json`, which the Trainer writes last, and with a scheduler, which
-        `save_only_model` leaves out. `exclude` is as for `Checkpointer.restore`, and does not apply
-        to those.
+        `save_only_model` leaves out. The other arguments are those of `Checkpointer.restore`, and
+        apply only to the run's checkpoints.
 
         Raises:
-            InvalidError: the Trainer uses DeepSpeed, FSDP1 or `auto_find_batch_size`, which are not
-                supported.
+            InvalidError: the Trainer uses FSDP1 or `auto_find_batch_size`, which are not supported.
         """
         _unfinished.will_train(os.fspath(self._open["destination"]))
         _accelerate_common.check(trainer.accelerator)
@@ -174,7 +203,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             )
         if self.ckpt is not None:
             self.ckpt.close()
-        self._trainer, self._held, self._exclude = trainer, None, exclude
+        self._cleanup.close()
+        self._trainer, self._held = trainer, None
+        self._how.update(exclude=exclude, strict=strict, rename=rename, cast=cast, grow=grow)
+        self._subclass = _trainer_files.SubclassFiles(trainer)
         if self._stopped:
             _stop.forget()
         self._resumes = self._unsaved = self._stopped = False
@@ -193,28 +225,38 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
         theirs: tuple[int, str] | None = None
-        if ckpt.rank == 0 and not flag(self._open.get("fresh")):
-            theirs = _of_trainer(trainer.args.output_dir)
+        if ckpt.rank == 0 and self._uses_output_dir and not flag(self._open.get("fresh")):
+            theirs = _trainer_files.newest_own(trainer.args.output_dir)
         theirs = _of_first_rank(ckpt, theirs)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
-        self._found = found = driver(ckpt).find()
+        with _advice_for_newest():
+            self._found = found = driver(ckpt).find(
+                step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
+            )
         if theirs is not None and theirs[0] > _step_of(found):
-            return self._resume_from(theirs[1])
+            if step is None:
+                return self._resume_from(theirs[1])
+            logger.warning(
+                "the next start without step= may resume from %s: delete the Trainer's checkpoints "
+                "after step %d",
+                *(theirs[1], step),
+            )
         if found is None:
             return None
         only: State = {"trainer": {"state": {}}}
         driver(ckpt).fill_part(found, only, ["trainer/state/*"])
-        self._folder = tempfile.TemporaryDirectory(prefix="tierkeep-")
         fields = only["trainer"]["state"]
         fields["log_history"] = rows_of(fields["log_history"])
         for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
             saved["args"] = callback.state()["args"]  # The script may have raised the patience.
             vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
-        path = os.path.join(self._folder.name, f"{PREFIX_CHECKPOINT_DIR}-{found.step}")
-        os.mkdir(path)
+        scratch = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tierkeep-"))
+        path = _trainer_files.new_folder(scratch, found.step)
+        for shard in dict.fromkeys((_accelerate_common.first_shard(ckpt, found), found)):
+            _carried_files.write(path, _carried_files.saved(shard, "trainer"))
         with open(os.path.join(path, TRAINER_STATE_NAME), "w", encoding="utf-8") as file:
             json.dump(fields, file, default=plain)
-        _without_weights(trainer, path)
+        self._cleanup.enter_context(_trainer_files.without_weights(trainer, path))
         return self._resume_from(path)
 
     def _resume_from(self, path: str) -> str:
@@ -279,7 +321,6 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             )
         self._begun_at = state.global_step
         self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
-        optimizer = _accelerate_common.own(optimizer)
         rest: State = {
             "trainer": _exported(trainer, state, None),
             "scheduler": lr_scheduler,
@@ -290,9 +331,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         scaler = getattr(trainer.accelerator, "scaler", None)
         if scaler is not None:
             rest["scaler"] = scaler
-        big = _accelerate_common.named([model], [optimizer], {} if self._trainable_only else None)
-        self._held = RankState(ckpt, big, rest, ("trainer", "order", "rng", "epoch_rng"))
-        ckpt.guard(optimizer)
+        model = trainer.model_wrapped if trainer.is_deepspeed_enabled else model
+        trained: dict[int, State] | None = {} if self._trainable_only else None
+        internal = ("trainer", "order", "rng", "epoch_rng")
+        self._held = _accelerate_common.of_prepared(
+            ckpt, [model], [optimizer], trained, rest, internal
+        )
         if self._lost and state.global_step and state.best_model_checkpoint is None:
             state.best_model_checkpoint = self._lost  # Newer releases forget a path that is gone.
         around_best_model(trainer, self._load_best_model)
@@ -306,7 +350,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             return
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
-        self._held.fill(found, self._exclude)
+        has_files = found is not None and _markers.at(found.tree, "trainer", FILES)
+        with _advice_for_newest():
+            self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
             _put_sums_back(trainer, rest["trainer"]["sums"])
@@ -410,8 +456,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         assert self.ckpt is not None
         ckpt, self.ckpt, self._held = self.ckpt, None, None
         self._found, self._unsaved = None, False
-        if self._folder is not None:
-            self._folder.cleanup()
+        self._cleanup.close()
         ckpt.close()
         if self._resumes:  # No step was left.
             self._epoch_rng.put_back()
@@ -468,7 +513,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         exported = _exported(self._trainer, state, self._log.stored(state.log_history))
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control[_FINISHED] = self._rules.record if has_finished_early else None
-        self._held.saved["trainer"].update(exported)
+        if self._subclass and (files := self._subclass.collect()):
+            exported[FILES] = files
+        self._held.saved["trainer"] = exported
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
         self.ckpt.save(state.global_step, self._held.saved, metrics=metrics)
 
@@ -555,28 +602,16 @@ def _put_sums_back(trainer: Trainer, sums: State) -> None:
         trainer._total_loss_scalar = -sums["_tr_loss"].item()
 
 
-def _of_trainer(output_dir: str | None) -> tuple[int, str] | None:
-    """(step, path) of the newest complete checkpoint that the Trainer itself has written."""
-    found: list[tuple[int, str]] = []
-    if output_dir is not None and os.path.isdir(output_dir):
-        for name in os.listdir(output_dir):
-            numbered = re.fullmatch(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)", name)
-            path = os.path.join(output_dir, name)
-            files = (os.path.join(path, file) for file in (TRAINER_STATE_NAME, SCHEDULER_NAME))
-            if numbered is not None and all(map(os.path.isfile, files)):
-                found.append((int(numbered[1]), path))
-    return max(found, default=None)
-
-
-def _without_weights(trainer: Trainer, folder: str) -> None:
-    """Makes `trainer` resume from `folder`, which has no weights."""
-    load = trainer._load_from_checkpoint
-
-    def load_others(path: str, *rest: Any, **more: Any) -> None:
-        if path != folder:
-            load(path, *rest, **more)
-
-    trainer._load_from_checkpoint = load_others
+@contextlib.contextmanager
+def _advice_for_newest() -> Iterator[None]:
+    try:
+        yield
+    except TierkeepError as error:
+        if "restore(" in str(error) or "exclude=" in str(error):
+            add_note(
+                error, "Under the Trainer, pass these arguments to keeper.newest(trainer, ...)"
+            )
+        raise
 
 
 _rehearse.install(__name__)

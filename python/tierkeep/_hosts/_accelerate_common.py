@@ -6,25 +6,38 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed.tensor import DTensor
 
 from tierkeep._checkpointer import Checkpointer, driver
+from tierkeep._export._models import is_a
 from tierkeep._facts import Restored
+from tierkeep._restore._differences import Strict
+from tierkeep._restore._rename import Rename
+from tierkeep._restore._request import Request
+from tierkeep._settings._checks import flag
+from tierkeep._state import _markers
+from tierkeep._state._paths import Exclude
 from tierkeep._tierkeep import Found
 from tierkeep._torch import _trained
+from tierkeep._torch._modules import is_partitioned
 from tierkeep._versions.accelerate import is_fsdp2
 from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.torch import OptimizerState
 from tierkeep.torch._training import unwrapped
 
+if TYPE_CHECKING:
+    from tierkeep.deepspeed._hosted import HostedEngine
+
 State = dict[str, Any]
+
+#: The key of trained parameters that are in no model, such as those of a loss.
+_LOOSE = "optimizer_params"
 
 #: Distributed types that are not supported, with the reason that the error gives.
 _REFUSED = {
-    "DEEPSPEED": "DeepSpeed keeps its state itself",
     "MEGATRON_LM": "Megatron-LM keeps its state itself",
     "XLA": "torch_xla tensors are not supported",
 }
@@ -38,14 +51,34 @@ def check(accelerator: Any) -> None:
     """
     kind = accelerator.distributed_type.name
     if kind in _REFUSED:
-        raise InvalidError(
-            f"tierkeep cannot save this job: {_REFUSED[kind]}. Use accelerator.save_state(), "
-            "or the Trainer's own checkpoints (save_steps=)"
-        )
+        raise _refusal(_REFUSED[kind])
     if kind == "FSDP" and not is_fsdp2(accelerator):
-        raise InvalidError(
-            "tierkeep cannot save FSDP1, which flattens parameters: set fsdp_version=2"
-        )
+        raise _refusal("FSDP1 flattens parameters, unless you set fsdp_version=2")
+
+
+def _refusal(why: str) -> InvalidError:
+    return InvalidError(
+        f"tierkeep cannot save this job: {why}. To protect the framework's own checkpoints, "
+        "use `tierkeep run RUN --folder OUTPUT_DIR -- COMMAND`"
+    )
+
+
+def _patterns(given: Iterable[str] | None) -> tuple[str, ...]:
+    return (given,) if isinstance(given, str) else tuple(given or ())
+
+
+def _is_engine(model: Any) -> bool:
+    return is_a(model, "deepspeed", "DeepSpeedEngine")
+
+
+def _hosted(ckpt: Checkpointer, engine: Any, index: int) -> HostedEngine:
+    from tierkeep.deepspeed._hosted import HostedEngine, unsupported  # It imports DeepSpeed.
+
+    if feature := unsupported(engine):
+        raise _refusal(f"DeepSpeed's {feature} is not supported")
+    if len(ckpt.settings["savers"]) < ckpt.world_size:
+        raise InvalidError("DeepSpeed divides the optimizer among all ranks: leave out ranks=")
+    return HostedEngine(engine, numbered("", index))
 
 
 def named(
@@ -56,23 +89,25 @@ def named(
     `trained`: None saves whole models. Otherwise it remembers what is trained of each model,
     because the base must be hashed before the training begins.
     """
-    inner = [unwrapped(model) for model in models]
+    inner = [unwrapped(model.module if _is_engine(model) else model) for model in models]
     state: State = {numbered("model", index): model for index, model in enumerate(inner)}
     # An optimizer may step several models, so the parameters of all models share one namespace.
     known = inner[0] if len(inner) == 1 else torch.nn.ModuleDict(state)
-    if trained is not None:
-        for name, model in list(state.items()):
+    for name, model in list(state.items()):
+        if trained is not None:
             if id(model) not in trained:
                 trained[id(model)] = _trained.split(name, model)
             state.update(trained[id(model)])
+        elif is_partitioned(model):  # Its own `state_dict` has empty tensors.
+            state[name] = _trained.Trained(model, saves_all=True)
     ours = {id(param) for param in known.parameters()}
-    for index, wrapped in enumerate(optimizers):
-        optimizer = own(wrapped)
+    for index, optimizer in enumerate(optimizers):
         params = [param for group in optimizer.param_groups for param in group["params"]]
         # Parameters that are in no model have no name. Then save by number, as torch does.
-        by_name = all(id(param) in ours for param in params)
+        if loose := [param for param in params if id(param) not in ours]:
+            state.setdefault(_LOOSE, []).extend(loose)
         state[numbered("optimizer", index)] = (
-            OptimizerState(known, optimizer) if by_name else optimizer
+            optimizer if loose else OptimizerState(known, optimizer)
         )
     return state
 
@@ -93,49 +128,103 @@ class RankState:
 
     With DistributedDataParallel, all ranks have the same model and optimizer. The first rank saves
     them, as in Accelerate, and all ranks read them from its shard. If they are sharded (DTensors),
-    each rank saves its own part.
+    each rank saves its own part. So it does with the optimizer of DeepSpeed.
 
     Args:
         ckpt: the Checkpointer of this rank.
         big: models and optimizers.
         rest: the state that each rank has for itself.
         internal: the keys of `rest` that are the adapter's bookkeeping.
+        engines: those of DeepSpeed in `rest`.
     """
 
     def __init__(
-        self, ckpt: Checkpointer, big: State, rest: State, internal: Sequence[str] = ()
+        self,
+        ckpt: Checkpointer,
+        big: State,
+        rest: State,
+        internal: Sequence[str] = (),
+        engines: Sequence[HostedEngine] = (),
     ) -> None:
         self.ckpt = ckpt
         self.big = big
         self.rest = rest
+        self._engines = engines
         # `init_from` fills only `saved`. So with it, `saved` needs the models on all ranks.
         apart = ckpt.rank > 0 and driver(ckpt).init_from is None and not _is_sharded(big)
         self.saved = rest if apart else {**big, **rest}
         self._apart, self._internal = apart, internal
 
-    def fill(self, found: Found | None, exclude: Iterable[str] | None = None) -> Restored | None:
-        """Restores `found`, the checkpoint that all ranks have agreed on."""
+    def fill(
+        self,
+        found: Found | None,
+        exclude: Iterable[str] | None = None,
+        *,
+        strict: Strict = True,
+        rename: Rename | None = None,
+        cast: bool = False,
+        grow: Iterable[str] = (),
+        skipped: Sequence[str] = (),
+    ) -> Restored | None:
+        """Restores `found`, the checkpoint that all ranks have agreed on. The adapter itself reads
+        the `skipped` paths. The other arguments are those of `Checkpointer.restore`.
+        """
+        skipped = [*skipped, *(engine.key for engine in self._engines)]
+        if found and _LOOSE in self.big and _markers.at(self.first(found).tree, _LOOSE) is None:
+            skipped.append(_LOOSE)  # Earlier releases did not save them.
+        schedulers = [getattr(part, "scheduler", part) for part in self.saved.values()]
+        exclude = (*_patterns(exclude), *(skipped if found else ()))
+        loads = [one.plan(self.ckpt, found, Exclude(exclude), schedulers) for one in self._engines]
+        request = Request(False, flag(strict), None, exclude, rename, flag(cast), _patterns(grow))
         shared = (lambda own: (self.first(own), self.big)) if self._apart else None
-        return driver(self.ckpt).fill(
-            found, self.saved, shared=shared, exclude=exclude, internal=self._internal
+        restored = driver(self.ckpt).fill(
+            found, self.saved, request, shared=shared, internal=[*self._internal, *skipped]
         )
+        for load in loads:
+            load()
+        return restored
 
     def first(self, found: Found) -> Found:
-        """The first rank's shard of the same checkpoint."""
-        first = min([found.rank, *found.other_ranks])
-        if found.rank == first:
-            return found
-        # Read the manifest of one rank instead of all. If this node does not have it, because each
-        # node has its own directory, ask all ranks.
-        with contextlib.suppress(TierkeepError):
-            return driver(self.ckpt).reader().choose_for(first, found.step, found.attempt)
-        return next(shard for shard in found.others() if shard.rank == first)
+        """See `first_shard`."""
+        return first_shard(self.ckpt, found)
+
+
+def of_prepared(
+    ckpt: Checkpointer,
+    models: Sequence[Any],
+    optimizers: Sequence[Any],
+    trained: dict[int, State] | None,
+    rest: State,
+    internal: Sequence[str],
+) -> RankState:
+    """The state of what Accelerate has prepared. Makes the optimizers wait for its copies."""
+    engines = [_hosted(ckpt, one, index) for index, one in enumerate(models) if _is_engine(one)]
+    optimizers = [] if engines else list(map(own, optimizers))
+    for engine in engines:
+        rest = {**rest, **engine.entries()}
+    ckpt.guard(*optimizers, *(engine.optimizer for engine in engines if engine.optimizer))
+    return RankState(ckpt, named(models, optimizers, trained), rest, internal, engines)
+
+
+def first_shard(ckpt: Checkpointer, found: Found) -> Found:
+    """The first rank's shard of the same checkpoint."""
+    first = min([found.rank, *found.other_ranks])
+    if found.rank == first:
+        return found
+    # Read the manifest of one rank instead of all. If this node does not have it, because each
+    # node has its own directory, ask all ranks.
+    with contextlib.suppress(TierkeepError):
+        return driver(ckpt).reader().choose_for(first, found.step, found.attempt)
+    return next(shard for shard in found.others() if shard.rank == first)
 
 
 def _is_sharded(state: State) -> bool:
     parts = (part.model if isinstance(part, _trained.Trained) else part for part in state.values())
     models = (part for part in parts if isinstance(part, torch.nn.Module))
-    return any(isinstance(param, DTensor) for model in models for param in model.parameters())
+    return any(
+        is_partitioned(model) or any(isinstance(param, DTensor) for param in model.parameters())
+        for model in models
+    )
 
 
 class Order:

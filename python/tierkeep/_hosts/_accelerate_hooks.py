@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import logging
-import os
 import tempfile
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
-from tierkeep._restore._builder import Builder
+from tierkeep._hosts import _carried_files
 from tierkeep._rng import Rng
-from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
-from tierkeep.errors import InvalidError
 
 logger = logging.getLogger("tierkeep")
 
-#: The key of these files in the entry `accelerator` of the state.
-FILES = "files"
+#: With these, Accelerate handles the models before it calls the hooks, and does not pass them on.
+_SHARDED = ("FSDP", "DEEPSPEED")
 
 
 class Hooks:
@@ -29,8 +24,8 @@ class Hooks:
 
     def __init__(self, accelerator: Any) -> None:
         self._accelerator = accelerator
-        #: (path, bytes) of each file, from the newest save or from a restore.
-        self.files: list[tuple[str, np.ndarray[Any, Any]]] = []
+        #: From the newest save or from a restore.
+        self.files: _carried_files.Files = []
         self._has_warned = False
 
     def call(self) -> None:
@@ -40,18 +35,15 @@ class Hooks:
         if not hooks:
             self.files = []
             return
-        # The same arguments as from `save_state`. With FSDP, Accelerate has
-        # saved the weights by then.
-        is_fsdp = acc.distributed_type.name == "FSDP"
-        weights = [] if is_fsdp else [model.state_dict() for model in acc._models]
+        weights = (
+            []
+            if acc.distributed_type.name in _SHARDED
+            else [model.state_dict() for model in acc._models]
+        )
         with tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
             for hook in hooks:
                 hook(list(acc._models), weights, folder)
-            self.files = [
-                (os.path.relpath(os.path.join(parent, name), folder), _bytes(parent, name))
-                for parent, _, names in os.walk(folder)
-                for name in sorted(names)
-            ]
+            self.files = _carried_files.read(folder)
         if self.files and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -67,7 +59,10 @@ class Hooks:
         """
         hooks = list(self._accelerator._load_model_state_pre_hook.values())
         shard = first() if hooks else found
-        files = dict([*(_files(shard) if shard is not found else []), *self.files])
+        files = [
+            *(_carried_files.saved(shard, "accelerator") if shard is not found else []),
+            *self.files,
+        ]
         self.files = []
         if not (hooks and files):
             if hooks:
@@ -84,35 +79,10 @@ class Hooks:
         # The random numbers are already restored. A hook that creates a model draws some, so
         # put them back afterwards.
         rng = Rng().state_dict()
-        is_fsdp = self._accelerator.distributed_type.name == "FSDP"
+        is_sharded = self._accelerator.distributed_type.name in _SHARDED
         with tempfile.TemporaryDirectory(prefix="tierkeep-") as folder:
-            for name, data in files.items():
-                if os.path.isabs(name) or ".." in name.split("/"):
-                    raise InvalidError(f"a path in the checkpoint leads out of its folder: {name}")
-                path = os.path.join(folder, name)
-                os.makedirs(os.path.dirname(path), exist_ok=True)
-                data.tofile(path)
-            models = [] if is_fsdp else list(self._accelerator._models)
+            _carried_files.write(folder, files)
+            models = [] if is_sharded else list(self._accelerator._models)
             for hook in hooks:
                 hook(models, folder)
         Rng().load_state_dict(rng)
-
-
-def _bytes(parent: str, name: str) -> np.ndarray[Any, Any]:
-    return np.fromfile(os.path.join(parent, name), dtype=np.uint8)
-
-
-def _files(shard: Found) -> list[tuple[str, np.ndarray[Any, Any]]]:
-    """The files that one rank saved."""
-    saved: Any = shard.tree
-    for key in ("accelerator", FILES):
-        saved = saved.tree if isinstance(saved, _markers.Object) else saved
-        saved = dict(saved.entries).get(key)
-        if saved is None:
-            return []
-    builder = Builder(shard, set())
-    make = builder.make(saved, ("accelerator", FILES))
-    if builder.targets:
-        builder.read(None)
-    files: list[tuple[str, np.ndarray[Any, Any]]] = make()
-    return files

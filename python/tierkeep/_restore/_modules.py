@@ -21,6 +21,7 @@ from tierkeep._restore._differences import NOT_LIVE, NOT_SAVED
 from tierkeep._restore._loads import Load, Stage, is_same
 from tierkeep._state import _encoded, _markers
 from tierkeep._state._paths import Keys, place
+from tierkeep._state._sharded import Pieces
 from tierkeep._state._tree import is_tensor
 from tierkeep._state._types import MISSING
 from tierkeep._torch import _modules, _tensors, _wrappers
@@ -58,6 +59,8 @@ class ModulePlan:
         saved = dict(rows)
         if not included:
             rows = [row for row in rows if context.include((*keys, row[0]))]
+        if _modules.is_partitioned(self._live):
+            rows = self._fill_partitions(rows)
         is_plain = self._code.is_plain and not any(map(_encoded.kind_of, saved.values()))
         if is_plain and not (self._code.saves and _modules.saves_copies(self._live, current)):
             self._fill(rows)
@@ -71,6 +74,16 @@ class ModulePlan:
             else:
                 context.differences.only_in_state((*keys, key))
         return list(saved)
+
+    def _fill_partitions(self, rows: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+        """Plans the parameters of ZeRO 3, which no loader can take. Returns the other rows."""
+        parts = {key: live for key, live in self._current.items() if isinstance(live, Pieces)}
+        for key, value in rows:
+            if key in parts:
+                self._context.match(value, parts[key], (*self._keys, key), True)
+        self._optional = {*self._optional, *(key for key, _ in rows if key in parts)}
+        self._context.last.extend({vars(part)["refresh"] for part in parts.values()})
+        return [row for row in rows if row[0] not in parts]
 
     def _fill(self, rows: list[tuple[Any, Any]]) -> None:
         context, current = self._context, self._current

@@ -61,20 +61,19 @@ class Driver:
         self,
         found: Found | None,
         state: dict[str, Any],
+        request: Request,
         *,
         shared: Callable[[Found], tuple[Found, Any]] | None = None,
-        exclude: Iterable[str] | None = None,
         internal: Collection[str] = (),
     ) -> Restored | None:
         """Restores the result of `find` into the state that this rank will save.
 
         Args:
             shared: given `found`, returns another rank's shard, and the state that only it has.
-            exclude: as for `Checkpointer.restore`.
             internal: keys of `state` with the adapter's bookkeeping, not the user's settings.
         """
-        # Adapters have no `strict` with which a script could allow a new head.
-        restorer, request = self._restorer, Request(exclude=exclude, partial_init=True)
+        # As in the frameworks, a model that starts from other weights may have a new head.
+        restorer, request = self._restorer, request._replace(partial_init=True)
         restorer.failed_step = None if found is None else found.step
         restorer.check(state, request)
         restorer.script.look({key: state[key] for key in state if key not in internal})

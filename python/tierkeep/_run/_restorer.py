@@ -188,7 +188,11 @@ class Restorer:
                         request.include,
                     )
             # This rank's own part comes last, because it has the random number generators.
-            parts = [Part(*shared, options._replace(strict="state"))] if shared else []
+            parts = (
+                [Part(*shared, options._replace(strict=options.strict and "state"))]
+                if shared
+                else []
+            )
             # A plan has reference cycles, which must not keep the rank locked.
             send = functools.partial(_send_directly, weakref.proxy(session), found)
             parts.append(Part(found, state, options, list if request.read_only else send))

@@ -155,3 +155,11 @@ def children(saved: Any) -> dict[Any, Any] | None:
         return saved.fields
     items = saved.items if isinstance(saved, Deque) else saved
     return dict(enumerate(items)) if isinstance(items, list | tuple) else None
+
+
+def at(tree: Any, *keys: str) -> Any:
+    """The saved value below these keys of dicts and objects; None if there is none."""
+    for key in keys:
+        tree = tree.tree if isinstance(tree, Object) else tree
+        tree = dict(tree.entries).get(key) if isinstance(tree, Mapping) else None
+    return tree.tree if isinstance(tree, Object) else tree

@@ -21,6 +21,21 @@ def module_state(module: Any) -> dict[str, Any]:
     """
     own = getattr(module.state_dict, "__func__", None) is sys.modules["torch"].nn.Module.state_dict
     state: dict[str, Any] = module.state_dict(keep_vars=True) if own else module.state_dict()
+    return _with_partitions(module, state) if is_partitioned(module) else state
+
+
+def is_partitioned(module: Any) -> bool:
+    """Whether `deepspeed/_hosted.py` has marked the module's parameters as those of ZeRO 3."""
+    may_be = "deepspeed" in sys.modules and isinstance(module, sys.modules["torch"].nn.Module)
+    return may_be and any(hasattr(param, "tierkeep_partition") for param in module.parameters())
+
+
+def _with_partitions(module: Any, state: dict[str, Any]) -> dict[str, Any]:
+    own = own_tensors(module)
+    parts = {
+        id(t): t.tierkeep_partition(t) for t in own.values() if hasattr(t, "tierkeep_partition")
+    }
+    state.update({name: parts.get(id(own.get(name, v)), v) for name, v in state.items()})
     return state
 
 

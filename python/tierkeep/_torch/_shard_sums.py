@@ -26,8 +26,8 @@ _BATCH = 128
 
 
 def is_sharded(tensor: Any) -> bool:
-    """Whether `tensor` is a DTensor of which each rank holds at most one plain box."""
-    return (
+    """Whether `tensor` is a part of ZeRO 3, or a DTensor with at most one plain box per rank."""
+    return hasattr(tensor, "holders") or (
         type(getattr(tensor, "_local_tensor", None)) in _types.plain_tensor_types()
         and tensor.device_mesh.get_coordinate() is not None
         and not any(placement.is_partial() for placement in tensor.placements)
@@ -45,6 +45,8 @@ def holders(tensor: Any) -> tuple[int, ...]:
     """The ranks that together with this one hold each element once. Empty for a plain tensor."""
     if not is_sharded(tensor):
         return ()
+    if hasattr(tensor, "holders"):
+        return tuple(tensor.holders())
     places = zip(tensor.placements, tensor.device_mesh.get_coordinate(), strict=True)
     index = tuple(at if placement.is_replicate() else slice(None) for placement, at in places)
     return tuple(sorted(tensor.device_mesh.mesh[index].flatten().tolist()))

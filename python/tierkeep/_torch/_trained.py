@@ -16,7 +16,7 @@ import functools
 import hashlib
 import sys
 import zlib
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Callable, Iterable, Sequence, Sized
 from typing import Any
 
 from tierkeep._state import _encoded, _markers, _tree, _types
@@ -33,12 +33,12 @@ _OF_SUMS = "-sums"
 class Trained:
     """The parameters of a module that are not frozen, and its buffers.
 
-    If the module is sharded, all ranks must make this together.
+    If the module is sharded, all ranks must make this together. `saves_all` leaves nothing out.
     """
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: Any, saves_all: bool = False) -> None:
         self.model = model
-        state = _modules.module_state(model)
+        state = {} if saves_all else _modules.module_state(model)
         parameter = sys.modules["torch"].nn.Parameter
         frozen = {n for n, t in state.items() if isinstance(t, parameter) and not t.requires_grad}
         # A quantized weight has more entries, as in `weight.absmax`.
@@ -50,8 +50,12 @@ class Trained:
         #: The `probe` of each frozen tensor, with which an export checks the base model.
         self.probes: dict[str, int] = {}
         of_sums = any(map(_shard_sums.is_sharded, base.values()))
-        other = functools.partial(_hash_again, model, set(base), not of_sums)
-        self.base = Base(_sha256(base, self.probes, of_sums), self.frozen, other)
+        # PEFT trains a copy in place of an `original_module`, which is random if it is a new head.
+        used = {name: value for name, value in base.items() if ".original_module." not in name}
+        again = functools.cache(functools.partial(_hash_again, model))
+        # Earlier releases hashed all of `base`.
+        others = [functools.partial(again, frozenset(names)) for names in (used, base)]
+        self.base = Base(_sha256(used, self.probes, of_sums), self.frozen, others)
 
     def state_dict(self) -> dict[str, Any]:
         """The module's state without its base."""
@@ -86,9 +90,11 @@ class Trained:
 class Base:
     """The hash of the frozen tensors. A restore onto others is refused."""
 
-    def __init__(self, sha256: str, left_out: Sized, other_kind: Callable[[], str]) -> None:
+    def __init__(
+        self, sha256: str, left_out: Sized, others: Sequence[Callable[[bool], str]]
+    ) -> None:
         self.sha256 = sha256
-        self._left_out, self._other_kind = left_out, functools.cache(other_kind)
+        self._left_out, self._others = left_out, others
 
     def state_dict(self) -> dict[str, Any]:
         """The hash, and how many tensors are left out now: `tierkeep export` needs to know."""
@@ -100,9 +106,11 @@ class Base:
     def differs(self, saved: Any) -> str | None:
         """Why a checkpoint with this saved state needs another base; None if it does not."""
         sha256 = dict(saved.entries).get("sha256") if isinstance(saved, _markers.Mapping) else None
-        is_same_kind = str(sha256).endswith(_OF_SUMS) == self.sha256.endswith(_OF_SUMS)
-        ours = self.sha256 if is_same_kind else self._other_kind()
-        if sha256 == ours:
+        of_sums = str(sha256).endswith(_OF_SUMS)
+        is_same_kind = of_sums == self.sha256.endswith(_OF_SUMS)
+        of_used, of_all = self._others
+        ours = self.sha256 if is_same_kind else of_used(of_sums)
+        if sha256 == ours or sha256 == of_all(of_sums):
             return None
         return (
             f"trained on frozen weights with the hash {str(sha256)[:12]}, and this model's have "
@@ -170,7 +178,7 @@ def _summary(tensor: Any) -> Any:
     return _shard_sums.summarize(tensor, _probe_step(tensor) if _has_probe(tensor) else None)
 
 
-def _hash_again(model: Any, names: set[str], of_sums: bool) -> str:
+def _hash_again(model: Any, names: frozenset[str], of_sums: bool) -> str:
     state, wanted = _modules.module_state(model), _wrappers.plain(dict.fromkeys(names))
     frozen = {
         name: state[name] for plain, name in _wrappers.plain(state).items() if plain in wanted

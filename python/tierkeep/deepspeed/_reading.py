@@ -15,19 +15,23 @@ from tierkeep._settings._checks import names
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found, Reader, parse_path
 from tierkeep.deepspeed import _files, _values
-from tierkeep.errors import CheckpointNotFoundError, TierkeepError
+from tierkeep.errors import CheckpointNotFoundError, InvalidError, TierkeepError
 
 #: The key of each rank's `own` state, beside the names of files.
 OWN = "own"
+#: The key of the files in the state of the Trainer or Accelerate.
+HOSTED = "deepspeed"
 
 
 class CheckpointShards:
-    """One checkpoint: the shard of this rank, and shards of other ranks when they are needed."""
+    """One checkpoint: the shard of this rank, and shards of other ranks when they are needed.
+    `keys` lead to the files in a shard.
+    """
 
-    def __init__(self, run: str, found: Found, reader: Reader) -> None:
+    def __init__(self, run: str, found: Found, reader: Reader, *keys: str) -> None:
         self.run = run
         self.found = found
-        self._reader = reader
+        self._reader, self._keys = reader, keys
         self._files: dict[int, dict[str, tuple[Found, Any]]] = {}
 
     def load(
@@ -46,7 +50,7 @@ class CheckpointShards:
             rows = [(key, value) for key, value in saved.entries if key in keys]
             saved = _markers.Mapping(saved.kind, rows, saved.factory)
         builder = Builder(shard, allow_pickle)
-        make = builder.make(saved, (name,))
+        make = builder.make(saved, (*self._keys, name))
         if builder.targets:
             builder.read(threads)
         return _values.given(make())
@@ -84,7 +88,7 @@ class CheckpointShards:
 
     def _of(self, shard: Found) -> dict[str, tuple[Found, Any]]:
         if shard.rank not in self._files:
-            tree = shard.tree
+            tree = _markers.at(shard.tree, *self._keys)
             entries = tree.entries if isinstance(tree, _markers.Mapping) else []
             rows = {key: value for key, value in entries if isinstance(key, str) and key != OWN}
             self._files[shard.rank] = {key: (shard, value) for key, value in rows.items()}
@@ -120,6 +124,10 @@ def export(
     ram = None if ram_dir is None else os.fspath(ram_dir)
     reader = Reader(anywhere(run, storage_options), ram, dict(storage_options or {}))
     reading = CheckpointShards(run, reader.choose_for(0, step), reader)
+    if HOSTED in reading.own_names():
+        raise InvalidError(
+            f"the Trainer or Accelerate saved {run}: `tierkeep export` writes its model"
+        )
     tag = tag_of(reading.found)
     into = os.path.join(directory, tag)
     os.makedirs(into, exist_ok=True)

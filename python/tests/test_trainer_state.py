@@ -1,0 +1,167 @@
+"""State beyond the Trainer's model and optimizer, and resuming a job that has changed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import peft
+import pytest
+import torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+import tierkeep
+from tierkeep._torch import _trained
+from tierkeep.transformers import CheckpointCallback
+
+
+class Penalised(Trainer):
+    """Its loss has a coefficient that grows, and a parameter."""
+
+    penalty = 0.0
+
+    def create_optimizer(self, *_: Any) -> Any:
+        self.target = torch.nn.Parameter(torch.ones(()))
+        self.optimizer = torch.optim.Adam([*self.model.parameters(), self.target], 0.1)
+        return self.optimizer
+
+    def compute_loss(self, model: Any, inputs: Any, **_: Any) -> Any:
+        self.penalty += 0.1
+        self.target.grad = None
+        return (
+            (model(inputs["input"].to(next(model.parameters()))) - self.target * self.penalty)
+            .square()
+            .mean()
+        )
+
+    def write(self, folder: str) -> None:
+        torch.rand(1)
+        Path(folder, "penalty").write_text(repr(self.penalty))
+
+    def read(self, folder: str | None) -> None:
+        self.penalty = float(Path(folder, "penalty").read_text()) if folder else 0.0
+
+
+class WithCheckpoint(Penalised):
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        super()._save_checkpoint(model, trial)
+        self.write(f"{self.args.output_dir}/checkpoint-{self.state.global_step}")
+
+    def _load_optimizer_and_scheduler(self, folder: str) -> None:
+        super()._load_optimizer_and_scheduler(folder)
+        self.read(folder)
+
+
+class WithOptimizer(Penalised):
+    def _save_optimizer_and_scheduler(self, folder: str) -> None:
+        super()._save_optimizer_and_scheduler(folder)
+        self.write(folder)
+
+    def _load_rng_state(self, folder: str) -> None:
+        self.read(folder)
+
+
+class WithModel(Penalised):
+    def _save(self, folder: str, state_dict: Any = None) -> None:
+        super()._save(folder, state_dict)
+        self.write(folder)
+
+    def _load_from_checkpoint(self, folder: str) -> None:
+        super()._load_from_checkpoint(folder)
+        self.read(folder)
+
+
+class NeedsWeights(WithCheckpoint):
+    def write(self, folder: str) -> None:
+        Path(folder, "model.safetensors").read_bytes()
+
+
+def net(seed: int = 0) -> Any:
+    torch.manual_seed(seed)
+    return torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
+
+
+def train(
+    folder: Path, model: Any, stop: int, cls: Any = Penalised, keeps: bool = True, **how: Any
+) -> Any:
+    class Stop(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop |= state.global_step == stop
+
+    options = {"save_strategy": "no", "report_to": "none", "use_cpu": True, "disable_tqdm": True}
+    args = TrainingArguments(str(folder / "out"), max_steps=9, **options)
+    rows = [{"input": row} for row in torch.eye(4)] * 6
+    trainer = cls(model, args, train_dataset=rows, callbacks=[Stop()])
+    keeper = CheckpointCallback(
+        folder / "run", every=2, trainable_only=hasattr(model, "peft_config")
+    )
+    try:
+        trainer.train(keeper.newest(trainer, **how) if keeps else None)
+    finally:
+        if keeper.ckpt:
+            keeper.ckpt.close()
+    return trainer
+
+
+@pytest.mark.parametrize("cls", [WithCheckpoint, WithOptimizer, WithModel])
+def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog, cls):
+    expected = train(tmp_path, net(), 7, cls, keeps=False).model.state_dict()
+    train(tmp_path, net(), 4, cls)
+    found = train(tmp_path, net(1), 7, cls).model.state_dict()
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert not [one for one in caplog.records if one.name == "tierkeep" and one.levelno > 20]
+    assert not list((tmp_path / "out").iterdir())
+
+
+def test_subclass_that_needs_the_trainers_files_gets_one_warning(tmp_path, caplog):
+    assert train(tmp_path, net(), 4, NeedsWeights).state.global_step == 4
+    assert caplog.text.count("files that NeedsWeights adds") == 1
+
+
+def test_newest_takes_the_arguments_that_errors_name(tmp_path):
+    train(tmp_path, net(), 4)
+    larger = net()
+    larger.register_buffer("count", torch.zeros(1))
+    changes = [
+        (net(), {"step": 2}, {"rollback": True}),
+        (net().double(), {}, {"cast": True}),
+        (larger, {}, {"strict": False}),
+    ]
+    for stop, (model, how, remedy) in enumerate(changes, 3):
+        with pytest.raises(tierkeep.TierkeepError, match=rf"(?s){next(iter(remedy))}=.*newest\("):
+            train(tmp_path, model, stop, **how)
+        trainer = train(tmp_path, model, stop, **how, **remedy)
+        assert (trainer.state.global_step, trainer.penalty) == (stop, 0.1)
+
+
+def with_new_head(base: int, head: int) -> Any:
+    model = net(base)
+    model[2] = net(head)[2]
+    return peft.get_peft_model(model, peft.LoraConfig(target_modules=["0"], modules_to_save=["2"]))
+
+
+def test_unused_original_of_a_trained_head_is_not_part_of_the_base(tmp_path):
+    train(tmp_path, with_new_head(0, 1), 2)
+    assert train(tmp_path, with_new_head(0, 2), 3).penalty == 0.1
+    with pytest.raises(tierkeep.MismatchError, match="same base model"):
+        train(tmp_path, with_new_head(1, 1), 4)
+
+
+def test_hash_of_earlier_releases_with_that_original_is_accepted(run):
+    state = _trained.split("model", model := with_new_head(0, 1))
+    frozen = {name: param for name, param in model.named_parameters() if not param.requires_grad}
+    state["model_base"].sha256 = _trained._sha256(frozen, {}, False)
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, state)
+    with tierkeep.Checkpointer(run) as ckpt:
+        assert ckpt.restore(_trained.split("model", model)).step == 1
+
+
+@pytest.mark.parametrize("form", ["absent", "module", "copy"])
+def test_plain_loop_warns_of_trained_parameters_outside_the_state(run, caplog, form):
+    model, loss = net(), torch.nn.Linear(2, 3)
+    optimizer = torch.optim.Adam([*model.parameters(), *loss.parameters()])
+    entry = {"absent": None, "module": loss, "copy": loss.state_dict()}[form]
+    with tierkeep.Checkpointer(run) as ckpt:
+        ckpt.save(1, {"model": model, "optimizer": optimizer, "loss": entry})
+    assert ("2 parameters that optimizer trains" in caplog.text) == (form == "absent")
