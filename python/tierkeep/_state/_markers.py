@@ -14,6 +14,8 @@ from typing import Any
 SCRIPT = "tierkeep:script"
 #: Its field, in a state that is a dataclass or a NamedTuple.
 SCRIPT_FIELD = "tierkeep_script_"
+#: The key of the files that `BestModels` has added to a state. A restore skips it.
+BEST_FILES = "tierkeep:best"
 
 
 @dataclass(slots=True, eq=False)
@@ -155,3 +157,11 @@ def children(saved: Any) -> dict[Any, Any] | None:
         return saved.fields
     items = saved.items if isinstance(saved, Deque) else saved
     return dict(enumerate(items)) if isinstance(items, list | tuple) else None
+
+
+def at(tree: Any, *keys: str) -> Any:
+    """The saved value below these keys of dicts and objects; None if there is none."""
+    for key in keys:
+        tree = tree.tree if isinstance(tree, Object) else tree
+        tree = dict(tree.entries).get(key) if isinstance(tree, Mapping) else None
+    return tree.tree if isinstance(tree, Object) else tree
