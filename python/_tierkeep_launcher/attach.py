@@ -26,7 +26,7 @@ _PLAN = "_TIERKEEP_ATTACH"
 _STOPS = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
 _FORWARDED = _STOPS | {signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM}
 _SI_KERNEL = 0x80
-#: How long processes may outlive the command: after a failure, and to save after a signal.
+#: How long processes may outlive the command: after a failure, and to save after SIGTERM.
 _FAILURE_SECONDS, _STOP_SECONDS = 30, 1800
 #: How long a command may load its model and data without a warning, in units of `--warn-after`.
 _LOADING = 15
@@ -112,7 +112,8 @@ class _Start:
 
     def _end_orphans(self) -> None:
         """Shell scripts and many tools die of SIGTERM without passing it on to their workers."""
-        deadline = time.monotonic() + (_STOP_SECONDS if self.stop else _FAILURE_SECONDS)
+        seconds = _STOP_SECONDS if self.stop == signal.SIGTERM else _FAILURE_SECONDS
+        deadline = time.monotonic() + seconds
         asked: set[int] = set()
         while (parents := self._processes()) and time.monotonic() < deadline:
             orphans = {pid for pid, parent in parents.items() if parent not in parents}

@@ -13,9 +13,11 @@ from typing import NamedTuple
 
 import processes
 import pytest
+import torch
 from _tierkeep_launcher import attach
 
 import tierkeep
+from tierkeep._attach import inputs
 
 HEAD = """
 import os, sys, torch
@@ -49,7 +51,7 @@ def train():
     args = TrainingArguments(
         "out", max_steps=8, per_device_train_batch_size=8, learning_rate=0.1, report_to="none"
     )
-    trainer, path = Trainer(net, args, train_dataset=[{"x": row} for row in rows]), None
+    trainer, path = Trainer(net, args, train_dataset=[{"x": row} for row in rows]), get("FROM")
     if get("OWN"):
         from tierkeep.transformers import CheckpointCallback
         path = CheckpointCallback(get("OWN")).newest(trainer)
@@ -144,6 +146,30 @@ def test_script_keeps_its_own_callback(trainer: str, run: Path) -> None:
     assert (result.code, result.reports) == (0, {"attached", "finished"}), result.log
     assert f"nothing to {run}" in result.log and not run.exists()
     assert tierkeep.latest_step(run.with_name("own")) == 8
+
+
+def test_half_written_checkpoint_that_the_tool_passes_is_skipped(run: Path) -> None:
+    (run.parent / "out/checkpoint-2").mkdir(parents=True)
+    result = start("transformers", run, FROM="out/checkpoint-2")
+    assert result.code == 0 and "starting at step 0" in result.log, result.log
+
+
+def test_data_sets_are_recognised_without_running_their_code() -> None:
+    class Rows(torch.utils.data.Dataset[object]):  # Its `__getitem__` raises.
+        def __init__(self, rows: torch.Tensor) -> None:
+            self.rows, self.cache = rows.numpy(), torch.rand(len(rows)).tolist()
+
+        def __len__(self) -> int:
+            return len(self.rows)
+
+    rows, data = torch.arange(4000.0).view(-1, 2), torch.utils.data
+    for make in (
+        Rows,
+        lambda x: data.random_split(data.TensorDataset(x) + Rows(x), [0.5, 0.5])[0],
+        lambda x: [{"x": row, "handle": object()} for row in x],
+    ):
+        first, *others = (inputs.of_data(make(x)) for x in (rows, rows - 1e-6, -rows, rows[:-1]))
+        assert [other == first for other in others] == [True, False, False]
 
 
 def test_plain_loop_is_reported_at_its_first_step(run: Path) -> None:

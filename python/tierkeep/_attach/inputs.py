@@ -9,7 +9,7 @@ import hashlib
 import logging
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -23,7 +23,9 @@ from tierkeep.errors import MismatchError
 logger = logging.getLogger("tierkeep")
 
 #: The sizes of the samples: rows of a data set, tensors of a model, and values of a tensor.
-_ROWS, _TENSORS, _VALUES = 512, 4, 256
+_ROWS, _TENSORS, _VALUES = 512, 4, 64
+#: Fewer rows are read if they are large.
+_CHARACTERS = 1 << 20
 
 
 def of_model(model: Any) -> list[str]:
@@ -33,12 +35,12 @@ def of_model(model: Any) -> list[str]:
     configs = (getattr(module, "config", None) for module in model.modules())
     sources = (getattr(config, "name_or_path", None) for config in configs)
     source = os.path.normpath(str(next(filter(None, sources), type(model).__name__)))
-    matrices = [one for one in model.parameters() if _is_readable(one) and one.dim() > 1]
+    matrices = [one for one in model.parameters() if _is_array(one) and one.dim() > 1]
     if not matrices:  # They are sharded.
         return [source, os.path.basename(source)]
     # Adapters and a new head are random, and related models may share their embedding.
     loaded = [one for one in matrices if not one.requires_grad] or matrices
-    return [source, _digest(loaded[len(loaded) // 3 :][:_TENSORS])]
+    return [source, _digest(map(_sample, loaded[len(loaded) // 3 :][:_TENSORS]))]
 
 
 def of_data(data: Any) -> list[str]:
@@ -47,8 +49,8 @@ def of_data(data: Any) -> list[str]:
         size = f"{len(data)} rows"
     except (TypeError, NotImplementedError):
         return ["a stream"]
-    rows = _rows(data)
-    return [size if rows is None else f"{size} with checksum {_digest(rows)}"]
+    checksum = _digest(map(_plain, _rows(data)))
+    return [f"{size} with checksum {checksum}" if checksum else size]
 
 
 def check(saved: Inputs | None, live: Inputs) -> None:
@@ -66,31 +68,48 @@ def check(saved: Inputs | None, live: Inputs) -> None:
         logger.warning("%s", change)
 
 
-def _rows(data: Any) -> Any:
+def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:
+    """Some rows, if they can be read without running code of the script."""
     if isinstance(data, Subset):
-        return _rows(data.dataset)
-    if isinstance(data, ConcatDataset):
-        return [_rows(part) for part in data.datasets]
-    if isinstance(data, TensorDataset):
-        return [_rows(tensor) for tensor in data.tensors]
-    if isinstance(data, list | tuple | torch.Tensor):
-        return [data[index] for index in _spread(len(data), _ROWS)]
-    if isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ())):
-        return data.with_format("arrow")[list(_spread(len(data), _ROWS))].to_pylist()
-    return None
+        yield from _rows(data.dataset)
+    elif isinstance(data, ConcatDataset | TensorDataset):
+        for part in data.datasets if isinstance(data, ConcatDataset) else data.tensors:
+            yield from _rows(part)
+    elif isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ())):
+        table = data.with_format("arrow")
+        yield from (table[index].to_pylist() for index in _spread(len(data), _ROWS))
+    elif isinstance(data, list | tuple) or _is_array(data):
+        yield from (data[index] for index in _spread(len(data), _ROWS))
+    elif not is_inner:
+        # Not its lists: they may be caches, or file names in the order of this node's disk.
+        for part in getattr(data, "__dict__", {}).values():
+            if isinstance(shape := getattr(part, "shape", None), tuple) and len(data) in shape[:1]:
+                yield from _rows(part, is_inner=True)
 
 
 def _spread(length: int, count: int) -> range:
     return range(0, length, length // count + 1)
 
 
-def _is_readable(value: Any) -> bool:
-    is_plain = type(value) in (torch.Tensor, torch.nn.Parameter)
-    return is_plain and value.layout == torch.strided and not value.is_meta
+def _is_array(value: Any) -> bool:
+    if type(value) in (torch.Tensor, torch.nn.Parameter):
+        return value.layout == torch.strided and not value.is_meta
+    return type(value).__module__ == "numpy"
 
 
-def _digest(value: Any) -> str:
-    return hashlib.sha256(ascii(_plain(value)).encode()).hexdigest()[:8]
+def _sample(array: Any) -> Any:
+    flat = array.reshape(-1)
+    return flat[:: _spread(len(flat), _VALUES).step].tolist()
+
+
+def _digest(values: Iterable[Any]) -> str:
+    """Empty without values."""
+    text = ""
+    for value in values:
+        text += ascii(value)
+        if len(text) > _CHARACTERS:
+            break
+    return text and hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 def _plain(value: Any) -> Any:
@@ -98,14 +117,11 @@ def _plain(value: Any) -> Any:
     if isinstance(value, str):
         return os.path.basename(value) if value.startswith("/") else value  # Files may move.
     if isinstance(value, int | float):
-        return value
+        return round(value, 1) + 0  # Another CPU may compute other last bits, or -0.0.
     if isinstance(value, bytes):
         return len(value)
     if isinstance(value, Mapping):
         return sorted(ascii(_plain(item)) for item in value.items())
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
-    if _is_readable(value) or type(value).__module__ == "numpy":
-        flat = value.reshape(-1)
-        return _plain(flat[:: _spread(len(flat), _VALUES).step].tolist())
-    return None
+    return _plain(_sample(value)) if _is_array(value) else None

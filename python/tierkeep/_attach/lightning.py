@@ -37,11 +37,12 @@ class AttachedCallback(CheckpointCallback):
         super().on_fit_end(trainer, pl_module)
 
     def _check(self, trainer: Any) -> None:
-        """Lightning creates the loaders only after the restore."""
+        """Lightning creates the loaders only after the restore, and they may depend on it."""
         if self._is_checked or self.checkpointer is None:
             return
         data = getattr(trainer.train_dataloader, "dataset", None)
-        if data is not None and not trainer.reload_dataloaders_every_n_epochs:
+        has_state = trainer.datamodule is not None and trainer.datamodule.state_dict()
+        if data is not None and not (has_state or trainer.reload_dataloaders_every_n_epochs):
             # A second `fit` may have other data, but each start begins with the first.
             self._inputs.setdefault("data set", inputs.of_data(data))
         script = driver(self.checkpointer).script

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from tierkeep import _attach
@@ -33,11 +34,20 @@ class AttachedCallback(CheckpointCallback):
         inputs.check(record.inputs if record else None, self._inputs)
         driver(self.ckpt).script.record_inputs(self._inputs)
         step = path and f"step {path.rpartition('-')[2]}"
-        if self._found is None and requested is not True:
+        if self._found is None and not _wants_newest(trainer, requested):
             path = step = requested
         if trainer.is_world_process_zero():
             _attach.announce(type(trainer).__name__, step)
         return path
+
+
+def _wants_newest(trainer: Any, requested: Any) -> bool:
+    """Tools pass the last folder in `output_dir`, even if a kill has left it half-written."""
+    if not requested or requested is True:
+        return True
+    folder = Path(requested).resolve()
+    is_own = folder.is_dir() and folder.parent == Path(trainer.args.output_dir).resolve()
+    return is_own and not (folder / "trainer_state.json").exists()
 
 
 def train(
