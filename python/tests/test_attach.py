@@ -83,7 +83,7 @@ print("weights:", [one.tolist() for one in layers.parameters()])
 """
 
 each_trainer = pytest.mark.parametrize(
-    "trainer", ["transformers", pytest.param("lightning", marks=pytest.mark.system)]
+    "trainer", ["transformers", pytest.param("lightning", marks=pytest.mark.long)]
 )
 
 
