@@ -75,7 +75,7 @@ def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:
     elif isinstance(data, ConcatDataset | TensorDataset):
         for part in data.datasets if isinstance(data, ConcatDataset) else data.tensors:
             yield from _rows(part)
-    elif isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ())):
+    elif getattr(sys.modules.get("datasets"), "Dataset", None) in type(data).__mro__:
         table = data.with_format("arrow")
         yield from (table[index].to_pylist() for index in _spread(len(data), _ROWS))
     elif isinstance(data, list | tuple) or _is_array(data):
