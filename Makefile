@@ -646,10 +646,11 @@ bench-nodes: wheel lab-tools
 	$(BIN)/python benches/detection.py
 	$(BIN)/python benches/soak.py
 
-bench-torch: wheel
+bench-torch: $(SYSTEM) wheel
 	$(BIN)/python benches/metadata.py
 	$(BIN)/python benches/adapters.py
 	$(BIN)/python benches/long_log.py
+	for stage in 2 3; do $(BIN)/python benches/trainer_deepspeed.py --stage $$stage || exit 1; done
 
 bench-object: $(SYSTEM) wheel
 	$(BIN)/python -m pip install --quiet --requirement benches/requirements-object.txt

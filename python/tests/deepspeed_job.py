@@ -55,6 +55,7 @@ class Job:
         zero = {"stage": self.stage, "stage3_param_persistence_threshold": 20, **buckets}
         zero |= {"stage3_gather_16bit_weights_on_model_save": True, **self.zero}
         config = {"zero_optimization": zero, "bf16": {"enabled": self.bf16}, **self.config}
+        config |= {"zero_force_ds_cpu_optimizer": False}  # It would be compiled.
         config |= {"train_micro_batch_size_per_gpu": 1, "gradient_accumulation_steps": 2}
         try:
             with contextlib.suppress(InterruptedError):
@@ -75,6 +76,9 @@ class Job:
     def model(self) -> Any:
         model = transformers.LlamaForCausalLM.from_pretrained(f"{self.root}/base").train()
         model.model.norm.weight.requires_grad_(False)
+        if self.bf16:  # Such a model is restored through its `load_state_dict`.
+            model.register_buffer("count", torch.ones(1))
+            model.register_load_state_dict_post_hook(lambda *_: None)
         lora = peft.LoraConfig(r=3, lora_dropout=0.1, task_type="CAUSAL_LM")
         return peft.get_peft_model(model, lora) if self.lora else model
 

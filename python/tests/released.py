@@ -28,6 +28,8 @@ DIFFERENCES = {
         "an added head is exported with a warning, instead of being refused"
     ),
     "test_backend_that_manages_its_own_state_is_rejected[DEEPSPEED": "it is supported",
+    "test_state_saved_by_hooks_is_restored": "small files cause no warning",
+    "test_several_models_and_optimizers_use": "a trained parameter in no model is saved too",
     "test_last_step_only_in_ram_warns": "the last save goes to disk, instead of a warning",
     "test_pinning_keeps_a_step_on_disk_and_warns": "the step goes to disk, instead of a warning",
     "test_metric_for_an_unsaved_step_warns_once[7": "the step is saved, instead of a warning",

@@ -150,9 +150,11 @@ def averaged(run: Path, steps: int) -> nn.Linear:
 
 
 def test_state_saved_by_hooks_is_restored(
-    run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     baseline = averaged(tmp_path / "whole", 6)
+    assert "register_for_checkpointing" not in caplog.text
+    monkeypatch.setattr("tierkeep._hosts._accelerate_hooks._SMALL_BYTES", 0)
     averaged(run, 3)
     assert "register_for_checkpointing: tierkeep copies it without files" in caplog.text
     assert same(averaged(run, 6).state_dict(), baseline.state_dict())
@@ -245,6 +247,7 @@ def test_several_models_and_optimizers_use_accelerate_file_names(run: Path) -> N
         keeper.restore()
         keeper.save(1)
     loaded = tierkeep.load(run)
+    assert torch.equal(*loaded.pop("optimizer_params"), loose)
     assert list(loaded) == ["model", "model_1", "optimizer", "optimizer_1", "accelerator", "rng"]
     names = ["model_1.weight", "model_1.bias", "model.weight", "model.bias"]
     assert list(loaded["optimizer"]["state"]) == names

@@ -32,6 +32,7 @@ JOBS = """
 LORA = {"lora": True, "options": {"trainable_only": True}}
 OWN_SAVES = {"save_strategy": "steps", "save_steps": 3}
 SCHEDULER = {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": "auto"}}}
+CPU = {"device": "cpu"}
 VARIANTS = {
     "zero0": {"stage": 0},
     "zero1": {"stage": 1, "config": SCHEDULER},
@@ -39,6 +40,11 @@ VARIANTS = {
     "zero2-lora": {"stage": 2, **LORA},
     "zero3": {"stage": 3, "options": {"capture": "overlap"}},
     "zero3-bf16-lora": {"stage": 3, "bf16": True, "lora": True},
+    "zero3-offload": {
+        "stage": 3,
+        "bf16": True,
+        "zero": {"offload_optimizer": CPU, "offload_param": CPU},
+    },
     "zero3-lora": {"stage": 3, **LORA},
 }
 
@@ -93,7 +99,7 @@ def test_boxes_have_the_elements_of_a_flat_range(shape: tuple[int, ...]) -> None
 @pytest.mark.parametrize(
     ("host", "names"),
     [
-        pytest.param("trainer", ["zero2-bf16", "zero3-lora"], id="quick"),
+        pytest.param("trainer", ["zero3-lora"], id="quick"),
         pytest.param("trainer", list(VARIANTS), marks=pytest.mark.long, id="trainer"),
         pytest.param("accelerate", list(VARIANTS), marks=pytest.mark.long, id="accelerate"),
     ],
@@ -124,6 +130,8 @@ def test_killed_job_resumes_on_fewer_ranks_and_merges_its_adapter(root: Path) ->
         assert_resumed({**ours, "warnings": []}, expected, 6)
     merged = exported(root / "zero3-lora").merge_and_unload().state_dict()
     torch.testing.assert_close(exported(root / "zero3-lora", "--merge").state_dict(), merged)
+    LlamaForCausalLM(LlamaConfig.from_pretrained(root / "base")).save_pretrained(root / "base")
+    assert "load the same base model" in train(root, jobs[2])[0]["error"]
 
 
 @pytest.mark.long

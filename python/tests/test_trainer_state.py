@@ -134,6 +134,40 @@ def test_newest_takes_the_arguments_that_errors_name(tmp_path):
         assert (trainer.state.global_step, trainer.penalty) == (stop, 0.1)
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self) -> Any:
+        return ({"input": row} for row in torch.arange(24.0).view(6, 4))
+
+
+@pytest.mark.parametrize(("stop", "crashes"), [(3, False), (4, True), (5, False), (8, True)])
+def test_stream_resumes_in_its_epoch_with_the_same_evaluations(tmp_path, stop, crashes):
+    def job(name: str | None, stop: int = 0) -> Any:
+        def on_step_end(args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step == stop:
+                if crashes:
+                    raise InterruptedError
+                keeper.stopped = control.should_training_stop = True
+
+        args = TrainingArguments(
+            str(tmp_path), max_steps=10, per_device_train_batch_size=2, eval_strategy="epoch",
+            eval_on_start=True, save_strategy="no", report_to="none", use_cpu=True,
+        )  # fmt: skip
+        trainer = WithCheckpoint(net(), args, train_dataset=Stream(), eval_dataset=Stream())
+        trainer.add_callback(interrupt := TrainerCallback())
+        interrupt.on_step_end = on_step_end
+        keeper = CheckpointCallback(tmp_path / "run", every=1)
+        try:
+            trainer.train(name and keeper.newest(trainer))
+        except InterruptedError:
+            keeper.ckpt.close()
+        assert keeper.stopped == bool(stop and not crashes)
+        rows = [(row["step"], row["epoch"]) for row in trainer.state.log_history]
+        return rows, [param.tolist() for param in trainer.model.parameters()]
+
+    job("ours", stop)
+    assert job("ours") == job(None)
+
+
 def with_new_head(base: int, head: int) -> Any:
     model = net(base)
     model[2] = net(head)[2]

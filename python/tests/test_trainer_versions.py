@@ -27,7 +27,7 @@ def test_checkpoint_without_the_running_loss_resumes(run, tmp_path, monkeypatch)
     baseline = make(tmp_path / "baseline", 0)
     baseline.train()
     with monkeypatch.context() as patch:
-        patch.setattr(tierkeep.transformers, "running_loss", lambda _: None)
+        patch.setattr("tierkeep._hosts._trainer_loop.running_loss", lambda _: None)
         killed(run, tmp_path / "out", 5)
     callback = CheckpointCallback(run)
     trainer = make(tmp_path / "out", 1, callback)

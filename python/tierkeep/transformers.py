@@ -33,7 +33,6 @@ the run are complete. All ranks follow this one decision.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import logging
 import os
@@ -48,7 +47,7 @@ _versions.check(__name__, "torch", "transformers", "accelerate")
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback
 
 from tierkeep import _rehearse
 from tierkeep._checkpointer import Checkpointer, driver
@@ -58,16 +57,17 @@ from tierkeep._hosts import (
     _carried_files,
     _trainer_best,
     _trainer_files,
+    _trainer_loop,
     _unfinished,
 )
 from tierkeep._hosts._accelerate_common import Order, RankState, State
 from tierkeep._hosts._carried_files import FILES
+from tierkeep._hosts._patches import replaced
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
-from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ranks
 from tierkeep._settings._broadcast import broadcast
@@ -75,13 +75,10 @@ from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import around_best_model, running_loss, skip_epochs_if
+from tierkeep._versions.transformers import around_best_model, plan_resume
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
-
-#: With the loss, the sums since the Trainer has last logged. It keeps them in none of its files.
-_SINCE_LOGGED = ("_globalstep_last_logged", "current_flos")
 
 #: Our entry in `stateful_callbacks["TrainerControl"]`, which the Trainer ignores:
 #: `StopRules.record` if the job has finished early, else None.
@@ -144,7 +141,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._held: RankState | None = None
         self._how: State = {}
         self._subclass: _trainer_files.SubclassFiles | None = None
-        self._rng, self._epoch_rng = _Numbers(), _Numbers()
+        self._rng, self._epoch_rng = _trainer_loop.Numbers(), _trainer_loop.Numbers()
         #: The run's newest checkpoint, which all ranks have agreed on.
         self._found: Found | None = None
         #: Whether random numbers are still to be put back: at the beginning of the first epoch,
@@ -152,9 +149,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._resumes = False
         #: This training saves only later steps.
         self._begun_at = 0
+        self._epoch_ended_at: int | None = None
         #: Between two epochs: whether the newest step is not saved yet.
         self._unsaved = False
-        #: Removes the folder from which the Trainer resumes.
+        #: Removes the folder from which the Trainer resumes, and our changes to the Trainer.
         self._cleanup = contextlib.ExitStack()
 
     @property
@@ -214,7 +212,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             trainer.add_callback(self)
         limits = trainer.args.max_steps, trainer.args.num_train_epochs
         self._rules = StopRules(trainer.callback_handler.callbacks, *limits)
-        skip_epochs_if(trainer, self._is_finished)
+        plan_resume(trainer, self._is_finished, _trainer_loop.stream_position)
         args, self._scheduled, self._lost = trainer.args, None, None
         best = args.metric_for_best_model if args.load_best_model_at_end else None
         self.ckpt = ckpt = _best_model.open_run(
@@ -320,9 +318,12 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
                 "fresh=True"
             )
         self._begun_at = state.global_step
+        self._epoch_ended_at = state.global_step if args.save_strategy == "epoch" else None
+        if state.global_step and args.eval_on_start:  # It would count for early stopping.
+            self._cleanup.enter_context(replaced(args, eval_on_start=False))
         self._log.stored(state.log_history)  # So the first save encodes only new rows, too.
         rest: State = {
-            "trainer": _exported(trainer, state, None),
+            "trainer": _trainer_loop.exported(trainer, state, None),
             "scheduler": lr_scheduler,
             "order": Order(train_dataloader),
             "rng": self._rng,
@@ -358,7 +359,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             self._held.fill(found, skipped=[f"trainer/{FILES}"] if has_files else [], **self._how)
         self._resumes = found is not None
         if found is not None:
-            _put_sums_back(trainer, rest["trainer"]["sums"])
+            _trainer_loop.put_sums_back(trainer, rest["trainer"]["sums"])
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
@@ -427,10 +428,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         `on_log` saves.
         """
         assert self.ckpt is not None
+        if self._resumes:  # Data without a length had no batch left.
+            self._rng.put_back()
+            self._resumes = False
         self._unsaved = state.global_step > self._begun_at
         if self._is_cut_short(state) and not _is_between_epochs(state):
             # An undisturbed run does none of this here, and it could replace the best model.
             control.should_log = control.should_evaluate = control.should_save = False
+        self._epoch_ended_at = None if control.should_training_stop else state.global_step
         has_more = control.should_log or control.should_evaluate or control.should_save
         if control.should_training_stop and not has_more:
             self._save_last(state)
@@ -502,7 +507,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         assert self.ckpt is not None
         self._unsaved = False
         self._rng.note()
-        if _is_between_epochs(state):
+        if _is_between_epochs(state) or self._epoch_ended_at == state.global_step:
             # A run that resumes here begins an epoch, and needs random numbers only at the
             # beginning of the epoch.
             self._epoch_rng.note()
@@ -513,42 +518,15 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
 
     def _save(self, state: TrainerState, has_finished_early: bool = False) -> None:
         assert self.ckpt is not None and self._held is not None and self._trainer is not None
-        exported = _exported(self._trainer, state, self._log.stored(state.log_history))
+        exported = _trainer_loop.exported(self._trainer, state, self._log.stored(state.log_history))
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control[_FINISHED] = self._rules.record if has_finished_early else None
+        control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
         if self._subclass and (files := self._subclass.collect()):
             exported[FILES] = files
         self._held.saved["trainer"] = exported
         metrics = self._evaluations.metrics(state, self._trainer.args.eval_strategy != "no")
         _trainer_best.save(self._trainer, self._best, self._held.saved, metrics)
-
-
-class _Numbers:
-    """The random numbers at one point of the training loop. A resumed run puts them back when it
-    reaches this point, not when it restores the rest.
-    """
-
-    def __init__(self) -> None:
-        self._noted = Rng().state_dict()
-
-    def note(self) -> None:
-        """Notes the current random numbers."""
-        self._noted = Rng().state_dict()
-
-    def forget(self) -> None:
-        """Drops the noted numbers, so that `put_back` does nothing."""
-        self._noted = {}
-
-    def put_back(self) -> None:
-        """Restores the noted random numbers, if there are any."""
-        if self._noted:
-            Rng().load_state_dict(self._noted)
-
-    def state_dict(self) -> State:
-        return self._noted
-
-    def load_state_dict(self, state: State) -> None:
-        self._noted = state
 
 
 # -- the Trainer ------------------------------------------------------------------------------
@@ -579,30 +557,6 @@ def _early_stopping(trainer: Trainer, states: State) -> Iterator[tuple[Any, Stat
 def _has_no_patience(callback: Any, state: State) -> bool:
     waited = state.get("attributes", {}).get("early_stopping_patience_counter", 0)
     return bool(waited >= max(callback.early_stopping_patience, 1))
-
-
-def _exported(trainer: Trainer, state: TrainerState, log: Any) -> State:
-    """The content of the Trainer's `trainer_state.json`, and the sums that are not logged yet."""
-    parts = [*trainer.callback_handler.callbacks, trainer.control]
-    callbacks = [part for part in parts if isinstance(part, ExportableState)]
-    fields = {field.name: getattr(state, field.name) for field in dataclasses.fields(state)}
-    fields["stateful_callbacks"] = TrainerState(stateful_callbacks=callbacks).stateful_callbacks
-    fields["log_history"] = log
-    # The Trainer sets these on each rank when it resumes. Its own file has the values of rank 0.
-    fields.update(is_local_process_zero=True, is_world_process_zero=True)
-    sums = {name: getattr(trainer, name) for name in _SINCE_LOGGED if hasattr(trainer, name)}
-    if (loss := running_loss(trainer)) is not None:
-        sums["_tr_loss"] = loss
-    return {"state": fields, "sums": sums}
-
-
-def _put_sums_back(trainer: Trainer, sums: State) -> None:
-    trainer.current_flos = sums.get("current_flos", trainer.current_flos)
-    if "_tr_loss" in sums and (loss := running_loss(trainer)) is not None:
-        loss.data = sums["_tr_loss"].to(loss.device)
-        trainer._globalstep_last_logged = sums["_globalstep_last_logged"]
-        # The `train_loss` at the end is the mean over the steps of this call of `train` only.
-        trainer._total_loss_scalar = -sums["_tr_loss"].item()
 
 
 @contextlib.contextmanager

@@ -49,4 +49,4 @@ def callback_in_place(monkeypatch):
                 trainer.pop_callback(ours)
 
     monkeypatch.setattr(Trainer, "train", train_and_save)
-    monkeypatch.setattr(tierkeep.transformers, "_of_trainer", lambda output_dir: None)
+    monkeypatch.setattr(tierkeep.transformers.CheckpointCallback, "_uses_output_dir", False)

@@ -13,6 +13,9 @@ from tierkeep._tierkeep import Found
 
 logger = logging.getLogger("tierkeep")
 
+#: Files up to this size cost a save little time.
+_SMALL_BYTES = 64 << 20
+
 #: With these, Accelerate handles the models before it calls the hooks, and does not pass them on.
 _SHARDED = ("FSDP", "DEEPSPEED")
 
@@ -44,13 +47,14 @@ class Hooks:
             for hook in hooks:
                 hook(list(acc._models), weights, folder)
             self.files = _carried_files.read(folder)
-        if self.files and not self._has_warned:
+        size = sum(data.nbytes for _, data in self.files)
+        if size > _SMALL_BYTES and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "the hooks of register_save_state_pre_hook write %d bytes to files at each save, "
                 "and the training waits for them. To avoid this, give an object with state_dict "
                 "to accelerator.register_for_checkpointing: tierkeep copies it without files",
-                sum(data.nbytes for _, data in self.files),
+                size,
             )
 
     def load(self, found: Found, first: Callable[[], Found]) -> None:

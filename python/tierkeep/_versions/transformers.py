@@ -41,19 +41,45 @@ def _loop_variable(name: str) -> Any:
     return None if frame is None else frame.f_locals.get(name)
 
 
-def skip_epochs_if(trainer: Any, is_finished: Callable[[str, int], bool]) -> None:
+def plan_resume(
+    trainer: Any,
+    is_finished: Callable[[str, int], bool],
+    position: Callable[[Any, str], tuple[int, int]],
+) -> None:
     """Gives the next `train` no epochs if `is_finished(checkpoint, max_steps)`. A callback cannot
     do that, because the Trainer reads `should_training_stop` only after a step.
+
+    The Trainer assumes that data without a length is in its first epoch. This makes it resume at
+    `position(args, checkpoint)`: an epoch, and the steps in it that are done.
     """
     plan = trainer.set_initial_training_values
 
     def plan_once(*args: Any, **kwargs: Any) -> tuple[Any, ...]:
         trainer.set_initial_training_values = plan
-        epochs, *rest, max_steps = plan(*args, **kwargs)
+        epochs, steps_per_epoch, *rest, max_steps = plan(*args, **kwargs)
         path = _loop_variable("resume_from_checkpoint")
-        return (0 if path and is_finished(path, max_steps) else epochs, *rest, max_steps)
+        if path and is_finished(path, max_steps):
+            epochs = 0
+        elif path and epochs == sys.maxsize and (at := position(trainer.args, path))[0] > 0:
+            steps_per_epoch = _StepsPerEpoch(steps_per_epoch)
+            steps_per_epoch.position = at
+        return (epochs, steps_per_epoch, *rest, max_steps)
 
     trainer.set_initial_training_values = plan_once
+
+
+class _StepsPerEpoch(int):
+    """The Trainer divides its step by this to get its position. Older releases do so in the middle
+    of the training loop, so no method can be replaced.
+    """
+
+    position = (0, 0)
+
+    def __rfloordiv__(self, step: int) -> int:
+        return self.position[0]
+
+    def __rmod__(self, step: int) -> int:
+        return self.position[1]
 
 
 def around_best_model(trainer: Any, callback: Callable[[Callable[[], None]], None]) -> None:
