@@ -1,0 +1,5 @@
+"""Compares generated, interrupted jobs with the same script without tierkeep and interruptions.
+
+`plan` turns a seed into a job, `starts` runs it, and `verdict` compares. The training scripts are
+the `*_script` modules, and `probe` observes and interrupts them.
+"""

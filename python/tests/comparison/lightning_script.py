@@ -1,0 +1,158 @@
+"""A script for Lightning."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+from lightning.pytorch import callbacks
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+
+
+class Module(pl.LightningModule):
+    def __init__(self, probe: Probe) -> None:
+        super().__init__()
+        self.probe, self.options = probe, probe.options
+        self.net, self.scale = network(self.options), 1.0
+        self.rows, self.held_out = Rows(self.options.rows, self.options.noisy_rows), Rows(BATCH)
+
+    def train_dataloader(self) -> Any:
+        options = self.options
+        return (StatefulDataLoader if options.stateful_loader else DataLoader)(
+            self.rows,
+            BATCH,
+            shuffle=bool(options.shuffle),
+            num_workers=options.workers,
+            generator=torch.Generator().manual_seed(1) if options.shuffle == "generator" else None,
+        )
+
+    def val_dataloader(self) -> Any:
+        return DataLoader(self.held_out, BATCH)
+
+    def loss(self, batch: Any) -> torch.Tensor:
+        return (self.net(batch["x"]) - batch["labels"]).square().mean()
+
+    def training_step(self, batch: Any, index: int) -> torch.Tensor:
+        self.probe.trains(self.global_step)
+        loss = self.loss(batch) * self.scale
+        self.log("loss", loss, on_epoch=self.options.epoch_metrics)
+        return loss
+
+    def validation_step(self, batch: Any, index: int) -> None:
+        self.log("val", self.loss(batch))
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], lr=0.1)
+        if (kind := self.options.scheduler) is None:
+            return optimizer
+        if kind == "plateau":
+            scheduler = lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+            return [optimizer], [{"scheduler": scheduler, "monitor": "val"}]
+        return [optimizer], [
+            {"scheduler": lr_scheduler.StepLR(optimizer, 1, 0.9), "interval": kind}
+        ]
+
+
+class ModuleWithHooks(Module):
+    """Saves state of its own, and leaves a frozen layer out of its checkpoints."""
+
+    def setup(self, stage: str) -> None:
+        self.strict_loading = not self.leaves_out()
+
+    def leaves_out(self) -> bool:
+        return self.options.frozen and not self.options.averaging
+
+    def on_before_optimizer_step(self, optimizer: Any) -> None:
+        self.scale *= 0.9
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        checkpoint["scale"] = self.scale
+        if self.leaves_out():
+            del checkpoint["state_dict"]["net.0.weight"]
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        self.scale = checkpoint["scale"]
+
+
+class Tracker(pl.loggers.CSVLogger):
+    """Lightning's default logger, which also reports to the probe."""
+
+    def __init__(self, probe: Probe) -> None:
+        super().__init__(probe.out)
+        self.probe = probe
+
+    def log_metrics(self, metrics: Any, step: int) -> None:
+        self.probe.log(step, metrics)
+        super().log_metrics(metrics, step)
+
+    def after_save_checkpoint(self, callback: Any) -> None:
+        if callback.monitor is None:
+            self.probe.record("written", callback._last_global_step_saved)
+
+
+def _callbacks(probe: Probe) -> list[Any]:
+    options, chosen = probe.options, [probe.callback(pl.Callback)]
+    folder = None if options.saving == "default" else probe.out
+    if options.best:
+        chosen.append(
+            callbacks.ModelCheckpoint(folder, "best-{step}", "val", save_top_k=options.top_k)
+        )
+    if options.saving == "steps":
+        chosen.append(callbacks.ModelCheckpoint(folder, every_n_train_steps=2, save_last=True))
+    elif options.saving != "no":
+        chosen.append(callbacks.ModelCheckpoint(folder))
+    if options.patience:
+        chosen.append(callbacks.EarlyStopping("val", patience=options.patience))
+    if options.averaging == "ema":
+        chosen.append(callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.5)))
+    elif options.averaging == "swa":
+        chosen.append(callbacks.StochasticWeightAveraging(0.05, swa_epoch_start=2, device="cpu"))
+    if probe.way == "callback":
+        from tierkeep.lightning import CheckpointCallback
+
+        names = ("every", "stop_on_sigterm", "trainable_only")
+        chosen.append(CheckpointCallback(probe.run, **{key: vars(options)[key] for key in names}))
+    return chosen
+
+
+def train(probe: Probe) -> None:
+    options = probe.options
+    module = (ModuleWithHooks if options.hooks else Module)(probe)
+    trainer = pl.Trainer(
+        accelerator="cpu",
+        default_root_dir=probe.out,
+        max_epochs=EPOCHS,
+        max_steps=options.max_steps or -1,
+        accumulate_grad_batches=options.accumulation,
+        limit_train_batches=options.limit_batches,
+        limit_val_batches=None if options.evaluation else 0,
+        val_check_interval=2 if options.evaluation == "steps" else None,
+        reload_dataloaders_every_n_epochs=int(options.reload_loaders),
+        callbacks=_callbacks(probe),
+        logger=Tracker(probe),
+        log_every_n_steps=1,
+        enable_checkpointing=options.best or options.saving != "no",
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    path = None
+    if probe.way == "folder":
+        path = os.environ["TIERKEEP_RESUME_FROM"] or None
+    elif probe.way == "plain":
+        path = max(Path(probe.out).rglob("epoch=*.ckpt"), key=os.path.getmtime, default=None)
+    trainer.fit(module, ckpt_path=path)
+
+    os.makedirs(probe.out, exist_ok=True)
+    torch.save(module.state_dict(), final := os.path.join(probe.out, "final.pt"))
+    probe.model("final model", torch.load(final))
+    probe.record("file", final)
+    if options.best and (best := trainer.checkpoint_callback.best_model_path):
+        probe.model("best model", torch.load(best, weights_only=False)["state_dict"])
+        probe.record("file", best)

@@ -1,0 +1,126 @@
+"""What a seed chooses: a trainer, a way to use tierkeep, options and interruptions."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+#: Consecutive seeds take turns. `tierkeep run` cannot attach to an Accelerate loop.
+PAIRS = [
+    ("transformers", "callback"), ("lightning", "callback"), ("accelerate", "callback"),
+    ("transformers", "folder"), ("lightning", "folder"), ("accelerate", "folder"),
+    ("transformers", "run"), ("lightning", "run"),
+]  # fmt: skip
+
+OFTEN, SOMETIMES = (False, True), (False, False, False, True)
+
+COMMON: dict[str, tuple[Any, ...]] = {
+    "every": (1, 1, 2, 3, 5),
+    "rows": (16, 18, 24),
+    "max_steps": (None, None, 7, 8),
+    "accumulation": (1, 1, 2, 3),
+    "evaluation": (None, "epoch", "epoch", "steps", "steps"),
+    "saving": ("epoch", "steps"),
+    "best": (False, True, True),
+    "patience": (None, None, 1, 2),
+    "dropout": (0.0, 0.2),
+    "workers": (0, 0, 0, 0, 0, 1),
+    "frozen": SOMETIMES,
+    "trainable_only": OFTEN,
+    "hooks": OFTEN,
+}
+OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
+    "transformers": {
+        "saving": ("no", "epoch", "steps"),
+        "scheduler": ("constant", "linear", "cosine", "plateau"),
+        "optimizer": ("adamw_torch", "adamw_torch", "adafactor", "sgd"),
+        "lora": SOMETIMES,
+        "subclass": SOMETIMES,
+        "stream": SOMETIMES,
+        "noisy_rows": SOMETIMES,
+        "eval_on_start": SOMETIMES,
+        "total_limit": (None, 1, 2),
+        "logging_steps": (1, 3),
+    },
+    "lightning": {
+        "saving": ("no", "default", "epoch", "steps"),
+        "scheduler": (None, "step", "epoch", "plateau"),
+        "averaging": (None, None, None, "ema", "swa"),
+        "stateful_loader": OFTEN,
+        "shuffle": (False, True, True, "generator"),
+        "noisy_rows": SOMETIMES,
+        "reload_loaders": SOMETIMES,
+        "limit_batches": (None, None, None, 3),
+        "epoch_metrics": OFTEN,
+        "stop_on_sigterm": OFTEN,
+        "top_k": (1, 1, 2),
+    },
+    "accelerate": {
+        "scheduler": (None, "step", "plateau"),
+        "averaging": (None, "ema"),
+        "shuffle": OFTEN,
+    },
+}
+
+
+class Plan(NamedTuple):
+    seed: int
+    trainer: str
+    #: "callback", "run" or "folder"; "plain" is without tierkeep.
+    way: str
+    options: dict[str, Any]
+
+    @property
+    def must_be_exact(self) -> bool:
+        """Otherwise, the result may differ as the framework's own resume makes it differ."""
+        if self.way == "folder":
+            return False
+        # Rows that were fetched ahead of a save have used random numbers that no checkpoint has.
+        has_workers_with_state = self.options["workers"] and self.options.get("stateful_loader")
+        fetches_ahead = self.trainer == "transformers" or has_workers_with_state
+        return not (self.options.get("noisy_rows") and fetches_ahead)
+
+
+class Interruption(NamedTuple):
+    #: "SIGTERM", "SIGKILL", "exception", or "none" to start a finished job again.
+    how: str
+    #: The number of completed steps; -1 until a start has begun to train.
+    step: int
+    #: How many hooks and file operations of that step come before it.
+    point: int = 0
+    #: Whether the node's RAM and the trainer's folder are lost afterwards.
+    wipes: bool = False
+
+
+def plan_of(seed: int) -> Plan:
+    trainer, way = PAIRS[seed % len(PAIRS)]
+    # Each option has its own generator, so that a new option leaves the others as they are.
+    options = {
+        name: random.Random(f"{seed} {name}").choice(values)
+        for name, values in (COMMON | OPTIONS[trainer]).items()
+    }
+    if not options["evaluation"]:
+        options |= {"best": False, "patience": None}
+        if options["scheduler"] == "plateau":
+            options["scheduler"] = OPTIONS[trainer]["scheduler"][0]
+    if way == "folder" and options["saving"] == "no":
+        options["saving"] = "epoch"
+    if way == "run" and options["every"] == 5:
+        options["every"] = None
+    return Plan(seed, trainer, way, options)
+
+
+def interruptions_of(seed: int, points: Mapping[int, int]) -> list[Interruption]:
+    """`points` has the number of points in each step of the undisturbed run."""
+    choose, last = random.Random(seed), max(points)
+    steps = sorted(choose.choices([*points, last], k=choose.randint(1, 3)))
+    if choose.random() < 0.2:
+        steps.insert(1, -1)  # During a resume.
+    chosen = []
+    for step in steps:
+        how = choose.choice(["SIGTERM", "SIGKILL", "exception"])
+        chosen.append(Interruption(how, step, choose.randrange(points[step]), choose.choice(OFTEN)))
+    if choose.random() < 0.25:
+        chosen.append(Interruption("none", last, wipes=choose.choice(OFTEN)))
+    return chosen

@@ -1,0 +1,127 @@
+"""Runs inside a start: records what the script does, and interrupts it at the chosen point.
+
+A point is a hook of the trainer, or an operation on a file in its folder. The records go to a file
+that survives a wipe, as they would go to an experiment tracker.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from comparison.plan import Interruption
+
+BATCH, EPOCHS = 4, 3
+_FILE_EVENTS = {"open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
+
+
+class Probe:
+    def __init__(self, request: dict[str, Any]) -> None:
+        self.way, self.run, self.out = request["way"], request["run"], request["out"]
+        self.seed, self.options = request["seed"], SimpleNamespace(**request["options"])
+        self._planned, self._wrapper = Interruption(*request["interruption"]), request["wrapper"]
+        self._records = os.open(request["records"], os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        self._thread = os.getpid(), threading.get_ident()
+        self._step, self._point = -1, 0
+
+    def record(self, kind: str, value: Any) -> None:
+        os.write(self._records, f"{json.dumps([kind, value])}\n".encode())
+
+    def log(self, step: int, metrics: Mapping[str, Any]) -> None:
+        for name, value in metrics.items():
+            self.record("result", [f"{name} at step {step}", repr(float(value))])
+
+    def model(self, name: str, weights: Mapping[str, torch.Tensor]) -> None:
+        values = repr([(key, weights[key].tolist()) for key in sorted(weights)])
+        self.record("result", [name, hashlib.sha256(values.encode()).hexdigest()[:12]])
+
+    def trains(self, completed_steps: int) -> None:
+        """Called in each forward pass of the training."""
+        if completed_steps != self._step:
+            self._step, self._point = completed_steps, 0
+            self.record("step", completed_steps)
+        self.point("forward")
+
+    def point(self, name: str) -> None:
+        if self._thread != (os.getpid(), threading.get_ident()):
+            return
+        planned, here = self._planned, (self._step, self._point)
+        self._point += 1
+        self.record("point", self._step)
+        if planned.how == "none" or here < (planned.step, planned.point):
+            return
+        self._planned = planned._replace(how="none")
+        self.record("interrupted", name)
+        if planned.how == "exception":
+            raise RuntimeError("the planned interruption")
+        number = signal.Signals[planned.how]
+        # SIGKILL without a wipe is the kernel's answer to a lack of memory: the wrapper survives.
+        if self._wrapper and (number == signal.SIGTERM or planned.wipes):
+            os.kill(self._wrapper, number)
+        os.killpg(os.getpid(), number)
+
+    def on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _FILE_EVENTS and str(arguments[0]).startswith(self.out):
+            self.point(f"{event} {os.path.relpath(arguments[0], self.out)}")
+
+    def callback(self, base: type) -> Any:
+        """A callback of a trainer, with a point in each hook."""
+        names = (name for name in vars(base) if name.startswith("on_") and "checkpoint" not in name)
+        hooks = {name: lambda *_, name=name, **__: self.point(name) for name in names}
+        return type("Points", (base,), hooks)()
+
+
+class Rows(torch.utils.data.Dataset[dict[str, torch.Tensor]]):
+    """The labels are random, so the best evaluation may be at any step."""
+
+    def __init__(self, count: int, is_noisy: bool = False) -> None:
+        self.rows, self.is_noisy = torch.randn(count, 5), is_noisy
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
+        row = self.rows[index] + (0.1 * torch.rand(5) if self.is_noisy else 0)
+        return {"x": row[:4], "labels": row[4:] + row[:1]}
+
+
+def network(options: SimpleNamespace) -> torch.nn.Sequential:
+    nn = torch.nn
+    first = nn.Linear(4, 8).requires_grad_(not options.frozen)
+    return nn.Sequential(first, nn.Tanh(), nn.Dropout(options.dropout), nn.Linear(8, 1))
+
+
+def _enter_environment(variables: dict[str, str]) -> None:
+    """Does what a new interpreter would do with the variables that `tierkeep run` has set."""
+    os.environ.update(variables)
+    if "PYTHONPATH" in variables:
+        sys.path[1:1] = variables["PYTHONPATH"].split(os.pathsep)
+        sys.modules.pop("sitecustomize", None)
+        importlib.import_module("sitecustomize")
+
+
+def main() -> None:
+    request = json.load(sys.stdin)
+    os.setpgid(0, 0)
+    os.chdir(os.path.dirname(request["out"]))
+    _enter_environment(request["variables"])
+    probe = Probe(request)
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: probe.record("warning", record.getMessage())
+    logging.getLogger("tierkeep").addHandler(handler)
+    script = importlib.import_module(f"comparison.{request['trainer']}_script")
+    sys.addaudithook(probe.on_audit_event)
+    torch.manual_seed(probe.seed)
+    script.train(probe)
+    probe.record("finished", True)

@@ -1,0 +1,166 @@
+"""A script for the Trainer of transformers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+import transformers
+from safetensors.torch import load_file
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import get_last_checkpoint
+
+from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
+
+_TIMES = ("_runtime", "_per_second", "_time")
+
+
+class Model(torch.nn.Module):
+    def __init__(self, net: torch.nn.Module) -> None:
+        super().__init__()
+        self.net = net
+
+    def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": (self.net(x) - labels).square().mean()}
+
+
+class Stream(torch.utils.data.IterableDataset[Any]):
+    def __init__(self, rows: Rows) -> None:
+        self.rows = rows
+
+    def __iter__(self) -> Iterator[Any]:
+        return (self.rows[index] for index in range(len(self.rows)))
+
+
+class Shrink(transformers.TrainerCallback, ExportableState):
+    """A callback whose state changes the weights."""
+
+    count = 0
+
+    def on_optimizer_step(self, *_: Any, optimizer: Any, **__: Any) -> None:
+        self.count += 1
+        optimizer.param_groups[0]["params"][-1].data.mul_(1 - 0.001 * self.count)
+
+    def state(self) -> dict[str, Any]:
+        return {"args": {}, "attributes": {"count": self.count}}
+
+
+class ScalingTrainer(transformers.Trainer):
+    """Keeps state in a file of its own, as the trainers of TRL and axolotl do."""
+
+    scale = 1.0
+
+    def compute_loss(self, model: Any, *rest: Any, **more: Any) -> Any:
+        loss = super().compute_loss(model, *rest, **more)
+        if not model.training:
+            return loss
+        self.scale *= 0.9
+        return loss * self.scale
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "scale.txt").write_text(repr(self.scale))
+        super()._save_checkpoint(model, trial)
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        super()._load_optimizer_and_scheduler(checkpoint)
+        if checkpoint:
+            self.scale = float(Path(checkpoint, "scale.txt").read_text())
+
+
+class Tracker(transformers.TrainerCallback):
+    def __init__(self, probe: Probe) -> None:
+        self.probe = probe
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any, **_: Any) -> None:
+        self.probe.log(state.global_step, _metrics(logs))
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.probe.record("written", state.global_step)
+
+
+def _metrics(row: dict[str, float]) -> dict[str, float]:
+    """Without times, and without the last row, which describes only one call of `train`."""
+    return {} if "train_loss" in row else {k: row[k] for k in row if not k.endswith(_TIMES)}
+
+
+def _arguments(probe: Probe) -> transformers.TrainingArguments:
+    options = probe.options
+    on_plateau = options.scheduler == "plateau"
+    return transformers.TrainingArguments(
+        probe.out,
+        seed=probe.seed,
+        num_train_epochs=EPOCHS,
+        max_steps=options.max_steps or (9 if options.stream else -1),
+        per_device_train_batch_size=BATCH,
+        gradient_accumulation_steps=options.accumulation,
+        dataloader_num_workers=options.workers,
+        optim=options.optimizer,
+        learning_rate=0.1,
+        lr_scheduler_type="reduce_lr_on_plateau" if on_plateau else options.scheduler,
+        lr_scheduler_kwargs={"patience": 0, "factor": 0.5} if on_plateau else {},
+        eval_strategy=options.evaluation or "no",
+        eval_steps=2,
+        eval_on_start=bool(options.evaluation and options.eval_on_start),
+        save_strategy=options.evaluation if options.best else options.saving,
+        save_steps=2,
+        save_total_limit=options.total_limit,
+        load_best_model_at_end=options.best,
+        metric_for_best_model="loss" if options.evaluation else None,
+        restore_callback_states_from_checkpoint=options.hooks,
+        logging_steps=options.logging_steps,
+        label_names=["labels"],
+        report_to="none",
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+
+
+def train(probe: Probe) -> None:
+    options = probe.options
+    model = Model(net := network(options))
+    if options.lora:
+        model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=["0", "3"]))
+    callbacks = [Tracker(probe), probe.callback(transformers.TrainerCallback)]
+    if options.patience:
+        callbacks.append(transformers.EarlyStoppingCallback(options.patience))
+    if options.hooks:
+        callbacks.append(Shrink())
+    rows = Rows(options.rows, options.noisy_rows)
+    trainer = (ScalingTrainer if options.subclass else transformers.Trainer)(
+        model,
+        _arguments(probe),
+        train_dataset=Stream(rows) if options.stream else rows,
+        eval_dataset=Rows(BATCH),
+        callbacks=callbacks,
+    )
+    net.register_forward_pre_hook(
+        lambda *_: probe.trains(trainer.state.global_step) if net.training else None
+    )
+    if probe.way == "callback":
+        from tierkeep.transformers import CheckpointCallback
+
+        keeper = CheckpointCallback(
+            probe.run, every=options.every, trainable_only=options.trainable_only
+        )
+        trainer.train(resume_from_checkpoint=keeper.newest(trainer))
+    elif probe.way == "run":
+        trainer.train()
+    else:
+        trainer.train(resume_from_checkpoint=get_last_checkpoint(probe.out))
+
+    trainer.save_model(final := os.path.join(probe.out, "final"))
+    folders = {"final model": final}
+    if options.best:
+        folders["best model"] = trainer.state.best_model_checkpoint
+    for name, folder in folders.items():
+        for file in Path(folder).glob("*.safetensors") if folder else ():
+            probe.model(name, load_file(file))
+            probe.record("file", str(file))
+    for row in trainer.state.log_history:
+        probe.log(row["step"], {f"log_history's {k}": v for k, v in _metrics(row).items()})

@@ -1,0 +1,133 @@
+"""Runs the job of a seed, and finds every way in which it is worse than an undisturbed one."""
+
+from __future__ import annotations
+
+import collections
+import logging
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from comparison.plan import Interruption, Plan, interruptions_of
+from comparison.starts import UNDISTURBED, Node, Start, new_node
+
+logger = logging.getLogger("comparison")
+
+#: Warnings that report an interruption, not a mistake of the script.
+_NOTICES = re.compile("a signal has stopped training|exiting with 143|this run has stopped early")
+
+
+class Verdict(NamedTuple):
+    failures: list[str]
+    #: If False without failures, the framework's own resume is no better.
+    is_exact: bool = False
+
+
+def compare(plan: Plan) -> Verdict:
+    logger.info("%s", plan)
+    (undisturbed,) = _without_tierkeep(plan, [])
+    assert undisturbed.all("finished"), undisturbed.errors
+    points = collections.Counter(undisturbed.all("point"))
+    with new_node(plan) as node:
+        starts = _run(node, interruptions_of(plan.seed, points))
+        if failures := list(_wrong_exits(plan, starts)):
+            return Verdict(failures)
+        if plan.way == "folder":
+            failures += _lost_files(node, starts[-1])
+    failures += _lost_steps(plan, starts)
+    warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
+    failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
+
+    expected, found = _results([undisturbed]), _results(starts)
+    wrong = _differences(expected, found)
+    is_exact = not wrong
+    if wrong and not plan.must_be_exact:
+        own = _results(_without_tierkeep(plan, _same_resumes(starts)))
+        if plan.way == "folder":
+            wrong &= _differences(own, found)
+        else:
+            wrong -= _differences(expected, own)
+    if names := [name for name in expected | found if name in wrong]:
+        shown = dict.fromkeys([names[0], *(name for name in names if name.endswith("model"))])
+        values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)
+        failures.append(f"{len(names)} results differ: {', '.join(values)}")
+    return Verdict(failures, is_exact)
+
+
+def _run(node: Node, interruptions: Iterable[Interruption]) -> list[Start]:
+    starts = []
+    for interruption in (*interruptions, UNDISTURBED):
+        starts.append(start := node.start(interruption))
+        facts = [start.all(kind) for kind in ("interrupted", "step", "written")]
+        logger.info("%s in %s: trained %s, wrote %s, exit %d", interruption, *facts, start.code)
+        logger.debug("%s%s", start.errors, start.all("result"))
+        if interruption.wipes:
+            node.wipe()
+    return starts
+
+
+def _without_tierkeep(plan: Plan, interruptions: Iterable[Interruption]) -> list[Start]:
+    logger.info("without tierkeep:")
+    with new_node(plan._replace(way="plain")) as node:
+        return _run(node, interruptions)
+
+
+def _same_resumes(starts: list[Start]) -> Iterator[Interruption]:
+    """Interruptions after which the framework resumes from the same steps as `starts` did."""
+    for start in starts[1:]:
+        if steps := start.all("step"):
+            yield Interruption("SIGKILL", steps[0])
+        elif start.all("finished"):
+            yield UNDISTURBED
+
+
+def _results(starts: list[Start]) -> dict[str, str]:
+    """The models, and the last value that was logged for each metric and step."""
+    return dict(row for start in starts for row in start.all("result"))
+
+
+def _differences(one: dict[str, str], other: dict[str, str]) -> set[str]:
+    return {name for name, _ in one.items() ^ other.items()}
+
+
+def _wrong_exits(plan: Plan, starts: list[Start]) -> Iterator[str]:
+    # Lightning itself exits with 0 after SIGTERM.
+    passes_on_zero = (plan.trainer, plan.way) == ("lightning", "folder")
+    for number, start in enumerate(starts, 1):
+        if start.code != 0 and not start.all("interrupted"):
+            errors = re.findall(r".*(?:Error|Exception|error): .*", start.errors)
+            yield f"start {number} exits with {start.code}: {errors[-2:]}"
+            return
+        if start.code == 0 and not start.all("finished") and not passes_on_zero:
+            yield f"start {number} exits with 0 before the script has finished"
+        if start.code == 0 and plan.must_be_exact:
+            models = {_results([one]).get("final model") for one in (start, starts[-1])}
+            if len(models) > 1:
+                yield f"start {number} exits with 0, but a later one ends with another model"
+
+
+def _lost_steps(plan: Plan, starts: list[Start]) -> Iterator[str]:
+    """A job that always began again would have the right result too."""
+    safe = 0
+    for number, start in enumerate(starts, 1):
+        steps = start.all("step")
+        if steps and steps[0] < safe:
+            yield f"start {number} resumes from step {steps[0]}, but step {safe} was saved"
+        if plan.way == "folder":
+            safe = max([safe, *start.all("written")])
+        elif every := plan.options["every"]:
+            safe = max([safe, *(step for step in steps if step % every == 0)])
+        has_closed = plan.way == "folder" and start.interruption.how != "SIGKILL"
+        if start.interruption.wipes and not has_closed and start.code not in (0, 143):
+            safe = 0  # The steps may have been only in RAM.
+
+
+def _lost_files(node: Node, last: Start) -> Iterator[str]:
+    """After exit code 0, the folder may be deleted."""
+    files = {path: path.read_bytes() for path in map(Path, last.all("file"))}
+    node.wipe()
+    node.restore_folder()
+    for path, content in files.items():
+        if not path.exists() or path.read_bytes() != content:
+            yield f"{path.parent.name}/{path.name} is lost with the folder"
