@@ -114,7 +114,8 @@ def _with_keeper(job: Job, probe: Probe) -> None:
 
     def save(step: int, metrics: dict[str, float]) -> None:
         stops = keeper.stop_requested()
-        (keeper.save if stops or metrics else keeper.step)(step, metrics=metrics)
+        must_save = stops or metrics or job.is_finished()
+        (keeper.save if must_save else keeper.step)(step, metrics=metrics)
         if stops:
             sys.exit(143)
 

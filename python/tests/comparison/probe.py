@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Mapping
@@ -23,6 +24,8 @@ import torch
 from comparison.plan import Interruption
 
 BATCH, EPOCHS = 4, 3
+#: The trainers import these if they are installed, which would triple the cost of a start.
+_UNUSED_PACKAGES = ("deepspeed", "gcsfs", "s3fs", "adlfs")
 _FILE_EVENTS = {"open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "shutil.rmtree"}
 
 
@@ -69,7 +72,8 @@ class Probe:
         # SIGKILL without a wipe is the kernel's answer to a lack of memory: the wrapper survives.
         if self._wrapper and (number == signal.SIGTERM or planned.wipes):
             os.kill(self._wrapper, number)
-        os.killpg(os.getpid(), number)
+        # From another process, because a loader's workers obey their own trainer.
+        subprocess.run(["sh", "-c", f"kill -{number:d} -{os.getpid()}"], start_new_session=True)
 
     def on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _FILE_EVENTS and str(arguments[0]).startswith(self.out):
@@ -114,6 +118,8 @@ def _enter_environment(variables: dict[str, str]) -> None:
 def main() -> None:
     request = json.load(sys.stdin)
     os.setpgid(0, 0)
+    for name in _UNUSED_PACKAGES:
+        sys.modules.setdefault(name, None)
     os.chdir(os.path.dirname(request["out"]))
     _enter_environment(request["variables"])
     probe = Probe(request)
