@@ -33,6 +33,9 @@ _UNLESS_HANDLED = frozenset({signal.SIGUSR1, signal.SIGUSR2})
 
 _NEVER = frozenset({signal.SIGKILL, signal.SIGSTOP})
 
+_ADVICE = "Call stop_requested() of any Checkpointer once on the main thread first"
+_ADVICE_FOR_RAY = "Under Ray Train, call save() when ray.train.get_preemption_info() is not None"
+
 
 def numbers(names: Iterable[str | int] | None) -> frozenset[int] | None:
     """The numbers of the named signals, as in `["SIGUSR1"]`; None means the default signals.
@@ -70,6 +73,7 @@ class _Stop:
         #: The signals that `install` has looked at, whether they are handled here or not.
         self._seen: set[int] = set()
         self.first_term = 0.0
+        self.ignores_repeats = False
         self._has_warned = False
 
     def install(self, wanted: frozenset[int] | None) -> None:
@@ -82,9 +86,10 @@ class _Stop:
                 logger.warning(
                     "stop_requested() cannot see %s in the thread %r, because only the main thread "
                     "can install signal handlers: the job will not save before such a signal ends "
-                    "it. Call stop_requested() of any Checkpointer once on the main thread first",
+                    "it. %s",
                     ", ".join(sorted(signal.Signals(one).name for one in numbers - self._seen)),
                     threading.current_thread().name,
+                    _ADVICE_FOR_RAY if _is_ray_worker() else _ADVICE,
                 )
             return
         self._pid = os.getpid()
@@ -104,7 +109,7 @@ class _Stop:
                 _end(number)
             return
         self.requested = True
-        if number != signal.SIGTERM:
+        if number != signal.SIGTERM or self.ignores_repeats:
             return
         now = time.monotonic()
         if not self.first_term:
@@ -112,6 +117,11 @@ class _Stop:
         elif now - self.first_term > _ONE_REQUEST_SECONDS:
             # A second SIGTERM ends the process at once.
             _end(number)
+
+
+def _is_ray_worker() -> bool:
+    """Whether the main thread belongs to Ray."""
+    return "ray" in sys.modules and "RAY_RAYLET_PID" in os.environ
 
 
 def _chosen(wanted: frozenset[int] | None) -> frozenset[int]:
@@ -151,6 +161,11 @@ def protect_workers(wanted: frozenset[int] | None) -> None:
         from tierkeep._run import _loader_workers
 
         _loader_workers.protect(_chosen(wanted))
+
+
+def ignore_repeats() -> None:
+    """No SIGTERM ends the process at once, because several launchers may pass on the same one."""
+    _stop.ignores_repeats = True
 
 
 def forget() -> None:
