@@ -77,8 +77,7 @@ class Plan(NamedTuple):
         if self.way == "folder":
             return False
         # Rows that were fetched ahead of a save have used random numbers that no checkpoint has.
-        has_workers_with_state = self.options["workers"] and self.options.get("stateful_loader")
-        fetches_ahead = self.trainer == "transformers" or has_workers_with_state
+        fetches_ahead = self.trainer == "transformers" or self.options["workers"]
         return not (self.options.get("noisy_rows") and fetches_ahead)
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._rng import imported_states
-from tierkeep._state import _encoded, _missing, _sharded, _tree, _types, _variables
+from tierkeep._state import _encoded, _markers, _missing, _sharded, _tree, _types, _variables
 from tierkeep._state._paths import Keys
 from tierkeep._tierkeep import join_path
 from tierkeep._torch import _data_position, _tensors
@@ -67,7 +67,8 @@ class _Walk:
             if self._is_variable and self._values > _VALUES_MAX:
                 return
             name = () if key is ... else (key if type(key) in (str, int) else repr(key),)
-            self._visit(child, (*keys, *name), (*parents, id(live)))
+            if name != (_markers.PER_RANK,):
+                self._visit(child, (*keys, *name), (*parents, id(live)))
 
     def _read(self, live: Any) -> str | _tree.Children:
         """The digest of a leaf, or the children. The key `...` adds nothing to the path."""

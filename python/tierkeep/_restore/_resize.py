@@ -191,7 +191,7 @@ class _Roles:
         """`weight`: a parameter or a moment. `mapped`: the restore adapts it. Else `value`."""
         owner = self._owner(keys)
         live, inside = self._objects.get(owner), keys[len(owner) :]
-        if isinstance(live, Rng) or _data_position.is_loader(live):
+        if isinstance(live, Rng) or _data_position.is_loader(live) or _markers.PER_RANK in inside:
             return "mapped"
         if _rates.is_scheduler(live) and not _rates.PER_GROUP.isdisjoint(inside):
             return "mapped"

@@ -18,7 +18,7 @@ from typing import Any
 
 from tierkeep import _jax
 from tierkeep._rng import Rng
-from tierkeep._state import _encoded, _tree, _types
+from tierkeep._state import _encoded, _markers, _tree, _types
 from tierkeep._state._paths import Keys, place
 from tierkeep._torch import _tensors
 from tierkeep._torch._trained import Trained
@@ -30,6 +30,7 @@ _JAX_ELEMENTS_MAX = 1 << 16
 _VISITS_MAX = 200_000
 # The buffers are named for objects that hold a module's state, such as a weight average.
 _SKIPPED_KEYS = {"_base_seed", "_shared_seed", "running_mean", "running_var", "num_batches_tracked"}
+_SKIPPED_KEYS |= {_markers.PER_RANK}
 
 
 class Fingerprint:

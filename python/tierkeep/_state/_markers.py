@@ -10,6 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+#: The key of an adapter's values that may differ between ranks and runs, and are not compared.
+PER_RANK = "tierkeep_per_rank"
+
 #: The key, in a state that is a dict, of the record about the script (`_script`).
 SCRIPT = "tierkeep:script"
 #: Its field, in a state that is a dataclass or a NamedTuple.

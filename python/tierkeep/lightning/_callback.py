@@ -4,11 +4,12 @@ newest checkpoint.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import signal
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from tierkeep import _versions
@@ -16,15 +17,21 @@ from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model, _unfinished
 from tierkeep._hosts._stop_rules import StopRules, log_finished
+from tierkeep._notes import add_note
 from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ignored
-from tierkeep.errors import InvalidError
+from tierkeep._torch import _rates
+from tierkeep.errors import InvalidError, TierkeepError
 from tierkeep.lightning import _best, _host
-from tierkeep.lightning._loaders import orders, put_back
+from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of
 
 logger = logging.getLogger("tierkeep")
+
+_OF_RESTORE = (
+    "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
+)  # fmt: skip
 
 
 class CheckpointCallback(_host.Callback):  # type: ignore[misc]
@@ -33,8 +40,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         trainer = Trainer(callbacks=[tierkeep.lightning.CheckpointCallback("/ckpt/gpt", every=50)])
         trainer.fit(model, loader)      # the same line at first and after any failure
 
-    The state is model, optimizers, schedulers, precision, loops, other callbacks, datamodule, a
-    stateful loader's position (torchdata's `StatefulDataLoader`) and random numbers. A resumed job
+    The state is model, optimizers, schedulers, precision, loops, other callbacks, datamodule, the
+    loaders' positions, the logged metrics of the current epoch, and random numbers. A resumed job
     ends with the same weights, bit for bit, even from the middle of an epoch. Each rank copies its
     own tensors once and gathers nothing, with DDPStrategy as with ModelParallelStrategy (FSDP2,
     tensor parallelism). It works beside ModelCheckpoint; to turn that off, use
@@ -54,9 +61,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     `fit(ckpt_path=...)` is ignored once the run has a checkpoint. A finished job that is started
     again does not train, also if `trainer.should_stop` has ended it early.
 
-    As in Lightning's own checkpoints, the state does not include the metrics of an unfinished
-    epoch, gradients, or the RNG state of data loader workers. Lightning prefetches one batch from a
-    loader without a length, so a mid-epoch resume skips that batch and logs a warning.
+    `strict_loading` and edits in `on_load_checkpoint` apply. But names and shapes are compared
+    before that hook runs: pass `rename` or `exclude` if they have changed.
+
+    A stream, or a sampler of your own, resumes within an epoch only in torchdata's
+    `StatefulDataLoader`. Lightning prefetches one batch from a loader without a length, so such a
+    resume skips that batch and logs a warning. Gradients and the RNG state of data loader workers
+    are not saved.
 
     Args:
         destination: the run, as in `tierkeep.Checkpointer`.
@@ -65,7 +76,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             The process then writes no final model and exits with 143, unless the script reads
             `stopped`. Without this option, it exits with 143 at once.
         trainable_only: as in `tierkeep.torch.training_state`.
-        options: passed to `tierkeep.Checkpointer`.
+        options: passed to `tierkeep.Checkpointer`, or to its `restore`: `strict`, `exclude`,
+            `rename`, `cast`, `grow`, `step`, `attempt`, `rollback` and `accept_older`.
 
     Raises (at `fit`):
         InvalidError: the strategy is not supported (FSDPStrategy, DeepSpeedStrategy, XLA).
@@ -86,6 +98,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._stop_on_sigterm = stop_on_sigterm
         self._trainable_only = trainable_only
         self._allow_pickle = frozenset(allow_pickle)
+        self._how = {name: options.pop(name) for name in _OF_RESTORE if name in options}
         self._options = {"every": every, "allow_pickle": self._allow_pickle, **options}
         self._ckpt: Checkpointer | None = None
         #: The checkpoint from which `fit` has resumed; None if it began anew.
@@ -99,11 +112,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_cut_short = False
         self._rules = StopRules()
         self._validations = _best.Validations()
-        self._loaders: list[dict[str, Any]] = []
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
         self._is_due = False
-        self._loop: Any = None
+        self._wrapped: list[tuple[Any, str]] = []
 
     @property
     def checkpointer(self) -> Checkpointer | None:
@@ -151,7 +163,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
             driver(ckpt).find()  # A second `fit`, further than the run.
         else:
-            self.restored = ckpt.restore(self._state)
+            self.restored = self._restore(trainer, ckpt, self._rest)
         if self.restored is not None:
             if trainer.ckpt_path:
                 logger.warning(
@@ -176,20 +188,37 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt
 
+    def _restore(self, trainer: Any, ckpt: Checkpointer, rest: LightningState) -> Restored | None:
+        how = {"strict": trainer.lightning_module.strict_loading, **self._how}
+        numbers, rest.edits = Rng().state_dict(), Edits(trainer)
+        try:
+            restored = ckpt.restore(self._state, **how)
+        except TierkeepError as error:
+            if "restore(" in str(error):
+                add_note(error, "With Lightning, pass arguments of restore to CheckpointCallback")
+            raise
+        finally:
+            rest.edits = None
+        if restored is not None:
+            # `train_dataloader` may split the rows with the script's random numbers.
+            self._rng = Rng().state_dict()
+            Rng().load_state_dict(numbers)
+            schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+            for optimizer in trainer.optimizers if how.get("exclude") else ():
+                _rates.put(_rates.current(optimizer), schedulers)
+        return restored
+
     def _go_on(self, trainer: Any) -> None:
         """Prepares the resume. The loops have their positions already. Loaders and random numbers
         get theirs in `on_train_start`, after Lightning has created the loaders.
         """
         assert self._rest is not None
         self._seen = trainer.global_step
-        self._rng = Rng().state_dict()
         loop = trainer.fit_loop
         if self._rest.finished == self._rules.record:
             trainer.should_stop = True
             if loop._can_stop_early and trainer.is_global_zero:
                 log_finished(trainer.global_step)
-        self._loaders = loop._combined_loader_states_to_load
-        loop._combined_loader_states_to_load = []
         if self._rest.at_epoch_start:
             # All counts are at the end of an epoch, so this is no restart,
             # whatever `max_steps` says.
@@ -207,16 +236,15 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._handler is not None:
             signal.signal(signal.SIGTERM, self._handler)
         if self._rng is None:
-            self._rest.orders = orders(trainer.fit_loop, drawn=True)
             return
         if trainer.ckpt_path and trainer.strategy.restore_checkpoint_after_setup:
             raise InvalidError(
                 f"{type(trainer.strategy).__name__} has loaded fit(ckpt_path=...) over the newest "
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
-        put_back(trainer.fit_loop, self._loaders, self._rest.orders, self._rest.at_epoch_start)
+        self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
-        self._rng, self._loaders, self._rest.at_epoch_start = None, [], False
+        self._rng, self._rest.at_epoch_start = None, False
 
     # -- every step --------------------------------------------------------------------------
 
@@ -235,20 +263,36 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         validates, and steps ReduceLROnPlateau. Before the first hook of the next batch, it has
         read and counted that batch.
         """
-        self._loop = loop = trainer.fit_loop.epoch_loop
-        finish = loop.on_advance_end
+        assert self._rest is not None
+        rest, fit_loop, loop = self._rest, trainer.fit_loop, trainer.fit_loop.epoch_loop
 
-        def on_advance_end(data_fetcher: Any) -> None:
+        def end_batch(finish: Callable[[Any], None], data_fetcher: Any) -> None:
             if loop._skip_next_val and self.restored is not None:
                 # A resumed loop repeats the end of the last batch, without its validation.
                 # Our checkpoint was saved after all of that, so skip it. (Lightning saves its
                 # own files before that.)
                 loop._skip_next_val = False
                 return
+            rest.metrics.add_pending()
             finish(data_fetcher)
             self._look(trainer)
 
-        loop.on_advance_end = on_advance_end
+        def end_epoch(finish: Callable[[], None]) -> None:
+            rest.metrics.pending.clear()
+            if self._is_cut_short and not loop._num_ready_batches_reached():
+                # An undisturbed run calls no hook here, and one could replace the best model.
+                _count_epoch(fit_loop)
+            else:
+                finish()
+
+        self._wrap(loop, "on_advance_end", end_batch)
+        self._wrap(fit_loop, "on_advance_end", end_epoch)
+        self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
+        self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
+
+    def _wrap(self, loop: Any, name: str, around: Callable[..., None]) -> None:
+        setattr(loop, name, functools.partial(around, getattr(loop, name)))
+        self._wrapped.append((loop, name))
 
     def _look(self, trainer: Any) -> None:
         """Saves if a save is due. At the last batch of an epoch, leaves the save
@@ -275,19 +319,14 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if not ends_epoch:
             self._save(trainer, may_skip=not (is_last or trainer.should_stop))
 
-    def save_epoch(self, trainer: Any) -> None:
-        """Saves the end of the previous epoch, if a save was left to it."""
-        if self._rest is not None and trainer.current_epoch > 0:
-            self._rest.orders = orders(trainer.fit_loop, drawn=False)
-        self._save_boundary(trainer)
-
     def save_end(self, trainer: Any) -> None:
         """Saves the end of the training, if it is the end of an epoch."""
         if trainer.fit_loop.epoch_loop._num_ready_batches_reached():
             self._is_due = True
-            self._save_boundary(trainer)
+            self.save_epoch(trainer)
 
-    def _save_boundary(self, trainer: Any) -> None:
+    def save_epoch(self, trainer: Any) -> None:
+        """Saves the end of the previous epoch, if a save was left to it."""
         if self._rest is not None:
             self._rest.at_epoch_start = True
             self._save(trainer)
@@ -315,8 +354,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """Lightning skips `on_train_end` if no step is left. But a callback may make the final
         model from its state there, as weight averaging does.
         """
-        if self._rng is None:
+        if self._rng is None or self._rest is None:
             return
+        if not self._rest.at_epoch_start:
+            _count_epoch(trainer.fit_loop)
         Rng().load_state_dict(self._rng)
         for callback in trainer.callbacks:
             if callback not in trainer.checkpoint_callbacks and callback.state_dict():
@@ -343,11 +384,17 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     def _forget(self) -> Checkpointer | None:
         ckpt, self._ckpt = self._ckpt, None
-        self._state, self._rest, self._rng, self._loaders = {}, None, None, []
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            vars(loop).pop("on_advance_end", None)
+        self._state, self._rest, self._rng = {}, None, None
+        while self._wrapped:
+            loop, name = self._wrapped.pop()
+            vars(loop).pop(name, None)
         return ckpt
+
+
+def _count_epoch(fit_loop: Any) -> None:
+    """Lightning counts an epoch as complete when training stops within it."""
+    fit_loop.epoch_progress.increment_processed()
+    fit_loop.epoch_progress.increment_completed()
 
 
 class _First(_host.Callback):  # type: ignore[misc]

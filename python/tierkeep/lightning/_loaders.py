@@ -1,96 +1,176 @@
-"""Puts data loaders back to the position from which a resumed training reads on."""
+"""Puts data loaders back to the position from which a resumed job continues.
+
+Most samplers have no state: they draw an epoch's order from a generator. So a checkpoint has the
+generators as they were when the loaders were created and when the epoch began, and a resume repeats
+both. Then a loader with a state loads it, and a plain `DataLoader` skips the finished batches.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+import warnings
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 logger = logging.getLogger("tierkeep")
 
-
-def orders(fit_loop: Any, *, drawn: bool) -> list[Any]:
-    """The generators of shuffling samplers that Lightning has wrapped for several ranks, as they
-    are before they draw the order of an epoch. The wrapper has no state that could be saved.
-
-    Args:
-        fit_loop: of the Trainer.
-        drawn: the samplers have drawn the order of their first epoch, and nothing before it.
-    """
-    states = []
-    for wrapper in _wrappers(fit_loop):
-        generator = wrapper._sampler.generator
-        if drawn:
-            generator = torch.Generator().manual_seed(generator.initial_seed())
-        states.append(generator.get_state())
-    return states
+#: The script's own samplers may find their position themselves, so they are not advanced.
+_LIBRARIES = ("torch.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
 
 
-def put_back(
-    fit_loop: Any, states: list[dict[str, Any]], generators: list[Any], at_epoch_start: bool
-) -> None:
-    """Puts the loaders back to their position. Lightning does this too, but before it tells the
-    samplers the epoch, so a DistributedSampler would use the order of the first epoch. And
-    Lightning does not do it at all if an epoch is about to begin.
-    """
-    combined, fetcher = fit_loop._combined_loader, fit_loop._data_fetcher
-    epoch = fit_loop.epoch_progress.current.processed
-    for loader in combined.flattened:
-        _set_epoch(loader, epoch - at_epoch_start)
-    wrappers = list(_wrappers(fit_loop))
-    if at_epoch_start:
-        # The states are from the end of the last epoch, perhaps before a loader was asked for one
-        # batch more than it has. Lightning itself begins the next epoch.
-        combined._load_state_dicts([_unfinished(state) for state in states])
-        iter(fetcher)
-        _set(wrappers, generators)
-        return
-    _set(wrappers, generators)
-    for wrapper in wrappers:
-        wrapper.reset()
-        # torchdata draws the order three times to find the position. `reset` must
-        # not change it between.
-        wrapper.reset = lambda: None
-    combined._load_state_dicts(states)
-    iter(fetcher)
-    for wrapper in wrappers:
-        del wrapper.reset
-    if getattr(fetcher, "batches", None):
-        logger.warning(
-            "the loader has no length, so Lightning had read one batch ahead when this checkpoint "
-            "was saved: the resumed training skips that batch"
+class Loaders:
+    """The position of the training loaders of a `fit_loop`."""
+
+    def __init__(self, fit_loop: Any) -> None:
+        self._loop = fit_loop
+        self._noted: dict[str, Any] = {}
+        #: These three are from a checkpoint, until `put_back`.
+        self._saved: dict[str, Any] = {}
+        self._states: list[dict[str, Any]] = []
+        self._is_own = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """What Lightning's own checkpoint lacks."""
+        return self._noted | {
+            "now": [generator.get_state() for generator in self._generators()],
+            "lengths": list(map(_skippable_length, self._all())),
+            "created_in_epoch": self._loop._last_train_dl_reload_epoch,
+        }
+
+    def load(self, saved: dict[str, Any], is_own: bool) -> None:
+        """Call it after the loop has loaded its state. `is_own`: this rank has saved it."""
+        self._saved, self._is_own = saved, is_own
+        self._states = self._loop._combined_loader_states_to_load
+        self._loop._combined_loader_states_to_load = []
+
+    def around_setup_data(self, setup_data: Callable[[], None]) -> None:
+        """Lightning calls `setup_data` before each epoch, and it may create the loaders."""
+        self._set([torch.default_generator], "created")
+        before, numbers = self._loop._combined_loader, torch.get_rng_state()
+        setup_data()
+        if self._loop._combined_loader is not before:
+            self._noted["created"] = [numbers]
+
+    def around_epoch_start(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        """From the second epoch on, `start` creates the iterators."""
+        if not self._loop.epoch_loop.batch_progress.current.ready:
+            self._noted["begun"] = [generator.get_state() for generator in self._generators()]
+        start(fetcher)
+
+    def put_back(self, at_epoch_start: bool) -> None:
+        """Lightning would load the states before it gives the samplers the epoch, so a
+        DistributedSampler would use the order of the first epoch.
+        """
+        loop, saved = self._loop, self._saved
+        epoch = loop.epoch_progress.current.processed
+        for sampler in self._samplers():
+            if callable(set_epoch := getattr(sampler, "set_epoch", None)):
+                set_epoch(epoch - at_epoch_start)
+        if at_epoch_start:
+            # The states are from the end of the last epoch, perhaps before a loader was asked for
+            # one batch more than it has. Lightning itself begins the next epoch.
+            self._load_states([_unfinished(state) for state in self._states])
+        self._set(self._generators(), "begun")
+        # Earlier releases saved only these generators.
+        self._set([getattr(one._sampler, "generator", None) for one in self._wrappers()], "orders")
+        if not at_epoch_start:
+            self._enter_epoch(epoch)
+        self._set(self._generators(), "now")
+        loop._last_train_dl_reload_epoch = saved.get("created_in_epoch", epoch)
+        self._noted["begun"], self._saved, self._states = saved.get("begun", []), {}, []
+
+    def _enter_epoch(self, epoch: int) -> None:
+        loop = self._loop
+        if "orders" in self._saved:
+            for wrapper in self._wrappers():
+                wrapper.reset()
+        if epoch > 0 and not ("orders" in self._saved and self._states):
+            iter(loop._data_fetcher)
+        self._load_states(self._states)
+        done = loop.epoch_loop.batch_progress.current.completed
+        iterators, lengths = (
+            loop._combined_loader._iterator.iterators,
+            self._saved.get("lengths", ()),
         )
+        for loader, iterator, length in zip(self._all(), iterators, lengths, strict=False):
+            if length and length == _skippable_length(loader):
+                _skip(iterator, done % length)
+                warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
+        if getattr(loop._data_fetcher, "batches", None):
+            logger.warning(
+                "the loader has no length, so Lightning had read one batch ahead when this "
+                "checkpoint was saved: the resumed training skips that batch"
+                if self._states
+                else "the loader has neither a length nor a state, so it starts again at its first "
+                "row: use torchdata's StatefulDataLoader"
+            )
+
+    def _load_states(self, states: list[dict[str, Any]]) -> None:
+        if not states:
+            return
+        for wrapper in self._wrappers():
+            wrapper.reset = lambda: None  # Or torchdata's search for the position draws new orders.
+        self._loop._combined_loader._load_state_dicts(states)
+        iter(self._loop._data_fetcher)
+        for wrapper in self._wrappers():
+            vars(wrapper).pop("reset", None)
+
+    def _set(self, generators: list[Any], moment: str) -> None:
+        """A rank takes another rank's state only for a generator with the same seed."""
+        states = self._saved.get(moment, ())
+        for generator, state in zip(filter(None, generators), states, strict=False):
+            seed = torch.Generator(generator.device).set_state(state).initial_seed()
+            if self._is_own or seed == generator.initial_seed():
+                generator.set_state(state)
+
+    def _all(self) -> list[Any]:
+        combined = self._loop._combined_loader
+        # The truth value of the loader is its length, and a stream has none.
+        return [] if combined is None else list(combined.flattened)
+
+    def _samplers(self) -> list[Any]:
+        return [sampler for loader in self._all() for sampler in _samplers_of(loader)]
+
+    def _wrappers(self) -> list[Any]:
+        """Lightning wraps a sampler like this to divide its rows among the ranks."""
+        datasets = (getattr(sampler, "dataset", None) for sampler in self._samplers())
+        return [one for one in datasets if type(one).__name__ == "_DatasetSamplerWrapper"]
+
+    def _generators(self) -> list[torch.Generator]:
+        owners = [*self._all(), *self._samplers(), *(one._sampler for one in self._wrappers())]
+        found = [torch.default_generator, *(getattr(one, "generator", None) for one in owners)]
+        return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
+
+
+def _samplers_of(loader: Any) -> tuple[Any, Any]:
+    of_batches = getattr(loader, "batch_sampler", None)
+    return getattr(loader, "sampler", None), getattr(of_batches, "sampler", None)
+
+
+def _skippable_length(loader: Any) -> int | None:
+    """The number of batches, if only the samplers of a plain `DataLoader` decide its position."""
+    data = torch.utils.data
+    is_plain = getattr(type(loader), "__iter__", None) is data.DataLoader.__iter__
+    if not is_plain or hasattr(loader, "state_dict"):
+        return None
+    if isinstance(loader.dataset, data.IterableDataset):
+        return None
+    samplers = [loader.batch_sampler, *_samplers_of(loader)]
+    samplers += [getattr(getattr(one, "dataset", None), "_sampler", None) for one in samplers]
+    is_known = all(one is None or type(one).__module__.startswith(_LIBRARIES) for one in samplers)
+    return len(loader) if is_known else None
+
+
+def _skip(iterator: Any, batches: int) -> None:
+    """Reads only the batches that workers have already been asked for."""
+    requested = min(batches, getattr(iterator, "_send_idx", 0))
+    for _ in range(batches - requested):
+        iterator._next_index()
+    for _ in range(requested):
+        next(iterator)
 
 
 def _unfinished(state: dict[str, Any]) -> dict[str, Any]:
     return {**state, "_iterator_finished": False} if "_iterator_finished" in state else state
-
-
-def _set(wrappers: list[Any], generators: list[Any]) -> None:
-    for wrapper, state in zip(wrappers, generators, strict=False):
-        wrapper._sampler.generator.set_state(state)
-
-
-def _set_epoch(loader: Any, epoch: int) -> None:
-    for sampler in _samplers(loader):
-        if callable(set_epoch := getattr(sampler, "set_epoch", None)):
-            set_epoch(epoch)
-
-
-def _wrappers(fit_loop: Any) -> Iterator[Any]:
-    combined = fit_loop._combined_loader
-    # Compare with None, because the truth value of the loader is its length, and a stream has none.
-    for loader in combined.flattened if combined is not None else ():
-        for sampler in _samplers(loader):
-            wrapper: Any = getattr(sampler, "dataset", None)
-            if type(wrapper).__name__ != "_DatasetSamplerWrapper":
-                continue
-            if isinstance(getattr(wrapper._sampler, "generator", None), torch.Generator):
-                yield wrapper
-
-
-def _samplers(loader: Any) -> tuple[Any, Any]:
-    of_batches = getattr(loader, "batch_sampler", None)
-    return getattr(loader, "sampler", None), getattr(of_batches, "sampler", None)

@@ -13,9 +13,12 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
-from tierkeep._state import _omegaconf, _tree, _types
+from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host
+from tierkeep.lightning._edits import Edits
+from tierkeep.lightning._loaders import Loaders
+from tierkeep.lightning._metrics import Metrics
 from tierkeep.torch._training import training_state, unwrapped
 
 logger = logging.getLogger("tierkeep")
@@ -45,7 +48,11 @@ def state_of(
     for kind in type(trainer.strategy).__mro__:
         if kind.__name__ in _REFUSED:
             why = _REFUSED[kind.__name__]
-            raise InvalidError(f"{kind.__name__} is not supported: {why}")
+            raise InvalidError(
+                f"{kind.__name__} is not supported: {why}. To keep this strategy, let "
+                "ModelCheckpoint write its files, and protect them with `tierkeep run RUN --folder "
+                "DIR -- COMMAND` in place of the callback"
+            )
     for optimizer in trainer.optimizers:
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
             raise InvalidError(
@@ -74,9 +81,9 @@ class LightningState:
         self.begun = False
         #: Whether the state is between two epochs, before any work of the next one.
         self.at_epoch_start = False
-        #: The generators of samplers that cannot be saved themselves, as they were at the
-        #: beginning of the epoch.
-        self.orders: list[Any] = []
+        self.loaders, self.metrics = Loaders(trainer.fit_loop), Metrics(trainer)
+        #: Set during a restore.
+        self.edits: Edits | None = None
         #: `StopRules.record`, if a callback or the module has ended the job.
         self.finished: str | None = None
         self._warned: set[str] = set()
@@ -100,13 +107,20 @@ class LightningState:
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
         if self.finished is not None:
             dump["tierkeep_finished"] = self.finished
-        return {**dump, "at_epoch_start": self.at_epoch_start, "orders": self.orders}
+        dump[_markers.PER_RANK] = {
+            "rank": self._trainer.global_rank,
+            "loaders": self.loaders.state_dict(),
+            "metrics": self.metrics.state_dict(),
+        }
+        return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:
         """Lets Lightning load the dict. Model and optimizers are already restored."""
         trainer = self._trainer
         connector = trainer._checkpoint_connector
-        self.at_epoch_start, self.orders = tree.pop("at_epoch_start"), tree.pop("orders")
+        self.at_epoch_start = tree.pop("at_epoch_start")
+        ours = tree.pop(_markers.PER_RANK, {"loaders": {"orders": tree.pop("orders")}})
+        is_own = ours.get("rank") in (None, trainer.global_rank)
         self.finished = tree.pop("tierkeep_finished", None)
         keys = {_text(callback.state_key): callback.state_key for callback in trainer.callbacks}
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
@@ -118,23 +132,40 @@ class LightningState:
                 tree["callbacks"].get(callback.state_key, {})["dirpath"] = callback.dirpath
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
-        connector._loaded_checkpoint = {
-            **model,
-            **with_configs(tree),
-            "optimizer_states": optimizers,
-        }
+        checkpoint = {**model, **with_configs(tree), "optimizer_states": optimizers}
+        connector._loaded_checkpoint = checkpoint
+        assert self.edits is not None
         try:
-            trainer.lightning_module.on_load_checkpoint(connector._loaded_checkpoint)
-            connector.restore_datamodule()
-            connector.restore_callbacks()
+            with self.edits.of_optimizers(checkpoint):
+                with self.edits.of_weights(checkpoint, are_live="state_dict" not in tree):
+                    trainer.lightning_module.on_load_checkpoint(checkpoint)
+                connector.restore_datamodule()
+                connector.restore_callbacks()
             for callback in _finetuning.callbacks(trainer):
                 callback._restarting = False  # The optimizers have their groups already.
             connector.restore_precision_plugin_state()
             connector.restore_loops()
+            _resume_averaging(trainer)
             connector.restore_lr_schedulers()
+            self.loaders.load(ours["loaders"], is_own)
+            if "metrics" in ours:
+                self.metrics.load(ours["metrics"], is_own)
         finally:
             # Also drops what `fit(ckpt_path=...)` has loaded, because the run's own state is newer.
             connector._loaded_checkpoint = {}
+
+
+def _resume_averaging(trainer: Any) -> None:
+    """`StochasticWeightAveraging` installs its scheduler only when an epoch begins, and that
+    changes the restored learning rates.
+    """
+    for callback in trainer.callbacks:
+        has_begun = hasattr(callback, "swa_end") and getattr(callback, "_scheduler_state", None)
+        if has_begun and trainer.current_epoch <= callback.swa_end:
+            groups = [(group, dict(group)) for group in trainer.optimizers[0].param_groups]
+            callback.on_train_epoch_start(trainer, trainer.lightning_module)
+            for group, restored in groups:
+                group.update(restored)
 
 
 def _text(state_key: Any) -> Any:
