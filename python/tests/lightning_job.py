@@ -98,7 +98,8 @@ def fit(kind: str, run: Path, stop: int | None = None) -> dict[str, Any]:
         enable_model_summary=False, callbacks=[callback], default_root_dir=run,
     )  # fmt: skip
     try:
-        trainer.fit(net, StatefulDataLoader(rows, batch_size=BATCH, shuffle=True))
+        loader = torch.utils.data.DataLoader if kind == "fsdp2" else StatefulDataLoader
+        trainer.fit(net, loader(rows, batch_size=BATCH, shuffle=True))
     except Stop:
         return {}
     weights = [p.to_local() if isinstance(p, DTensor) else p.detach() for p in net.parameters()]

@@ -502,7 +502,7 @@ def test_setup_that_cannot_resume_is_named_in_the_error(run: Path) -> None:
     class Trains:
         strategy, fast_dev_run, global_step = FSDPStrategy(), False, 0
 
-    with pytest.raises(tierkeep.InvalidError, match="FSDPStrategy is not supported"):
+    with pytest.raises(tierkeep.InvalidError, match=r"FSDPStrategy is not supported.*--folder"):
         CheckpointCallback(run).on_fit_start(Trains(), None)
 
 

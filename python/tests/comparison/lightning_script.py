@@ -8,9 +8,10 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
+import torchmetrics
 from lightning.pytorch import callbacks
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, random_split
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from comparison.probe import BATCH, EPOCHS, Probe, Rows, network
@@ -22,14 +23,16 @@ class Module(pl.LightningModule):
         self.probe, self.options = probe, probe.options
         self.net, self.scale = network(self.options), 1.0
         self.rows, self.held_out = Rows(self.options.rows, self.options.noisy_rows), Rows(BATCH)
+        self.mean = torchmetrics.MeanMetric()
 
     def train_dataloader(self) -> Any:
         options = self.options
         return (StatefulDataLoader if options.stateful_loader else DataLoader)(
-            self.rows,
+            random_split(self.rows, [0.9, 0.1])[0] if options.splits_rows else self.rows,
             BATCH,
             shuffle=bool(options.shuffle),
             num_workers=options.workers,
+            persistent_workers=bool(options.workers and options.persistent_workers),
             generator=torch.Generator().manual_seed(1) if options.shuffle == "generator" else None,
         )
 
@@ -43,6 +46,10 @@ class Module(pl.LightningModule):
         self.probe.trains(self.global_step)
         loss = self.loss(batch) * self.scale
         self.log("loss", loss, on_epoch=self.options.epoch_metrics)
+        if self.options.epoch_metrics:
+            self.mean(loss.detach())
+            self.log("mean", self.mean, on_step=False, on_epoch=True)
+            self.log("max", loss, on_step=False, on_epoch=True, reduce_fx="max")
         return loss
 
     def validation_step(self, batch: Any, index: int) -> None:
