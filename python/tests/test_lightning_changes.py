@@ -43,7 +43,7 @@ class Net(pl.LightningModule):
 
 
 def fit(net: Net, epochs: int, run: Path | None, path: Any = None, **options: Any) -> pl.Trainer:
-    trains = trainer([CheckpointCallback(run, **options)] if run else [], max_epochs=epochs)
+    trains = trainer([CheckpointCallback(run, every=2, **options)] if run else [], max_epochs=epochs)
     trains.fit(net, torch.utils.data.DataLoader(torch.eye(4), 2), ckpt_path=path)
     return trains
 

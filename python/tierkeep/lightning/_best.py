@@ -55,6 +55,7 @@ class Validations:
         self._has_warned = False
         #: Whether a validation has ended since the last `save`.
         self.has_run = False
+        self.saved_step = trainer.global_step
 
     def save(self, trainer: Any, state: dict[str, Any], is_due: bool, may_skip: bool) -> None:
         """Saves the current step if it is due, or may be among the best. All ranks agree on it."""
@@ -65,6 +66,7 @@ class Validations:
                 driver(self._ckpt).allow_skip()
             current = self._files.keys() - before.keys()
             self._best.save(trainer.global_step, state, metrics, self._files, current)
+            self.saved_step = trainer.global_step
 
     def _take_files(self) -> bool:
         """Whether a monitor has written a file since the last call. Only then it reads a tensor."""

@@ -308,6 +308,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if self._ckpt is None or self._validations is None:
             return
         if step == before:
+            is_finished = self._has_finished_early(trainer) and trainer.fit_loop._can_stop_early
+            if is_finished and step > self._validations.saved_step:
+                self._is_due = True
+                self._save(trainer)
             self._validations.drop(trainer)
             return  # The batch has only accumulated gradients.
         self._seen = driver(self._ckpt).note_step(step)
