@@ -153,7 +153,8 @@ def train(probe: Probe) -> None:
     if probe.way == "folder":
         path = os.environ["TIERKEEP_RESUME_FROM"] or None
     elif probe.way == "plain":
-        path = max(Path(probe.out).rglob("epoch=*.ckpt"), key=os.path.getmtime, default=None)
+        files = (file for file in Path(probe.out).rglob("*.ckpt") if "best" not in file.name)
+        path = max(files, key=os.path.getmtime, default=None)
     trainer.fit(module, ckpt_path=path)
 
     os.makedirs(probe.out, exist_ok=True)

@@ -42,12 +42,13 @@ def compare(plan: Plan) -> Verdict:
     expected, found = _results([undisturbed]), _results(starts)
     wrong = _differences(expected, found)
     is_exact = not wrong
-    if wrong and not plan.must_be_exact:
-        own = _results(_without_tierkeep(plan, _same_resumes(starts)))
-        if plan.way == "folder":
-            wrong &= _differences(own, found)
-        else:
-            wrong -= _differences(expected, own)
+    # The same interruptions do not give the same resumes if a step was half-written, or was lost.
+    for interruptions in () if plan.must_be_exact else (_same_resumes(starts), _same_points(starts)):
+        if wrong and (control := _without_tierkeep(plan, interruptions))[-1].all("finished"):
+            if plan.way == "folder":
+                wrong &= _differences(_results(control), found)
+            else:
+                wrong -= _differences(_results(control), expected)
     if names := [name for name in expected | found if name in wrong]:
         shown = dict.fromkeys([names[0], *(name for name in names if name.endswith("model"))])
         values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)
@@ -80,6 +81,10 @@ def _same_resumes(starts: list[Start]) -> Iterator[Interruption]:
             yield Interruption("SIGKILL", steps[0])
         elif start.all("finished"):
             yield UNDISTURBED
+
+
+def _same_points(starts: list[Start]) -> Iterator[Interruption]:
+    return (start.interruption._replace(wipes=False) for start in starts[:-1])
 
 
 def _results(starts: list[Start]) -> dict[str, str]:
