@@ -52,6 +52,10 @@ class Module(pl.LightningModule):
             self.log("max", loss, on_step=False, on_epoch=True, reduce_fx="max")
         return loss
 
+    def on_train_batch_end(self, *_: Any) -> None:
+        if self.global_step in self.probe.also_saves:
+            self.trainer.save_checkpoint(Path(self.probe.out, "extra.ckpt"))
+
     def validation_step(self, batch: Any, index: int) -> None:
         self.log("val", self.loss(batch))
 

@@ -72,6 +72,8 @@ class Plan(NamedTuple):
     #: "callback", "run" or "folder"; "plain" is without tierkeep.
     way: str
     options: dict[str, Any]
+    #: Steps at which the framework writes a checkpoint outside its schedule.
+    also_saves: tuple[int, ...] = ()
 
     @property
     def must_be_exact(self) -> bool:

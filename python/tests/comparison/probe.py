@@ -33,6 +33,7 @@ class Probe:
     def __init__(self, request: dict[str, Any]) -> None:
         self.way, self.run, self.out = request["way"], request["run"], request["out"]
         self.seed, self.options = request["seed"], SimpleNamespace(**request["options"])
+        self.also_saves = request["also_saves"]
         self._planned, self._wrapper = Interruption(*request["interruption"]), request["wrapper"]
         self._records = os.open(request["records"], os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         self._thread = os.getpid(), threading.get_ident()

@@ -80,6 +80,9 @@ class Tracker(transformers.TrainerCallback):
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **_: Any) -> None:
         self.probe.log(state.global_step, _metrics(logs))
 
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_save |= state.global_step in self.probe.also_saves
+
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.probe.record("written", state.global_step)
 

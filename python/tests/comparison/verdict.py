@@ -42,13 +42,15 @@ def compare(plan: Plan) -> Verdict:
     expected, found = _results([undisturbed]), _results(starts)
     wrong = _differences(expected, found)
     is_exact = not wrong
-    # The same interruptions do not give the same resumes if a step was half-written, or was lost.
-    for interruptions in () if plan.must_be_exact else (_same_resumes(starts), _same_points(starts)):
-        if wrong and (control := _without_tierkeep(plan, interruptions))[-1].all("finished"):
-            if plan.way == "folder":
-                wrong &= _differences(_results(control), found)
-            else:
-                wrong -= _differences(_results(control), expected)
+    if plan.way == "folder":
+        # The same interruptions give other resumes if a step was half-written, or was lost.
+        for interruptions in (_same_resumes(starts), _same_points(starts)):
+            if wrong:
+                wrong &= _differences(_results(_without_tierkeep(plan, interruptions)), found)
+    elif wrong and not plan.must_be_exact:
+        resumes = list(_same_resumes(starts))
+        own = plan._replace(also_saves=tuple(one.step for one in resumes))
+        wrong -= _differences(_results(_without_tierkeep(own, resumes)), expected)
     if names := [name for name in expected | found if name in wrong]:
         shown = dict.fromkeys([names[0], *(name for name in names if name.endswith("model"))])
         values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)
