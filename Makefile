@@ -37,6 +37,8 @@
 ##   make sanitize the tests of the unsafe code under AddressSanitizer
 ##   make test-hosts
 ##                 the trainers' own tests, with tierkeep in place of their files; HOSTS=deepspeed runs one of them
+##   make compare  interrupt generated Trainer, Lightning and Accelerate jobs, and compare them with undisturbed
+##                 ones; SEEDS=1-300 by default, and SEEDS="7 -v" shows the starts of one
 ##   make test-tools
 ##                 interrupt LLaMA-Factory, TRL and Ray Train, and compare the weights; ten minutes, as root
 ##   make zoo      resume hundreds of real optimizers, schedulers and modules, and compare with torch.load;
@@ -199,7 +201,7 @@ PYTHON_PATHS := python examples charts scripts docs/site $(wildcard benches)
 	test test-rust test-python test-system system-tools system-rust system-python \
 	test-long long-rust long-python test-newest test-packages test-arm arm-tools \
 	test-oldest test-between quick-oldest quick-between install-oldest install-between \
-	semver test-released sim test-upgrade test-hosts test-tools zoo gameday soak fuzz sanitize \
+	semver test-released sim test-upgrade test-hosts test-tools zoo compare gameday soak fuzz sanitize \
 	lab lab-tools test-machines machine-tools kube kube-tools faketime slurm browser chart-tools prometheus fio \
 	bench bench-peers bench-nodes bench-torch bench-object bench-compress clean
 
@@ -616,6 +618,9 @@ test-tools: $(SETUP) develop lab-tools
 
 zoo: $(ZOO) develop
 	set -f; PYTHONPATH=python/tests $(BIN)/python -m zoo $(OBJECTS)
+
+compare: $(SETUP) develop
+	PYTHONPATH=python/tests $(BIN)/python -m comparison --jobs $$(nproc) $(or $(SEEDS),1-300)
 
 gameday: $(SYSTEM) wheel lab-tools faketime
 	old=$$($(BIN)/python python/tests/lab_release.py) && PYTHONPATH=python/tests $(BIN)/python -m gameday \

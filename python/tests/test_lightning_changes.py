@@ -1,0 +1,74 @@
+"""A Lightning script that has changed resumes as it does from Lightning's own file."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from same import fingerprint
+from test_lightning import trainer
+
+import tierkeep
+from tierkeep.lightning import CheckpointCallback
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+
+EDITS = {
+    "rate": lambda it: it["optimizer_states"][0]["param_groups"][0].update(lr=0.001),
+    "no moments": lambda it: it["optimizer_states"][0].update(state={}),
+    "no optimizer": lambda it: it.update(optimizer_states=[], lr_schedulers=[]),
+    "new weight": lambda it: it["state_dict"].update({"head.bias": torch.ones(1)}),
+    "no weight": lambda it: it["state_dict"].pop("head.bias"),
+}
+
+
+class Net(pl.LightningModule):
+    def __init__(self, lr: float = 0.1, has_buffer: bool = False) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.head, self.lr = torch.nn.Linear(4, 1), lr
+        self.register_buffer("added", torch.ones(1) if has_buffer else None)
+
+    def training_step(self, batch: Any, index: int) -> torch.Tensor:
+        return (self.head(batch) - 9).square().mean()
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.Adam(self.parameters(), self.lr)
+        return [optimizer], [torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: 0.5**n)]
+
+
+def fit(net: Net, epochs: int, run: Path | None, path: Any = None, **options: Any) -> pl.Trainer:
+    trains = trainer(
+        [CheckpointCallback(run, every=2, **options)] if run else [], max_epochs=epochs
+    )
+    trains.fit(net, torch.utils.data.DataLoader(torch.eye(4), 2), ckpt_path=path)
+    return trains
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_strict_loading_and_edits_of_a_hook_apply(run: Path, tmp_path: Path, edit: str) -> None:
+    class Edited(Net):
+        strict_loading = False
+
+        def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            EDITS[edit](checkpoint)
+
+    fit(Net(), 1, run).save_checkpoint(tmp_path / "own.ckpt")
+    fit(own := Edited(has_buffer=True), 2, None, tmp_path / "own.ckpt")
+    fit(ours := Edited(has_buffer=True), 2, run)
+    assert fingerprint(ours.state_dict()) == fingerprint(own.state_dict())
+
+
+def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: Any) -> None:
+    fit(Net(), 1, run)
+    with pytest.raises(tierkeep.MismatchError, match=r"(?s)strict=False.*CheckpointCallback"):
+        fit(Net(has_buffer=True), 1, run)
+    fit(Net(lr=0.4, has_buffer=True), 1, run, strict=False)
+    paths = ast.literal_eval(re.findall(r"exclude=(\[.*?\])", caplog.text)[0])
+    assert fit(Net(lr=0.4), 2, run, exclude=paths).optimizers[0].param_groups[0]["lr"] == 0.1
+    assert fit(Net(), 1, run, step=2, rollback=True).global_step == 2
