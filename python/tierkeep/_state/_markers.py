@@ -10,6 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+#: The key of an adapter's values that may differ between ranks and runs, and are not compared.
+PER_RANK = "tierkeep_per_rank"
+
 #: The key, in a state that is a dict, of the record about the script (`_script`).
 SCRIPT = "tierkeep:script"
 #: Its field, in a state that is a dataclass or a NamedTuple.
@@ -157,3 +160,11 @@ def children(saved: Any) -> dict[Any, Any] | None:
         return saved.fields
     items = saved.items if isinstance(saved, Deque) else saved
     return dict(enumerate(items)) if isinstance(items, list | tuple) else None
+
+
+def at(tree: Any, *keys: str) -> Any:
+    """The saved value below these keys of dicts and objects; None if there is none."""
+    for key in keys:
+        tree = tree.tree if isinstance(tree, Object) else tree
+        tree = dict(tree.entries).get(key) if isinstance(tree, Mapping) else None
+    return tree.tree if isinstance(tree, Object) else tree
