@@ -61,12 +61,16 @@ fn option(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run any trainer, and save the steps that it writes to a folder as checkpoints
+    /// Run any trainer, save its checkpoints, and resume it
     ///
-    /// Before the command starts, the newest checkpoint is back in the folder, and TIERKEEP_RESUME_FROM has
-    /// its path. Signals and the exit code pass through. On several nodes, run this once on each.
+    /// Without --folder, attaches a callback to the Transformers Trainer or Lightning in the command.
+    ///
+    /// With --folder, saves the steps, models and logs that the command writes there. They are back before it
+    /// starts, and TIERKEEP_RESUME_FROM has the newest step's path. Signals and the exit code pass through.
+    /// On several nodes, run this once on each.
     #[command(after_help = "\
 Examples:
+  tierkeep run s3://bucket/sft -- llamafactory-cli train sft.yaml
   tierkeep run s3://bucket/gpt --folder out/ -- python train.py
   tierkeep run /ckpt/gpt --folder out/ --steps 'step-{step}' --done DONE -- torchrun train.py")]
     Run(Box<Run>),

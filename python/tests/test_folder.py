@@ -30,6 +30,7 @@ def out(tmp_path):
     [
         ("checkpoint-7", {"checkpoint-7/trainer_state.json": "{}"}, ()),
         ("step-7", {"step-7/.metadata": "m"}, ()),
+        ("step-7", {"step-7/model.safetensors.index.json": "{}"}, ()),
         ("iter_0000007", {TRACKER: "7"}, ()),
         ("global_step_7", {TRACKER: "7"}, ()),
         ("global_step7", {"latest": "global_step7"}, ()),
@@ -534,6 +535,7 @@ def test_what_cannot_work_is_refused_before_the_command_starts(run, out, tmp_pat
     assert "not a valid name" in refusal(run, "--done=../DONE", code=2)
     assert "inside RUN" in refusal(out, code=2)
     assert "no rank" in refusal(run, code=2, command=["torchrun", "--nnodes", "2"])
+    assert "no rank" in refusal(run, code=2, command=["sh", "-c", "torchrun \\\n\t--nnode=2"])
     assert "fixed number" in refusal(run, code=2, command=["torchrun", "--nnodes=1:4"])
     assert "fixed number" in refusal(run, code=2, command=["sh", "-c", "N=2; torchrun --nnodes $N"])
     assert "could not start" in refusal(run, code=127, command=[tmp_path / "missing"])

@@ -94,6 +94,21 @@ def test_a_failure_on_one_node_restarts_all_with_the_step_of_the_only_writer(run
     end(*nodes, code=9)
 
 
+def test_each_node_gets_back_its_logs_and_its_part_of_the_best_step(run, folders):
+    nodes, state = start(run, folders), '{"best_model_checkpoint": "checkpoint-1"}'
+    for name in ("checkpoint-1", "checkpoint-2"):
+        for rank, folder in enumerate(folders):
+            write(folder, {f"{name}/{rank}": name, "log.txt": f"node {rank}"})
+        write(folders[0], {f"{name}/trainer_state.json": state})
+    end(*nodes)
+    expected = [read(folder) for folder in folders]
+    for folder in folders:
+        shutil.rmtree(folder)
+    end(*start(run, folders, resumes="checkpoint-2"))
+    for folder, files in zip(folders, expected, strict=True):
+        assert read(folder).items() >= files.items()
+
+
 def test_own_files_leaves_out_other_nodes_except_the_first(run, folders):
     nodes = start(run, folders, *DONE, "--one-marker")
     write(folders[1], {"step-1/b": "b"})

@@ -68,6 +68,12 @@ pub(super) fn modified_ns(metadata: &Metadata) -> i64 {
     metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
 }
 
+/// `None` on a file system that does not record it.
+pub(super) fn created_ns(path: &Path) -> Option<i64> {
+    let created = path.symlink_metadata().ok()?.created().ok()?;
+    created.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+}
+
 /// Of this thread. Listings are paced by what they cost.
 pub(super) fn cpu_time() -> Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
@@ -110,18 +116,13 @@ pub(super) fn last_modified_ns(listing: &Listing) -> i64 {
     listing.values().filter_map(Entry::modified_ns).max().unwrap_or(0)
 }
 
-/// The files of `listing` that existed at `marked_ns`, and were modified later. Finds none on a file system
-/// that does not record when files were created.
+/// The files of `listing` that existed at `marked_ns`, and were modified later.
 pub(super) fn straddling<'a>(
     folder: &Path,
     listing: &'a Listing,
     marked_ns: i64,
 ) -> BTreeSet<&'a String> {
-    let existed = |name: &str| {
-        let created = folder.join(name).symlink_metadata().and_then(|file| file.created()).ok();
-        let since = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        since.is_some_and(|it| it.as_nanos() <= u128::from(marked_ns.unsigned_abs()))
-    };
+    let existed = |name: &str| created_ns(&folder.join(name)).is_some_and(|it| it <= marked_ns);
     let late = listing.iter().filter(|(_, entry)| entry.modified_ns() > Some(marked_ns));
     late.map(|(name, _)| name).filter(|name| existed(name)).collect()
 }

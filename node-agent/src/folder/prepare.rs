@@ -117,6 +117,15 @@ impl Watcher<'_> {
         let (number, name) = newest.unwrap_or_default();
         self.folder.ignore_nested(i64::MAX, Some(name));
         let scope = self.scope(number, name, &entries.unwrap_or_default())?;
+        // Lightning also names files in the directories of earlier starts.
+        let is_lost =
+            |best: &&String| !best.ends_with(".ckpt") && !self.folder.path.join(best).exists();
+        if let Some(best) = scope.best.iter().find(is_lost).filter(|_| self.rank.group.rank == 0) {
+            warn(format_args!(
+                "the best step, {best}, is not in the folder, so load_best_model_at_end may give \
+                 the last model: if `tierkeep ls` shows it, fetch it with `tierkeep restore --step`"
+            ));
+        }
         self.reset()?;
         if self.rank.owns_folder() {
             let start = has_all_files.then(|| self.start_text(id, self.rank.group.rank));

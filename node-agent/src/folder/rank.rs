@@ -9,7 +9,6 @@ use std::{
 
 use tierkeep::{
     Checkpointer, Config, Fallback, Hint, Level, Save, StartOptions,
-    agent::client::reader::Access,
     config::{bucket::Bucket, extra::ExtraConfig},
     ids::Step,
     restore::{fill::ShardRestore, shard::ShardReader},
@@ -73,14 +72,6 @@ pub(super) fn real_home(config: &Config) -> PathBuf {
     home.ancestors().find_map(real).unwrap_or_else(|| home.clone())
 }
 
-/// In the bucket, or else in the run's directory.
-fn open_store(config: &Config, node: usize) -> Result<Store> {
-    let (run, access) = (Checkpointer::look(config)?, Access::of(config, None));
-    let is_writable = config.bucket.is_some() || !access.is_name_of_run(&config.destination);
-    let tier = is_writable.then(|| run.tiers().len() - 1);
-    Ok(Store::new(run, tier, node))
-}
-
 pub(super) struct Rank {
     pub(super) group: Group,
     /// For each node, the lowest rank that shares its folder.
@@ -124,7 +115,7 @@ impl Rank {
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());
         let handle = group.all_succeed(handle.map_err(Into::into))?;
         planner.iter_mut().for_each(|planner| planner.send("opened"));
-        let store = Arc::new(group.all_succeed(open_store(handle.config(), group.rank))?);
+        let store = Arc::new(group.all_succeed(Store::of_job(handle.config(), group.rank))?);
         let events = handle.event_log().clone();
         let logger = std::thread::spawn(move || {
             while let Ok(event) = events.next(CLOSE) {

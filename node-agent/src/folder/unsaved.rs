@@ -9,7 +9,7 @@ use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
     layout::{Candidate, Folder, is_best, is_last},
-    listing::OWN,
+    listing::{OWN, parent},
     messages::{error, warn},
     others::is_model,
 };
@@ -85,7 +85,15 @@ impl Unsaved {
                 continue;
             }
             self.known_names.insert(name.clone());
-            if *is_step && folder.number_in(name).is_some_and(|number| number < newest) {
+            let is_behind = *is_step && folder.number_in(name).is_some_and(|it| it < newest);
+            if is_behind && saved.is_some_and(|(_, saved)| parent(saved) != parent(name)) {
+                if self.known_names.insert(format!("/{}", parent(name))) {
+                    warn(format_args!(
+                        "{name} is only copied, because the run is already at step {newest}: if it \
+                         is of the same job, make the command resume from $TIERKEEP_RESUME_FROM"
+                    ));
+                }
+            } else if is_behind {
                 self.has_refused = true;
                 error(format_args!(
                     "{name} is NOT saved, because the run is already at step {newest}: make the \

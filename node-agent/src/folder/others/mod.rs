@@ -120,14 +120,15 @@ fn report(scope: &Scope, left: &[(String, LeftOut)], logged: &mut HashSet<String
     let mut lines = BTreeMap::<_, Vec<&str>>::new();
     for (name, why) in left.iter().filter(|(_, why)| scope.has_ended || why.is_lasting()) {
         if logged.insert(format!("{why}{name}")) {
-            lines.entry(why.to_string()).or_default().push(name);
+            lines.entry((why.to_string(), *why == LeftOut::NoTier)).or_default().push(name);
         }
     }
-    for (why, mut names) in lines {
+    for ((why, is_warning), mut names) in lines {
         names.sort_unstable();
         let more = names.split_off(names.len().min(NAMES_IN_A_LINE)).len();
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        info(format_args!("left out ({why}): {}{more}", names.join(", ")));
+        let line = format!("left out ({why}): {}{more}", names.join(", "));
+        if is_warning { warn(line) } else { info(line) }
     }
     match left.iter().find(|(_, why)| scope.has_ended && matches!(why, LeftOut::Failed(_))) {
         Some((name, why)) => Err(failure(format!("{name}: {why}"))),

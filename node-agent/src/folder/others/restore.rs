@@ -16,7 +16,7 @@ use tierkeep::{restore::reader::Reader, tier::TierKind};
 use super::{
     select::is_model,
     snapshot::is_truncated,
-    store::{CHUNK_BYTES, FILES, Store, Stored},
+    store::{CHUNK_BYTES, FILES, Store, StoredFile},
 };
 use crate::{
     folder::{
@@ -64,7 +64,7 @@ pub(in crate::folder) fn restore(
 }
 
 /// Whether this is certainly no state to resume from.
-fn is_trivial((name, file): (&String, &Stored)) -> bool {
+fn is_trivial((name, file): (&String, &StoredFile)) -> bool {
     !is_model(name) && (file.entry.bytes() < 64 << 10 || super::select::is_log(name))
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn restore_other_files(run: &Reader, step: u64, folder: &Path) -> Res
 fn write_all(
     store: &Store,
     folder: &Path,
-    files: &[(&String, &Stored, Option<&str>)],
+    files: &[(&String, &StoredFile, Option<&str>)],
 ) -> Result<()> {
     let mut failures = Vec::new();
     for (name, file, replaces) in files {
@@ -123,7 +123,7 @@ fn write_all(
     Ok(())
 }
 
-fn write(store: &Store, stored: &Stored, path: &Path) -> Result<()> {
+fn write(store: &Store, stored: &StoredFile, path: &Path) -> Result<()> {
     if let Entry::Link(target) = &stored.entry {
         return symlink(target, path).at("create", path);
     }

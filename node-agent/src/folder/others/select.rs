@@ -13,7 +13,7 @@ use super::store::Snapshot;
 use crate::{
     folder::{
         layout::{self, Folder},
-        listing::{Entry, Listing, OWN, base_name, is_below, modified_ns, parent},
+        listing::{Entry, Listing, OWN, base_name, created_ns, is_below, modified_ns, parent},
     },
     text,
 };
@@ -88,7 +88,7 @@ impl fmt::Display for LeftOut {
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
             Self::Unreadable => "unreadable",
-            Self::NoTier => "agents store only steps; give a bucket or a volume as RUN",
+            Self::NoTier => "the agent stores only steps: give this process access to RUN too",
             Self::Failed(why) => why,
             Self::Limit(bytes) => {
                 return write!(f, "over the limit of {} or {FILES_MAX} files", text::bytes(*bytes));
@@ -100,15 +100,21 @@ impl fmt::Display for LeftOut {
 /// The result of a walk through the folder.
 pub(super) struct Selection<'a> {
     scope: &'a Scope,
-    snapshot: &'a Snapshot,
+    last: &'a Snapshot,
+    /// When tierkeep first started a command in this folder. Older files are its input.
+    since_ns: i64,
+    has_succeeded: bool,
     /// Each is a file or a directory tree, beside the step or beside one of its parents.
     pub(super) units: Vec<(String, Listing)>,
     pub(super) left: Vec<(String, LeftOut)>,
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn of(scope: &'a Scope, snapshot: &'a Snapshot) -> Self {
-        let mut all = Self { scope, snapshot, units: Vec::new(), left: Vec::new() };
+    pub(super) fn of(scope: &'a Scope, last: &'a Snapshot, began_ns: i64) -> Self {
+        let since_ns = created_ns(&scope.folder.path.join(OWN)).unwrap_or(i64::MAX).min(began_ns);
+        let has_succeeded = scope.has_succeeded || last.has_succeeded;
+        let mut all =
+            Self { scope, last, since_ns, has_succeeded, units: Vec::new(), left: Vec::new() };
         let (mut names, mut found) = (all.children(""), Vec::new());
         let limit = BYTES_MAX.max(scope.step_bytes.saturating_mul(2));
         // A link such as `best` refers to a step too.
@@ -137,12 +143,13 @@ impl<'a> Selection<'a> {
             all.units.push((name.clone(), results));
             all.left.push((name, LeftOut::Limit(limit)));
         }
+        all.units.retain(|(_, unit)| !unit.is_empty());
         all
     }
 
     fn is_unlimited(&self, name: &str, entry: &Entry) -> bool {
-        entry.modified_ns().is_none_or(|time| time >= self.snapshot.since_ns)
-            && (self.snapshot.has_succeeded || is_model(name))
+        let is_new = entry.modified_ns().is_none_or(|time| time >= self.since_ns);
+        (is_new || self.last.files.contains_key(name)) && (self.has_succeeded || is_model(name))
     }
 
     /// The entries at and below `top`, and the bytes and files of them that count towards the limits.
@@ -150,7 +157,7 @@ impl<'a> Selection<'a> {
         let (mut listing, mut names) = (Listing::new(), vec![top.to_owned()]);
         let (mut bytes, mut files, folder) = (0, 0, &self.scope.folder);
         while let Some(name) = names.pop()
-            && (files <= FILES_MAX || self.snapshot.has_succeeded)
+            && (files <= FILES_MAX || self.has_succeeded)
         {
             let path = folder.path.join(&name);
             if name.starts_with(OWN) || self.scope.tiers.contains(&path) || folder.is_pointer(&name)
@@ -176,18 +183,30 @@ impl<'a> Selection<'a> {
         (listing, (bytes, files))
     }
 
+    /// Whether `name` is one of the run's steps, or may become one.
+    fn is_step(&self, name: &str, entry: &Entry, modified_ns: i64) -> bool {
+        let Scope { folder, step, number, step_modified_ns, .. } = self.scope;
+        if !folder.is_named_like_step(name) || layout::is_best(name) {
+            return false;
+        }
+        let Some(found) = folder.candidate(name) else {
+            return *entry == Entry::Dir && !step.is_empty();
+        };
+        if parent(name) == parent(step) {
+            // Lightning scripts write their final model with the number of the last step.
+            return !(self.has_succeeded
+                && name.ends_with(".ckpt")
+                && found.number == Some(*number));
+        }
+        // Other directories have the results of earlier starts, or of other experiments.
+        modified_ns > self.since_ns.max(*step_modified_ns)
+            && found.number.is_none_or(|found| found >= *number)
+    }
+
     fn exclusion(&self, name: &str, entry: &Entry, modified_ns: i64) -> Option<LeftOut> {
-        let Scope { folder, step, step_modified_ns, .. } = self.scope;
-        // Steps in the directory of an earlier start are the results of that start.
-        let is_current = parent(name) == parent(step)
-            || modified_ns > self.snapshot.since_ns.max(*step_modified_ns);
-        let is_step = is_current
-            && !layout::is_best(name)
-            && folder.is_named_like_step(name)
-            && (*entry == Entry::Dir && !step.is_empty() || folder.candidate(name).is_some());
-        if is_step {
+        if self.is_step(name, entry, modified_ns) {
             Some(LeftOut::Step)
-        } else if matches(TEMPORARY, name) && !self.snapshot.has_succeeded {
+        } else if matches(TEMPORARY, name) && !self.scope.has_succeeded {
             Some(LeftOut::Temporary)
         } else {
             (matches(PRIVATE, name) && !matches(HIDDEN_RESULTS, name)).then_some(LeftOut::Private)

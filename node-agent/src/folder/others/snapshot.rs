@@ -17,7 +17,7 @@ use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
     select::{LeftOut, Scope, Selection, is_log, is_model},
-    store::{CHUNK_BYTES, Snapshot, Store, Stored, hash},
+    store::{CHUNK_BYTES, Snapshot, Store, StoredFile, hash},
 };
 use crate::folder::{
     formats::is_complete,
@@ -29,7 +29,7 @@ use crate::folder::{
 /// Between two steps, old snapshots are deleted after this many new ones.
 const UNCOLLECTED_MAX: usize = 8;
 
-type Files = BTreeMap<String, Stored>;
+type Files = BTreeMap<String, StoredFile>;
 type Left = Vec<(String, LeftOut)>;
 
 pub(super) struct Recorder {
@@ -59,7 +59,13 @@ impl Recorder {
         let first = Snapshot { since_ns: self.began_ns, ..Snapshot::default() };
         let (last, last_step) = match self.last.take() {
             Some(last) => last,
-            None => (self.store.snapshot(scope.number)?.unwrap_or(first), scope.number),
+            None => match self.store.snapshot(scope.number) {
+                Ok(stored) => (stored.unwrap_or(first), scope.number),
+                Err(e) => {
+                    let Selection { units, left, .. } = Selection::of(scope, &first, self.began_ns);
+                    return if units.is_empty() { Ok(left) } else { Err(e) };
+                }
+            },
         };
         let mut next = Snapshot {
             start: self.start.clone(),
@@ -67,13 +73,9 @@ impl Recorder {
             has_succeeded: last.has_succeeded || scope.has_succeeded,
             files: Files::new(),
         };
-        let Selection { units, mut left, .. } = Selection::of(scope, &next);
+        let Selection { units, mut left, .. } = Selection::of(scope, &last, self.began_ns);
         if !self.store.exists() {
-            for (name, unit) in units.into_iter().filter(|(_, unit)| !unit.is_empty()) {
-                let is_lost = scope.has_succeeded && unit.keys().any(|name| is_model(name));
-                let why = LeftOut::NoTier;
-                left.push((name, if is_lost { LeftOut::Failed(why.to_string()) } else { why }));
-            }
+            left.extend(units.into_iter().map(|(name, _)| (name, LeftOut::NoTier)));
             return Ok(left);
         }
         next.files = self.store_units(scope, &units, &last.files, &mut left)?;
@@ -148,7 +150,7 @@ impl Recorder {
             let has_grown = now.as_ref().is_some_and(|now| now.bytes() > entry.bytes());
             match chunks {
                 Some(chunks) if now.as_ref() == Some(entry) || has_grown && may_grow(name) => {
-                    files.insert((*name).clone(), Stored { entry: (*entry).clone(), chunks });
+                    files.insert((*name).clone(), StoredFile { entry: (*entry).clone(), chunks });
                 }
                 None if now.as_ref() == Some(entry)
                     && entry.modified_ns() < Some(self.began_ns) =>

@@ -9,12 +9,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
+    path::Path,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 use tierkeep::{
+    Checkpointer, Config, ErrorKind,
+    config::job::AGENT_DIR_PREFIX,
     format::paths::{ATTEMPTS, parse_step_dir},
     restore::reader::Reader,
     tier::{Payload, Tier, label, read_record},
@@ -33,7 +36,7 @@ pub(super) const FILES: &str = "_files";
 pub(super) const CHUNK_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(super) struct StoredFile {
     pub(super) entry: Entry,
     pub(super) chunks: Vec<String>,
 }
@@ -46,7 +49,7 @@ pub(super) struct Snapshot {
     pub(super) since_ns: i64,
     /// The command has succeeded, in this start or an earlier one.
     pub(super) has_succeeded: bool,
-    pub(super) files: BTreeMap<String, Stored>,
+    pub(super) files: BTreeMap<String, StoredFile>,
 }
 
 /// The name of a snapshot. Later ones sort last.
@@ -103,7 +106,26 @@ pub(in crate::folder) struct Store {
 }
 
 impl Store {
-    pub(in crate::folder) fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
+    /// In the bucket, or else in the run's directory. An installed agent may reach those although this
+    /// process cannot: with its own credentials, or outside this pod.
+    pub(in crate::folder) fn of_job(config: &Config, node: usize) -> Result<Self> {
+        let none = Self::new(Reader::of(Vec::new()), None, node);
+        let socket = config.agent.as_ref().map(|socket| socket.to_string_lossy());
+        let has_agent = socket.is_some_and(|socket| !socket.contains(AGENT_DIR_PREFIX));
+        if has_agent && !may_have_access(config) {
+            return Ok(none);
+        }
+        let run = match Checkpointer::look(config) {
+            Err(_) if has_agent => return Ok(none),
+            other => other?,
+        };
+        let last = run.tiers().len() - 1;
+        let is_refused = |e: tierkeep::Error| e.kind() != ErrorKind::Unavailable;
+        let is_refused = has_agent && run.tiers()[last].list(FILES).is_err_and(is_refused);
+        Ok(if is_refused { none } else { Self::new(run, Some(last), node) })
+    }
+
+    pub(super) fn new(run: Reader, tier: Option<usize>, node: usize) -> Self {
         Self { run, tier, dir: format!("{FILES}/{node}"), silent_since: Mutex::default() }
     }
 
@@ -116,7 +138,7 @@ impl Store {
         let since = || self.silent_since.lock().unwrap_or_else(PoisonError::into_inner);
         since().get_or_insert(SystemClock.monotonic());
         let answer = call(self.run.tiers()[tier]);
-        if !answer.as_ref().is_err_and(|e| e.kind() == tierkeep::ErrorKind::Unavailable) {
+        if !answer.as_ref().is_err_and(|e| e.kind() == ErrorKind::Unavailable) {
             *since() = None;
         }
         Ok(answer?)
@@ -197,6 +219,18 @@ impl Store {
         let unused = Vec::from_iter(unused.iter().map(|hash| format!("{chunks}/{hash}")));
         self.request(|tier| tier.delete_all(&old).and_then(|()| tier.delete_all(&unused)))
     }
+}
+
+fn may_have_access(config: &Config) -> bool {
+    let Some(bucket) = &config.bucket else { return config.home().join("_locks").exists() };
+    let prefix = match bucket.url.split_once("://") {
+        Some(("file", path)) => return Path::new(path).parent().is_some_and(Path::exists),
+        Some(("s3" | "s3a", _)) => "AWS_",
+        Some(("gs" | "gcs", _)) => "GOOGLE_",
+        _ => "AZURE_",
+    };
+    !bucket.options.is_empty()
+        || std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(prefix))
 }
 
 fn decode(bytes: &[u8]) -> Result<Snapshot> {
