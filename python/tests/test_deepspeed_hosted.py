@@ -50,7 +50,7 @@ VARIANTS = {
 
 
 @pytest.fixture
-def root(tmp_path: Path) -> Path:
+def root(tmp_path: Path, run: Path) -> Path:
     """With odd sizes, partitions end within rows and have padding."""
     sizes = {"vocab_size": 31, "hidden_size": 6, "intermediate_size": 7, "num_attention_heads": 1}
     config = LlamaConfig(
@@ -127,7 +127,8 @@ def test_killed_job_resumes_on_fewer_ranks_and_merges_its_adapter(root: Path) ->
     for ours, expected, step in zip(train(root, *jobs), plain, (0, 4, 0), strict=True):
         assert_resumed(ours, expected, step)
     for ours, expected in zip(train(root, *jobs, ranks=1), plain, strict=True):
-        assert_resumed({**ours, "warnings": []}, expected, 6)
+        assert "was saved by 2 ranks" in ours["warnings"].pop(0)
+        assert_resumed(ours, expected, 6)
     merged = exported(root / "zero3-lora").merge_and_unload().state_dict()
     torch.testing.assert_close(exported(root / "zero3-lora", "--merge").state_dict(), merged)
     LlamaForCausalLM(LlamaConfig.from_pretrained(root / "base")).save_pretrained(root / "base")

@@ -14,6 +14,8 @@ import tierkeep
 from tierkeep._torch import _trained
 from tierkeep.transformers import CheckpointCallback
 
+pytestmark = pytest.mark.usefixtures("run")
+
 
 class Penalised(Trainer):
     """Its loss has a coefficient that grows, and a parameter."""
@@ -109,7 +111,9 @@ def test_files_of_a_subclass_and_parameters_of_a_loss_come_back(tmp_path, caplog
     train(tmp_path, net(), 4, cls)
     found = train(tmp_path, net(1), 7, cls).model.state_dict()
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert not [one.message for one in caplog.records if one.name == "tierkeep" and one.levelno > 20]
+    assert not [
+        one.message for one in caplog.records if one.name == "tierkeep" and one.levelno > 20
+    ]
     assert not list((tmp_path / "out").iterdir())
 
 

@@ -65,6 +65,7 @@ from tierkeep._hosts._carried_files import FILES
 from tierkeep._hosts._patches import replaced
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._hosts._trainer_log import Log, plain, rows_of
+from tierkeep._hosts._trainer_own import OwnCheckpoints
 from tierkeep._notes import add_note
 from tierkeep._restore._differences import Strict
 from tierkeep._restore._rename import Rename
@@ -184,10 +185,9 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Returns the value for `resume_from_checkpoint`: a path, or None. Call it on all ranks,
         before `train`.
 
-        It considers the Trainer's own checkpoints in `output_dir` too, if they are complete: with
-        `trainer_state.json`, which the Trainer writes last, and with a scheduler, which
-        `save_only_model` leaves out. The other arguments are those of `Checkpointer.restore`, and
-        apply only to the run's checkpoints.
+        It considers the Trainer's own checkpoints in `output_dir` too, if they are complete and
+        continue this run. The other arguments are those of `Checkpointer.restore`, and apply only
+        to the run's checkpoints.
 
         Raises:
             InvalidError: the Trainer uses FSDP1 or `auto_find_batch_size`, which are not supported.
@@ -222,29 +222,25 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         follows_trainer = not _best_model.is_chosen_by_user(self._open)
         self._evaluations = _trainer_best.Evaluations(ckpt.settings["metric"], follows_trainer)
-        theirs: tuple[int, str] | None = None
-        if ckpt.rank == 0 and self._uses_output_dir and not flag(self._open.get("fresh")):
-            theirs = _trainer_files.newest_own(trainer.args.output_dir)
-        theirs = _of_first_rank(ckpt, theirs)
         # This node's directory may lack checkpoints, so use the common decision of all ranks.
         with _advice_for_newest():
             self._found = found = driver(ckpt).find(
                 step, attempt, rollback=flag(rollback), accept_older=flag(accept_older)
             )
-        if theirs is not None and theirs[0] > _step_of(found):
-            if step is None:
-                return self._resume_from(theirs[1])
-            logger.warning(
-                "the next start without step= may resume from %s: delete the Trainer's checkpoints "
-                "after step %d",
-                *(theirs[1], step),
-            )
+        only: State = {"trainer": {"state": {}}}
+        if found is not None:
+            driver(ckpt).fill_part(found, only, ["trainer/state/*"])
+        fields = only["trainer"]["state"]
+        fields["log_history"] = rows_of(fields.get("log_history", []))
+        own, theirs = OwnCheckpoints(args.output_dir, self._open["destination"]), None
+        if ckpt.rank == 0 and (flag(rollback) or flag(self._open.get("fresh"))):
+            own.abandon_after(_step_of(found))
+        elif ckpt.rank == 0 and self._uses_output_dir and step is None:
+            theirs = own.newest(_step_of(found), fields["log_history"])
+        if theirs := _of_first_rank(ckpt, theirs):
+            return self._resume_from(theirs)
         if found is None:
             return None
-        only: State = {"trainer": {"state": {}}}
-        driver(ckpt).fill_part(found, only, ["trainer/state/*"])
-        fields = only["trainer"]["state"]
-        fields["log_history"] = rows_of(fields["log_history"])
         for callback, saved in _early_stopping(trainer, fields["stateful_callbacks"]):
             saved["args"] = callback.state()["args"]  # The script may have raised the patience.
             vars(callback).update(saved.get("attributes", {}))  # By default the Trainer does not.
@@ -350,7 +346,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             driver(ckpt).prepare(self._held.saved)
             self._evaluations.resume(state)
             if self._evaluations.due is not None:
-                self._begun_at, self._unsaved = state.global_step - 1, True
+                self._begun_at = state.global_step - 1
+            self._unsaved = True  # It may be the last step.
             return
         if found is not None:
             rest["trainer"]["sums"] = {}  # Takes those that the checkpoint has.
@@ -419,6 +416,10 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Notes a step that may have become the Trainer's best checkpoint."""
         self._evaluations.was_written(state.global_step)
+        if state.is_world_process_zero:
+            OwnCheckpoints(args.output_dir, self._open["destination"]).was_written(
+                state.global_step
+            )
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any

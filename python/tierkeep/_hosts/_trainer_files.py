@@ -1,4 +1,4 @@
-"""The Trainer's checkpoint folders: its own, and the one from which it resumes a step of the run.
+"""The checkpoint folder from which the Trainer resumes a step of the run.
 
 A subclass may add files to such a folder. To get them, its methods run while those of `Trainer`
 itself, which write the model and the optimizer, do nothing. A method that never calls the one that
@@ -12,14 +12,13 @@ import copy
 import inspect
 import logging
 import os
-import re
 import tempfile
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 import transformers.trainer
-from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME, Trainer
+from transformers.trainer import SCHEDULER_NAME, Trainer
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from tierkeep._hosts import _carried_files
@@ -36,25 +35,6 @@ _READERS = (
     *("train", "_inner_training_loop", "_init_training_state", "_prepare_for_training"),
     *(_LOAD_MODEL, "_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
 )
-
-
-def newest_own(output_dir: str | None) -> tuple[int, str] | None:
-    """(step, path) of the newest complete checkpoint that the Trainer itself has written."""
-    found: list[tuple[int, str]] = []
-    if output_dir is not None and os.path.isdir(output_dir):
-        for name in os.listdir(output_dir):
-            numbered = re.fullmatch(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)", name)
-            path = os.path.join(output_dir, name)
-            files = set(os.listdir(path) if numbered and os.path.isdir(path) else ())
-            # DeepSpeed may have the scheduler. It also writes `latest` for `save_only_model`.
-            is_deepspeed = "latest" in files and any(n.startswith("rng_state") for n in files)
-            if (
-                numbered
-                and TRAINER_STATE_NAME in files
-                and (SCHEDULER_NAME in files or is_deepspeed)
-            ):
-                found.append((int(numbered[1]), path))
-    return max(found, default=None)
 
 
 def new_folder(parent: str, step: int) -> str:

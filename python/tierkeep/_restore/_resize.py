@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -171,6 +172,9 @@ class _Roles:
         self._objects = dict(_tree.leaves(state, tensors=False))
         self._params: dict[Keys, set[str]] = {}
         self._optimizers: set[Keys] = set()
+        # The Trainer's log has each rank's timings, and its sums are only for the next row.
+        is_trainer = "tierkeep.transformers" in sys.modules
+        self._of_trainer = {("trainer", "state"), ("trainer", "sums")} if is_trainer else set()
         torch = _types.torch_if_imported()
         for keys, live in self._objects.items() if torch else ():
             module = live.model if isinstance(live, Trained) else live
@@ -191,6 +195,8 @@ class _Roles:
         """`weight`: a parameter or a moment. `mapped`: the restore adapts it. Else `value`."""
         owner = self._owner(keys)
         live, inside = self._objects.get(owner), keys[len(owner) :]
+        if keys[:2] in self._of_trainer:
+            return "mapped"
         if isinstance(live, Rng) or _data_position.is_loader(live):
             return "mapped"
         if _rates.is_scheduler(live) and not _rates.PER_GROUP.isdisjoint(inside):

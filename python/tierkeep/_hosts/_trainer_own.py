@@ -1,0 +1,109 @@
+"""Decides which of the Trainer's own checkpoints continue a run.
+
+`output_dir` may also have those of another job, or of an abandoned start. So each folder that is
+written beside a run gets a mark with that run. It counts only for the `trainer_state.json` that it
+was made for, because the Trainer overwrites folders without emptying them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+
+from tierkeep._settings._address import run_key
+
+logger = logging.getLogger("tierkeep")
+
+_MARK, _ABANDONED = ".tierkeep-run", "abandoned"
+
+Log = list[dict[str, Any]]
+
+
+class OwnCheckpoints:
+    """The folders in `output_dir`, for the run at `destination`. Only the first rank uses this."""
+
+    def __init__(self, output_dir: str, destination: str | os.PathLike[str]) -> None:
+        self._output_dir = output_dir
+        self._run = _hash(os.fsencode(run_key(os.fspath(destination)).rstrip("/")))
+
+    def newest(self, step: int, log: Log) -> str | None:
+        """The newest one that continues the run, which has reached `step` with this `log`."""
+        later = self._after(step)
+        path = next((path for path in later if self._continues(path, step, log)), None)
+        if later and path is None and step == 0:
+            logger.warning(
+                "%s is from another run or an abandoned start, so this run does not use it. To "
+                "resume from it, pass its path to trainer.train",
+                later[0],
+            )
+        return path
+
+    def was_written(self, step: int) -> None:
+        """Called after the Trainer has saved `step`."""
+        _mark(os.path.join(self._output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}"), self._run)
+
+    def abandon_after(self, step: int) -> None:
+        """Called when the run starts over or goes back."""
+        for path in self._after(step):
+            if _owner(path) in (None, self._run):
+                _mark(path, _ABANDONED)
+
+    def _continues(self, path: str, step: int, log: Log) -> bool:
+        try:
+            theirs = json.loads(Path(path, TRAINER_STATE_NAME).read_bytes()).get("log_history", [])
+        except ValueError:
+            return False  # The job was killed while it wrote this file.
+        owner, losses = _owner(path), _losses(log)
+        may_be_ours = owner == self._run if owner else step == 0 or bool(losses)
+        return may_be_ours and _losses(theirs)[: len(losses)] == losses
+
+    def _after(self, step: int) -> list[str]:
+        """The complete ones with a later step, newest first."""
+        found = {}
+        for name in os.listdir(self._output_dir) if os.path.isdir(self._output_dir) else ():
+            numbered = re.fullmatch(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)", name)
+            path = os.path.join(self._output_dir, name)
+            if numbered and int(numbered[1]) > step and _is_complete(path):
+                found[int(numbered[1])] = path
+        return [found[number] for number in sorted(found, reverse=True)]
+
+
+def _is_complete(path: str) -> bool:
+    """The state is written last. `save_only_model` leaves out the scheduler and the RNG state."""
+    files = os.listdir(path) if os.path.isfile(os.path.join(path, TRAINER_STATE_NAME)) else []
+    is_deepspeed = "latest" in files  # It may have the scheduler in its own files.
+    return any(name.startswith("rng_state" if is_deepspeed else SCHEDULER_NAME) for name in files)
+
+
+def _losses(log: Log) -> list[tuple[Any, ...]]:
+    return [
+        (row.get("step"), row["loss"], row.get("learning_rate")) for row in log if "loss" in row
+    ]
+
+
+def _mark(path: str, owner: str) -> None:
+    with contextlib.suppress(OSError):  # A subclass may have moved the folder.
+        Path(path, _MARK).write_text(
+            f"{_hash(Path(path, TRAINER_STATE_NAME).read_bytes())} {owner}"
+        )
+
+
+def _owner(path: str) -> str | None:
+    with contextlib.suppress(OSError, ValueError):
+        state, owner = Path(path, _MARK).read_text().split()
+        if state == _hash(Path(path, TRAINER_STATE_NAME).read_bytes()):
+            return owner
+    return None
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
