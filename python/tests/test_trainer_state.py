@@ -14,6 +14,8 @@ import tierkeep
 from tierkeep._torch import _trained
 from tierkeep.transformers import CheckpointCallback
 
+pytestmark = pytest.mark.usefixtures("run")
+
 
 class Penalised(Trainer):
     """Its loss has a coefficient that grows, and a parameter."""
