@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from same import fingerprint
-from test_lightning import trainer
+from test_lightning import Stop, trainer
 
 import tierkeep
 from tierkeep.lightning import CheckpointCallback
@@ -62,6 +62,25 @@ def test_strict_loading_and_edits_of_a_hook_apply(run: Path, tmp_path: Path, edi
     fit(own := Edited(has_buffer=True), 2, None, tmp_path / "own.ckpt")
     fit(ours := Edited(has_buffer=True), 2, run)
     assert fingerprint(ours.state_dict()) == fingerprint(own.state_dict())
+
+
+@pytest.mark.parametrize("stop", [2, 3, 5])
+def test_job_resumes_in_its_second_fit(run: Path, stop: int) -> None:
+    def job(run: Path, stop: int | None = None) -> Any:
+        def interrupt(*_: Any) -> None:
+            if trains.global_step == stop:
+                raise Stop
+
+        stopper = pl.callbacks.LambdaCallback(on_train_batch_start=interrupt)
+        net, trains = Net(), trainer([CheckpointCallback(run), stopper])
+        for epochs in (1, 3):
+            trains.fit_loop.max_epochs = epochs
+            trains.fit(net, torch.utils.data.DataLoader(torch.eye(4), 2, shuffle=True))
+        return fingerprint(net.state_dict())
+
+    with pytest.raises(Stop):
+        job(run / "stopped", stop)
+    assert job(run / "stopped") == job(run / "undisturbed")
 
 
 def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: Any) -> None:

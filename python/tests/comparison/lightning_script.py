@@ -83,6 +83,9 @@ class ModuleWithHooks(Module):
     def on_before_optimizer_step(self, optimizer: Any) -> None:
         self.scale *= 0.9
 
+    def on_train_end(self) -> None:
+        self.net[-1].bias.data.mul_(self.scale)
+
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint["scale"] = self.scale
         if self.leaves_out():
@@ -121,6 +124,8 @@ def _callbacks(probe: Probe) -> list[Any]:
         chosen.append(callbacks.ModelCheckpoint(folder))
     if options.patience:
         chosen.append(callbacks.EarlyStopping("val", patience=options.patience))
+    if options.pruning:
+        chosen.append(callbacks.ModelPruning("l1_unstructured", parameter_names=["weight"], amount=0.1))
     if options.averaging == "ema":
         chosen.append(callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.5)))
     elif options.averaging == "swa":

@@ -57,6 +57,7 @@ OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
         "epoch_metrics": OFTEN,
         "stop_on_sigterm": OFTEN,
         "top_k": (1, 1, 2),
+        "pruning": SOMETIMES,
     },
     "accelerate": {
         "scheduler": (None, "step", "plateau"),
@@ -107,6 +108,8 @@ def plan_of(seed: int) -> Plan:
         options |= {"best": False, "patience": None}
         if options["scheduler"] == "plateau":
             options["scheduler"] = OPTIONS[trainer]["scheduler"][0]
+    if options.get("pruning") and (options["averaging"] or options["frozen"]):
+        options["pruning"] = False
     if way == "folder" and options["saving"] == "no":
         options["saving"] = "epoch"
     if way == "run" and options["every"] == 5:

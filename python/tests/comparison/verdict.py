@@ -16,6 +16,7 @@ logger = logging.getLogger("comparison")
 
 #: Warnings that report an interruption, not a mistake of the script.
 _NOTICES = re.compile("a signal has stopped training|exiting with 143|this run has stopped early")
+_HALF_WRITTEN = re.compile("is NOT saved: it has no|^moved .* because it has no")
 
 
 class Verdict(NamedTuple):
@@ -37,6 +38,8 @@ def compare(plan: Plan) -> Verdict:
             failures += _lost_files(node, starts[-1])
     failures += _lost_steps(plan, starts)
     warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
+    if any(re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")):
+        warnings = [text for text in warnings if not _HALF_WRITTEN.search(text)]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
 
     expected, found = _results([undisturbed]), _results(starts)

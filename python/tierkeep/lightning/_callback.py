@@ -22,8 +22,8 @@ from tierkeep._rng import Rng
 from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
-from tierkeep.errors import InvalidError, TierkeepError
-from tierkeep.lightning import _best, _host
+from tierkeep.errors import InvalidError, MismatchError, TierkeepError
+from tierkeep.lightning import _best, _host, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of
 
@@ -115,6 +115,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
         self._is_due = False
+        # Whether the last `fit` has restored a step beyond its limits, which a later one saved.
+        self._is_ahead = False
         self._wrapped: list[tuple[Any, str]] = []
 
     @property
@@ -160,10 +162,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             ckpt.stop_requested()  # Installs our signal handler before Lightning's.
             self._handler = signal.getsignal(signal.SIGTERM)
         self._seen, self._is_due, self.restored = trainer.global_step, False, None
-        if self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
+        was_ahead, self._is_ahead = self._is_ahead, False
+        if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
             driver(ckpt).find()  # A second `fit`, further than the run.
         else:
-            self.restored = self._restore(trainer, ckpt, self._rest)
+            self.restored = self._restore(trainer, ckpt)
         if self.restored is not None:
             if trainer.ckpt_path:
                 logger.warning(
@@ -188,12 +191,17 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt
 
-    def _restore(self, trainer: Any, ckpt: Checkpointer, rest: LightningState) -> Restored | None:
-        how = {"strict": trainer.lightning_module.strict_loading, **self._how}
+    def _restore(self, trainer: Any, ckpt: Checkpointer) -> Restored | None:
+        assert self._rest is not None
+        rest, module = self._rest, trainer.lightning_module
+        how = {"strict": module.strict_loading or _pruning.is_used(trainer), **self._how}
         numbers, rest.edits = Rng().state_dict(), Edits(trainer)
         try:
             restored = ckpt.restore(self._state, **how)
         except TierkeepError as error:
+            if isinstance(error, MismatchError) and _pruning.add_masks(module, error.differences):
+                self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
+                return self._restore(trainer, ckpt)
             if "restore(" in str(error):
                 add_note(error, "With Lightning, pass arguments of restore to CheckpointCallback")
             raise
@@ -214,7 +222,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         """
         assert self._rest is not None
         self._seen = trainer.global_step
-        loop = trainer.fit_loop
+        loop, epochs = trainer.fit_loop, trainer.current_epoch + (not self._rest.at_epoch_start)
+        self._is_ahead = 0 <= trainer.max_epochs < epochs or 0 <= trainer.max_steps < self._seen
         if self._rest.finished == self._rules.record:
             trainer.should_stop = True
             if loop._can_stop_early and trainer.is_global_zero:
@@ -287,6 +296,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             else:
                 finish()
 
+        self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
         self._wrap(fit_loop, "on_advance_end", end_epoch)
         self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
@@ -354,18 +364,28 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
 
     # -- end of fit --------------------------------------------------------------------------
 
-    def repeat_end(self, trainer: Any, pl_module: Any) -> None:
-        """Lightning skips `on_train_end` if no step is left. But a callback may make the final
-        model from its state there, as weight averaging does.
+    def _run(self, trainer: Any, run: Callable[[], None]) -> None:
+        """Lightning skips `on_train_end` if no step is left. But that hook comes after the last
+        save, and may make or write the final model, as weight averaging does.
         """
-        if self._rng is None or self._rest is None:
+        run()
+        loop, module = trainer.fit_loop, trainer.lightning_module
+        if self._rng is None or self._rest is None or loop._combined_loader is None:
             return
-        if not self._rest.at_epoch_start:
-            _count_epoch(trainer.fit_loop)
-        Rng().load_state_dict(self._rng)
-        for callback in trainer.callbacks:
-            if callback not in trainer.checkpoint_callbacks and callback.state_dict():
-                callback.on_train_end(trainer, pl_module)
+        is_within_epoch = not self._rest.at_epoch_start
+        loop.on_run_start()
+        if is_within_epoch:
+            _count_epoch(loop)
+        skipped = [*trainer.checkpoint_callbacks, *(c for c in trainer.callbacks if type(c) is _First)]
+        for owner in (*(one for one in trainer.callbacks if one not in skipped), module):
+            try:
+                owner.on_train_end(*(() if owner is module else (trainer, module)))
+            except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+                logger.warning(
+                    "%s.on_train_end raised %r in a job that had already finished. If it needs "
+                    "values from the training steps, save them in on_save_checkpoint",
+                    *(type(owner).__name__, error),
+                )
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Closes within seconds. Saved checkpoints stay in the tiers that they have reached."""
@@ -412,6 +432,3 @@ class _First(_host.Callback):  # type: ignore[misc]
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self.owner.save_end(trainer)
-
-    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        self.owner.repeat_end(trainer, pl_module)

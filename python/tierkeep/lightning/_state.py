@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
+from tierkeep._hosts._patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep.errors import InvalidError
 from tierkeep.lightning import _finetuning, _host
@@ -105,6 +106,10 @@ class LightningState:
             del dump["state_dict"]  # No hook has replaced them, as WeightAveraging does.
         dump = without_code(dump, self._allow_pickle, self._warned)
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
+        averaging = (one for one in dump["callbacks"].values() if isinstance(one, dict))
+        for state in (*dump.get("lr_schedulers", ()), *(one.get("scheduler_state") for one in averaging)):
+            if isinstance(state, dict) and callable(state.get("anneal_func")):
+                del state["anneal_func"]  # SWALR of older PyTorch releases
         if self.finished is not None:
             dump["tierkeep_finished"] = self.finished
         dump[_markers.PER_RANK] = {
@@ -144,7 +149,9 @@ class LightningState:
             for callback in _finetuning.callbacks(trainer):
                 callback._restarting = False  # The optimizers have their groups already.
             connector.restore_precision_plugin_state()
-            connector.restore_loops()
+            # Lightning would refuse the checkpoint of a later `fit` with more epochs.
+            with replaced(trainer.fit_loop, max_epochs=-1):
+                connector.restore_loops()
             _resume_averaging(trainer)
             connector.restore_lr_schedulers()
             self.loaders.load(ours["loaders"], is_own)
