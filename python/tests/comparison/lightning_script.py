@@ -125,7 +125,9 @@ def _callbacks(probe: Probe) -> list[Any]:
     if options.patience:
         chosen.append(callbacks.EarlyStopping("val", patience=options.patience))
     if options.pruning:
-        chosen.append(callbacks.ModelPruning("l1_unstructured", parameter_names=["weight"], amount=0.1))
+        chosen.append(
+            callbacks.ModelPruning("l1_unstructured", parameter_names=["weight"], amount=0.1)
+        )
     if options.averaging == "ema":
         chosen.append(callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.5)))
     elif options.averaging == "swa":

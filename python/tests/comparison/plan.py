@@ -112,6 +112,8 @@ def plan_of(seed: int) -> Plan:
         options["pruning"] = False
     if way == "folder" and options["saving"] == "no":
         options["saving"] = "epoch"
+    if (trainer, way, options["evaluation"]) == ("lightning", "folder", "steps"):
+        options["accumulation"] = 1  # Or a step number would not identify Lightning's file.
     if way == "run" and options["every"] == 5:
         options["every"] = None
     return Plan(seed, trainer, way, options)

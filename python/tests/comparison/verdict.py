@@ -38,7 +38,9 @@ def compare(plan: Plan) -> Verdict:
             failures += _lost_files(node, starts[-1])
     failures += _lost_steps(plan, starts)
     warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
-    if any(re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")):
+    if any(
+        re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")
+    ):
         warnings = [text for text in warnings if not _HALF_WRITTEN.search(text)]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
 

@@ -200,7 +200,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             restored = ckpt.restore(self._state, **how)
         except TierkeepError as error:
             if isinstance(error, MismatchError) and _pruning.add_masks(module, error.differences):
-                self._state, self._rest = state_of(trainer, self._allow_pickle, self._trainable_only)
+                self._state, self._rest = state_of(
+                    trainer, self._allow_pickle, self._trainable_only
+                )
                 return self._restore(trainer, ckpt)
             if "restore(" in str(error):
                 add_note(error, "With Lightning, pass arguments of restore to CheckpointCallback")
@@ -376,7 +378,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         loop.on_run_start()
         if is_within_epoch:
             _count_epoch(loop)
-        skipped = [*trainer.checkpoint_callbacks, *(c for c in trainer.callbacks if type(c) is _First)]
+        skipped = [
+            *trainer.checkpoint_callbacks,
+            *(c for c in trainer.callbacks if type(c) is _First),
+        ]
         for owner in (*(one for one in trainer.callbacks if one not in skipped), module):
             try:
                 owner.on_train_end(*(() if owner is module else (trainer, module)))

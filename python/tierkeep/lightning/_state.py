@@ -107,7 +107,10 @@ class LightningState:
         dump = without_code(dump, self._allow_pickle, self._warned)
         dump["callbacks"] = {_text(key): state for key, state in dump["callbacks"].items()}
         averaging = (one for one in dump["callbacks"].values() if isinstance(one, dict))
-        for state in (*dump.get("lr_schedulers", ()), *(one.get("scheduler_state") for one in averaging)):
+        for state in (
+            *dump.get("lr_schedulers", ()),
+            *(one.get("scheduler_state") for one in averaging),
+        ):
             if isinstance(state, dict) and callable(state.get("anneal_func")):
                 del state["anneal_func"]  # SWALR of older PyTorch releases
         if self.finished is not None:
