@@ -124,9 +124,14 @@ def _callbacks(probe: Probe) -> list[Any]:
         chosen.append(callbacks.ModelCheckpoint(folder))
     if options.patience:
         chosen.append(callbacks.EarlyStopping("val", patience=options.patience))
-    if options.pruning:
+    if options.pruning:  # No checkpoint has the copy of the weights that the lottery ticket uses.
         chosen.append(
-            callbacks.ModelPruning("l1_unstructured", parameter_names=["weight"], amount=0.1)
+            callbacks.ModelPruning(
+                "l1_unstructured",
+                parameter_names=["weight"],
+                amount=0.1,
+                use_lottery_ticket_hypothesis=False,
+            )
         )
     if options.averaging == "ema":
         chosen.append(callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.5)))

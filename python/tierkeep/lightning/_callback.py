@@ -200,9 +200,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             restored = ckpt.restore(self._state, **how)
         except TierkeepError as error:
             if isinstance(error, MismatchError) and _pruning.add_masks(module, error.differences):
-                self._state, self._rest = state_of(
-                    trainer, self._allow_pickle, self._trainable_only
-                )
                 return self._restore(trainer, ckpt)
             if "restore(" in str(error):
                 add_note(error, "With Lightning, pass arguments of restore to CheckpointCallback")
