@@ -68,7 +68,7 @@ class Probe:
         self._planned = planned._replace(how="none")
         self.record("interrupted", name)
         if planned.how == "exception":
-            raise RuntimeError("the planned interruption")
+            raise Exception("the planned interruption")
         number = signal.Signals[planned.how]
         # SIGKILL without a wipe is the kernel's answer to a lack of memory: the wrapper survives.
         if self._wrapper and (number == signal.SIGTERM or planned.wipes):

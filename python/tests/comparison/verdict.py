@@ -56,6 +56,10 @@ def compare(plan: Plan) -> Verdict:
         resumes = list(_same_resumes(starts))
         own = plan._replace(also_saves=tuple(one.step for one in resumes))
         wrong -= _differences(_results(_without_tierkeep(own, resumes)), expected)
+    elif wrong and plan.trainer == "lightning" and wrong.isdisjoint(found):
+        # If training ends within an epoch, its metrics are logged after the last checkpoint.
+        own = plan._replace(also_saves=(max(points) + 1,))
+        wrong &= _results(_without_tierkeep(own, _same_points(starts))).keys()
     if names := [name for name in expected | found if name in wrong]:
         shown = dict.fromkeys([names[0], *(name for name in names if name.endswith("model"))])
         values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)

@@ -29,6 +29,9 @@ from tierkeep.lightning._state import LightningState, state_of
 
 logger = logging.getLogger("tierkeep")
 
+#: What a hook raises if it finds no results of training steps.
+_LACKS_VALUES = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
 _OF_RESTORE = (
     "step", "attempt", "rollback", "accept_older", "strict", "exclude", "rename", "cast", "grow",
 )  # fmt: skip
@@ -194,7 +197,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _restore(self, trainer: Any, ckpt: Checkpointer) -> Restored | None:
         assert self._rest is not None
         rest, module = self._rest, trainer.lightning_module
-        how = {"strict": module.strict_loading or _pruning.is_used(trainer), **self._how}
+        how = {"strict": module.strict_loading or bool(_pruning.callbacks(trainer)), **self._how}
         numbers, rest.edits = Rng().state_dict(), Edits(trainer)
         try:
             restored = ckpt.restore(self._state, **how)
@@ -374,6 +377,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_within_epoch = not self._rest.at_epoch_start
         loop.on_run_start()
         if is_within_epoch:
+            # Most other hooks at the end of an epoch need the outputs of its steps.
+            for callback in _pruning.callbacks(trainer):
+                callback.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
         skipped = [
             *trainer.checkpoint_callbacks,
@@ -382,7 +388,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         for owner in (*(one for one in trainer.callbacks if one not in skipped), module):
             try:
                 owner.on_train_end(*(() if owner is module else (trainer, module)))
-            except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+            except _LACKS_VALUES as error:
                 logger.warning(
                     "%s.on_train_end raised %r in a job that had already finished. If it needs "
                     "values from the training steps, save them in on_save_checkpoint",

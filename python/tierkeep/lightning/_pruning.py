@@ -11,9 +11,9 @@ from torch.nn.utils import prune
 from tierkeep._restore._differences import NOT_LIVE
 
 
-def is_used(trainer: Any) -> bool:
-    """Whether a callback prunes the model."""
-    return any(hasattr(callback, "apply_pruning") for callback in trainer.callbacks)
+def callbacks(trainer: Any) -> list[Any]:
+    """The callbacks that prune the model."""
+    return [callback for callback in trainer.callbacks if hasattr(callback, "apply_pruning")]
 
 
 def add_masks(model: Any, differences: Iterable[str]) -> bool:
