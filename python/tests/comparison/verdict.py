@@ -16,6 +16,7 @@ logger = logging.getLogger("comparison")
 
 #: Warnings that report an interruption, not a mistake of the script.
 _NOTICES = re.compile("a signal has stopped training|exiting with 143|this run has stopped early")
+_HALF_WRITTEN = re.compile("is NOT saved: it has no|^moved .* because it has no")
 
 
 class Verdict(NamedTuple):
@@ -37,6 +38,10 @@ def compare(plan: Plan) -> Verdict:
             failures += _lost_files(node, starts[-1])
     failures += _lost_steps(plan, starts)
     warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
+    if any(
+        re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")
+    ):
+        warnings = [text for text in warnings if not _HALF_WRITTEN.search(text)]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
 
     expected, found = _results([undisturbed]), _results(starts)
@@ -51,6 +56,10 @@ def compare(plan: Plan) -> Verdict:
         resumes = list(_same_resumes(starts))
         own = plan._replace(also_saves=tuple(one.step for one in resumes))
         wrong -= _differences(_results(_without_tierkeep(own, resumes)), expected)
+    elif wrong and plan.trainer == "lightning" and wrong.isdisjoint(found):
+        # If training ends within an epoch, its metrics are logged after the last checkpoint.
+        own = plan._replace(also_saves=(max(points) + 1,))
+        wrong &= _results(_without_tierkeep(own, _same_points(starts))).keys()
     if names := [name for name in expected | found if name in wrong]:
         shown = dict.fromkeys([names[0], *(name for name in names if name.endswith("model"))])
         values = (f"{name} is {found.get(name)}, not {expected.get(name)}" for name in shown)
