@@ -11,7 +11,7 @@
 ## More tests:
 ##   make test-system
 ##                 namespaces, mounts, object stores, Slurm, a browser and Kubernetes; needs root, and
-##                 installs packages with apt-get, npm and micromamba or conda (docs/testing.md lists them)
+##                 installs packages with apt-get, npm and micromamba or conda (docs/contributing/testing.md lists them)
 ##   make test-long
 ##                 optimised builds, fresh seeds, many kills, a gameday, the newest dependencies, the
 ##                 trainers' own tests, the released Rust API, the packages and arm64; needs root and hours
@@ -23,7 +23,7 @@
 ##   make kube     start Kubernetes with real kubelets, the chart and a job on this machine; needs root
 ##   make sim      whole clusters in one process, with faults that a seed chooses; SEED=123 repeats one
 ##                 and prints what happened, SEEDS=10000 runs so many (default 500);
-##                 SCENARIO=requeue simulates requeued jobs, and NODES=10000 large ones (docs/simulation.md)
+##                 SCENARIO=requeue simulates requeued jobs, and NODES=10000 large ones (docs/contributing/simulation.md)
 ##   make test-upgrade
 ##                 build release 0.1 from git, and upgrade its agents under a job that saves; ten minutes, as root
 ##   make test-released
@@ -31,7 +31,7 @@
 ##   make semver   compare the Rust API with that of the releases
 ##   make test-machines
 ##                 boot emulated machines for cgroup v2, NFS, systemd and power cuts; minutes, as root
-##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/testing.md)
+##   make gameday  train on four nodes for 15 minutes while faults strike; SEED=7 repeats one (docs/contributing/testing.md)
 ##   make soak     train and save for an hour, and draw memory, descriptors and threads
 ##   make fuzz     fuzz each parser for a minute; TARGETS=gossip SECONDS_EACH=600 fuzzes one for longer
 ##   make sanitize the tests of the unsafe code under AddressSanitizer

@@ -55,58 +55,61 @@ plugins:
 
 nav:
   - Home: README.md
-  - Get started:
-      - Getting started: docs/getting-started.md
-      - Concepts: docs/concepts.md
-      - Which set-up do I need?: docs/setups.md
-      - Installation: docs/install.md
-      - What is supported: docs/support.md
-      - Limits: docs/limits.md
+  - Start:
+      - Installation: docs/start/install.md
+      - Tutorial: docs/start/tutorial.md
+      - Choose a way in: docs/start/choosing.md
+      - Caveats: docs/start/caveats.md
   - Guides:
-      - Training:
-          - How do I...?: docs/how-do-i.md
-          - Saving and restoring: docs/saving.md
-          - Testing a resume: docs/rehearse.md
-          - Automatic schedule: docs/schedule.md
-          - PyTorch: docs/pytorch.md
-          - JAX: docs/jax.md
-          - Training frameworks: docs/trainers.md
-          - Any trainer, unchanged: docs/any-trainer.md
-          - Start from existing weights: docs/weights.md
-          - Export a model: docs/export.md
-          - Migrating: docs/migrate.md
-          - Buckets: docs/buckets.md
-          - What failures cost: docs/report.md
-      - Clusters:
-          - Several nodes: docs/several-nodes.md
-          - The agent: node-agent/AGENT.md
-          - Slurm: docs/slurm.md
-          - Helm chart: charts/tierkeep/README.md
-          - Kubernetes examples: examples/kubernetes/README.md
-          - Sizing: docs/sizing.md
-          - Large nodes: docs/large-nodes.md
-          - Disk replicas: docs/disk-replicas.md
-          - Reading the status: docs/status.md
-          - Operations and alerts: docs/operate.md
-          - Disaster recovery: docs/disaster-recovery.md
-          - Read and remove runs: docs/cluster-readers.md
-          - Security: docs/security.md
-  - Troubleshooting: docs/troubleshooting.md
+      - Unchanged commands: docs/guides/run.md
+      - PyTorch: docs/guides/pytorch.md
+      - JAX: docs/guides/jax.md
+      - Transformers and TRL: docs/guides/transformers.md
+      - Lightning: docs/guides/lightning.md
+      - Other frameworks: docs/guides/frameworks.md
+      - The best model: docs/guides/best-model.md
+      - Preemption: docs/guides/preemption.md
+      - Test a resume: docs/guides/rehearse.md
+      - What failures cost: docs/guides/report.md
+      - Buckets: docs/guides/buckets.md
+      - Existing weights: docs/guides/weights.md
+      - Export: docs/guides/export.md
+      - Migration: docs/guides/migrate.md
+      - Recipes: docs/guides/recipes.md
+  - Concepts:
+      - Tiers and memory: docs/concepts/tiers.md
+      - Saving and retention: docs/concepts/saving.md
+      - Restoring: docs/concepts/restoring.md
+      - Guarantees: docs/concepts/guarantees.md
+  - Clusters:
+      - Several nodes: docs/clusters/several-nodes.md
+      - Slurm: docs/clusters/slurm.md
+      - Agents: docs/clusters/agent.md
+      - Kubernetes: docs/clusters/kubernetes.md
+      - Sizing: docs/sizing.md
+      - Monitoring: docs/clusters/monitoring.md
+      - Recovery: docs/clusters/recovery.md
+      - Security: docs/clusters/security.md
   - Reference:
+      - Troubleshooting: docs/reference/troubleshooting.md
+      - Settings: docs/reference/settings.md
       - Python API: docs/reference/python.md
       - Integrations API: docs/reference/integrations.md
       - Exceptions: docs/reference/exceptions.md
       - Command line: docs/reference/command.md
-      - Settings: docs/settings.md
-      - Guarantees: core/GUARANTEES.md
-      - Storage format: core/FORMAT.md
-      - Kubernetes conformance: docs/conformance.md
-      - Changelog: CHANGELOG.md
-      - Upgrading from 0.1: docs/upgrade.md
-  - Development:
-      - Architecture: ARCHITECTURE.md
-      - Testing: docs/testing.md
-      - Simulation: docs/simulation.md
-      - Releasing: docs/releasing.md
+      - JSON output: docs/reference/json.md
+      - Folder layouts: docs/reference/layouts.md
+      - Agent settings and metrics: docs/reference/agent-settings.md
+      - Helm chart: charts/tierkeep/README.md
+      - What is supported: docs/reference/support.md
+      - Limits: docs/reference/limits.md
       - Benchmarks: benches/RESULTS.md
-      - GPU benchmarks: benches/CUDA.md
+      - Changelog: CHANGELOG.md
+      - Upgrading from 0.1: docs/reference/upgrade.md
+  - Contributing:
+      - Architecture: ARCHITECTURE.md
+      - Storage format: core/FORMAT.md
+      - Testing: docs/contributing/testing.md
+      - Simulation: docs/contributing/simulation.md
+      - Tests of the guarantees: core/GUARANTEES.md
+      - Releasing: docs/contributing/releasing.md

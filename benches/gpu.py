@@ -4,7 +4,7 @@
 
 The reference is DMA of the same tensors into one pinned buffer of torch's own, or out of it: what
 the link to the device gives. Figures are medians of interleaved rounds, printed with the machine as
-a table for benches/CUDA.md. Needs a CUDA device; `make bench` runs where there is none.
+a table for benches/RESULTS.md. Needs a CUDA device; `make bench` runs where there is none.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Publishes a release from its tag (docs/releasing.md). Nothing is published until everything is built and
+# Publishes a release from its tag (docs/contributing/releasing.md). Nothing is published until everything is built and
 # checked. Started by hand, it publishes nothing.
 name: release
 

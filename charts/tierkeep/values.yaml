@@ -156,7 +156,7 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
-  runbooks: docs/operate.md
+  runbooks: docs/clusters/monitoring.md
 dashboard:
   enabled: false
   labels:

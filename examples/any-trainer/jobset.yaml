@@ -1,4 +1,4 @@
-# A training image that has no tierkeep, on two nodes under `tierkeep run` (docs/any-trainer.md).
+# A training image that has no tierkeep, on two nodes under `tierkeep run` (docs/guides/run.md).
 #
 # The executable comes from the agent's image, as an image volume. Use the image that your chart installs. The
 # cluster needs the ImageVolume feature, and the training image needs glibc 2.36 or newer. Otherwise install

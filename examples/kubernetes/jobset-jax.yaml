@@ -12,6 +12,8 @@
 # "privileged": jobset-torch.yaml says what that means. The lines that tierkeep needs are marked with "+".
 #
 # With TPUs or GPUs: google.com/tpu or nvidia.com/gpu among the resources, and a jax for them in the image.
+# To restart without compiling again, point JAX_COMPILATION_CACHE_DIR
+# to a private volume that outlives the pod.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

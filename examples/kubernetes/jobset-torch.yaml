@@ -14,6 +14,8 @@
 # whoever may make pods there may mount what they like. Give that to nobody whom you would not give the node.
 #
 # With GPUs: nvidia.com/gpu among the resources, --nproc-per-node the number of them.
+# To restart without compiling again, point TORCHINDUCTOR_CACHE_DIR and TRITON_CACHE_DIR
+# to a private volume that outlives the pod.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

@@ -189,13 +189,13 @@ def _cells(page: str, head: str) -> list[str]:
     cells = []
     for table in re.findall(rf"^\| {head}.*\n\|[-|]+\n((?:\|.*\n)+)", page, re.M):
         cells += [row.split("|")[1] for row in table.splitlines()]
-    assert cells, f"AGENT.md has no table that begins with {head}"
+    assert cells, f"agent-settings.md has no table that begins with {head}"
     return cells
 
 
 @functools.cache
 def agent_page() -> str:
-    return (ROOT / "node-agent" / "AGENT.md").read_text()
+    return (ROOT / "docs" / "reference" / "agent-settings.md").read_text()
 
 
 def known_settings() -> set[str]:

@@ -339,7 +339,7 @@ def test_alerts_use_existing_metrics_and_link_a_runbook() -> None:
     for rule in group["rules"]:
         assert metrics_in(rule["expr"]) - known_metrics() == set()
         page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
-        assert (page, bool(anchor)) == ("docs/operate.md", True)
+        assert (page, bool(anchor)) == ("docs/clusters/monitoring.md", True)
         assert rule["annotations"]["summary"] and rule["labels"]["severity"]
     names = [rule["alert"] for rule in group["rules"]]
     assert len(set(names)) == len(names) >= 8

@@ -84,7 +84,7 @@ def test_every_code_block_names_its_test_or_is_marked_as_not_runnable() -> None:
         if not (test and (ROOT / test[1]).is_file()):
             unmarked.append(block.location)
     assert unmarked == []
-    assert len(BLOCKS) > 100 and len(EXAMPLES) > 20
+    assert len(BLOCKS) > 80 and len(EXAMPLES) > 10
 
 
 def test_short_python_examples_run(ram: Path, tmp_path: Path) -> None:

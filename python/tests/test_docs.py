@@ -88,8 +88,8 @@ def test_links_between_docs_resolve() -> None:
 
 def test_the_readme_leads_to_every_page_of_docs() -> None:
     readme = (ROOT / "README.md").read_text()
-    named = set(re.findall(r"\(docs/([\w-]+\.md)\)", readme))
-    assert named == {page.name for page in (ROOT / "docs").glob("*.md")}
+    named = set(re.findall(r"\((docs/[\w/-]+\.md)\)", readme))
+    assert named == {str(page.relative_to(ROOT)) for page in (ROOT / "docs").rglob("*.md")}
 
 
 def lines(words: str) -> list[tuple[Path, str]]:
@@ -141,7 +141,7 @@ def test_agents_set_up_as_in_the_install_guide_can_replicate_to_each_other(
 ) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("NO OPENSSL, the install page's certificates are not tried: `make lab-tools`")
-    page = ROOT / "docs" / "install.md"
+    page = ROOT / "docs" / "clusters" / "agent.md"
     _, _, after = page.read_text().partition("<!-- certificates")
     script = re.search(r"\n\n((?: {4}.*\n)+)", after)
     assert script

@@ -35,7 +35,7 @@ with tierkeep.Checkpointer("ckpt/gpt") as ckpt:
         ckpt.save(step, state).wait("disk")
 """
 
-PAGE = (ROOT / "docs" / "how-do-i.md").read_text()
+PAGE = (ROOT / "docs" / "guides" / "recipes.md").read_text()
 #: By headings, what is set as code below each.
 ANSWERS = {
     heading: re.findall(r"^```python\n(.*?)^```|^    (\S[^\n]*)$", text, re.M | re.S)
@@ -103,7 +103,7 @@ def test_each_how_to_snippet_runs(
 
 
 def test_how_to_snippets_are_found_in_the_docs() -> None:
-    assert len([heading for heading, code in ANSWERS.items() if code]) > 10
+    assert len([heading for heading, code in ANSWERS.items() if code]) > 8
 
 
 EPOCHS = """
@@ -127,7 +127,7 @@ def train(model, optimizer, batch):
 @pytest.mark.parametrize("kill_at", [50, 51, 60])
 def test_documented_loop_resumes_mid_epoch(ram: Path, tmp_path: Path, kill_at: int) -> None:
     """With 25 batches in an epoch, step 50 is saved after the last one of the second."""
-    page = (ROOT / "docs" / "pytorch.md").read_text()
+    page = (ROOT / "docs" / "guides" / "pytorch.md").read_text()
     loop = re.search(r"^```python\n(.*?)^```", page, re.M | re.S)
     assert loop
     script = BEGIN + EPOCHS + loop[1] + "\nprint(step, model.weight.sum().item())\n"

@@ -55,10 +55,10 @@ def run(text: str, folder: Path) -> str:
 
 
 def test_tutorial_saves_its_last_step_and_exports_the_model(ram: Path, tmp_path: Path) -> None:
-    [script] = code("getting-started.md")
+    [script] = code("start/tutorial.md")
     script = script.replace("5_000", "25")
     assert run(script, tmp_path) == "starting after step 0\n"
-    _, export = code("getting-started.md", "sh")
+    [export] = code("start/tutorial.md", "sh")
     subprocess.run([COMMAND, *shlex.split(export)[1:]], cwd=tmp_path, check=True)
     script += "import safetensors.torch\n"
     script += "model.load_state_dict(safetensors.torch.load_file('gpt.safetensors'))\n"
@@ -66,16 +66,16 @@ def test_tutorial_saves_its_last_step_and_exports_the_model(ram: Path, tmp_path:
 
 
 def test_migration_keeps_the_weights_and_the_optimizer(ram: Path, tmp_path: Path) -> None:
-    recipes = [MODEL + recipe for recipe in code("migrate.md")]
-    for line in code("migrate.md", "sh")[
-        0
-    ].splitlines():  # The last two recipes load these exports.
+    recipes = [MODEL + recipe for recipe in code("guides/migrate.md")]
+    [commands] = code("guides/migrate.md", "sh")
+    for line in commands.splitlines():  # The last two recipes load these exports.
         export = f"assert not tierkeep._export._tasks.export({shlex.split(line)[1:]})\n"
         recipes.insert(-2, f"import tierkeep._export._tasks\n{export}")
     run(MODEL + OLD_CHECKPOINTS + "".join(recipes) + NOTHING_WAS_LOST, tmp_path)
 
 
 def test_jax_loop_resumes_with_its_weights(ram: Path, tmp_path: Path) -> None:
-    script = code("jax.md")[0] + "print(found and found.step, state['params']['w'].tolist())\n"
+    script = code("guides/jax.md")[0]
+    script += "print(found and found.step, state['params']['w'].tolist())\n"
     first, second = run(script + script, tmp_path).splitlines()
     assert second == first.replace("None", "200")

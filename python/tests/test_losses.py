@@ -1,4 +1,4 @@
-"""Plays each cell of the table "What survives" in docs/disaster-recovery.md on real agents.
+"""Plays each cell of the table "What survives" in docs/clusters/recovery.md on real agents.
 
 The expected results are read from that table. Each test is one column: the jobs of all set-ups run
 on the same three nodes and suffer the loss together. The bucket is a folder outside the nodes.
@@ -20,7 +20,7 @@ from losses_job import IN_BUCKET, IN_RAM, ON_DISK
 
 pytestmark = pytest.mark.system
 
-PAGE = Path(__file__).parents[2] / "docs/disaster-recovery.md"
+PAGE = Path(__file__).parents[2] / "docs/clusters/recovery.md"
 STEPS = {"newest step": IN_RAM, "disk step": ON_DISK, "bucket step": IN_BUCKET, "nothing": 0}
 
 

@@ -311,7 +311,7 @@ def test_each_alert_fires_when_it_should_and_only_then(
 
 
 def test_alert_runbook_links_point_to_existing_doc_sections() -> None:
-    page = (ROOT / "docs" / "operate.md").read_text()
+    page = (ROOT / "docs" / "clusters" / "monitoring.md").read_text()
     [group] = the(render(VALUES), "PrometheusRule")["spec"]["groups"]
     named = [rule["annotations"]["runbook_url"].partition("#")[2] for rule in group["rules"]]
     _, _, alerts = page.partition("\n## Alerts\n")

@@ -41,4 +41,5 @@ def test_python_reference_has_every_public_name() -> None:
 
 def test_settings_page_has_every_argument() -> None:
     arguments = set(inspect.signature(tierkeep.Checkpointer).parameters) - {"destination"}
-    assert arguments <= set(re.findall(r"`(\w+)`", (DOCS / "settings.md").read_text()))
+    page = (DOCS / "reference" / "settings.md").read_text()
+    assert arguments <= set(re.findall(r"`(\w+)`", page))

@@ -1,4 +1,4 @@
-"""Jobs of a real Slurm on two nodes: the batch script of docs/slurm.md, that of the last release,
+"""Jobs of a real Slurm on two nodes: the manual's batch script, that of the last release,
 and agents that outlive jobs.
 """
 
@@ -83,7 +83,7 @@ def script(place: Path, text: str, run: Path) -> Path:
 
 
 def documented() -> str:
-    page = (ROOT / "docs" / "slurm.md").read_text()
+    page = (ROOT / "docs" / "clusters" / "slurm.md").read_text()
     found = re.search(r"<!-- batch script.*?-->\n\n((?: {4}.*\n)+)", page)
     assert found
     return re.sub(r"^ {4}", "", found[1], flags=re.M)

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/trainers.md for the Trainer and TRL: killed, resumed and exported."""
+"""Runs the examples of docs/guides/transformers.md: killed, resumed and exported."""
 
 import os
 import shlex
@@ -42,9 +42,9 @@ for command in COMMANDS:
 @pytest.mark.long
 @pytest.mark.parametrize(("index", "task"), [(0, "SequenceClassification"), (1, "CausalLM")])
 def test_the_example_resumes_and_exports_its_model(ram, tmp_path, index, task):
-    script = code("trainers.md")[index].replace("trainer.train(", KILL)
+    script = code("guides/transformers.md")[index].replace("trainer.train(", KILL)
     script = script.replace("max_steps=200", "max_steps=2").replace("every=50", "every=1")
-    lines = code("trainers.md", "sh")[index].splitlines()
+    lines = code("guides/transformers.md", "sh")[index].splitlines()
     commands = [[str(COMMAND), *shlex.split(line)[1:]] for line in lines]
     script += f"COMMANDS, AUTO = {commands}, 'AutoModelFor{task}'\n{COMPARE}"
     (tmp_path / "train.py").write_text(script)

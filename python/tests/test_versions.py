@@ -23,7 +23,7 @@ def locked(name: str) -> dict[str, str]:
 
 def test_declared_versions_are_the_tested_and_documented_ones() -> None:
     sets = [locked(f"constraints{suffix}.txt") for suffix in ("-oldest", "-between", "")]
-    page = (PYTHON.parent / "docs" / "support.md").read_text()
+    page = (PYTHON.parent / "docs" / "reference" / "support.md").read_text()
     for package, declared in OLDEST.items():
         oldest, between, newest = (versions[package] for versions in sets)
         assert f"{oldest}.".startswith(f"{declared}."), package

@@ -1,5 +1,6 @@
 //! Whole clusters in one process: real agents and real ranks on simulated time, network and disks, with
-//! faults that a seed chooses. An oracle knows what was acknowledged. See docs/simulation.md.
+//! faults that a seed chooses. An oracle knows what was acknowledged.
+//! See docs/contributing/simulation.md.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Tests.
 #![allow(clippy::print_stdout, unreachable_pub)]

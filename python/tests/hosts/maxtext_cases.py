@@ -1,4 +1,4 @@
-"""The patch of docs/trainers.md, applied to MaxText's own source.
+"""The patch of docs/guides/frameworks.md, applied to MaxText's own source.
 
 Only the module that it changes runs here: the rest of MaxText needs Python 3.12. The calls are
 those of `maxtext/common/checkpointing.py`.
@@ -18,7 +18,7 @@ from test_jax import equal
 
 import tierkeep.orbax
 
-DOCS = Path(__file__).parents[3] / "docs" / "trainers.md"
+DOCS = Path(__file__).parents[3] / "docs" / "guides" / "frameworks.md"
 
 
 def maxtext(*, patched):

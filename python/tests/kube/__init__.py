@@ -1,1 +1,1 @@
-"""A Kubernetes cluster with real kubelets on one machine. See docs/testing.md."""
+"""A Kubernetes cluster with real kubelets on one machine. See docs/contributing/testing.md."""

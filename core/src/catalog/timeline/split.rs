@@ -62,7 +62,7 @@ impl Add for Times {
     }
 }
 
-/// One start and the downtime after it. docs/report.md describes the fields.
+/// One start and the downtime after it. docs/reference/json.md describes the fields.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 #[allow(missing_docs)]

@@ -47,7 +47,7 @@ fn missing_right(address: &Address, action: &str) -> String {
                 Scheme::Azure => rights[2],
             }
         });
-    format!("{DENIED}: allow {right} there (docs/buckets.md has a complete policy)")
+    format!("{DENIED}: allow {right} there (docs/guides/buckets.md has a complete policy)")
 }
 
 /// A problem that no retry fixes: texts by which it is recognized, our explanation, and whether the user

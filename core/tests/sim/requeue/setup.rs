@@ -1,4 +1,4 @@
-//! The set-ups of docs/setups.md, of which a seed chooses one.
+//! The set-ups of docs/start/choosing.md, of which a seed chooses one.
 
 use std::time::Duration;
 

@@ -125,7 +125,7 @@ pub struct Survivor {
 pub struct Finding {
     /// How urgent it is.
     pub level: Level,
-    /// A fixed word for programs. docs/status.md lists them.
+    /// A fixed word for programs. docs/clusters/monitoring.md lists them.
     pub kind: String,
     /// What is wrong.
     pub text: String,

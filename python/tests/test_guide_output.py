@@ -1,0 +1,74 @@
+"""Each guide opens with commands and their output. This runs them, and compares the output.
+
+A Python block that begins with `# NAME.py` becomes that file, and `s3://` a temporary folder.
+Times, sizes, decimals and hashes may differ from the page, and `...` stands for any text.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+from pathlib import Path
+
+import processes
+import pytest
+from agents import COMMAND
+from chart import ROOT
+from test_code_blocks import find_blocks
+
+GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
+#: These import a framework, or start new interpreters with PyTorch.
+SLOW = {"frameworks", "jax", "lightning", "rehearse", "run", "transformers"}
+MEASURED = re.compile(
+    r"\d{4}-\d\d-\d\d [\d:]{8}|[0-9a-f]{64}|[\d.]+ (?:m?s|[kKMG]?i?B(?:/s)?)\b|\d+\.\d+"
+)
+
+
+def output_of(command: str, folder: Path) -> str:
+    """What a terminal shows. Of a Python script, only stdout: libraries warn about the machine."""
+    bucket = f"file://{folder}/"
+    words = shlex.split(command.replace("s3://", bucket))
+    if words[0] == "python":
+        script = processes.python(folder / words[1], *words[2:], cwd=folder, PYTHONUNBUFFERED="1")
+        done = processes.completed(script)
+    else:
+        env = {**os.environ, "PATH": f"{Path(COMMAND).parent}:{os.environ['PATH']}"}
+        done = subprocess.run(
+            words, cwd=folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+    text = done.stdout.replace(bucket, "s3://").replace(f"{folder}/", "")
+    if done.returncode == -signal.SIGKILL:
+        return f"{text}Killed\n"
+    assert done.returncode == 0, (command, done.stdout, done.stderr)
+    return text
+
+
+def transcript(page: Path, folder: Path) -> str:
+    opening, *others = find_blocks(page)
+    for block in others:
+        if name := re.match(r"# (\w+\.py)\n", block.code):
+            (folder / name[1]).write_text(block.code)
+    if "ckpt/gpt" in opening.code and page.stem != "pytorch":
+        transcript(page.with_stem("pytorch"), folder)  # It makes that run.
+    commands = re.findall(r"^\$ (.*)", opening.code, re.M)
+    return "".join(f"$ {command}\n{output_of(command, folder)}" for command in commands)
+
+
+def without_measurements(text: str) -> str:
+    return " ".join(MEASURED.sub("#", text).split())
+
+
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(it, id=it.stem, marks=[pytest.mark.long] * (it.stem in SLOW)) for it in GUIDES],
+)
+def test_guide_opens_with_a_command_and_its_output(page: Path, ram: Path, tmp_path: Path) -> None:
+    shown = find_blocks(page)[0].code
+    assert shown.startswith("$ ")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    printed = transcript(page, tmp_path)
+    pattern = ".*".join(re.escape(without_measurements(part)) for part in shown.split("..."))
+    assert re.fullmatch(pattern, without_measurements(printed)), f"the output is now:\n{printed}"
