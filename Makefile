@@ -210,24 +210,8 @@ setup: $(SETUP)
 
 .venv: $(SETUP)
 
-# $(call make-venv,FOLDER)
-make-venv = if [ ! -x $(1)/bin/python ]; then \
-		for python in $(PYTHON) python3 python3.14 python3.13 python3.12 python3.11; do \
-			if $$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
-				echo "making $(1) with $$($$python --version)" >&2; \
-				$$python -m venv $(1) && exit 0; \
-				echo "error: $$python could not make $(1)" >&2; \
-				echo "hint: on Debian and Ubuntu, install python3-venv" >&2; \
-				rm -rf $(1); exit 1; \
-			fi; \
-		done; \
-		echo "error: found no Python 3.11 or newer" >&2; \
-		echo "hint: name one, as in \`make setup PYTHON=/opt/python3.12/bin/python3\`" >&2; \
-		exit 1; \
-	fi
-
 $(TOOLS): $(CONSTRAINTS)
-	@$(call make-venv,$(VENV))
+	@scripts/make-venv.sh $(VENV) $(PYTHON)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS)) \
 		uv ruff maturin
 	@touch $@
@@ -272,7 +256,7 @@ constraints: $(TOOLS)
 
 # It has its own environment, so that building it needs neither PyTorch nor Rust.
 $(MKDOCS): python/requirements-docs.txt python/constraints-docs.txt
-	@$(call make-venv,$(DOCS_VENV))
+	@scripts/make-venv.sh $(DOCS_VENV) $(PYTHON)
 	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
 		--constraint python/constraints-docs.txt --requirement python/requirements-docs.txt
 	@touch $@
@@ -332,7 +316,7 @@ licenses: $(TOOLS)
 	mv build/licenses.txt python/THIRD-PARTY-LICENSES.txt
 
 $(AUDIT)/.installed: | $(TOOLS)
-	@$(call conda-create,audit,actionlint shellcheck cargo-deny=0.19)
+	@scripts/conda-create.sh $(@D) actionlint shellcheck cargo-deny=0.19
 	@touch $@
 
 audit: $(AUDIT)/.installed
@@ -425,14 +409,8 @@ $(HELM): $(SYSTEM) charts/tools/helm.py
 prometheus:
 	@command -v prometheus >/dev/null || $(MAKE) --silent $(PROMETHEUS)
 
-# Debian's package is only unpacked: installing it would start a server.
 $(PROMETHEUS): | $(TOOLS)
-	@echo "unpacking Debian's prometheus into $(VENV), to test the dashboard and the alerts" >&2
-	@rm -rf build/prometheus && mkdir -p build/prometheus
-	@cd build/prometheus && { apt-get download -qq prometheus || { apt-get update -qq && \
-		apt-get download -qq prometheus; }; } >/dev/null 2>&1 && dpkg-deb --extract prometheus_*.deb .
-	@cp build/prometheus/usr/bin/promtool build/prometheus/usr/bin/prometheus $(BIN)/
-	@rm -rf build/prometheus
+	@scripts/apt-unpack.sh $(BIN) prometheus
 
 $(SERVERS): | $(TOOLS)
 	@command -v npm >/dev/null || scripts/apt-install.sh "installing Azurite" npm
@@ -440,35 +418,20 @@ $(SERVERS): | $(TOOLS)
 	@npm install --silent --no-audit --no-fund --prefix $(VENV)/azurite azurite@3.37.0
 	@touch $@
 
-# $(call conda-create,FOLDER IN THE VENV,PACKAGES)
-conda-create = for conda in micromamba mamba conda; do \
-		command -v $$conda >/dev/null || continue; \
-		echo "installing with $$conda from conda-forge into $(VENV): $(2)" >&2; \
-		$$conda create --yes --quiet --prefix $(abspath $(VENV))/$(1) --override-channels \
-			--channel conda-forge $(2) >/dev/null; exit $$?; \
-	done; \
-	echo "error: micromamba, mamba or conda is needed to install $(2)" >&2; exit 1
-
 $(STORES): | $(TOOLS)
 	@scripts/apt-install.sh "mounting a bucket with rclone" fuse3
-	@$(call conda-create,stores,minio-server garage rclone actionlint)
+	@scripts/conda-create.sh $(VENV)/stores minio-server garage rclone actionlint
 	@touch $@
 
 kube-tools: lab-tools chart-tools $(KUBE)
 
-# Debian's packages are only unpacked: installing containerd would start it. conda-forge's runc loads a library
-# by an absolute path, which the nodes do not have.
+# conda-forge's runc loads a library by an absolute path, which the nodes do not have.
 $(KUBE): | $(TOOLS)
 	@scripts/apt-install.sh "the Kubernetes lab" procps libseccomp2
 	@rm -rf $(@D)
-	@$(call conda-create,kube,kubernetes-server=1.34 kubernetes-client=1.34 etcd coredns cni-plugins minio-server)
-	@echo "unpacking Debian's containerd, runc and busybox into $(VENV)" >&2
-	@mkdir $(@D)/debs && cd $(@D)/debs && \
-		download() { apt-get download -qq -o APT::Sandbox::User=root containerd runc busybox-static; } && \
-		{ download 2>/dev/null || { apt-get update -qq && download; }; } && \
-		for deb in *.deb; do dpkg-deb --extract $$deb . || exit 1; done && \
-		find . -type f -path '*bin/*' -exec mv --target-directory ../bin {} +
-	@rm -r $(@D)/debs && ln -s lib/cni $(@D)/cni && touch $@
+	@scripts/conda-create.sh $(@D) kubernetes-server=1.34 kubernetes-client=1.34 etcd coredns cni-plugins minio-server
+	@scripts/apt-unpack.sh $(@D)/bin containerd runc busybox-static
+	@ln -s lib/cni $(@D)/cni && touch $@
 
 # -- Older libraries -------------------------------------------------------------------------------------
 
@@ -541,12 +504,12 @@ PYTHONS := $(addprefix $(VENV)/python-,3.10 3.13 3.14t)
 PACKAGE_TESTS := $(patsubst %,python/tests/test_%.py,threads tree)
 
 $(VENV)/python-%/.installed: | $(TOOLS)
-	@$(call conda-create,python-$*,python=$* pip pytorch-cpu numpy)
+	@scripts/conda-create.sh $(@D) python=$* pip pytorch-cpu numpy
 	@touch $@
 
 # conda-forge has no PyTorch for free-threaded Python.
 $(VENV)/python-3.14t/.installed: | $(TOOLS)
-	@$(call conda-create,python-3.14t,python-freethreading=3.14 pip)
+	@scripts/conda-create.sh $(@D) python-freethreading=3.14 pip
 	@$(UV) pip install $(QUIET) --python $(@D) --constraint $(CONSTRAINTS) torch numpy
 	@touch $@
 
@@ -569,7 +532,7 @@ ARM_RUST := $(VENV)/rust-$(RUST_VERSION)
 
 arm-tools: | $(TOOLS)
 	@scripts/apt-install.sh "emulating arm64" qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
-	@[ -x $(ARM_RUST)/bin/cargo ] || { $(call conda-create,$(notdir $(ARM_RUST)),rust=$(RUST_VERSION) rust-src); }
+	@[ -x $(ARM_RUST)/bin/cargo ] || scripts/conda-create.sh $(ARM_RUST) rust=$(RUST_VERSION) rust-src
 
 test-arm: arm-tools
 	PATH="$(abspath $(ARM_RUST))/bin:$$PATH" RUSTC_BOOTSTRAP=1 CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
