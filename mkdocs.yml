@@ -61,7 +61,8 @@ nav:
       - Choose a way in: docs/start/choosing.md
       - Caveats: docs/start/caveats.md
   - Guides:
-      - Unchanged commands: docs/guides/run.md
+      - Fine-tuning commands: docs/guides/run.md
+      - Checkpoint folders: docs/guides/folder.md
       - PyTorch: docs/guides/pytorch.md
       - JAX: docs/guides/jax.md
       - Transformers and TRL: docs/guides/transformers.md

@@ -1,4 +1,4 @@
-# A training image that has no tierkeep, on two nodes under `tierkeep run` (docs/guides/run.md).
+# A training image that has no tierkeep, on two nodes under `tierkeep run` (docs/guides/folder.md).
 #
 # The executable comes from the agent's image, as an image volume. Use the image that your chart installs. The
 # cluster needs the ImageVolume feature, and the training image needs glibc 2.36 or newer. Otherwise install
