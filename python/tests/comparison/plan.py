@@ -108,7 +108,9 @@ def plan_of(seed: int) -> Plan:
         options |= {"best": False, "patience": None}
         if options["scheduler"] == "plateau":
             options["scheduler"] = OPTIONS[trainer]["scheduler"][0]
-    if options.get("pruning") and (options["averaging"] or options["frozen"]):
+    # If training ends within an epoch, a finished job cannot repeat that epoch's pruning.
+    may_end_within = options["max_steps"] or options["patience"]
+    if options.get("pruning") and (options["averaging"] or options["frozen"] or may_end_within):
         options["pruning"] = False
     if way == "folder" and options["saving"] == "no":
         options["saving"] = "epoch"

@@ -377,9 +377,6 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_within_epoch = not self._rest.at_epoch_start
         loop.on_run_start()
         if is_within_epoch:
-            # Most other hooks at the end of an epoch need the outputs of its steps.
-            for callback in _pruning.callbacks(trainer):
-                callback.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
         skipped = [
             *trainer.checkpoint_callbacks,
