@@ -137,13 +137,14 @@ def test_validations_that_keep_best_cannot_use_are_reported_once(run, tmp_path, 
 def test_older_best_file_on_a_former_node_is_replaced(run, tmp_path):
     losses, file = [abs(step - 4) for step in range(13)], tmp_path / "best.ckpt"
     files = []
-    for kill in (2, 8, None):
+    for kill in (2, 8, None, None):
         monitor = ModelCheckpoint(tmp_path, "best", monitor="val", enable_version_counter=False)
         keeper = CheckpointCallback(run, every=1)
         fit(Counter(losses, kill), tmp_path, keeper, monitor, val_check_interval=2)
         files.append((file.read_bytes(), Counter.load_from_checkpoint(file, losses=[]).count))
-        file.write_bytes(files[0][0])
-    assert [count for _, count in files] == [2, 4, 4]
+        file.write_bytes(files[0][0] if kill else files[-1][0][:100])
+    assert [count for _, count in files] == [2, 4, 4, 4]
+    assert (tmp_path / "best.ckpt.replaced").exists()
     export = [COMMAND, "export", run, "--prefix", "model", "--to", tmp_path / "model.safetensors"]
     assert "--step 4" in subprocess.run(export, capture_output=True, text=True).stderr
 

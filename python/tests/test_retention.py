@@ -62,6 +62,13 @@ def test_step_keeps_the_best_evaluations_whatever_the_schedule(run, caplog, seed
     assert durable(run) == sorted({*best, 31}) and "keep_best" not in caplog.text
 
 
+def test_step_once_in_an_epoch_keeps_the_best_epoch(run):
+    with tierkeep.Checkpointer(run, every=500, keep_last=1, **BEST) as ckpt:
+        for step in range(100, 1001, 100):
+            ckpt.step(step, {"n": step}, metrics={"val loss": abs(step - 300)})
+    assert durable(run) == [300, 1000]
+
+
 def test_repeated_metric_saves_only_the_step_that_was_evaluated(run):
     with tierkeep.Checkpointer(run, every=100, keep_last=9, **BEST) as ckpt:
         losses = {step: abs(step // 7 - 2.0) if step >= 7 else None for step in range(1, 31)}

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import os
 import random
 import shutil
 
@@ -12,12 +13,14 @@ from safetensors.torch import load_file
 from same import fingerprint
 from test_transformers import RANKS, Killed, make, parse_report
 from transformers import TrainerCallback
+from versions import needs
 
 import tierkeep
 from tierkeep.transformers import CheckpointCallback
 
 SCORE = {"keep_best": 2, "metric": "score", "mode": "max"}
 LOADS_BEST = {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": 2}
+NAMES_BEST = needs("transformers", "5", 'a best checkpoint with save_strategy="best"')
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))]
 
 
@@ -123,7 +126,9 @@ def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeyp
         assert "the file of a best model" in export(run, tmp_path / "4.pt", "--step=4").stderr
 
 
-@pytest.mark.parametrize("options", [LOADS_BEST, {"save_strategy": "best"}])
+@pytest.mark.parametrize(
+    "options", [LOADS_BEST, pytest.param({"save_strategy": "best"}, marks=NAMES_BEST)]
+)
 def test_best_model_survives_another_job_in_its_output_dir(run, tmp_path, options):
     scores, out, watch = range(11, 0, -1), tmp_path / "out", Watch(("step", 9))
     job(CheckpointCallback(run, every=1), out, scores, watch, **options)
@@ -131,6 +136,16 @@ def test_best_model_survives_another_job_in_its_output_dir(run, tmp_path, option
     trainer = job(CheckpointCallback(run, every=1), out, scores, **options)
     best = trainer.model.state_dict() if options is LOADS_BEST else tierkeep.load(run, 2)["model"]
     assert weights(best) == watch.evaluated[2]
+    assert (out / "checkpoint-2.replaced").exists() == (options is LOADS_BEST)
+
+
+@pytest.mark.parametrize("damage", [os.remove, lambda file: os.truncate(file, 100)])
+def test_damaged_best_model_comes_from_the_run(run, tmp_path, damage):
+    scores, watch = range(11, 0, -1), Watch(("step", 9))
+    job(CheckpointCallback(run, every=1), tmp_path, scores, watch, **LOADS_BEST)
+    damage(tmp_path / "checkpoint-2/model.safetensors")
+    trainer = job(CheckpointCallback(run, every=1), tmp_path, scores, **LOADS_BEST)
+    assert weights(trainer.model.state_dict()) == watch.evaluated[2]
 
 
 @pytest.mark.long

@@ -7,15 +7,21 @@ import itertools
 import json
 import numbers
 import os
+import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
 from tierkeep._checkpointer import driver
 from tierkeep._hosts._accelerate_common import RankState
 from tierkeep._hosts._best_model import BestModels
 from tierkeep.errors import CheckpointNotFoundError
+
+#: The other files of a checkpoint. A subclass may give the weights any name.
+_NO_WEIGHTS = r"(\.|optim|sched|scaler|rng_|training_args|tokenizer).*|.*\.(json|md|txt|jinja)"
 
 
 def full_name(metric: str) -> str:
@@ -80,15 +86,25 @@ def _logged(state: Any) -> dict[str, Any]:
 
 
 def lost_checkpoint(resumed: str) -> str | None:
-    """The path of the best checkpoint that the one at `resumed` names, if it is gone or another
-    job has overwritten it.
+    """The path of the best checkpoint that the one at `resumed` names, if it is gone, is damaged,
+    or has another job's model. That model is moved aside.
     """
     ours = _state_in(resumed)
     path: str | None = ours.get("best_model_checkpoint")
-    with contextlib.suppress(OSError, ValueError):
-        if path and _state_in(path)["log_history"][:1] == ours["log_history"][:1]:
+    with contextlib.suppress(OSError, ValueError, SafetensorError):
+        if path and _state_in(path)["log_history"][:1] != ours["log_history"][:1]:
+            os.rename(path, f"{path}.replaced")
+        elif path and _has_weights(Path(path)):
             return None
     return path
+
+
+def _has_weights(folder: Path) -> bool:
+    """Raises if a file is truncated."""
+    for file in folder.rglob("*.safetensors"):
+        safe_open(file, "pt")
+    files = (file for file in folder.rglob("*") if file.is_file())
+    return any(not re.fullmatch(_NO_WEIGHTS, file.name) for file in files)
 
 
 def _state_in(folder: str) -> Any:

@@ -81,7 +81,7 @@ class BestSteps:
         if self.may_be_misspelt:
             logger.warning(
                 "keep_best has had no effect in this start, because no save had the metric %r: "
-                "check its name, and that the job evaluates and reports it",
+                "check its name, and that the job saves the steps that it evaluates",
                 self._metric,
             )
 

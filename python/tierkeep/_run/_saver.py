@@ -49,6 +49,8 @@ _STORE_IDLE_SECONDS, _STORE_SECONDS = 20.0, 120.0
 # A metric that every step has may improve at every step. It causes saves only while all saves have
 # taken less than these seconds plus this share of the job's time.
 _BEST_SECONDS, _BEST_SHARE = 60.0, 0.05
+# Calls of `step` that are so far apart follow evaluations, and do not only accumulate gradients.
+_EPOCH_STEPS_MIN = 10
 
 
 @dataclass(slots=True)
@@ -143,7 +145,8 @@ class Saver:
         is_evaluation = self.best.is_evaluation(number, metrics)
         # A script that accumulates gradients may skip the numbers that `every` divides.
         self._is_asked = self.is_scheduled(number, min(before, number - 1))
-        may_count = metrics is not None and (is_evaluation or self._policy.auto)
+        is_rare = number - before >= _EPOCH_STEPS_MIN
+        may_count = metrics is not None and (is_evaluation or is_rare or self._policy.auto)
         if may_count and not self._is_asked and self.best.is_among_best(metrics):
             # Only a single process can be sure that all ranks have this value.
             self._is_asked = self._session.world_size == 1 and (is_evaluation or self._has_time())

@@ -20,6 +20,9 @@ from tierkeep.lightning._state import with_configs
 
 logger = logging.getLogger("tierkeep")
 
+#: In place of the step of a file.
+_TRUNCATED = -1
+
 
 def monitors_of(trainer: Any) -> list[Any]:
     """Each `ModelCheckpoint` that keeps a best model."""
@@ -112,6 +115,8 @@ class Validations:
                     raise CheckpointNotFoundError("the run has not kept that step")
                 if not self._best.put_files_back(name, path):
                     checkpoint = _checkpoint(trainer.lightning_module, self._ckpt, step)
+                    if exists:  # It may be another job's.
+                        _host.get_filesystem(path).mv(path, f"{path}.replaced")
                     _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
             except (TierkeepError, OSError) as error:  # Training may still find a better model.
                 logger.warning("%s, one of the best models, cannot be put back: %s", path, error)
@@ -120,9 +125,12 @@ class Validations:
 def _step_in(path: str) -> int | None:
     """The `global_step` of a file, read without running its pickle. None for other formats."""
     unreadable = contextlib.suppress(OSError, ValueError, StopIteration, zipfile.BadZipFile)
-    with unreadable, _host.get_filesystem(path).open(path) as file, zipfile.ZipFile(file) as parts:
-        name = next(name for name in parts.namelist() if name.endswith("/data.pkl"))
-        codes = pickletools.genops(parts.read(name))
+    with unreadable, _host.get_filesystem(path).open(path) as file:
+        if file.read(2) in (b"", b"PK") and not zipfile.is_zipfile(file):
+            return _TRUNCATED
+        with zipfile.ZipFile(file) as parts:
+            name = next(name for name in parts.namelist() if name.endswith("/data.pkl"))
+            codes = pickletools.genops(parts.read(name))
         next(value for _, value, _ in codes if value == "global_step")
         return next(value for code, value, _ in codes if code.name.startswith("BININT"))
     return None
