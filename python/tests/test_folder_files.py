@@ -40,6 +40,13 @@ def trainer(out, version, number, best, kept):
     return name
 
 
+def swift(out, version, number, best, kept):
+    name = f"v{version}-20260101/checkpoint-{number}"
+    state = json.dumps({"best_model_checkpoint": f"/elsewhere/{kept.get(best, name)}"})
+    write(out, {f"{name}/weights": str(number), f"{name}/trainer_state.json": state})
+    return name
+
+
 def lightning(out, version, number, best, kept):
     name = f"lightning_logs/version_{version}/checkpoints/loss_step={99 - number}.5.ckpt"
     torch_save(out / name, global_step=number, best_model_path=str(out / kept.get(best, name)))
@@ -52,7 +59,7 @@ def timm(out, version, number, best, kept):
 
 
 @pytest.mark.parametrize("seed", [SEED, *MORE_SEEDS])
-@pytest.mark.parametrize("save", [trainer, lightning, timm])
+@pytest.mark.parametrize("save", [trainer, swift, lightning, timm])
 def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, save, seed):
     rng, number, best, kept, expected = random.Random(f"{seed}{save.__name__}"), 0, 1, {}, {}
     names = ["log.txt", "runs/a/events", "model_best.pt", "final/model.bin", "final/config.json"]
@@ -198,6 +205,41 @@ def test_a_best_step_that_the_run_lacks_is_reported(run, out):
     tierkeep("put", run, 2, out / trainer(out, 0, number=2, best=1, kept={}))
     end(job := start(run, [out], resumes="checkpoint-2")[0])
     assert "the best step, checkpoint-1, is not in the folder" in job.log
+
+
+def test_a_job_does_not_start_without_a_best_step_that_the_run_has(run, out):
+    for number in (1, 2):
+        trainer(out, 0, number, best=1, kept={})
+    words, expected = ("run", run, "--folder", out, "--", "true"), read(out)
+    tierkeep(*words)
+    shutil.rmtree(out / "checkpoint-1")
+    (run / "_files/0/chunks").rename(run / "away")
+    assert "checkpoint-1, could not be restored" in tierkeep(*words, code=1)
+    (run / "away").rename(run / "_files/0/chunks")
+    tierkeep(*words)
+    assert read(out) == expected
+
+
+def test_a_best_model_survives_its_interrupted_replacement_and_an_old_copy(run, out):
+    (job,) = start(run, [out])
+    write(out, files := {"best/model.pt": "best", "checkpoint-1/random_states_0.pkl": "N."})
+    job.expect("saved checkpoint-1")
+    (out / "best/model.pt").unlink()
+    end(job, code=1)
+    shutil.rmtree(out)
+    write(out, {"best/model.pt": "old"})
+    end(*start(run, [out], resumes="checkpoint-1"))
+    assert read(out) == files
+
+
+def test_a_last_step_that_the_trainer_deletes_is_no_failure(out):
+    write(out, step(1))
+    (job,) = start(out / "run", [out], *DONE, resumes="step-1")
+    write(out, {"step-2/weights": ""})
+    job.expect("step-2 is not saved yet")
+    shutil.rmtree(out / "step-2")
+    end(job)
+    assert "RUN is inside --folder" in job.log
 
 
 def test_the_next_job_of_a_sweep_is_refused_in_the_same_folder(run, out, tmp_path):

@@ -25,11 +25,13 @@ use crate::{
 
 const STEP: &str = "{step}";
 const ORBAX: &str = "_CHECKPOINT_METADATA";
+const ACCELERATE: &str = "random_states_0.pkl";
 const TRACKER: &str = "latest_checkpointed_iteration.txt";
 /// The Trainer deletes this file last, when it saves after SIGTERM.
 const INCOMPLETE: &str = "checkpoint-is-incomplete.txt";
-/// Lightning and timm create a directory for each start. These count only if the folder itself has no step.
-const NESTED: [&str; 7] = [
+/// Lightning, timm and ms-swift create a directory for each start. These count only if the folder itself has
+/// no step.
+const NESTED: [&str; 8] = [
     "checkpoints/*.ckpt",
     "*/checkpoints/*.ckpt",
     "*logs/*/checkpoints/*.ckpt",
@@ -37,6 +39,7 @@ const NESTED: [&str; 7] = [
     "*/last.pth.tar",
     "train/*/last.pth.tar",
     "output/train/*/last.pth.tar",
+    "v*-*/checkpoint-*",
 ];
 
 #[derive(Clone, Debug, PartialEq)]
@@ -64,7 +67,10 @@ fn known_layouts() -> Vec<Layout> {
         markers: markers.into(),
     };
     let mut layouts = vec![
-        layout("checkpoint-{step}", &[file("trainer_state.json"), file(".metadata")]),
+        layout(
+            "checkpoint-{step}",
+            &[file("trainer_state.json"), file(".metadata"), file(ACCELERATE)],
+        ),
         layout("global_step{step}", &[latest("latest")]), // DeepSpeed
         layout("iter_{step}", &[latest(TRACKER)]),        // Megatron
         layout("global_step_{step}", &[latest(TRACKER)]), // verl
@@ -77,8 +83,8 @@ fn known_layouts() -> Vec<Layout> {
         layout("last.pth.tar", &[Marker::Itself]), // timm, which numbers only its best epochs
         layout("checkpoint.pth.tar", &[Marker::Itself]),
     ];
-    // DCP, Orbax and DeepSpeed's tags leave the name to the script.
-    let markers = [file(".metadata"), file(ORBAX), latest("latest")];
+    // DCP, Orbax, Accelerate and DeepSpeed's tags leave the name to the script.
+    let markers = [file(".metadata"), file(ORBAX), latest("latest"), file(ACCELERATE)];
     let of_torchtitan = [file("metadata.pkl"), file("model.safetensors.index.json")];
     layouts.push(layout("step[-_]{step}", &[&markers[..], &of_torchtitan].concat()));
     layouts.extend(["checkpoint_{step}", "ckpt[-_]{step}", STEP].map(|it| layout(it, &markers)));
@@ -552,7 +558,8 @@ pub(super) fn rank_files(
         listing.keys().filter(move |name| name.ends_with(end) && name.contains(part))
     };
     let number = |end, key| pickled_number(&folder.join(named("", end).next()?), key);
-    let is_trainer = listing.keys().next().is_some_and(|step| step.starts_with("checkpoint-"));
+    let is_trainer =
+        listing.keys().next().is_some_and(|step| base_name(step).starts_with("checkpoint-"));
     match (named("/rng_state_", ".pth").count(), named("zero_pp_rank_", "_optim_states.pt").count())
     {
         _ if !has_late_ranks => {}

@@ -18,13 +18,16 @@ fn trainer_state(step: &Path) -> Option<Value> {
 /// The steps beside `name` that the Trainer or Lightning has recorded in it as the best.
 pub(super) fn best_steps(folder: &Path, name: &str) -> Vec<String> {
     let (step, dir) = (folder.join(name), &name[..name.len() - base_name(name).len()]);
-    let names = if name.ends_with(".ckpt") {
-        let inside = ["meta.pt", "checkpoint/mp_rank_00_model_states.pt"].map(|it| step.join(it));
-        [&step].into_iter().chain(&inside).find_map(|file| pickled_checkpoints(file))
-    } else {
-        let best = |state: Value| Some(base_name(state["best_model_checkpoint"].as_str()?).into());
-        trainer_state(&step).and_then(best).map(|best| vec![best])
-    };
+    if !name.ends_with(".ckpt") {
+        // A nested one may be in the directory of an earlier start.
+        let best = |state: Value| {
+            let parts = Vec::from_iter(state["best_model_checkpoint"].as_str()?.split('/'));
+            Some(parts.rchunks(name.split('/').count()).next()?.join("/"))
+        };
+        return Vec::from_iter(trainer_state(&step).and_then(best));
+    }
+    let inside = ["meta.pt", "checkpoint/mp_rank_00_model_states.pt"].map(|it| step.join(it));
+    let names = [&step].into_iter().chain(&inside).find_map(|file| pickled_checkpoints(file));
     names.iter().flatten().map(|best| format!("{dir}{best}")).collect()
 }
 

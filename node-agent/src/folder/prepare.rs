@@ -118,9 +118,17 @@ impl Watcher<'_> {
         self.folder.ignore_nested(i64::MAX, Some(name));
         let scope = self.scope(number, name, &entries.unwrap_or_default())?;
         // Lightning also names files in the directories of earlier starts.
-        let is_lost =
-            |best: &&String| !best.ends_with(".ckpt") && !self.folder.path.join(best).exists();
+        let is_lost = |best: &&String| {
+            !best.ends_with(".ckpt")
+                && list(&self.folder.path, best).map_or(true, |it| count_files(&it) == 0)
+        };
         if let Some(best) = scope.best.iter().find(is_lost).filter(|_| self.rank.group.rank == 0) {
+            if !has_all_files {
+                return Err(failure(format!(
+                    "the best step, {best}, could not be restored, so the job would end with another model: \
+                     start it again when the run's storage answers, or put a model into that folder"
+                )));
+            }
             warn(format_args!(
                 "the best step, {best}, is not in the folder, so load_best_model_at_end may give \
                  the last model: if `tierkeep ls` shows it, fetch it with `tierkeep restore --step`"

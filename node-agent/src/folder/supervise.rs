@@ -46,6 +46,9 @@ pub(crate) fn run(cli: &Cli, args: &Run, folder: &Path) -> Result<i32> {
         let hint = "RUN is where tierkeep stores checkpoints: give it a directory of its own";
         return Err(Failure::own(USAGE, "--folder is inside RUN", hint));
     }
+    if config.bucket.is_none() && rank::real_home(&config).starts_with(&folder.path) {
+        warn("RUN is inside --folder, and would be lost with it: give RUN a place of its own");
+    }
     let Run { steps, done, latest, one_marker, one_writer, restarts, .. } = args;
     let settings = format!("{:?}", (steps, done.len(), latest, one_marker, one_writer, restarts));
     let rank = Rank::open((&args.job, config), &position, &folder.path, &settings)?;

@@ -17,6 +17,8 @@ use super::{
 /// How long a step waits after its save has failed.
 pub(super) const RETRY: Duration = Duration::from_secs(60);
 
+const RENAMED: &str = "it was renamed before it could be saved";
+
 /// A step that is not saved yet.
 pub(super) struct Pending {
     pub(super) why: String,
@@ -50,6 +52,11 @@ impl Unsaved {
         self.has_refused || !self.pending.is_empty()
     }
 
+    /// The Trainer ends by deleting its last step if it keeps only one, and another is the best.
+    pub(super) fn forget_deleted(&mut self, exists: impl Fn(&str) -> bool) {
+        self.pending.retain(|name, step| step.why == RENAMED || exists(name));
+    }
+
     /// Whether a step has appeared recently, and is not saved yet.
     pub(super) fn expects_step(&self) -> bool {
         self.pending.values().any(|step| SystemClock.monotonic() < step.since + RETRY)
@@ -76,7 +83,7 @@ impl Unsaved {
         // A step may get its name and lose it, as to `final`, between two surveys.
         for name in std::mem::take(&mut folder.former_names) {
             if folder.number_in(&name) > number.max(highest.and_then(|it| it.number)) {
-                self.note(&name).why = "it was renamed before it could be saved".into();
+                self.note(&name).why = RENAMED.into();
             }
         }
         let (newest, last) = (number.unwrap_or(0), highest.filter(|it| is_last(&it.name)));

@@ -222,6 +222,11 @@ impl<'a> Watcher<'a> {
         {
             self.unsaved.pending.remove(&newest.name); // Its changes were a deletion.
         }
+        if phase == Phase::Succeeded && self.newest.is_some() {
+            let is_listed = |name: &str| steps.iter().any(|it| it.step.name == name);
+            self.unsaved
+                .forget_deleted(|name| is_listed(name) || self.folder.path.join(name).exists());
+        }
         match steps.last().and_then(|it| it.step.number) {
             Some(_) => {
                 // Versions of the saved step that are older than it would replace it, and it them.

@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - A file in the folder stays, unless it is truncated or the command has written a later version elsewhere.
-//! - A folder that has not been lost since the snapshot gets back no file that its user has deleted.
+//! - A folder that has not been lost since the snapshot gets back no file that its user has deleted, except
+//!   for the best step.
 
 use std::{
     fs::File,
@@ -22,6 +23,7 @@ use crate::{
     folder::{
         listing::{Entry, is_below, parent},
         messages::{At, Result, failure, info, warn},
+        metrics::best_steps,
         shard::in_parallel,
         unpack::{create_dirs, move_aside, rename, set_attributes, staged},
     },
@@ -41,13 +43,15 @@ pub(in crate::folder) fn restore(
         return Ok(());
     }
     let is_current = last_start.is_some() && snapshot.start.as_deref() == last_start;
-    let is_intact = is_current && step.is_some_and(|(_, name)| folder.join(name).exists());
+    let is_behind = step.is_some_and(|(_, name)| !folder.join(name).exists());
+    let is_intact = is_current && step.is_some() && !is_behind;
+    let best = step.map(|(_, name)| best_steps(folder, name)).unwrap_or_default();
     let mut wanted = Vec::new();
     for (name, file) in &snapshot.files {
         let saved_ns = file.entry.modified_ns().filter(|time| *time >= snapshot.since_ns);
         let replaces = match Entry::at(&folder.join(name)) {
             _ if step.is_some_and(|(_, step)| is_below(name, step)) => continue,
-            None if !is_intact => None,
+            None if !is_intact || best.iter().any(|best| is_below(name, best)) => None,
             Some(found) if found != file.entry && is_truncated(folder, name, &found) => {
                 Some("it is truncated")
             }
@@ -55,6 +59,16 @@ pub(in crate::folder) fn restore(
                 if !is_current && Some(modified_ns) < saved_ns =>
             {
                 Some("the run has a later version")
+            }
+            // The copy of an old folder has new times.
+            Some(found)
+                if is_behind
+                    && !is_current
+                    && saved_ns.is_some()
+                    && is_model(name)
+                    && found != file.entry =>
+            {
+                Some("the folder is older than the run")
             }
             _ => continue,
         };

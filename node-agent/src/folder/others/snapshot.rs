@@ -4,7 +4,8 @@
 //!
 //! - A file whose size and time are unchanged is not read. A chunk of the last snapshot is not sent.
 //! - A file that is being written, or is truncated, never replaces its stored version. Logs are exempt.
-//! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one.
+//! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one. That of a
+//!   model waits for the next step or for success, because the command may be replacing it.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -95,6 +96,7 @@ impl Recorder {
             }
             if is_missing
                 && (next.start.is_none()
+                    || (is_model(name) && scope.number == last_step && !scope.has_succeeded)
                     || scope.best.iter().any(|best| is_below(name, best))
                     || left.iter().any(is_held))
             {
