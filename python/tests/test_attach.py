@@ -31,6 +31,7 @@ rows = list(torch.randn(8, 4, generator=torch.manual_seed(int(get("DATA", 0)))))
 torch.manual_seed(int(get("WEIGHTS", 0)))
 layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
 layers.config = type("Config", (), {"name_or_path": get("NAME", "org/base")})
+layers.peft_config = {"a": type("Lora", (), {"lora_alpha": 9})} if get("ALPHA") else {}
 
 def loss(x, step):
     if step == 4 and get("SIGNAL"):
@@ -124,6 +125,7 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     expected = start(trainer, run).weights
     for kind, result in {
         "data set": start(trainer, run, DATA=1),
+        "adapter": start(trainer, run, ALPHA=1),
         "model": start(trainer, run, NAME="org/chat", WEIGHTS=1),
     }.items():
         assert result.code == 1 and f"the {kind} has changed" in result.log, result.log
@@ -162,9 +164,14 @@ def test_data_sets_are_recognised_without_running_their_code() -> None:
         def __len__(self) -> int:
             return len(self.rows)
 
+    class Encoded(Rows):
+        def __init__(self, rows: torch.Tensor) -> None:
+            self.rows, self.encodings = range(len(rows)), {"input_ids": rows.tolist()}
+
     rows, data = torch.arange(4000.0).view(-1, 2), torch.utils.data
     for make in (
         Rows,
+        Encoded,
         lambda x: data.random_split(data.TensorDataset(x) + Rows(x), [0.5, 0.5])[0],
         lambda x: [{"x": row, "handle": object()} for row in x],
     ):

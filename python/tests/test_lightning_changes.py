@@ -91,3 +91,30 @@ def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: A
     paths = ast.literal_eval(re.findall(r"exclude=(\[.*?\])", caplog.text)[0])
     assert fit(Net(lr=0.4), 2, run, exclude=paths).optimizers[0].param_groups[0]["lr"] == 0.1
     assert fit(Net(), 1, run, step=2, rollback=True).global_step == 2
+
+
+@pytest.mark.parametrize("stop", [1, 4, 5, 7])
+def test_what_the_start_of_an_epoch_does_applies_exactly_once(run: Path, stop: int) -> None:
+    class Scheduled(Net):
+        scale, stop = 0, None
+
+        def on_train_epoch_start(self) -> None:
+            self.scale, self.added = 1 + self.current_epoch, self.added + 1
+            self.head.weight.data *= 0.9
+            self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.7
+            self.trainer.optimizers[0].state.clear()
+
+        def training_step(self, batch: Any, index: int) -> torch.Tensor:
+            if self.global_step == self.stop:
+                raise Stop
+            return super().training_step(batch * self.scale, index)
+
+    def job(stop: int | None, *keeper: Any) -> Any:
+        (net := Scheduled(has_buffer=True)).stop = stop
+        callbacks = [pl.callbacks.GradientAccumulationScheduler({1: 2}), *keeper]
+        trainer(callbacks, max_epochs=3).fit(net, torch.utils.data.DataLoader(torch.eye(4)))
+        return fingerprint(net.state_dict())
+
+    with pytest.raises(Stop):
+        job(stop, CheckpointCallback(run))
+    assert job(None, CheckpointCallback(run)) == job(None)

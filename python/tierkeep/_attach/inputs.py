@@ -43,6 +43,15 @@ def of_model(model: Any) -> list[str]:
     return [source, _digest(map(_sample, loaded[len(loaded) // 3 :][:_TENSORS]))]
 
 
+def of_adapters(model: Any) -> list[str]:
+    """The settings of PEFT that give the same weights another meaning."""
+    owners = (getattr(module, "peft_config", None) for module in model.modules())
+    configs: Any = next((one for one in owners if isinstance(one, dict)), {})
+    names = ("lora_alpha", "use_rslora", "alpha_pattern")
+    settings = ((name, getattr(one, name, None)) for one in configs.values() for name in names)
+    return [", ".join(f"{name}={value}" for name, value in settings if value) or "none"]
+
+
 def of_data(data: Any) -> list[str]:
     """The size of a data set and, if its rows are stored, a checksum of some."""
     try:
@@ -85,6 +94,8 @@ def _rows(data: Any, is_inner: bool = False) -> Iterator[Any]:
         for part in getattr(data, "__dict__", {}).values():
             if isinstance(shape := getattr(part, "shape", None), tuple) and len(data) in shape[:1]:
                 yield from _rows(part, is_inner=True)
+            elif isinstance(part, Mapping) and "input_ids" in part:  # The output of a tokenizer.
+                yield from _rows(part["input_ids"], is_inner=True)
 
 
 def _spread(length: int, count: int) -> range:

@@ -21,6 +21,7 @@ class AttachedCallback(CheckpointCallback):
         super().__init__(**_attach.options(trainer.model))
         self._inputs = {
             "model": inputs.of_model(trainer.model),
+            "adapter": inputs.of_adapters(trainer.model),
             "data set": inputs.of_data(trainer.train_dataset),
         }
 

@@ -23,7 +23,7 @@ from tierkeep._run import _stop
 from tierkeep._settings import _ignored
 from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
-from tierkeep.lightning import _best, _host, _pruning
+from tierkeep.lightning import _best, _epoch_start, _host, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._state import LightningState, state_of
 
@@ -253,6 +253,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"{type(trainer.strategy).__name__} has loaded fit(ckpt_path=...) over the newest "
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
+        if not self._rest.at_epoch_start:
+            _epoch_start.repeat(trainer)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
         self._rng, self._rest.at_epoch_start = None, False
@@ -386,7 +388,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             try:
                 owner.on_train_end(*(() if owner is module else (trainer, module)))
             except _LACKS_VALUES as error:
-                logger.warning(
+                logger.log(
+                    # Stochastic weight averaging only fails to reset a setting of the trainer.
+                    logging.DEBUG if hasattr(owner, "swa_end") else logging.WARNING,
                     "%s.on_train_end raised %r in a job that had already finished. If it needs "
                     "values from the training steps, save them in on_save_checkpoint",
                     *(type(owner).__name__, error),
