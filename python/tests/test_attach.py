@@ -31,7 +31,8 @@ rows = list(torch.randn(8, 4, generator=torch.manual_seed(int(get("DATA", 0)))))
 torch.manual_seed(int(get("WEIGHTS", 0)))
 layers = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
 layers.config = type("Config", (), {"name_or_path": get("NAME", "org/base")})
-layers.peft_config = {"a": type("Lora", (), {"lora_alpha": 9})} if get("ALPHA") else {}
+if get("ALPHA"):
+    layers.peft_config = {"a": type("Lora", (), {"lora_alpha": get("ALPHA")})}
 
 def loss(x, step):
     if step == 4 and get("SIGNAL"):
@@ -125,7 +126,6 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     expected = start(trainer, run).weights
     for kind, result in {
         "data set": start(trainer, run, DATA=1),
-        "adapter": start(trainer, run, ALPHA=1),
         "model": start(trainer, run, NAME="org/chat", WEIGHTS=1),
     }.items():
         assert result.code == 1 and f"the {kind} has changed" in result.log, result.log
@@ -133,6 +133,12 @@ def test_other_model_or_data_is_not_resumed(trainer: str, run: Path) -> None:
     unseeded = start(trainer, run, WEIGHTS=1, DATA=1, TIERKEEP_CHECK_STATE=0)
     assert unseeded.weights == expected
     assert "data set has changed" in unseeded.log and "model has changed" not in unseeded.log
+
+
+@each_trainer
+def test_other_scale_of_lora_is_not_resumed(trainer: str, run: Path) -> None:
+    assert start(trainer, run, ALPHA=4).code == 0
+    assert "the adapter has changed" in start(trainer, run, ALPHA=64).log
 
 
 @each_trainer
