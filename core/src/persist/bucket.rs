@@ -35,6 +35,7 @@ use self::progress::{AGAIN_MAX, BucketProgress, BucketTransfer};
 use super::{
     activity,
     context::{PersistContext, Turn, closed},
+    kept::Reason,
     save::{Level, Save},
     shards::RamShards,
 };
@@ -252,7 +253,10 @@ impl BucketLane {
         let state = locked(&self.state);
         let choosing = state.choosing.filter(|step| Some(*step) > state.chosen);
         let steps = state.now.iter().map(|now| now.step).chain(choosing).chain(state.waiting());
-        let failed = state.failed.iter().rev().take(queue::WAITING_MAX);
+        // The disk keeps the best steps anyway, and only the leader knows when one is displaced.
+        let is_best = |step| matches!(self.why_kept(step), Some(Reason::Best | Reason::LateBest));
+        let failed =
+            state.failed.iter().rev().filter(|step| !is_best(**step)).take(queue::WAITING_MAX);
         steps
             .chain(state.postponed.iter().chain(failed).copied())
             .map(|step| self.context.key_of(step))
@@ -355,6 +359,15 @@ impl BucketLane {
                 locked(&self.state).chosen = Some(step);
                 self.warn_too_slow(step);
                 return Ok(true);
+            }
+        }
+        if !config.leads() {
+            // No save follows these, so this rank may not have seen their outcome. It asks the bucket later.
+            let unseen = before.map_or(0, |before| before + u64::from(is_idle))..step;
+            for passed in
+                self.context.backlog_for_bucket().into_iter().filter(|it| unseen.contains(it))
+            {
+                self.note_failure(passed);
             }
         }
         let mut state = locked(&self.state);

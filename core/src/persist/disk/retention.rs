@@ -214,7 +214,8 @@ impl DiskLane {
             decisions.kept()?.unwrap_or((Step(0), BTreeSet::new()))
         };
         facts.hold(Hold::Best, keys.clone());
-        facts.hold(Hold::Unknown, sealed.map(|it| it.key.clone()).filter(|key| key.step > upto));
+        // The newest step of a decision may have got its metric since.
+        facts.hold(Hold::Unknown, sealed.map(|it| it.key.clone()).filter(|key| key.step >= upto));
         locked(&self.state).decided_upto = (newest > Some(upto)).then_some(upto);
         if let Some(replica) = &self.replica {
             let upto = newest.map_or(0, |newest| newest.min(upto).0);

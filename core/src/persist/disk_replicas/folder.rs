@@ -352,7 +352,7 @@ impl Folder {
         let is_unknown = |key: &CheckpointKey| {
             rules.attempt == 0
                 || rules.keep_every.is_some_and(|every| key.step.0.is_multiple_of(every))
-                || rules.best.as_ref().is_some_and(|best| key.step.0 > best.upto)
+                || rules.best.as_ref().is_some_and(|best| key.step.0 >= best.upto)
         };
         facts.hold(Hold::Unknown, here.iter().map(|it| it.key.clone()).filter(is_unknown));
         let expired =
