@@ -12,7 +12,7 @@ import tierkeep
 
 
 @pytest.fixture
-def store(monkeypatch, tmp_path):
+def store(monkeypatch, tmp_path, ram):
     """An empty store that records the headers of each request."""
 
     class Handler(http.server.BaseHTTPRequestHandler):

@@ -42,6 +42,8 @@ def compare(plan: Plan) -> Verdict:
         re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")
     ):
         warnings = [text for text in warnings if not _HALF_WRITTEN.search(text)]
+    if not undisturbed.all("written"):  # It stops early, before its first checkpoint.
+        warnings = [text for text in warnings if "found no new step" not in text]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
 
     expected, found = _results([undisturbed]), _results(starts)
