@@ -96,10 +96,17 @@ def test_the_callback_takes_the_remedies_that_messages_name(run: Path, caplog: A
 @pytest.mark.parametrize("stop", [1, 4, 5, 7])
 def test_what_the_start_of_an_epoch_does_applies_exactly_once(run: Path, stop: int) -> None:
     class Scheduled(Net):
-        scale, stop = 0, None
+        scale, epochs, stop = 0, 0, None
+
+        def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            checkpoint["epochs"] = self.epochs
+
+        def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            self.epochs = checkpoint["epochs"]
 
         def on_train_epoch_start(self) -> None:
             self.scale, self.added = 1 + self.current_epoch, self.added + 1
+            self.epochs += 1
             self.head.weight.data *= 0.9
             self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.7
             self.trainer.optimizers[0].state.clear()
@@ -107,7 +114,7 @@ def test_what_the_start_of_an_epoch_does_applies_exactly_once(run: Path, stop: i
         def training_step(self, batch: Any, index: int) -> torch.Tensor:
             if self.global_step == self.stop:
                 raise Stop
-            return super().training_step(batch * self.scale, index)
+            return super().training_step(batch * self.scale + self.epochs, index)
 
     def job(stop: int | None, *keeper: Any) -> Any:
         (net := Scheduled(has_buffer=True)).stop = stop

@@ -139,6 +139,26 @@ def test_best_model_survives_another_job_in_its_output_dir(run, tmp_path, option
     assert (out / "checkpoint-2.replaced").exists() == (options is LOADS_BEST)
 
 
+def test_final_model_has_the_work_of_a_later_callback_at_each_epochs_end(run, tmp_path):
+    def train(keeper, kill=None):
+        class Shrinks(TrainerCallback):
+            def on_epoch_end(self, args, state, control, model, **more):
+                trainer.evaluate(metric_key_prefix="train")
+                next(model.parameters()).data *= 0.5
+
+        trainer = make(tmp_path, 0, Watch(kill), num_train_epochs=2, save_strategy="no")
+        path = keeper and keeper.newest(trainer)
+        trainer.add_callback(Shrinks())
+        with contextlib.suppress(Killed):
+            trainer.train(resume_from_checkpoint=path)
+        if keeper and keeper.ckpt:
+            keeper.ckpt.close()
+        return weights(trainer.model.state_dict())
+
+    ends = [train(CheckpointCallback(run, every=5), kill) for kill in (("step", 7), None, None)]
+    assert ends[1:] == [train(None)] * 2
+
+
 @pytest.mark.parametrize("damage", [os.remove, lambda file: os.truncate(file, 100)])
 def test_damaged_best_model_comes_from_the_run(run, tmp_path, damage):
     scores, watch = range(11, 0, -1), Watch(("step", 9))

@@ -33,6 +33,7 @@ the run are complete. All ranks follow this one decision.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -338,6 +339,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         self._best = _best_model.BestModels(
             ckpt, bool(state.best_model_checkpoint) and not ckpt.rank
         )
+        after = functools.partial(self._after_epoch_end, trainer.callback_handler.on_epoch_end)
+        self._cleanup.enter_context(replaced(trainer.callback_handler, on_epoch_end=after))
         around_best_model(trainer, self._load_best_model)
         keep_epoch_when_skipping(transformers.trainer)
         if state.global_step > _step_of(found):
@@ -423,10 +426,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **more: Any
     ) -> None:
-        """Saves the last step if the training ends here, because no next step begins. If the
-        Trainer still logs or evaluates, this belongs to the step and may find the best model: then
-        `on_log` saves.
-        """
+        """Saves the last step of a job that a signal stops within an epoch."""
         assert self.ckpt is not None
         if self._resumes:  # Data without a length had no batch left.
             self._rng.put_back()
@@ -435,13 +435,22 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._is_cut_short(state) and not _is_between_epochs(state):
             # An undisturbed run does none of this here, and it could replace the best model.
             control.should_log = control.should_evaluate = control.should_save = False
-        self._epoch_ended_at = None if control.should_training_stop else state.global_step
-        has_more = control.should_log or control.should_evaluate or control.should_save
-        if control.should_training_stop and not has_more:
             self._save_last(state)
         # Other code may put other weights in place before the next optimizer step, so
         # wait for the copy here.
         self.ckpt.fence()
+
+    def _after_epoch_end(self, callbacks: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Saves the last step if the training ends here, because no next step begins. If the
+        Trainer still logs or evaluates, this belongs to the step and may find the best model: then
+        `on_log` saves.
+        """
+        control, state = callbacks(*args, **more), args[1]
+        self._epoch_ended_at = None if control.should_training_stop else state.global_step
+        has_more = control.should_log or control.should_evaluate or control.should_save
+        if control.should_training_stop and not has_more:
+            self._save_last(state)
+        return control
 
     def on_log(
         self,
@@ -454,7 +463,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Saves the last step when the Trainer logs the sums of the whole training. An evaluation
         after an epoch may end the training, and so may the last epoch, without any sign before.
         """
-        if self._unsaved and "train_loss" in (logs or ()):
+        if self._unsaved and "total_flos" in (logs or ()):
             self._save_last(state)
 
     def on_train_end(

@@ -114,6 +114,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         # Whether `trainer.should_stop` is set only because of the signal, with steps left.
         self._is_cut_short = False
         self._rules = StopRules()
+        self._loaded_attributes: list[str] = []
         self._validations: _best.Validations | None = None
         # The newest step that `_look` has seen, and whether a save waits for the end of the epoch.
         self._seen = 0
@@ -169,7 +170,9 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if not was_ahead and self._seen > 0 and self._seen >= (ckpt.latest_step() or 0):
             driver(ckpt).find()  # A second `fit`, further than the run.
         else:
+            old, new = dict(vars(pl_module)), vars(pl_module)
             self.restored = self._restore(trainer, ckpt)
+            self._loaded_attributes = [name for name in new if new[name] is not old.get(name)]
         if self.restored is not None:
             if trainer.ckpt_path:
                 logger.warning(
@@ -254,7 +257,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
                 f"step of {self._destination}: leave out ckpt_path= once the run has checkpoints"
             )
         if not self._rest.at_epoch_start:
-            _epoch_start.repeat(trainer)
+            _epoch_start.repeat(trainer, self._loaded_attributes)
         self._rest.loaders.put_back(self._rest.at_epoch_start)
         Rng().load_state_dict(self._rng)
         self._rng, self._rest.at_epoch_start = None, False

@@ -4,22 +4,23 @@ Such a hook often sets what no checkpoint has, such as a dropout rate or the acc
 
 # Invariants
 
-- What the hook changes in weights, optimizers, schedulers and metrics is undone, because the
-  checkpoint already has that effect.
-- The hook of a callback or module that saves state of its own is not repeated.
+- What the hook changes in weights, optimizers, schedulers, metrics and restored attributes of the
+  module is undone, because the checkpoint already has that effect.
+- The hook of a callback that saves state of its own is not repeated.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
 
 from tierkeep._hosts._patches import replaced
 from tierkeep._restore._loads import copied
+from tierkeep._state._tree import is_object
 from tierkeep.lightning import _host
 
 logger = logging.getLogger("tierkeep")
@@ -27,13 +28,19 @@ logger = logging.getLogger("tierkeep")
 _HOOK = "on_train_epoch_start"
 
 
-def repeat(trainer: Any) -> None:
-    """Call it before loaders and random numbers are put back."""
+def repeat(trainer: Any, restored: Collection[str]) -> None:
+    """Call it before loaders and random numbers are put back. `restored` are the attributes that
+    the module's `on_load_checkpoint` has set.
+    """
     module = trainer.lightning_module
     owners = [one for one in (*trainer.callbacks, module) if _needs_it(one, trainer)]
     if not owners:
         return
-    with _unchanged(trainer), replaced(module, log=lambda *_, **__: None):
+    with (
+        _unchanged(trainer),
+        _attributes_unchanged(module, restored),
+        replaced(module, log=lambda *_, **__: None),
+    ):
         for owner in owners:
             try:
                 getattr(owner, _HOOK)(*(() if owner is module else (trainer, module)))
@@ -48,9 +55,20 @@ def repeat(trainer: Any) -> None:
 def _needs_it(owner: Any, trainer: Any) -> bool:
     if type(owner).__module__.startswith("tierkeep.") or owner is trainer.progress_bar_callback:
         return False
-    if not _host.is_overridden(_HOOK, owner) or _host.is_overridden("on_save_checkpoint", owner):
-        return False
-    return owner is trainer.lightning_module or not owner.state_dict()
+    if owner is trainer.lightning_module or not _host.is_overridden(_HOOK, owner):
+        return bool(_host.is_overridden(_HOOK, owner))
+    return not (owner.state_dict() or _host.is_overridden("on_save_checkpoint", owner))
+
+
+@contextlib.contextmanager
+def _attributes_unchanged(module: Any, restored: Collection[str]) -> Iterator[None]:
+    values = {name: copied(one) for name, one in vars(module).items() if name in restored}
+    held = vars(module).values() if _host.is_overridden("on_load_checkpoint", module) else ()
+    objects = [(one, copied(one.state_dict())) for one in held if is_object(one)]
+    yield
+    vars(module).update(copied(values, back=True))
+    for one, state in objects:
+        one.load_state_dict(copied(state, back=True))
 
 
 @contextlib.contextmanager
