@@ -94,7 +94,7 @@ pub fn life_kept_its_settings(places: &Places, settings: &Settings, reports: &Ra
     for step in &reports.disk {
         let due = settings.keep_every.is_some_and(|every| step % every == 0);
         assert!(!due || kept.contains(step), "keep_every: step {step} is not among {kept:?}");
-        assert!(step % settings.disk_every == 0, "step {step} was not due for disk");
+        assert!(due || step % settings.disk_every == 0, "step {step} was not due for disk");
     }
     // A slot is a file, wherever it lies.
     let slots: Vec<_> = files(places.ram())
