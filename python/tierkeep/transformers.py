@@ -463,7 +463,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         """Saves the last step when the Trainer logs the sums of the whole training. An evaluation
         after an epoch may end the training, and so may the last epoch, without any sign before.
         """
-        if self._unsaved and "total_flos" in (logs or ()):
+        # Other callbacks remove this key from `logs`, and an evaluation may have a "train_loss".
+        if self._unsaved and any("total_flos" in row for row in state.log_history[-1:]):
             self._save_last(state)
 
     def on_train_end(
