@@ -123,7 +123,8 @@ def test_subclass_that_needs_the_trainers_files_gets_one_warning(tmp_path, caplo
 
 
 def test_newest_takes_the_arguments_that_errors_name(tmp_path):
-    train(tmp_path, net(), 4)
+    for stop in (2, 4):  # A slow disk may skip any step but the last.
+        train(tmp_path, net(), stop)
     larger = net()
     larger.register_buffer("count", torch.zeros(1))
     changes = [
