@@ -201,6 +201,7 @@ impl Run {
 
     fn lose_nodes_during_upload(&mut self) -> Outcome<()> {
         happens!("NodesLostDuringUpload");
+        self.trial.bucket.deny(Denial::Read, None); // Else a kept step may have no copy that survives.
         (0..2).try_for_each(|_| self.save_to_all_tiers().map(drop))?;
         os::sleep(Duration::from_secs(2)); // Failed uploads are repeated.
         self.trial.bucket.deny(Denial::Create, Some("rank-000000.json".into()));
