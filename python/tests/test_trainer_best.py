@@ -133,10 +133,10 @@ def test_best_model_survives_another_job_in_its_output_dir(run, tmp_path, option
     scores, out, watch = range(11, 0, -1), tmp_path / "out", Watch(("step", 9))
     job(CheckpointCallback(run, every=1), out, scores, watch, **options)
     job(None, out, scores, Watch(("step", 3)), weight_decay=0.9, **options)
-    trainer = job(CheckpointCallback(run, every=1), out, scores, **options)
+    trainer = job(CheckpointCallback(run, every=1), out, scores, save_total_limit=1, **options)
     best = trainer.model.state_dict() if options is LOADS_BEST else tierkeep.load(run, 2)["model"]
     assert weights(best) == watch.evaluated[2]
-    assert (out / "checkpoint-2.replaced").exists() == (options is LOADS_BEST)
+    assert any(out.glob("*replaced*")) == (options is LOADS_BEST)
 
 
 def test_final_model_has_the_work_of_a_later_callback_at_each_epochs_end(run, tmp_path):

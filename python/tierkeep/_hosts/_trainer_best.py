@@ -8,6 +8,7 @@ import json
 import numbers
 import os
 import re
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -93,7 +94,8 @@ def lost_checkpoint(resumed: str) -> str | None:
     path: str | None = ours.get("best_model_checkpoint")
     with contextlib.suppress(OSError, ValueError, SafetensorError):
         if path and _state_in(path)["log_history"][:1] != ours["log_history"][:1]:
-            os.rename(path, f"{path}.replaced")
+            # `save_total_limit` deletes every name that begins like a checkpoint's.
+            os.rename(path, tempfile.mkdtemp(prefix="replaced-", dir=os.path.dirname(path)))
         elif path and _has_weights(Path(path)):
             return None
     return path
