@@ -165,6 +165,26 @@ def test_restart_with_a_misspelt_metric_keeps_the_best_step(run):
     assert durable(run)[0] == 3 and [step for step in durable(run) if step > 10] == [13, 14]
 
 
+def test_restart_with_the_other_mode_keeps_the_best_step(run):
+    with tierkeep.Checkpointer(run, **BEST) as ckpt:
+        train(ckpt, 10, lambda step: {"val loss": abs(step - 3)})
+    with tierkeep.Checkpointer(run, **(BEST | {"mode": "max"})) as ckpt:
+        for step in range(ckpt.restore({"n": 0}).step + 1, 16):
+            ckpt.save(step, {"n": step}, metrics={"val loss": 100 - step}).wait("disk")
+    assert durable(run)[0] == 3 and [step for step in durable(run) if step > 10] == [11, 14, 15]
+
+
+@pytest.mark.parametrize("change", [0, 1])
+def test_save_of_the_resumed_step_warns_only_if_it_has_changed(run, caplog, change):
+    state = {"w": np.arange(1_200_000.0).reshape(1000, -1).T, "counts": np.arange(3)}
+    for _ in range(2):
+        with tierkeep.Checkpointer(run) as ckpt:
+            ckpt.restore(state)
+            state["w"][-1, -1] += change
+            ckpt.save(1, state)
+    assert caplog.text.count("is saved already") == change
+
+
 def test_finished_job_that_starts_again_gets_no_warning_about_its_metric(run, caplog):
     state = {"w": np.zeros(4)}
     for metrics in [{"val loss": 1.0}, None]:

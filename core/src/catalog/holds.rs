@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     catalog::{
         attempt::{Attempts, Lineage},
+        commit::TierListing,
         notes::Notes,
         survey::CheckpointListing,
     },
@@ -20,7 +21,10 @@ use crate::{
         retention::{Rules, Score},
     },
     error::{ErrorKind, Result},
-    format::{manifest::Meta, paths::CheckpointKey},
+    format::{
+        manifest::{Meta, head::Head},
+        paths::CheckpointKey,
+    },
     ids::AttemptRef,
     tier::{Tier, TierKind, read_outline},
 };
@@ -108,12 +112,15 @@ impl<'a> Facts<'a> {
                 let score = rules.best.as_ref().and_then(|it| it.score(meta, of.non_finite()));
                 self.scores.extend(score.map(|score| (of.key.clone(), score)));
                 self.saved.insert(of.key.clone(), meta.saved_unix_ms);
-                if rules.best.as_ref().is_some_and(|it| !meta.metrics.contains_key(&it.metric))
-                    && self
-                        .ranking_of(&of.key)
-                        .is_some_and(|it| meta.metrics.contains_key(&it.metric))
+                // A new name may be misspelt, and either mode may be the mistake.
+                if let (Some(now), Some(then)) = (&rules.best, self.ranking_of(&of.key))
+                    && meta.metrics.contains_key(&then.metric)
+                    && match now.metric == then.metric {
+                        true => now.mode != then.mode && !self.is_gc,
+                        false => !meta.metrics.contains_key(&now.metric),
+                    }
                 {
-                    self.hold(Hold::Unknown, [of.key.clone()]); // The new name may be misspelt.
+                    self.hold(Hold::Unknown, [of.key.clone()]);
                 }
             }
             None if rules.best.is_some() && self.lineage.contains(&of.key) => {
@@ -208,6 +215,26 @@ pub(crate) fn holds(rules: &Rules, facts: &Facts<'_>) -> Holds {
         }
     }
     all
+}
+
+/// Why a tier would keep each of `steps`, if it had them all. RAM holds them until then.
+pub(crate) fn holds_if_stored(
+    rules: &Rules,
+    attempts: &Attempts,
+    own: &AttemptRef,
+    steps: &BTreeMap<CheckpointKey, Head>,
+) -> Holds {
+    let found = Vec::from_iter(steps.iter().map(|(key, head)| {
+        let non_finite = head.has_non_finite;
+        let listings = vec![TierListing { sealed: true, non_finite, ..TierListing::default() }];
+        CheckpointListing { key: key.clone(), listings }
+    }));
+    let lineage = attempts.lineage_of(own);
+    let mut facts = Facts::new(&found, &lineage, attempts);
+    for (listing, head) in found.iter().zip(steps.values()) {
+        facts.add_meta(rules, listing, Some(&head.meta));
+    }
+    holds(rules, &facts)
 }
 
 /// The metadata of each complete checkpoint's lowest rank, with its notes. `None`: it cannot be read.

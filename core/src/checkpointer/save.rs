@@ -57,6 +57,8 @@ impl Checkpointer {
     unsafe fn save_in(&self, running: &dyn RunningAttempt, request: SaveRequest) -> Result<Save> {
         let record = running.record();
         if let Some(parent) = record.parent.filter(|parent| self.is_there(parent, request.step)) {
+            // SAFETY: the caller's promise.
+            unsafe { self.warn_if_changed(&parent.key(), request.state) };
             return self.save_resumed(&parent.key(), &request.meta);
         }
         let (save, was_skipped) = self.earlier(request.step)?;

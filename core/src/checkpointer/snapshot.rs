@@ -27,7 +27,7 @@ use crate::{
         Memory, State, Tensor,
         copy::{
             Part, Piece, Plan, Sums, capture_chunks, capture_now, capture_rest_of,
-            checksum::{UnstoredTensor, Witness},
+            checksum::{UnstoredTensor, Witness, of_chunks},
             combine_parts,
             floats::{Numbers, inspect},
             threads_for,
@@ -332,6 +332,16 @@ impl Snapshot {
         // SAFETY: the caller's promise.
         let seen = unsafe { inspect(&self.plan, self.threads()) };
         Floats::of(&self.layout, seen.into_iter())
+    }
+
+    /// Whether a copy would give `payload`. False if a tensor is on a device.
+    ///
+    /// # Safety
+    /// As [`take`](Self::take), without a slot.
+    pub(crate) unsafe fn equals(&self, payload: &PayloadInfo) -> bool {
+        // SAFETY: the caller's promise, and all pieces are in host memory.
+        self.on_device.is_empty()
+            && unsafe { of_chunks(&self.plan, self.threads()) } == payload.chunks
     }
 
     /// The shard's manifest for the filled slot, with its checksums.

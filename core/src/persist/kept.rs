@@ -1,8 +1,8 @@
 //! Kept steps: those that retention keeps whatever their age. A lane that is slower than the saves skips
 //! other steps, but not these, because retention can only keep what has arrived.
 //!
-//! Owns why a step is kept. Does not own how the ranks learn that (`persist::kept::marking`) or what is
-//! deleted (`catalog::holds`). A step that is marked needlessly costs one copy, and nothing else.
+//! `catalog::holds` says which steps those are, and `marking` tells the other ranks. This module has the
+//! marks. A step that is marked needlessly costs one copy, and nothing else.
 //!
 //! # Invariants
 //!
@@ -17,10 +17,18 @@ mod marking;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use crate::{
+    catalog::{
+        attempt::{AttemptRecord, Attempts},
+        holds::{Hold, Holds, holds_if_stored},
+        notes,
+    },
     cluster::decisions::Lane,
-    config::{best::KeepBest, retention::Score},
+    config::{
+        best::KeepBest,
+        retention::{Rules, Score},
+    },
     format::{manifest::head::Head, paths::CheckpointKey},
-    ids::Rank,
+    ids::{Rank, Step},
     tier::{Tier, find_record},
     util::notify::locked,
 };
@@ -91,8 +99,8 @@ impl Reason {
 struct KeptState {
     /// False: the reason has ended, because the pin was removed or better steps came.
     marks: BTreeMap<(u64, Reason), bool>,
-    /// The best steps of this start.
-    best: BTreeMap<u64, Score>,
+    /// The steps of this start that have a hold.
+    held: BTreeMap<CheckpointKey, Head>,
     /// When a save first asked for the slot of a kept step.
     asked_at: BTreeMap<u64, Duration>,
     /// Steps that a mark has made due for all tiers, until the lanes are offered them.
@@ -136,18 +144,22 @@ impl KeptSteps {
         locked(&self.0).marks.entry((step, reason)).and_modify(|mark| *mark = holds);
     }
 
-    /// Ranks `step`; true if it is among the best of this start.
-    fn rank(&self, step: u64, score: Score, best: &KeepBest) -> bool {
-        let state = &mut *locked(&self.0);
-        state.best.insert(step, score);
-        let chosen = best.choose(&state.best);
-        for displaced in state.best.keys().filter(|step| !chosen.contains(step)) {
+    /// Adds a step of the start `record`, and returns the holds of that start's steps.
+    fn judge(&self, step: u64, head: Head, rules: &Rules, record: &AttemptRecord) -> Holds {
+        let KeptState { marks, held, .. } = &mut *locked(&self.0);
+        let known = held.entry(CheckpointKey::new(Step(step), &record.attempt)).or_default();
+        known.has_non_finite |= head.has_non_finite;
+        notes::add(&mut known.meta, head.meta);
+        let attempts = Attempts::of(vec![record.clone()]);
+        let holds = holds_if_stored(rules, &attempts, &record.attempt, held);
+        let is_best = |key| holds.get(key).is_some_and(|all| all.contains(&Hold::Best));
+        for displaced in held.keys().filter(|key| rules.best.is_some() && !is_best(*key)) {
             for reason in [Reason::Best, Reason::LateBest] {
-                state.marks.entry((*displaced, reason)).and_modify(|holds| *holds = false);
+                marks.entry((displaced.step.0, reason)).and_modify(|holds| *holds = false);
             }
         }
-        state.best.retain(|step, _| chosen.contains(step));
-        chosen.contains(&step)
+        held.retain(|key, _| holds.contains_key(key));
+        holds
     }
 
     /// Whether `step` is due for `lane` even if the schedule leaves it out.
@@ -165,8 +177,11 @@ impl KeptSteps {
             || (lane == Lane::Bucket && marks.contains_key(&(step, Reason::NoUpload)))
     }
 
-    pub(super) fn best(&self) -> BTreeMap<u64, Score> {
-        locked(&self.0).best.clone()
+    /// The scores of this start's held steps.
+    pub(super) fn scores(&self, best: &KeepBest) -> Vec<(u64, Score)> {
+        let score = |head: &Head| best.score(&head.meta, head.has_non_finite);
+        let held = &locked(&self.0).held;
+        held.iter().filter_map(|(key, head)| Some((key.step.0, score(head)?))).collect()
     }
 
     pub(super) fn take_newly_due(&self) -> Vec<u64> {
@@ -193,16 +208,20 @@ impl KeptSteps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::best::Mode;
+    use crate::{catalog::attempt::tests::record, config::best::Mode};
 
     #[test]
     fn step_counts_among_the_n_best_unless_n_others_have_an_equal_or_better_metric() {
         for (mode, sign) in [(Mode::Min, 1.0), (Mode::Max, -1.0)] {
             let (kept, best) =
                 (KeptSteps::default(), KeepBest { count: 2, metric: "m".into(), mode });
+            let rules = Rules { best: Some(best), ..Rules::new(1, 1, None) };
             let values = [5.0, f64::NAN, 7.0, 7.0, 8.0, 6.0, f64::NEG_INFINITY, 1.0, 5.5];
             let good = (1..).zip(values).filter(|(step, v)| {
-                best.score_of(sign * v, false).is_some_and(|it| kept.rank(*step, it, &best))
+                let mut head = Head::default();
+                head.meta.metrics.insert("m".into(), sign * v);
+                let holds = kept.judge(*step, head, &rules, &record(1, None, false));
+                holds.last_key_value().unwrap().1.contains(&Hold::Best)
             });
             assert_eq!(good.map(|(step, _)| step).collect::<Vec<_>>(), [1, 3, 6, 8]);
         }

@@ -23,11 +23,11 @@ use crate::{
     },
     error::{Error, Result},
     format::{manifest::Meta, paths::CheckpointKey},
-    ids::Step,
+    ids::{Rank, Step},
     persist::save::{Level, Save, WeightCheck},
     session::RunningAttempt,
-    state::copy::floats::FloatClass,
-    tier::{Tier, TierKind, fallback::read_error},
+    state::{State, copy::floats::FloatClass},
+    tier::{Tier, TierKind, fallback::read_error, read_manifest},
     util::notify::locked,
 };
 
@@ -140,6 +140,31 @@ impl Checkpointer {
         parent.step == step && locked(&self.inner.saves).is_empty()
     }
 
+    /// Warns unless `state` has the tensors of `key`, which this start has resumed from.
+    ///
+    /// # Safety
+    /// As [`save`](Self::save).
+    pub(super) unsafe fn warn_if_changed(&self, key: &CheckpointKey, state: State) {
+        let is_same = || {
+            let rank = Rank(self.config().rank);
+            let (saved, _) =
+                self.tiers().iter().find_map(|it| read_manifest(&**it, key, rank, None).ok())?;
+            let layout = self.layout(state.tensors.iter().map(|t| &t.spec)).ok()?;
+            let snapshot = Snapshot::new(state, layout, self.config().threads).ok()?;
+            // SAFETY: the caller's promise.
+            Some(unsafe { snapshot.equals(&saved.payload) })
+        };
+        if !self.config().saves() || is_same() == Some(true) {
+            return;
+        }
+        let text = format!(
+            "{} is saved already: this job resumed from it, so tierkeep saves nothing in its \
+             place. Save a state that has changed since as a later step",
+            key.step
+        );
+        self.event_log().warn("already_saved", Some(key.step.0), text);
+    }
+
     /// Handles a save of the checkpoint that this start resumed from. Nothing is copied, and the returned
     /// [`Save`] shows where that checkpoint is. New metrics and tags are kept.
     ///
@@ -173,12 +198,6 @@ impl Checkpointer {
             }
         }
         save.fail(Level::Object, &why());
-        let text = format!(
-            "{} is saved already: this job resumed from it, so tierkeep saves nothing in its \
-             place. Save a state that has changed since as a later step",
-            key.step
-        );
-        self.event_log().warn("already_saved", Some(key.step.0), text);
         if let Some(mut news) = notes::news(&Meta::default(), meta) {
             news.saved_unix_ms = self.inner.context().clock.unix_ms();
             self.inner.note(&save, key.clone(), news)?;

@@ -198,7 +198,7 @@ impl DiskLane {
             facts.read(&*context.disk, rules, &mut metas)?;
             locked(&self.state).metas = metas;
             self.add_remote_steps(best, facts)?;
-            for (step, score) in context.kept.best() {
+            for (step, score) in rules.best.iter().flat_map(|it| context.kept.scores(it)) {
                 // This disk may have refused a step that the other disks have.
                 if let Entry::Vacant(entry) = facts.scores.entry(context.key_of(step)) {
                     facts.partial.insert(entry.key().clone());

@@ -11,6 +11,8 @@
 
 use super::{Reason, pin_follows_schedule};
 use crate::{
+    catalog::holds::Hold,
+    config::retention::Rules,
     error::Result,
     format::manifest::{Meta, head::Head},
     persist::{Persister, context::PersistContext, shards::Shard},
@@ -39,25 +41,31 @@ impl PersistContext {
         self.notifier.notify();
     }
 
-    /// Ranks `step` by its metric; true if it is among the best. Only the leader's metric counts.
-    fn rank(&self, step: u64, meta: &Meta, has_non_finite: bool) -> bool {
-        let Ok(Some(best)) = self.config.best() else { return false };
-        let score = best.score(meta, has_non_finite);
-        self.config.leads() && score.is_some_and(|score| self.kept.rank(step, score, &best))
+    /// The holds that the content of this start's steps gives them. Only the leader's metric counts.
+    fn judge(&self, step: u64, head: Head) -> Vec<(u64, Hold)> {
+        let best = self.config.disk_rules().best.filter(|_| self.config.leads());
+        let rules = Rules { best, ..Rules::new(1, 1, None) };
+        let holds = self.kept.judge(step, head, &rules, &self.record).into_iter();
+        holds.flat_map(|(key, all)| all.into_iter().map(move |hold| (key.step.0, hold))).collect()
     }
 }
 
 impl Persister {
-    /// Marks the step of a shard if it is among the best, and the step before if the weights have gone bad.
+    /// Marks the steps that retention will keep because of `shard`.
     pub(in crate::persist) fn mark_kept(&self, shard: &Shard) {
-        let (step, head) = (shard.key.step.0, Head::of(&shard.manifest));
-        if self.context.rank(step, &head.meta, head.has_non_finite) {
-            self.context.mark(step, Reason::Best);
+        let saved = shard.key.step.0;
+        let before = self.shards.lock().shards.range(..saved).next_back().map(|it| *it.0);
+        if let Some(resumed) = before.filter(|it| self.context.is_earlier(*it)) {
+            let has_non_finite = self.disk.has_non_finite(resumed);
+            self.context.judge(resumed, Head { has_non_finite, ..Head::default() });
         }
-        if head.has_non_finite {
-            let before = self.shards.lock().shards.range(..step).next_back().map(|s| s.1.clone());
-            if let Some(good) = before.filter(|shard| !Head::of(&shard.manifest).has_non_finite) {
-                self.context.mark(good.key.step.0, Reason::LastFinite);
+        for (step, hold) in self.context.judge(saved, Head::of(&shard.manifest)) {
+            match hold {
+                Hold::Best if step == saved => self.context.mark(step, Reason::Best),
+                Hold::LastFinite if Some(step) == before => {
+                    self.context.mark(step, Reason::LastFinite);
+                }
+                _ => {}
             }
         }
     }
@@ -78,7 +86,8 @@ impl Persister {
     /// The disk did not answer.
     pub(crate) fn was_evaluated(&self, step: u64, meta: &Meta) -> Result<()> {
         let context = &self.context;
-        if context.is_parent(step) || !context.rank(step, meta, self.disk.has_non_finite(step)) {
+        let head = Head { meta: meta.clone(), has_non_finite: self.disk.has_non_finite(step) };
+        if context.is_parent(step) || !context.judge(step, head).contains(&(step, Hold::Best)) {
             return Ok(());
         }
         self.keep_late(step, Reason::LateBest, Reason::Best)

@@ -23,7 +23,7 @@ use crate::{
         attempt::{AttemptRecord, Attempts},
         availability::{Availability, availability},
         commit::TierListing,
-        holds::{Facts, Hold, Holds, holds},
+        holds::{Hold, Holds, holds_if_stored},
         notes::Notes,
         retention::pins,
         seal_notes::SealNotes,
@@ -234,22 +234,17 @@ impl Search<'_> {
     /// Why the disk would keep each of `candidates`, if it had them all.
     fn holds(&self, candidates: &[Candidate], attempts: &Attempts, has_nan: bool) -> Result<Holds> {
         let (rules, notes) = (self.storage.config.disk_rules(), Notes::of(&[&*self.storage.disk])?);
-        let (mut complete, mut metas) = (Vec::new(), Vec::new());
-        for (found, savers) in candidates.iter().rev() {
+        let mut steps = std::collections::BTreeMap::new();
+        for (found, savers) in candidates {
             let mut head = Head::default();
             if has_nan || rules.best.is_some() {
                 head = head_in(&self.tiers, &found.key, savers[0]);
                 notes.add_to(&found.key, Rank(savers[0]), &mut head.meta)?;
             }
-            let non_finite = head.has_non_finite || found.non_finite();
-            let listings = vec![TierListing { sealed: true, non_finite, ..TierListing::default() }];
-            complete.push(CheckpointListing { key: found.key.clone(), listings });
-            metas.push(head.meta);
+            head.has_non_finite |= found.non_finite();
+            steps.insert(found.key.clone(), head);
         }
-        let lineage = attempts.lineage_of(&self.record.attempt);
-        let mut facts = Facts::new(&complete, &lineage, attempts);
-        complete.iter().zip(&metas).for_each(|(it, meta)| facts.add_meta(&rules, it, Some(meta)));
-        Ok(holds(&rules, &facts))
+        Ok(holds_if_stored(&rules, attempts, &self.record.attempt, &steps))
     }
 
     /// Judged by the leader's shard, if this node has it.

@@ -1,5 +1,4 @@
-//! Checksums of the replicated tensors that another rank stores. This rank reads them and does not copy
-//! them.
+//! Checksums without a copy, as of the replicated tensors that another rank stores.
 //!
 //! # Invariants
 //!
@@ -9,7 +8,7 @@
 
 use crc32fast::Hasher;
 
-use super::{Memory, Part, on_threads};
+use super::{Memory, Part, Plan, on_threads};
 use crate::error::{Error, Result};
 
 /// The bytes that a thread takes at a time.
@@ -82,6 +81,26 @@ impl Witness {
             Some(Part { tag: seen.tag, at, len, crc })
         })
     }
+}
+
+/// The CRC-32 of each chunk of the payload that `plan` would write.
+///
+/// # Safety
+/// All pieces are in readable host memory, and no thread writes to it until this returns.
+pub(crate) unsafe fn of_chunks(plan: &Plan, threads: usize) -> Vec<u32> {
+    let mut sums = on_threads(plan.chunks(), threads, |index| {
+        let (chunk, mut sum) = (plan.chunk(index), Hasher::new());
+        for (_, piece) in plan.pieces_in(&chunk) {
+            let begin = chunk.start.max(piece.offset);
+            let len = chunk.end.min(piece.end()) - begin;
+            // SAFETY: these bytes are inside the piece, and the caller promises the rest.
+            let crc = unsafe { checksum(&piece.memory, begin - piece.offset, len) };
+            sum.combine(&Hasher::new_with_initial_len(crc, len as u64));
+        }
+        Some((index, sum.finalize()))
+    });
+    sums.sort_unstable();
+    sums.into_iter().map(|(_, crc)| crc).collect()
 }
 
 /// # Safety
