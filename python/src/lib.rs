@@ -53,7 +53,7 @@ mod _tierkeep {
             ram_limit,
         },
         places::{parse_boolean, parse_path, remove_rehearsal, similar_runs, size_in_bytes},
-        process::{ignore_signal_unless_from, replace_exit_code},
+        process::{force_kernel, ignore_signal_unless_from, replace_exit_code},
         reader::Reader,
         resumed_slot::ResumedSlot,
         save::{Progress, Save},

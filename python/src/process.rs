@@ -69,3 +69,9 @@ pub(crate) fn replace_exit_code(code: c_int) {
         unsafe { libc::atexit(replace_any) };
     }
 }
+
+/// For benchmarks, before the first copy: chooses the copy kernel. False if this processor lacks it.
+#[pyfunction(name = "_force_kernel")]
+pub(crate) fn force_kernel(name: &str) -> bool {
+    tierkeep::state::copy::force_kernel(name)
+}

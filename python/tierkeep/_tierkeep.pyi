@@ -20,6 +20,7 @@ __all__ = [
     "Reader",
     "ResumedSlot",
     "Save",
+    "_force_kernel",
     "agent_peers",
     "are_disjoint",
     "check_bucket",
@@ -473,6 +474,7 @@ def flush_log() -> None:
 def ignore_signal_unless_from(number: int, sender: int) -> None:
     """Ignores a signal, unless the process `sender` sends it: then exits with 0."""
 
+def _force_kernel(name: str) -> bool: ...
 def replace_exit_code(code: int) -> None:
     """Makes this process exit with `code` in place of 0. 0 undoes that."""
 

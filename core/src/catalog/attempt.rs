@@ -16,18 +16,28 @@
 //! - For steps that have no attempt records at all, `copied` rebuilds the records from shard manifests.
 //! - Old records are deleted after a newer one has summarized them (`summary`). The lineage stays the same.
 
+mod claim;
 mod copied;
 mod load;
 mod start_info;
 mod summary;
+mod unsynced;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::summary::Summary;
 use self::summary::{Outline, prune};
-pub(crate) use self::{load::has_records, start_info::StartInfo};
+pub(crate) use self::{
+    claim::claim_with,
+    load::has_records,
+    start_info::StartInfo,
+    unsynced::{Durable, is_torn, sync_start},
+};
+pub use self::{
+    claim::{claim, is_claimed, is_claimed_by},
+    summary::Summary,
+};
 use crate::{
     catalog::survey::InBucket,
     error::{Error, Result},
@@ -35,7 +45,7 @@ use crate::{
         paths::{ATTEMPTS, AttemptDir, CheckpointKey, attempt_file, parse_attempt_file},
         ranks, record,
     },
-    ids::{AttemptRef, Id, Rank, Step},
+    ids::{AttemptRef, Id, Step},
     tier::{Created, Tier, create_same, find_record, label, read_record},
 };
 
@@ -395,23 +405,31 @@ pub fn create(tiers: &[&dyn Tier], mut draft: AttemptRecord) -> Result<AttemptRe
 
 /// Creates `draft` under the number that it already has. Returns false if that number is taken.
 pub(crate) fn create_once(tiers: &[&dyn Tier], draft: &AttemptRecord) -> Result<bool> {
-    store_once(tiers, draft, &draft.encode()?)
+    store_once(Durable::Now, tiers, draft, &draft.encode()?)
 }
 
-fn store_once(tiers: &[&dyn Tier], draft: &AttemptRecord, bytes: &[u8]) -> Result<bool> {
+fn store_once(
+    durable: Durable,
+    tiers: &[&dyn Tier],
+    draft: &AttemptRecord,
+    bytes: &[u8],
+) -> Result<bool> {
     let Some((first, copies)) = tiers.split_first() else {
         return Err(Error::Bug(
             "the job has neither a folder nor a bucket for its metadata".into(),
         ));
     };
     let name = attempt_file(draft.attempt.number);
-    if !create_same(*first, &name, bytes)? {
+    if durable.create(*first, &name, bytes)? == Created::Exists
+        && find_record(*first, &name)?.as_deref() != Some(bytes)
+    {
         return Ok(false);
     }
     // Copies protect against damage only, so a copy that fails does not stop the run.
     let name_again = copy_file(draft.attempt.number);
     let again = copies.iter().flat_map(|t| [(*t, &name), (*t, &name_again)]);
-    for (tier, name) in std::iter::once((*first, &name_again)).chain(again) {
+    let beside = (durable == Durable::Now).then_some((*first, &name_again));
+    for (tier, name) in beside.into_iter().chain(again) {
         if let Err(e) = tier.create(name, bytes) {
             tracing::warn!(
                 "{}: could not write a second copy of {name}: {}",
@@ -471,7 +489,7 @@ pub(crate) fn keep(tier: &dyn Tier, record: &AttemptRecord, bytes: &[u8]) -> Res
 /// Deletes a record and its mark. The mark goes first, because it would count for the next record with this
 /// number.
 pub(crate) fn delete(tier: &dyn Tier, number: u32) -> Result<()> {
-    let names = [format!("{ATTEMPTS}/{number:08}.joined"), copy_file(number), attempt_file(number)];
+    let names = [joined_file(number), copy_file(number), attempt_file(number)];
     names.iter().try_for_each(|name| tier.delete(name))
 }
 
@@ -484,54 +502,13 @@ pub fn join(tier: &dyn Tier, attempt: &AttemptRef) -> Result<()> {
     join_number(tier, attempt.number)
 }
 
+fn joined_file(number: u32) -> String {
+    format!("{ATTEMPTS}/{number:08}.joined")
+}
+
 pub(crate) fn join_number(tier: &dyn Tier, number: u32) -> Result<()> {
-    let name = format!("{ATTEMPTS}/{number:08}.joined");
+    let name = joined_file(number);
     tier.create(&name, b"").map(|_| ())
-}
-
-/// Claims one rank of an attempt for the process that has `nonce`.
-///
-/// # Errors
-/// [`Error::Fenced`] if another process has claimed the rank.
-pub fn claim(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank, nonce: &Id) -> Result<()> {
-    let name = claim_name(attempt, rank);
-    let text = format!("{nonce}\n");
-    match tier.create(&name, text.as_bytes())? {
-        Created::New => Ok(()),
-        Created::Exists if find_record(tier, &name)?.as_deref() == Some(text.as_bytes()) => Ok(()),
-        Created::Exists => Err(Error::Fenced {
-            why: format!(
-                "another process has already joined {attempt} as {rank} ({name}): restart all \
-                 ranks of the job together"
-            ),
-        }),
-    }
-}
-
-/// Whether the process that has `nonce` has claimed this rank of the attempt.
-///
-/// # Errors
-/// The tier did not answer.
-pub fn is_claimed_by(
-    tier: &dyn Tier,
-    attempt: &AttemptRef,
-    rank: Rank,
-    nonce: &Id,
-) -> Result<bool> {
-    let recorded = find_record(tier, &claim_name(attempt, rank))?;
-    Ok(recorded.is_some_and(|text| text == format!("{nonce}\n").as_bytes()))
-}
-
-/// Whether any process has claimed this rank of the attempt.
-///
-/// # Errors
-/// The tier did not answer.
-pub fn is_claimed(tier: &dyn Tier, attempt: &AttemptRef, rank: Rank) -> Result<bool> {
-    Ok(find_record(tier, &claim_name(attempt, rank))?.is_some())
-}
-
-fn claim_name(attempt: &AttemptRef, rank: Rank) -> String {
-    format!("_claims/{}/rank-{:06}", attempt.dir(), rank.0)
 }
 
 #[cfg(test)]

@@ -177,6 +177,9 @@ impl Tier for PeerTier {
         self.address.clone()
     }
 
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let Some(file) = self.files.get(name) else {
             return Err(Error::NotFound { what: format!("{}/{name}", self.address) });

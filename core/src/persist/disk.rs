@@ -18,6 +18,7 @@ mod failed;
 mod protected;
 mod replica;
 mod rescued;
+mod records;
 mod retention;
 mod retry;
 mod stand_in;
@@ -41,7 +42,6 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, Attempts},
         commit::{Gathered, TierListing, gather, publish_shard},
         holds::Metas,
         retention::drop_shard,
@@ -51,11 +51,11 @@ use crate::{
     error::{Error, Result},
     format::{
         manifest::replicated::differences_in_words,
-        paths::{ATTEMPTS, CheckpointKey, TOMBSTONE, parse_attempt_file},
+        paths::{CheckpointKey, TOMBSTONE},
     },
     ids::{Rank, Step},
     restore::priority::RESTORES,
-    tier::{Payload, fallback::has_refused_records, payload::ObservedPayload},
+    tier::{Payload, payload::ObservedPayload},
     util::{clock::Deadline, events::add, failures::Failures, notify::locked},
 };
 
@@ -89,6 +89,8 @@ struct DiskState {
     rescued: Option<u64>,
     /// This start has recorded that it has a complete checkpoint (`attempt::join`).
     joined: bool,
+    /// Its record and claim are durable.
+    is_synced: bool,
     /// The checkpoint that this start resumed from is not sealed on disk, so the leader may choose it.
     parent_waits: bool,
     /// The leader has recorded that it will not choose that checkpoint.
@@ -231,71 +233,6 @@ impl DiskLane {
         std::mem::replace(&mut state.trouble, trouble).is_some() != has_trouble
     }
 
-    /// Records that this start has its first complete checkpoint. From then on it leads the lineage of the
-    /// run.
-    pub(super) fn join(&self) -> Result<bool> {
-        self.replica.iter().for_each(DiskReplica::start);
-        let (config, decisions) = (&self.context.config, &self.context.decisions);
-        if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
-            return Ok(false);
-        }
-        let has_sealed = self.sealed().is_some_and(|step| !self.context.is_earlier(step));
-        let is_due = (has_sealed || !self.context.record.replaces) && {
-            let shards = self.shards.lock();
-            shards.newest.as_ref().is_some_and(|newest| self.context.is_own(newest))
-        };
-        if is_due {
-            attempt::join(&*self.context.disk, &self.context.record.attempt)?;
-            locked(&self.state).joined = true;
-        }
-        Ok(is_due)
-    }
-
-    /// Offers the disk the attempt records that it has refused. Until it has them, a deletion of the run's
-    /// directory cannot be noticed (`session::start::deleted`).
-    pub(super) fn store_refused_records(&self) {
-        if self.peers.is_some()
-            && has_refused_records(&self.context.ram_dir)
-            && let Err(e) = self.context.disk.confirm(ATTEMPTS)
-        {
-            tracing::debug!("still cannot record this launch of the job on disk: {}", e.chain());
-        }
-    }
-
-    /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
-    pub(super) fn check_fence(&self) -> Result<()> {
-        let (disk, own) = (&*self.context.disk, self.context.record.attempt);
-        if self.context.decisions.relies_on_leader()? {
-            return Ok(());
-        }
-        // Look at the names first: this check runs often, and there is almost never a newer start.
-        let names = disk.list(ATTEMPTS)?;
-        let numbers = names.iter().filter_map(|e| parse_attempt_file(&e.name));
-        if numbers.max().is_none_or(|number| number <= own.number) {
-            return Ok(());
-        }
-        let attempts = Attempts::load(&[disk, &*self.context.ram])?;
-        let Some(newer) = attempts.newest().filter(|r| r.attempt.number > own.number) else {
-            return Ok(());
-        };
-        let (number, by_us) = (newer.attempt.number, newer.attempt.id == own.id);
-        let error = Error::Fenced {
-            why: format!(
-                "a newer start of this run has begun (attempt {number}): {own} stops writing"
-            ),
-        };
-        self.context.lifecycle.fence(by_us);
-        locked(&self.state).now = None;
-        self.shards.fail_all(Some(&error));
-        if let Some(bucket) = &self.bucket {
-            bucket.fail_all(Some(&error));
-        }
-        if !by_us {
-            self.context.event_log.error("fenced", None, error.to_string());
-        }
-        Ok(())
-    }
-
     /// Writes this rank's shard of the chosen step.
     pub(super) fn write_own_shard(&self) -> Result<bool> {
         let step = {
@@ -335,6 +272,7 @@ impl DiskLane {
 
     /// Writes the shards of `step` that this rank is in charge of.
     fn write_all(&self, step: u64) -> Result<()> {
+        self.sync_start()?;
         let (disk, key) = (&*self.context.disk, self.context.key_of(step));
         let is_earlier = self.context.is_earlier(step);
         if is_earlier && self.context.decisions.is_spread() && TierListing::of(disk, &key)?.deleted

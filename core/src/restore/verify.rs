@@ -131,6 +131,7 @@ pub fn verify_records(reader: &Reader) -> Result<(Records, Vec<CheckpointListing
                 Ok((record, bytes)) => {
                     by_number.entry(number).or_default().push((index, record, bytes));
                 }
+                Err(_) if attempt::is_torn(*tier, number) => {}
                 Err(e) => records.findings.extend(finding(*tier, &name, &e)),
             }
         }

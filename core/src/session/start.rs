@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts},
+        attempt::{self, AttemptRecord, Attempts, Durable},
         commit::TierListing,
         resume::{Fallback, Named, Request, Target},
         resume_point::ResumeRequest,
@@ -419,7 +419,9 @@ fn join_attempt(
         None => Ok(None),
         Some(parent) => locate_shard(storage, record, &parent.key(), seen).map(Some),
     };
-    let claim = || attempt::claim(&*storage.disk, &record.attempt, rank, &storage.nonce);
+    let durable = storage.durable(record);
+    let claim =
+        || attempt::claim_with(durable, &*storage.disk, &record.attempt, rank, &storage.nonce);
     let restorable = if storage.config.leads() {
         let found = check_bucket(storage, record).and_then(|()| find());
         if !found.as_ref().is_err_and(Error::is_not_found) {
@@ -517,6 +519,10 @@ fn check_same(storage: &RankStorage, record: &AttemptRecord) -> Result<()> {
 }
 
 impl RankStorage {
+    fn durable(&self, record: &AttemptRecord) -> Durable {
+        Durable::of(record, &self.config, &*self.disk, self.peers.is_some())
+    }
+
     /// True if the checkpoint that the attempt resumes from has to go to the bucket, as far as it is
     /// known.
     pub(crate) fn lacks_in_bucket(&self, stands: ParentDurability) -> bool {

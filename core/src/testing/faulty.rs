@@ -171,6 +171,9 @@ impl Tier for Faulty {
             }
         }
     }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let source = self.around(|| self.inner.open(name))?;
         Ok(if matches!(self.fault, Fault::Lies) {

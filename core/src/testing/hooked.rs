@@ -98,6 +98,9 @@ impl Tier for Hooked {
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         self.around(Op::Create, name, || self.inner.create(name, bytes))
     }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         self.around(Op::Open, name, || self.inner.open(name))
     }

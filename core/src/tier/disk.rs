@@ -342,6 +342,10 @@ impl Tier for DiskTier {
         }
     }
 
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        PosixDir { root: self.root().into(), durable: false }.create(name, bytes)
+    }
+
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         self.dir.open(name)
     }

@@ -158,6 +158,9 @@ impl<T: Tier> Tier for FallbackTier<T> {
         }
     }
 
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         match may_fall_back(name).then(|| self.ram.open(name)) {
             Some(Ok(source)) => Ok(source),

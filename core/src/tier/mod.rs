@@ -193,6 +193,11 @@ pub trait Tier: Send + Sync + fmt::Debug {
     /// # Errors
     /// The file may or may not exist. The caller tries again and compares.
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created>;
+    /// The same, but the file may become durable only when [`confirm`](Self::confirm) gets its name.
+    #[doc(hidden)]
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     /// Opens a file for reading.
     ///
     /// # Errors
@@ -287,6 +292,9 @@ impl Tier for std::sync::Arc<dyn Tier> {
     }
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         (**self).create(name, bytes)
+    }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        (**self).create_unsynced(name, bytes)
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         (**self).open(name)

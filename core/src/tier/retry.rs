@@ -107,6 +107,9 @@ impl<T: Tier> Tier for RetryTier<T> {
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         self.again(|| self.inner.create(name, bytes))
     }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.again(|| self.inner.create_unsynced(name, bytes))
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         self.again(|| self.inner.open(name))
     }
@@ -193,6 +196,9 @@ impl<T: Tier> Tier for ThrottledTier<T> {
     }
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         self.inner.create(name, bytes)
+    }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         self.inner.open(name)
@@ -288,6 +294,9 @@ impl<T: Tier> Tier for Metered<T> {
     }
     fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
         self.count(self.inner.create(name, bytes))
+    }
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         self.count(self.inner.open(name))

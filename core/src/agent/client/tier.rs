@@ -58,6 +58,9 @@ impl Tier for AgentTier {
         self.address.clone()
     }
 
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let read = wire::Read { tier: convert::tier(self.kind).into(), name: name.into() };
         let (answer, fds) = if self.kind == TierKind::Peer {

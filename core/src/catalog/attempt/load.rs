@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{AttemptRecord, Attempts, Outline, StartInfo, copied, joined_number, number_of, read};
+use super::{
+    AttemptRecord, Attempts, Outline, StartInfo, copied, is_torn, joined_number, number_of, read,
+};
 use crate::{
     error::{Error, Result},
     format::paths::ATTEMPTS,
@@ -97,6 +99,7 @@ impl Attempts {
                         all.add(record);
                     }
                     Err(_) if all.outlines.contains_key(&number) => {}
+                    Err(_) if tiers.iter().any(|it| is_torn(*it, number)) => {}
                     Err(Error::Damaged { file, why }) => {
                         all.damaged.push((number, format!("{file} is damaged: {why}")));
                     }

@@ -62,10 +62,11 @@ impl StartInfo {
     /// The first tier did not answer.
     pub(crate) fn create(
         &self,
+        durable: super::Durable,
         tiers: &[&dyn Tier],
         mut draft: AttemptRecord,
     ) -> Result<AttemptRecord> {
-        while !store_once(tiers, &draft, &self.encode(&draft)?)? {
+        while !store_once(durable, tiers, &draft, &self.encode(&draft)?)? {
             draft.attempt.number += 1;
         }
         Ok(draft)

@@ -202,6 +202,9 @@ impl Tier for PeersTier {
         }
     }
 
+    fn create_unsynced(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        self.create(name, bytes)
+    }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
         let absent = || Error::NotFound { what: format!("{}/{name}", self.address()) };
         if name.strip_suffix(".joined").is_some() {

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        attempt::{self, AttemptRecord, Attempts, StartInfo},
+        attempt::{self, AttemptRecord, Attempts, Durable, StartInfo},
         commit::TierListing,
         nodes::marked_on_peers,
         resume::{Checked, Facts, Fallback, OtherNodes, Plan, Refusal, Request, Target},
@@ -171,7 +171,7 @@ fn create_record(
     let may_stay_in_ram = storage.peers.is_some() && bucket.is_none() && !config.is_bucket_only();
     match draft.rollback && !plan.takes_newest && may_stay_in_ram {
         true => create_on_disk(storage, &info, draft),
-        false => info.create(&round.deciding(), draft),
+        false => info.create(storage.durable(&draft), &round.deciding(), draft),
     }
 }
 
@@ -204,7 +204,7 @@ fn create_on_disk(
     let config = &storage.config;
     let disk = RetryTier::new(DiskTier::reader(&config.home()), storage.clock.clone());
     let disk = FallbackTier::new(disk, &config.ram_dir()).into_disk();
-    disk.and_then(|disk| info.create(&[&disk, &*storage.ram], draft)).map_err(|e| {
+    disk.and_then(|disk| info.create(Durable::Now, &[&disk, &*storage.ram], draft)).map_err(|e| {
         if !is_broken(&e) {
             return e;
         }

@@ -1,0 +1,94 @@
+//! The attempt records while a start runs: making its own durable, and looking for a newer one.
+
+use super::{DiskLane, DiskReplica};
+use crate::{
+    catalog::attempt::{self, Attempts},
+    error::{Error, Result},
+    format::paths::{ATTEMPTS, parse_attempt_file},
+    ids::Rank,
+    tier::fallback::has_refused_records,
+    util::{mount::is_local, notify::locked},
+};
+
+impl DiskLane {
+    /// Syncs what this start, or one that was killed early, has not waited for.
+    pub(super) fn sync_start(&self) -> Result<()> {
+        let (context, rank) = (&self.context, Rank(self.context.config.rank));
+        let is_synced = locked(&self.state).is_synced;
+        if !is_synced
+            && context.record.parent.is_some()
+            && self.peers.is_none()
+            && is_local(&context.config.home())
+        {
+            attempt::sync_start(&*context.disk, &context.record.attempt, rank)?;
+        }
+        locked(&self.state).is_synced = true;
+        Ok(())
+    }
+
+    /// Records that this start has its first complete checkpoint. From then on it leads the lineage of the
+    /// run.
+    pub(in crate::persist) fn join(&self) -> Result<bool> {
+        self.replica.iter().for_each(DiskReplica::start);
+        self.sync_start()?;
+        let (config, decisions) = (&self.context.config, &self.context.decisions);
+        if !(config.leads() || decisions.is_spread()) || locked(&self.state).joined {
+            return Ok(false);
+        }
+        let has_sealed = self.sealed().is_some_and(|step| !self.context.is_earlier(step));
+        let is_due = (has_sealed || !self.context.record.replaces) && {
+            let shards = self.shards.lock();
+            shards.newest.as_ref().is_some_and(|newest| self.context.is_own(newest))
+        };
+        if is_due {
+            attempt::join(&*self.context.disk, &self.context.record.attempt)?;
+            locked(&self.state).joined = true;
+        }
+        Ok(is_due)
+    }
+
+    /// Offers the disk the attempt records that it has refused. Until it has them, a deletion of the run's
+    /// directory cannot be noticed (`session::start::deleted`).
+    pub(in crate::persist) fn store_refused_records(&self) {
+        if self.peers.is_some()
+            && has_refused_records(&self.context.ram_dir)
+            && let Err(e) = self.context.disk.confirm(ATTEMPTS)
+        {
+            tracing::debug!("still cannot record this launch of the job on disk: {}", e.chain());
+        }
+    }
+
+    /// Checks for a newer start of the job. If there is one, this start completes no checkpoint any more.
+    pub(in crate::persist) fn check_fence(&self) -> Result<()> {
+        let (disk, own) = (&*self.context.disk, self.context.record.attempt);
+        if self.context.decisions.relies_on_leader()? {
+            return Ok(());
+        }
+        // Look at the names first: this check runs often, and there is almost never a newer start.
+        let names = disk.list(ATTEMPTS)?;
+        let numbers = names.iter().filter_map(|e| parse_attempt_file(&e.name));
+        if numbers.max().is_none_or(|number| number <= own.number) {
+            return Ok(());
+        }
+        let attempts = Attempts::load(&[disk, &*self.context.ram])?;
+        let Some(newer) = attempts.newest().filter(|r| r.attempt.number > own.number) else {
+            return Ok(());
+        };
+        let (number, by_us) = (newer.attempt.number, newer.attempt.id == own.id);
+        let error = Error::Fenced {
+            why: format!(
+                "a newer start of this run has begun (attempt {number}): {own} stops writing"
+            ),
+        };
+        self.context.lifecycle.fence(by_us);
+        locked(&self.state).now = None;
+        self.shards.fail_all(Some(&error));
+        if let Some(bucket) = &self.bucket {
+            bucket.fail_all(Some(&error));
+        }
+        if !by_us {
+            self.context.event_log.error("fenced", None, error.to_string());
+        }
+        Ok(())
+    }
+}
