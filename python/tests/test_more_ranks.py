@@ -131,6 +131,21 @@ def test_each_sample_is_seen_once_after_the_rank_count_changes(
     assert not [line for line in caplog.messages if "loader" in line]
 
 
+def test_each_sample_is_seen_once_after_the_tensor_parallel_degree_changes(run):
+    rows = []
+    for step, (replicas, batches) in enumerate([(2, 3), (1, 4), (2, -1)], 1):
+        job = {"world_size": 2, "attempt_id": f"{step:032x}"}
+        ranks = [tierkeep.Checkpointer(run, rank=rank, **job) for rank in range(2)]
+        for rank, ckpt in enumerate(ranks):
+            state = {"loader": loader(rank % replicas, replicas)}
+            ckpt.restore(state)
+            rows += taken(state["loader"], batches) * (rank < replicas)
+            ckpt.save(step, state)
+        for ckpt in ranks:
+            ckpt.close()
+    assert sorted(rows) == list(range(96))
+
+
 @pytest.mark.parametrize(("before", "after"), [(0, 2), (2, 0), (2, 3)])
 def test_each_sample_is_seen_once_after_the_worker_count_changes(
     run: Path, before: int, after: int

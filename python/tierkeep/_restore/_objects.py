@@ -148,7 +148,10 @@ class Objects:
                 f"{where}: an iterator that was created before the restore keeps its old position. "
                 "Call iter() on the loader after restore"
             )
-        return _data_position.fitted(live, now, state, job.worlds, where)
+        before = job.saved_settings.get(place((*keys, _data_position.REPLICAS)))
+        replicas = _data_position.replicas(live)
+        worlds = _data_position.WorldSizes(before, replicas) if before and replicas else job.worlds
+        return _data_position.fitted(live, now, state, worlds, where)
 
     def _load_numbers(self, live: Rng, state: Any, keys: Keys) -> None:
         rank = self._context.job.new_rank

@@ -354,6 +354,7 @@ def _of_object(live: Any) -> Iterator[tuple[Any, Any]]:
             yield "param_groups", {index: options}
     elif _data_position.is_loader(live):
         yield _data_position.LENGTH, _data_position.dataset_length(live)
+        yield _data_position.REPLICAS, _data_position.replicas(live)
     elif not isinstance(live, Rng):
         try:
             state = live.state_dict()

@@ -30,6 +30,8 @@ _MAIN = (
 
 #: The name under which a checkpoint records the length of a loader's dataset.
 LENGTH = "len(dataset)"
+#: The same for the number of data-parallel replicas, which tensor parallelism changes too.
+REPLICAS = "sampler.num_replicas"
 
 Count = Callable[[int], int]
 
@@ -102,7 +104,7 @@ def fitted(
         return saved
     main, batches = _sampler_position(loader, saved)
     if worlds is not None and other_ranks:
-        if _deals_out(loader, worlds.now):
+        if replicas(loader) == worlds.now:
             main, batches = _redistributed(loader, main, batches, worlds, where)
         else:
             _warn(where, worlds, "only a DistributedSampler can divide its rows among other ranks")
@@ -190,10 +192,11 @@ def _sampler(loader: Any) -> Any:
     return loader.sampler
 
 
-def _deals_out(loader: Any, ranks: int) -> bool:
+def replicas(loader: Any) -> int | None:
+    """Among how many ranks a `DistributedSampler` deals out the rows; None for other samplers."""
     sampler = _sampler(loader)
     kind = sys.modules["torch"].utils.data.distributed.DistributedSampler
-    return isinstance(sampler, kind) and sampler.num_replicas == ranks
+    return sampler.num_replicas if isinstance(sampler, kind) else None
 
 
 def _redistributed(
