@@ -145,7 +145,7 @@ Examples:
     /// Test in a few steps whether a training script resumes exactly
     ///
     /// Runs the script to a checkpoint and a little further, resumes it in new processes, and compares the
-    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means an exact resume.
+    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means that the script resumes correctly.
     #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
     Rehearse(Rehearse),
 }
@@ -179,6 +179,12 @@ pub(crate) struct Doctor {
     /// serves the other tiers
     #[arg(long)]
     pub(crate) for_agent: bool,
+    /// Also save on each GPU, kill the process, restore and compare; needs PyTorch
+    #[arg(long)]
+    pub(crate) devices: bool,
+    /// From the Python package: its interpreter
+    #[arg(long, hide = true)]
+    pub(crate) python: Option<PathBuf>,
 }
 
 /// Which agent.

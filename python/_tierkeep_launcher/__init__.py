@@ -20,6 +20,8 @@ def main() -> int:
     at = _subcommand()
     if saves_folder := sys.argv[at : at + 1] in (["run"], ["put"]):
         sys.argv[at + 1 : at + 1] = _folder_flags(folders or [])
+    if sys.argv[at : at + 1] == ["doctor"] and "--devices" in sys.argv:
+        sys.argv.insert(at + 1, f"--python={sys.executable}")
     # A rehearsal and some steps of an export are written in Python.
     needs_python = {"export", "rehearse"} & set(sys.argv) and not saves_folder
     if spec is None or spec.loader is None or needs_python:

@@ -13,12 +13,16 @@ use crate::{
 /// Refuses a command that changes a run if a rehearsed script calls it, because it would get the real run.
 pub(super) fn check_allowed(command: &Command) -> Result<(), Failure> {
     use Command::{Gc, Pin, Put, Restore, Rm, Run};
-    let changes_run = matches!(command, Gc(_) | Pin(_) | Put(_) | Restore(_) | Rm(_) | Run(_));
+    let changes_run = match command {
+        // Without `--folder`, only the trainer saves, and its run is redirected.
+        Run(args) => args.folder.is_some(),
+        other => matches!(other, Gc(_) | Pin(_) | Put(_) | Restore(_) | Rm(_)),
+    };
     if changes_run && std::env::var_os("_TIERKEEP_REHEARSAL").is_some() {
         return Err(Failure::own(
             USAGE,
             "this command would change the real run during `tierkeep rehearse`",
-            "rehearse only the training script, which must use a Checkpointer or an adapter",
+            "rehearse a script that uses a Checkpointer or an adapter, or `tierkeep run` without --folder",
         ));
     }
     Ok(())

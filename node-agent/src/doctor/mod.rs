@@ -9,7 +9,7 @@ mod host;
 mod network;
 mod tiers;
 
-use std::{io::Write, path::Path};
+use std::{io::Write, os::unix::process::CommandExt as _, path::Path, process::Command};
 
 use serde::Serialize;
 use tierkeep::{
@@ -98,6 +98,22 @@ pub(crate) fn run(
                          doctor /ckpt/run`";
             findings.push(Finding::new(Level::Note, "disk", found));
         }
+    }
+    if let Some(python) = args.python.as_ref().filter(|_| args.devices) {
+        if !json {
+            text(out, &findings)?;
+            out.flush()?;
+        }
+        // Python finishes the report. It replaces this process, so that it can clean up after any signal.
+        let ram_dir = ram_root.to_string_lossy();
+        let task = serde_json::json!({ "findings": findings, "ram_dir": ram_dir, "json": json });
+        let mut command = Command::new(python);
+        command.args(["-m", "tierkeep._device.doctor", &task.to_string()]);
+        return Err(command.env("PYTHONSAFEPATH", "1").exec().into());
+    }
+    if args.devices {
+        let found = "not checked: this needs the `tierkeep` command of the Python package";
+        findings.push(Finding::new(Level::Note, "devices", found));
     }
     let count = |level| findings.iter().filter(|f| f.level == level).count();
     let (warnings, errors) = (count(Level::Warning), count(Level::Error));
