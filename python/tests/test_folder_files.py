@@ -297,3 +297,35 @@ def test_steps_are_saved_while_the_bucket_hangs_and_the_end_waits_for_it(out, tm
         shutil.rmtree(out)
         end(*start(run, [out], *flags, resumes="step-1"))
         assert read(out) == read(tmp_path / "copy") == files
+
+
+def test_a_new_log_does_not_replace_the_stored_one(run, out):
+    (job,) = start(run, [out], *DONE)
+    write(out, files := {"metrics.csv": "1,2", "train.log": "first start"} | step(1))
+    end(job)
+    shutil.rmtree(out)
+    write(out, {"metrics.csv": ""})
+    with (out / "train.log").open("a") as log:
+        (job,) = start(run, [out], *DONE, resumes="step-1")
+        log.write("second")
+    assert read(out)["metrics.csv"] == "1,2"
+    write(out, {"metrics.csv": ""})
+    end(job)
+    shutil.rmtree(out)
+    tierkeep("restore", run, "--to", out)
+    (earlier,) = out.glob("train.log.*")
+    assert read(out) == files | {"train.log": "second", earlier.name: "first start"}
+
+
+def test_a_wipe_under_a_running_command_deletes_no_stored_file(run, out):
+    (job,) = start(run, [out], *DONE)
+    write(out, {"best.pt": "best", "ema-1.pt": "1", "log": "before"} | step(1))
+    job.expect("saved step-1")
+    job.process.send_signal(signal.SIGSTOP)
+    shutil.rmtree(out)
+    write(out, files := {"ema-2.pt": "2", "log": "after"} | step(2))
+    job.process.send_signal(signal.SIGCONT)
+    end(job)
+    end(*start(run, [out], *DONE, resumes="step-2"))
+    (earlier,) = out.glob("log.*")
+    assert read(out) == files | {"best.pt": "best", earlier.name: "before"}

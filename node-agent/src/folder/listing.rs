@@ -56,6 +56,10 @@ impl Entry {
         if let Self::File { bytes, .. } = self { *bytes } else { 0 }
     }
 
+    pub(super) fn is_empty_file(&self) -> bool {
+        matches!(self, Self::File { bytes: 0, .. })
+    }
+
     pub(super) fn modified_ns(&self) -> Option<i64> {
         if let Self::File { modified_ns, .. } = self { Some(*modified_ns) } else { None }
     }

@@ -14,6 +14,7 @@ mod restore;
 mod snapshot;
 mod select;
 mod store;
+mod wipe;
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -57,7 +58,7 @@ impl Others {
     /// `start` is the id of this start, or `None` if the folder may lack stored files.
     pub(super) fn start(store: Arc<Store>, start: Option<String>, scope: Scope) -> Self {
         let (requests, queue) = mpsc::channel();
-        let (recorder, shared) = (Recorder::new(store.clone(), start), store.clone());
+        let (recorder, shared) = (Recorder::new(store.clone(), start, &scope), store.clone());
         std::thread::spawn(move || serve(&shared, recorder, scope, &queue));
         Self { requests, store }
     }

@@ -16,12 +16,12 @@ use tierkeep::{restore::reader::Reader, tier::TierKind};
 
 use super::{
     select::is_model,
-    snapshot::is_truncated,
+    snapshot::{earlier_log, is_truncated},
     store::{CHUNK_BYTES, FILES, Store, StoredFile},
 };
 use crate::{
     folder::{
-        listing::{Entry, is_below, parent},
+        listing::{Entry, check_closed, is_below, parent},
         messages::{At, Result, failure, info, warn},
         metrics::best_steps,
         shard::in_parallel,
@@ -49,7 +49,20 @@ pub(in crate::folder) fn restore(
     let mut wanted = Vec::new();
     for (name, file) in &snapshot.files {
         let saved_ns = file.entry.modified_ns().filter(|time| *time >= snapshot.since_ns);
-        let replaces = match Entry::at(&folder.join(name)) {
+        let found = Entry::at(&folder.join(name));
+        if let Some(found) = found.as_ref().filter(|_| !is_intact && saved_ns.is_some())
+            && let Some(other_name) = earlier_log(name, found, &file.entry)
+        {
+            // The shell may have opened it for the command's output.
+            let is_closed = check_closed(&folder.join(name)).is_ok();
+            if is_closed && (found.is_empty_file() || found.modified_ns() < saved_ns) {
+                wanted.push((name.clone(), file, Some("the run has a longer version")));
+            } else if Entry::at(&folder.join(&other_name)).is_none() {
+                wanted.push((other_name, file, None));
+            }
+            continue;
+        }
+        let replaces = match found {
             _ if step.is_some_and(|(_, step)| is_below(name, step)) => continue,
             None if !is_intact || best.iter().any(|best| is_below(name, best)) => None,
             Some(found) if found != file.entry && is_truncated(folder, name, &found) => {
@@ -72,7 +85,7 @@ pub(in crate::folder) fn restore(
             }
             _ => continue,
         };
-        wanted.push((name, file, replaces));
+        wanted.push((name.clone(), file, replaces));
     }
     write_all(store, folder, &wanted)
 }
@@ -93,7 +106,7 @@ pub(crate) fn restore_other_files(run: &Reader, step: u64, folder: &Path) -> Res
         let (files, mut wanted) = (store.snapshot(step)?.unwrap_or_default().files, Vec::new());
         for (name, file) in &files {
             match Entry::at(&folder.join(name)) {
-                None => wanted.push((name, file, None)),
+                None => wanted.push((name.clone(), file, None)),
                 Some(found) if found == file.entry => {}
                 Some(_) => warn(format_args!("{name} of node {node} is not restored: it exists")),
             }
@@ -108,7 +121,7 @@ pub(crate) fn restore_other_files(run: &Reader, step: u64, folder: &Path) -> Res
 fn write_all(
     store: &Store,
     folder: &Path,
-    files: &[(&String, &StoredFile, Option<&str>)],
+    files: &[(String, &StoredFile, Option<&str>)],
 ) -> Result<()> {
     let mut failures = Vec::new();
     for (name, file, replaces) in files {

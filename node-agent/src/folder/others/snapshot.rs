@@ -3,9 +3,11 @@
 //! # Invariants
 //!
 //! - A file whose size and time are unchanged is not read. A chunk of the last snapshot is not sent.
-//! - A file that is being written, or is truncated, never replaces its stored version. Logs are exempt.
+//! - A file that is being written, or is truncated, never replaces its stored version. A log does,
+//!   unless it is empty.
 //! - A deletion is recorded only while the newest step is in the folder, so a wipe is not one. That of a
 //!   model waits for the next step or for success, because the command may be replacing it.
+//! - Files that a wipe has taken stay in the snapshots until they are written again.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -19,6 +21,7 @@ use tierkeep::util::clock::{Clock, SystemClock};
 use super::{
     select::{LeftOut, Scope, Selection, is_log, is_model},
     store::{CHUNK_BYTES, Snapshot, Store, StoredFile, hash},
+    wipe::TopLevel,
 };
 use crate::folder::{
     formats::is_complete,
@@ -40,6 +43,15 @@ pub(super) struct Recorder {
     /// The last snapshot and its step, once the store has answered.
     last: Option<(Snapshot, u64)>,
     uncollected: usize,
+    top_level: TopLevel,
+    /// The stored files that a wipe has taken from the folder.
+    lost: Files,
+}
+
+/// If `found` is a log that has begun again: the name under which the `stored` one is kept beside it.
+pub(super) fn earlier_log(name: &str, found: &Entry, stored: &Entry) -> Option<String> {
+    let seconds = stored.modified_ns()? / 1_000_000_000;
+    (is_log(name) && found.bytes() < stored.bytes()).then(|| format!("{name}.{seconds}"))
 }
 
 /// JSON is not checked, because logs with one object in each line have that name too.
@@ -50,9 +62,10 @@ pub(super) fn is_truncated(folder: &Path, name: &str, entry: &Entry) -> bool {
 }
 
 impl Recorder {
-    pub(super) fn new(store: Arc<Store>, start: Option<String>) -> Self {
+    pub(super) fn new(store: Arc<Store>, start: Option<String>, scope: &Scope) -> Self {
         let began_ns = (SystemClock.unix_ms() - CLOCK_TICK_MS).cast_signed() * 1_000_000;
-        Self { store, start, began_ns, last: None, uncollected: 0 }
+        let (top_level, lost) = (TopLevel::of(&scope.folder.path), Files::new());
+        Self { store, start, began_ns, last: None, uncollected: 0, top_level, lost }
     }
 
     /// Returns what is left out.
@@ -80,6 +93,7 @@ impl Recorder {
             return Ok(left);
         }
         next.files = self.store_units(scope, &units, &last.files, &mut left)?;
+        self.note_losses(&scope.folder.path, &last.files, &next.files);
         let is_wiped = match &*scope.step {
             "" => next.files.is_empty(),
             step => !scope.folder.path.join(step).exists(),
@@ -103,6 +117,10 @@ impl Recorder {
                 next.files.insert(name.clone(), old.clone());
             }
         }
+        if !self.lost.is_empty() {
+            next.start = None;
+            next.files.extend(self.lost.clone());
+        }
         // An unchanged snapshot serves later steps too, but not earlier ones.
         let is_new = next != last || scope.number < last_step;
         if is_new && !(next.files.is_empty() && last.files.is_empty()) {
@@ -118,6 +136,24 @@ impl Recorder {
         }
         self.last = Some((next, scope.number));
         Ok(left)
+    }
+
+    fn note_losses(&mut self, folder: &Path, stored: &Files, present: &Files) {
+        let earlier = std::mem::replace(&mut self.top_level, TopLevel::of(folder));
+        if self.top_level.has_nothing_of(&earlier) {
+            self.lost = stored.clone();
+            self.lost.retain(|name, _| !self.top_level.has_successor_of(name));
+        }
+        for (name, new) in present {
+            // `present` may have been listed before the wipe.
+            if self.lost.contains_key(name)
+                && Entry::at(&folder.join(name)).is_some()
+                && let Some(old) = self.lost.remove(name)
+                && let Some(other_name) = earlier_log(name, &new.entry, &old.entry)
+            {
+                self.lost.insert(other_name, old);
+            }
+        }
     }
 
     fn store_units(
@@ -139,6 +175,9 @@ impl Recorder {
             match old.get(name) {
                 Some(old) if old.entry == *entry => _ = files.insert(name.clone(), old.clone()),
                 _ if !may_grow(name) && is_open(name) => _ = busy.insert(name),
+                Some(old) if is_log(name) && entry.is_empty_file() && old.entry.bytes() > 0 => {
+                    left.push((name.clone(), LeftOut::Truncated));
+                }
                 old if (old.is_some() || !scope.has_succeeded)
                     && is_truncated(folder, name, entry) =>
                 {
