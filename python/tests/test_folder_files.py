@@ -10,7 +10,19 @@ import zipfile
 
 import pytest
 import servers
-from folder_jobs import DONE, Wrapper, aside, end, read, saved_steps, start, step, tierkeep, write
+from folder_jobs import (
+    DONE,
+    WAITING,
+    Wrapper,
+    aside,
+    end,
+    read,
+    saved_steps,
+    start,
+    step,
+    tierkeep,
+    write,
+)
 from seeds import SEED
 
 MORE_SEEDS = [pytest.param(SEED + n, marks=pytest.mark.long) for n in range(1, 6)]
@@ -329,3 +341,19 @@ def test_a_wipe_under_a_running_command_deletes_no_stored_file(run, out):
     end(*start(run, [out], *DONE, resumes="step-2"))
     (earlier,) = out.glob("log.*")
     assert read(out) == files | {"best.pt": "best", earlier.name: "before"}
+
+
+@pytest.mark.parametrize("writers", [1, 2])
+def test_the_first_step_of_accelerate_waits_for_all_ranks(run, out, writers):
+    job = Wrapper(run, out, "--restarts=1", command=("env", "WORLD_SIZE=2", *WAITING))
+    job.started()
+    write(out.parent, first := {"step_1/random_states_0.pkl": "N."})
+    (out.parent / "step_1").rename(out / "step_1")
+    assert "only 1 of 2 files" in job.expect("step_1")
+    job.exit(1)
+    assert job.started() == "" and aside(out) == first
+    write(out, {f"step_1/random_states_{rank}.pkl": "N." for rank in range(writers)})
+    if writers == 1:
+        os.utime(out / "step_1/random_states_0.pkl", (1, 1))
+    job.expect("saved step_1")
+    end(job)

@@ -86,20 +86,35 @@ pub(super) fn signal(number: c_int) {
     }
 }
 
+/// The pids and the environments of the command with `tag`, and of its descendants.
+fn processes(tag: &str) -> impl Iterator<Item = (i32, String)> {
+    let wanted = format!("{TAG}={tag}");
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        let variables = fs::read(process.path().join("environ")).ok()?;
+        let variables = String::from_utf8_lossy(&variables).into_owned();
+        variables.split('\0').any(|it| it == wanted).then_some((pid, variables))
+    })
+}
+
+/// The number of ranks that a launcher has given to the processes of the command with `tag`.
+pub(super) fn world_size(tag: &str) -> u64 {
+    let size = |variable: &str| match variable.split_once('=')? {
+        ("WORLD_SIZE" | "OMPI_COMM_WORLD_SIZE" | "PMI_SIZE", size) => size.parse().ok(),
+        _ => None,
+    };
+    processes(tag).filter_map(|(_, all)| all.split('\0').filter_map(size).max()).max().unwrap_or(1)
+}
+
 /// Kills the processes that the command with `tag` has left behind, such as the workers of a killed
 /// launcher. Returns their pids.
 pub(super) fn kill_remains(tag: &str) -> Vec<i32> {
-    let wanted = format!("{TAG}={tag}");
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let remains = processes.filter_map(|process| {
-        let pid = process.file_name().to_str()?.parse().ok()?;
-        let variables = fs::read(process.path().join("environ")).ok()?;
-        variables.split(|byte| *byte == 0).find(|it| *it == wanted.as_bytes())?;
+    let pids = Vec::from_iter(processes(tag).map(|(pid, _)| pid));
+    for pid in &pids {
         // SAFETY: `kill` accesses no memory.
-        unsafe { libc::kill(pid, libc::SIGKILL) };
-        Some(pid)
-    });
-    remains.collect()
+        unsafe { libc::kill(*pid, libc::SIGKILL) };
+    }
+    pids
 }
 
 /// The exit code of a started command, as a shell reports it.

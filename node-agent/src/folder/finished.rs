@@ -17,6 +17,8 @@ pub(super) const UNPROVEN: &str = "it is written in place, and its format does n
                                    is complete (rename it into place, or see --done and --latest)";
 /// A library's marker may come this long before other ranks have finished their files.
 const LATE_RANKS_NS: i64 = 1_000_000_000;
+/// If a job trains on for this long after Accelerate's marker, its other ranks do not save.
+const SILENT_RANKS_NS: i64 = 30_000_000_000;
 
 /// What is known about the trainer.
 #[derive(Clone, Copy, PartialEq)]
@@ -46,6 +48,9 @@ pub(super) struct Facts<'a> {
     pub(super) has_successor: bool,
     /// How many files the step before it had.
     pub(super) usual_files: usize,
+    /// The number of the command's ranks, or 0. Only the nodes that run them know it.
+    pub(super) world_size: u64,
+    pub(super) is_stopping: bool,
 }
 
 /// One node's listing of a step, in which no file is open or truncated.
@@ -110,6 +115,22 @@ impl Observed<'_> {
             }),
             ..Part::default()
         }
+    }
+
+    /// Accelerate records its number of ranks nowhere, and a first step has no other to be compared with.
+    /// Many scripts save on rank 0 only, so the others are not awaited for ever.
+    pub(super) fn random_states(&self, facts: &Facts<'_>, now_ns: i64) -> RankFiles {
+        let is_state = |name: &&String| name.contains("/random_states_") && name.ends_with(".pkl");
+        let found = self.own.keys().filter(is_state).count() as u64;
+        let is_recent = self.marked_ns.is_some_and(|marked| now_ns - marked < SILENT_RANKS_NS);
+        let may_follow = match facts.phase {
+            Phase::Succeeded => false,
+            Phase::Running => is_recent,
+            Phase::NotStarted | Phase::Interrupted => found > 1 || !facts.is_stopping,
+        };
+        let is_first = facts.usual_files == 0 && !facts.has_successor;
+        let waits = found > 0 && is_first && may_follow && !facts.has_given_marker;
+        RankFiles { found, expected: if waits { facts.world_size } else { 0 } }
     }
 
     /// A folder that is overwritten keeps its old marker meanwhile. Names a file on the wrong side of it.

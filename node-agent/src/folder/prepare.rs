@@ -45,6 +45,8 @@ const LAST_START: &str = "start";
 const LAST_RUN: &str = "run";
 /// This file has checksums of that run's name and of its command.
 const LAST_JOB: &str = "job";
+/// This file has the number of ranks that were to write the run's first step.
+const WORLD_SIZE: &str = "ranks";
 const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
@@ -178,6 +180,8 @@ impl Watcher<'_> {
         // Only a start of this run that was cut short can have left nested steps to adopt.
         let unfinished = Entry::at(&self.folder.path.join(OWN).join(UNFINISHED));
         let is_same_run = self.note(LAST_RUN) == Some(self.rank.run_id());
+        self.world_size =
+            self.note(WORLD_SIZE).filter(|_| is_same_run).and_then(|it| it.parse().ok());
         let since_ns = unfinished.as_ref().filter(|_| is_same_run).and_then(Entry::modified_ns);
         let newest = self.newest.as_ref().map(|it| &*it.name);
         self.folder.ignore_nested(since_ns.unwrap_or(i64::MAX), newest);
@@ -247,6 +251,14 @@ impl Watcher<'_> {
 
     fn note(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.folder.path.join(OWN).join(name)).ok()
+    }
+
+    pub(super) fn record_world_size(&mut self, size: u64) {
+        self.world_size = Some(size);
+        let own = self.folder.path.join(OWN);
+        if self.rank.owns_folder() && fs::create_dir_all(&own).is_ok() {
+            let _ = write_note(&own.join(WORLD_SIZE), size.to_string().as_bytes());
+        }
     }
 
     fn job_checksums(&self) -> [String; 2] {

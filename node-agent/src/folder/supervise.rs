@@ -101,8 +101,8 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
         if child::is_stopping() {
             return Err(failure("a signal has stopped the job before its restart"));
         }
-        let tag = format!("{id}-{}", watcher.rank.group.rank);
-        let child = Child::start(&command(args, &watcher.folder.path), &resume_from, &tag)?;
+        watcher.tag = format!("{id}-{}", watcher.rank.group.rank);
+        let child = Child::start(&command(args, &watcher.folder.path), &resume_from, &watcher.tag)?;
         let watch = AssertUnwindSafe(|| watch(watcher, &child, &id, restarts < args.restarts));
         let watched = catch_unwind(watch).unwrap_or_else(|_| Err(failure("tierkeep has a bug")));
         let code = loop {
@@ -121,7 +121,7 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
             return Ok((code, others.is_ok() && !watcher.unsaved.has_last_step()));
         }
         watcher.rank.note_failure();
-        watcher.rank.group.all_succeed(end_remains(&tag))?;
+        watcher.rank.group.all_succeed(end_remains(&watcher.tag))?;
         restarts += 1;
         warn(format_args!(
             "the command ended with code {code}: restart {restarts} of {}",

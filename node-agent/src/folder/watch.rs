@@ -13,6 +13,7 @@ use std::{
 use tierkeep::util::clock::{Clock, SystemClock};
 
 use super::{
+    child,
     finished::{Facts, Observed, Part, Phase, Verdict, judge},
     layout::{Candidate, Folder, is_best, is_last, rank_files},
     listing::{
@@ -78,6 +79,10 @@ pub(super) struct Watcher<'a> {
     pub(super) unsaved: Unsaved,
     /// While the command runs, on the first node of each folder.
     pub(super) others: Option<(Others, Scope)>,
+    /// Marks the processes of the command's current start.
+    pub(super) tag: String,
+    /// The number of the command's ranks, once it has begun the run's first step.
+    pub(super) world_size: Option<u64>,
     baselines: HashMap<String, Baseline>,
     /// The other nodes' files that the last restore has put here. Until they are rewritten they are not this
     /// node's to save, or a folder that is overwritten would keep old versions of them.
@@ -103,6 +108,8 @@ impl<'a> Watcher<'a> {
             newest: None,
             unsaved: Unsaved::default(),
             others: None,
+            tag: String::new(),
+            world_size: None,
             baselines: HashMap::new(),
             borrowed: Listing::new(),
             short: None,
@@ -180,7 +187,7 @@ impl<'a> Watcher<'a> {
 
     /// Takes the folder as it is now for the state from which the command starts.
     pub(super) fn reset(&mut self) -> Result<()> {
-        (self.unsaved, self.baselines, self.short) = Default::default();
+        (self.unsaved, self.baselines, self.short, self.world_size) = Default::default();
         let steps = self.survey(0)?;
         (self.first_use, self.is_unread) = (None, false);
         self.folder.outdate_markers();
@@ -215,6 +222,9 @@ impl<'a> Watcher<'a> {
     pub(super) fn save_next(&mut self, phase: Phase, hurries: bool) -> Result<bool> {
         let first = self.newest.as_ref().map_or(0, |newest| newest.number);
         let mut steps = self.survey(first)?;
+        if self.newest.is_none() && self.world_size.is_none() && !steps.is_empty() {
+            self.record_world_size(child::world_size(&self.tag));
+        }
         let saved = self.newest.as_ref().map(|newest| (newest.number, &*newest.name));
         self.unsaved.note_new_names(&mut self.folder, saved, steps.last().map(|it| &it.step));
         if let Some(newest) = &self.newest
@@ -324,8 +334,12 @@ impl<'a> Watcher<'a> {
             borrowed: &self.borrowed,
             straddling: straddling(&folder, &index.entries, marked_ns.unwrap_or(i64::MAX)),
         };
-        let mut part = observed.part(&self.facts(sighting, phase));
+        let facts = self.facts(sighting, phase);
+        let mut part = observed.part(&facts);
         part.rank_files = rank_files(&folder, &own, !self.has_given_marker());
+        let now_ns = SystemClock.unix_ms().cast_signed() * 1_000_000;
+        part.rank_files
+            .insert("random_states_*.pkl".into(), observed.random_states(&facts, now_ns));
         (part.is_unproven, part.is_atomic) = (is_unproven, self.folder.is_atomic(name));
         part.is_changed |= is_replaced && marker.is_some()
             || old.is_some_and(|old| old.index.pointers != index.pointers);
@@ -346,6 +360,8 @@ impl<'a> Watcher<'a> {
             has_one_writer: self.has_one_writer(step),
             has_number: step.number.is_some(),
             has_successor: sighting.has_successor,
+            world_size: self.world_size.unwrap_or(0),
+            is_stopping: child::is_stopping(),
             usual_files: self.newest.as_ref().map_or(0, |last| match self.short {
                 Some(short) if short.order < step.order() => short.files,
                 Some(short) if short.order == step.order() => short.expected,
