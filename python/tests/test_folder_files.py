@@ -357,3 +357,12 @@ def test_the_first_step_of_accelerate_waits_for_all_ranks(run, out, writers):
         os.utime(out / "step_1/random_states_0.pkl", (1, 1))
     job.expect("saved step_1")
     end(job)
+
+
+def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, out):
+    trainer(out, 0, number=1, best=1, kept={})
+    for name, code in [("checkpoint-9/final", 0), ("checkpoint-10/half", 1), ("log", 1)]:
+        (job,) = start(run, [out], resumes="checkpoint-1")
+        write(out, {name: "x"})
+        end(job, code=code, is_saved=False)
+    assert aside(out) == {"checkpoint-10/half": "x"} and "checkpoint-9/final" in read(out)

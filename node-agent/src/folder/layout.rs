@@ -28,7 +28,7 @@ const ORBAX: &str = "_CHECKPOINT_METADATA";
 const ACCELERATE: &str = "random_states_0.pkl";
 const TRACKER: &str = "latest_checkpointed_iteration.txt";
 /// The Trainer deletes this file last, when it saves after SIGTERM.
-const INCOMPLETE: &str = "checkpoint-is-incomplete.txt";
+pub(super) const INCOMPLETE: &str = "checkpoint-is-incomplete.txt";
 /// Lightning, timm and ms-swift create a directory for each start. These count only if the folder itself has
 /// no step.
 const NESTED: [&str; 8] = [

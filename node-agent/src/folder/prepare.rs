@@ -2,11 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
+//! - Afterwards the run's newest checkpoint is the newest finished step in every node's folder.
 //! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
 //!   come from different starts, or it has no number and was not written under tierkeep.
 //! - A step of another run is adopted only by an empty run of the same name or command, with a warning.
-//! - An older step is moved only if it is a truncated file.
+//! - An older step is moved only if it is a truncated file. An unmarked result of a successful command stays.
 
 use std::{
     fs,
@@ -28,8 +28,8 @@ use tierkeep::{
 };
 
 use super::{
-    finished::{Phase, UNPROVEN},
-    layout::{Candidate, Folder, Pointer},
+    finished::{Phase, UNPROVEN, missing_rank_files},
+    layout::{Candidate, Folder, INCOMPLETE, Pointer, rank_files},
     listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, error, failure, info, warn},
     others::{self, Others},
@@ -50,6 +50,8 @@ const WORLD_SIZE: &str = "ranks";
 const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
+/// This file is written when the command succeeds. No older file was cut short by an interruption.
+const SUCCEEDED: &str = "succeeded";
 
 /// The command inherits this lock, so that it lasts while a trainer outlives a killed tierkeep.
 pub(super) struct FolderLock(OwnedFd);
@@ -62,6 +64,10 @@ impl Drop for FolderLock {
 
 pub(super) fn record_end(folder: &Path) {
     let _ = fs::remove_file(folder.join(OWN).join(UNFINISHED));
+}
+
+pub(super) fn record_success(folder: &Path) {
+    let _ = write_note(&folder.join(OWN).join(SUCCEEDED), b"");
 }
 
 impl Watcher<'_> {
@@ -411,7 +417,11 @@ impl Watcher<'_> {
             let by_library = || Folder::new(folder.clone()).candidate(name)?.marker;
             let may_be_finished = match sighting.is_marked() {
                 true => sighting.twin.is_some(),
-                false => sighting.step.is_link || !is_done_known && by_library().is_some(),
+                false => {
+                    sighting.step.is_link
+                        || self.is_result(name)
+                        || !is_done_known && by_library().is_some()
+                }
             };
             let pending = self.unsaved.pending.get(name).filter(|_| !may_be_finished);
             let why = if let Some(pending) = pending {
@@ -434,6 +444,20 @@ impl Watcher<'_> {
         let mut names =
             self.folder.names().keys().filter(|it| it.contains(".orbax-checkpoint-tmp"));
         names.try_for_each(|name| move_aside(folder, name, "Orbax has not committed it"))
+    }
+
+    /// Whether the unmarked step `name` is as a successful command has left it, such as a final model.
+    fn is_result(&self, name: &str) -> bool {
+        let folder = &self.folder.path;
+        let ended_ns = Entry::at(&folder.join(OWN).join(SUCCEEDED)).and_then(|it| it.modified_ns());
+        !self.has_given_marker()
+            && !folder.join(name).join(INCOMPLETE).exists()
+            && list(folder, name).is_ok_and(|files| {
+                count_files(&files) > 0
+                    && Some(last_modified_ns(&files)) <= ended_ns
+                    && check_formats(folder, &files).is_ok()
+                    && missing_rank_files(&[&rank_files(folder, &files, true)]).is_none()
+            })
     }
 
     fn are_one_start(&self, texts: &[Option<String>]) -> bool {

@@ -17,7 +17,7 @@ use super::{
     listing::{OWN, cpu_time},
     messages::{Result, error, failure, warn},
     others::{STALL, Scope, is_model},
-    prepare::record_end,
+    prepare::{record_end, record_success},
     rank::{self, Rank},
     watch::Watcher,
 };
@@ -187,6 +187,9 @@ fn watch(watcher: &mut Watcher<'_>, child: &Child, id: &str, may_restart: bool) 
                 has_saved = true;
             }
             let _ = is_recorded || watcher.record_start(id).is_ok();
+            if has_succeeded && watcher.rank.owns_folder() {
+                record_success(&watcher.folder.path);
+            }
             for (name, step) in &watcher.unsaved.pending {
                 error(format_args!("{name} is NOT saved: {}", step.why));
             }

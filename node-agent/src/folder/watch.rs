@@ -127,7 +127,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Whether the user has named what the trainer writes last.
-    fn has_given_marker(&self) -> bool {
+    pub(super) fn has_given_marker(&self) -> bool {
         !self.args.done.is_empty() || self.args.latest.is_some()
     }
 
