@@ -366,3 +366,12 @@ def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, 
         write(out, {name: "x"})
         end(job, code=code, is_saved=False)
     assert aside(out) == {"checkpoint-10/half": "x"} and "checkpoint-9/final" in read(out)
+
+
+@pytest.mark.parametrize(("name", "code"), [("last.ckpt", 143), ("log", 143), ("ckpt.pt", 0)])
+def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
+    job = Wrapper(run, out, command=("sh", "-c", "trap 'exit 0' TERM; echo started []; read code"))
+    job.started()
+    torch_save(out / name, global_step=1)
+    job.process.terminate()
+    assert job.wait() == code

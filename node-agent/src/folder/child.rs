@@ -33,6 +33,7 @@ const FINISHING: i32 = -1;
 const STARTING: i32 = -2;
 static DEFERRED: AtomicI32 = AtomicI32::new(0);
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+static WAS_TERMINATED: AtomicBool = AtomicBool::new(false);
 
 extern "C" fn on_signal(number: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     let is_key = matches!(number, SIGINT | SIGQUIT);
@@ -78,9 +79,15 @@ pub(super) fn is_stopping() -> bool {
     IS_STOPPING.load(SeqCst)
 }
 
+/// Whether a SIGTERM for the job has reached the command before its end.
+pub(super) fn was_terminated() -> bool {
+    WAS_TERMINATED.load(SeqCst)
+}
+
 /// Sends a signal to the command, if it is running.
 pub(super) fn signal(number: c_int) {
     if let pid @ 1.. = TARGET.load(SeqCst) {
+        WAS_TERMINATED.fetch_or(number == SIGTERM && is_stopping(), SeqCst);
         // SAFETY: `kill` accesses no memory.
         unsafe { libc::kill(pid, number) };
     }

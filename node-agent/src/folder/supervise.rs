@@ -15,7 +15,7 @@ use super::{
     launcher,
     layout::Folder,
     listing::{OWN, cpu_time},
-    messages::{Result, error, failure, warn},
+    messages::{Result, error, failure, info, warn},
     others::{STALL, Scope, is_model},
     prepare::{record_end, record_success},
     rank::{self, Rank},
@@ -80,6 +80,20 @@ fn unsaved() -> i32 {
     FAILED
 }
 
+/// Lightning exits with 0 on all nodes after SIGTERM on one. Any other script chooses its own code.
+fn is_preempted(watcher: &Watcher<'_>, has_group: bool) -> bool {
+    let own = child::was_terminated();
+    let all = has_group.then(|| watcher.rank.group.gather(own).ok()).flatten();
+    let may_be_lightning = watcher.newest.as_ref().is_none_or(|it| it.name.ends_with(".ckpt"));
+    may_be_lightning && all.map_or(own, |all| all.contains(&true))
+}
+
+fn preempted() -> i32 {
+    let code = 128 + libc::SIGTERM;
+    info(format_args!("SIGTERM has stopped the command before its end: exiting with {code}"));
+    code
+}
+
 /// The command, in which `~/out` is the same directory as in `--folder=~/out`. Not all trainers expand `~`.
 fn command(args: &Run, folder: &Path) -> Vec<OsString> {
     let expanded = |word: &OsString| {
@@ -115,9 +129,12 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
             }
         };
         let is_last = !matches!(watched, Ok(true));
-        let others = save_others(watcher, code, is_last);
+        let is_preempted = is_preempted(watcher, watched.is_ok());
+        let has_succeeded = code == OK && !is_preempted && !child::is_stopping();
+        let others = save_others(watcher, has_succeeded, is_last && code == OK);
         let others = watched.and_then(|_| watcher.rank.group.all_succeed(others));
         if is_last {
+            let code = if code == OK && is_preempted { preempted() } else { code };
             return Ok((code, others.is_ok() && !watcher.unsaved.has_last_step()));
         }
         watcher.rank.note_failure();
@@ -130,13 +147,13 @@ fn train(watcher: &mut Watcher<'_>) -> Result<(i32, bool)> {
     }
 }
 
-/// Takes the snapshot after the command's end. Only the last start waits for a tier that is away.
-fn save_others(watcher: &Watcher<'_>, code: i32, is_last: bool) -> Result<()> {
+/// Takes the snapshot after the command's end. `waits`: also for a tier that is away.
+fn save_others(watcher: &Watcher<'_>, has_succeeded: bool, waits: bool) -> Result<()> {
     let Some((others, scope)) = &watcher.others else { return Ok(()) };
-    let (attempt, has_succeeded) = (watcher.rank.attempt(), code == OK && !child::is_stopping());
+    let attempt = watcher.rank.attempt();
     let scope = Scope { attempt, has_ended: true, has_succeeded, ..scope.clone() };
     let mut saved = others.save(scope.clone(), STALL);
-    if saved.is_none() && is_last && code == OK {
+    if saved.is_none() && waits {
         warn(format_args!(
             "the command has ended, but the copy of its files makes no progress. tierkeep keeps \
              trying for {} minutes. To give up, press Ctrl-C twice and keep the folder",

@@ -110,14 +110,12 @@ def _differences(one: dict[str, str], other: dict[str, str]) -> set[str]:
 
 
 def _wrong_exits(plan: Plan, starts: list[Start]) -> Iterator[str]:
-    # Lightning itself exits with 0 after SIGTERM.
-    passes_on_zero = (plan.trainer, plan.way) == ("lightning", "folder")
     for number, start in enumerate(starts, 1):
         if start.code != 0 and not start.all("interrupted"):
             errors = re.findall(r".*(?:Error|Exception|error): .*", start.errors)
             yield f"start {number} exits with {start.code}: {errors[-2:]}"
             return
-        if start.code == 0 and not start.all("finished") and not passes_on_zero:
+        if start.code == 0 and not start.all("finished"):
             yield f"start {number} exits with 0 before the script has finished"
         if start.code == 0 and plan.must_be_exact:
             models = {_results([one]).get("final model") for one in (start, starts[-1])}
