@@ -260,6 +260,9 @@ def test_the_next_job_of_a_sweep_is_refused_in_the_same_folder(run, out, tmp_pat
     tierkeep("run", run, *words, "--lr=1")
     assert "another RUN" in tierkeep("run", tmp_path / "next", *words, "--lr=2", code=1)
     assert "tierkeep restore" in tierkeep("export", run, "--to", tmp_path / "model.pt", code=2)
+    for flag in ("--state", "--include=data-*", "--rank=0"):
+        tierkeep("export", run, flag, "--to", file := tmp_path / f"{flag[2:6]}.pt")
+        assert b"weights 1" in file.read_bytes()
 
 
 def test_finished_steps_stay_after_a_mistake_in_done(run, out):

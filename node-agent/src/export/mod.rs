@@ -134,9 +134,19 @@ pub(crate) fn run(context: &mut Context<'_>, args: &cli::Export) -> Result<i32, 
     let mut reader = context.open()?;
     let (key, savers) = choose(&mut reader, &args.which)?;
     let sources = sources(context, args, &reader, &key, &savers)?;
-    if !args.raw && sources.iter().any(crate::folder::has_files) {
+    // Without one of these flags, the user expects a model, and would get the bytes of files.
+    let wants_bytes = args.raw
+        || args.state
+        || args.keep_names
+        || args.rank.is_some()
+        || args.prefix.is_some()
+        || !args.include.is_empty()
+        || !args.rename.is_empty();
+    if !wants_bytes && sources.iter().any(crate::folder::has_files) {
         let run = shell_word(context.dest);
-        let hint = format!("`tierkeep restore {run} --to DIR` writes them, with the final model");
+        let hint = format!(
+            "`tierkeep restore {run} --to DIR` writes them, with the final model; --raw exports their bytes"
+        );
         let why = format!("{key} has a trainer's own files, and no tensors to export");
         return Err(Failure::own(USAGE, why, hint));
     }
