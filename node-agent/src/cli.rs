@@ -13,7 +13,7 @@ use tierkeep::config::best::Mode;
 
 pub(crate) use self::{
     agent::{AgentArgs, KEYS},
-    folder::{FolderJob, Put, Run},
+    folder::{FolderJob, Put, Reset, Run},
     rehearse::Rehearse,
     values::{Float, SelfTest, StateFormat, time},
 };
@@ -118,9 +118,15 @@ Examples:
     /// Remove a run from the memory and the disks of all nodes, pinned steps included
     ///
     /// It refuses a run that a job uses. A node that is offline deletes its part when it is back. Without an
-    /// agent, it deletes only this node's part. Checkpoints in a bucket stay.
+    /// agent, it deletes only this node's part. Checkpoints in a bucket stay: see `tierkeep reset`.
     #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
     Rm(Rm),
+    /// Make the next start of a run in a bucket begin at step 0
+    ///
+    /// Stop the job first, and delete the trainer's output folder too. The old checkpoints stay until
+    /// `tierkeep gc --abandoned`.
+    #[command(after_help = "Example: tierkeep reset s3://bucket/gpt")]
+    Reset(Reset),
     /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies
     ///
     /// Settings come from a file (/etc/tierkeep/agent.toml by default). TIERKEEP_* variables override the

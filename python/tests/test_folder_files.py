@@ -378,3 +378,25 @@ def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
     torch_save(out / name, global_step=1)
     job.process.terminate()
     assert job.wait() == code
+
+
+@pytest.mark.parametrize("has_disk", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_path, has_disk):
+    (tmp_path / "bucket").mkdir()
+    run, flags = f"file://{tmp_path}/bucket/gpt", [*DONE, *[f"--disk={tmp_path}/disk"] * has_disk]
+    assert "tierkeep reset" in tierkeep("rm", run, code=3)
+    tierkeep("reset", run, code=3)
+    write(out, {"old.pt": "old"})
+    (job,) = start(run, [out], *flags)
+    write(out, step(5))
+    end(job, code=1)
+    tierkeep("reset", run, "--ram-dir", f"{os.environ['TIERKEEP_RAM_DIR']}/other-node")
+    refusal = tierkeep("run", run, "--folder", out, *flags, "--", "true", code=1)
+    assert "step-5 is from before `tierkeep reset`" in refusal
+    shutil.rmtree(out)
+    (job,) = start(run, [out], *flags)
+    write(out, files := {"new.pt": "new"} | step(1))
+    end(job)
+    shutil.rmtree(out)
+    end(*start(run, [out], *flags, resumes="step-1"))
+    assert read(out) == files

@@ -1,4 +1,4 @@
-//! The arguments of `tierkeep run` and `tierkeep put`.
+//! The arguments of `tierkeep run`, `put` and `reset`.
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
@@ -55,6 +55,16 @@ pub(crate) struct Put {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Reset {
+    /// The run's bucket URL
+    #[arg(value_name = "RUN")]
+    pub(crate) dest: PathBuf,
+    /// The job's --disk, if it has one on this node
+    #[arg(long, value_name = "DIR")]
+    pub(crate) disk: Option<PathBuf>,
+}
+
+#[derive(Debug, Default, Args)]
 pub(crate) struct FolderJob {
     /// The run's folder or bucket URL
     #[arg(value_name = "RUN")]

@@ -10,6 +10,7 @@ mod pin;
 mod prefetch;
 mod connect;
 mod report;
+mod reset;
 mod restore;
 mod rm;
 mod runs;
@@ -59,6 +60,7 @@ pub(crate) fn run(cli: &Cli, out: &mut dyn Write) -> Result<i32, Failure> {
         Command::Pin(args) => on(cli, out, &args.dest, |c| pin::run(c, args)),
         Command::Gc(args) => on(cli, out, &args.dest, |c| gc::run(c, args)),
         Command::Rm(args) => on(cli, out, &args.dest, |c| rm::run(c, args)),
+        Command::Reset(args) => on(cli, out, &args.dest, |c| reset::run(c, cli, args)),
         Command::Agent(args) => match &args.command {
             None => service::run(args, ram_dir, json, out),
             Some(AgentCommand::Drain(args)) => {

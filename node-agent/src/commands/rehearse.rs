@@ -12,11 +12,11 @@ use crate::{
 
 /// Refuses a command that changes a run if a rehearsed script calls it, because it would get the real run.
 pub(super) fn check_allowed(command: &Command) -> Result<(), Failure> {
-    use Command::{Gc, Pin, Put, Restore, Rm, Run};
+    use Command::{Gc, Pin, Put, Reset, Restore, Rm, Run};
     let changes_run = match command {
         // Without `--folder`, only the trainer saves, and its run is redirected.
         Run(args) => args.folder.is_some(),
-        other => matches!(other, Gc(_) | Pin(_) | Put(_) | Restore(_) | Rm(_)),
+        other => matches!(other, Gc(_) | Pin(_) | Put(_) | Reset(_) | Restore(_) | Rm(_)),
     };
     if changes_run && std::env::var_os("_TIERKEEP_REHEARSAL").is_some() {
         return Err(Failure::own(

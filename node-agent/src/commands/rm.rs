@@ -1,5 +1,7 @@
 //! `tierkeep rm`: removes a run from all nodes.
 
+use tierkeep::util::text::shell_word;
+
 use super::Context;
 use crate::{
     cli::Rm,
@@ -8,6 +10,12 @@ use crate::{
 };
 
 pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> {
+    if context.dest.to_string_lossy().contains("://") {
+        print_line(&format!(
+            "note: the checkpoints in the bucket stay. To start at step 0, run `tierkeep reset {}`",
+            shell_word(context.dest)
+        ));
+    }
     let removed = context.access().remove(context.dest, args.dry_run, args.force)?;
     if context.json {
         text::json(context.out, &removed)?;
@@ -30,9 +38,6 @@ pub(super) fn run(context: &mut Context<'_>, args: &Rm) -> Result<i32, Failure> 
             "note: parts of the run may be left on {nodes}, and a job that has only those nodes \
              would find them: run this command there too"
         ));
-    }
-    if context.dest.to_string_lossy().contains("://") {
-        print_line("note: the checkpoints in the bucket stay");
     }
     Ok(OK)
 }

@@ -43,6 +43,8 @@ use crate::exit::Failure;
 const LAST_START: &str = "start";
 /// This file has the id of the run that has last used the folder.
 const LAST_RUN: &str = "run";
+/// This file has the number of that run's attempt.
+const LAST_ATTEMPT: &str = "attempt";
 /// This file has checksums of that run's name and of its command.
 const LAST_JOB: &str = "job";
 /// This file has the number of ranks that were to write the run's first step.
@@ -275,9 +277,19 @@ impl Watcher<'_> {
 
     /// The next job of a sweep must not continue the last one. A job whose run was moved or lost may.
     fn check_same_run(&self, newer: &[Sighting]) -> Result<()> {
-        let is_other = self.note(LAST_RUN).is_some_and(|id| id != self.rank.run_id());
-        let Some(found) = newer.first().filter(|_| is_other) else { return Ok(()) };
+        let Some((found, run)) = newer.first().zip(self.note(LAST_RUN)) else { return Ok(()) };
         let path = self.folder.path.join(&found.step.name);
+        if run == self.rank.run_id() {
+            let attempt = self.note(LAST_ATTEMPT).and_then(|it| it.parse().ok()).unwrap_or(0);
+            if self.rank.store.last_reset().is_ok_and(|reset| reset > attempt) {
+                return Err(failure(format!(
+                    "{} is from before `tierkeep reset`, and the command would resume from it: \
+                     delete the folder, or move it away",
+                    path.display()
+                )));
+            }
+            return Ok(());
+        }
         let is_same_job = |last: String| self.job_checksums().iter().any(|it| last.contains(it));
         if self.newest.is_some() || !self.note(LAST_JOB).is_none_or(is_same_job) {
             return Err(failure(format!(
@@ -480,6 +492,7 @@ impl Watcher<'_> {
             }
             fs::create_dir_all(&own).at("create", &own)?;
             write_note(&own.join(UNFINISHED), b"")?;
+            write_note(&own.join(LAST_ATTEMPT), self.rank.attempt().to_string().as_bytes())?;
             write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;
             write_note(&own.join(LAST_JOB), self.job_checksums().join(" ").as_bytes())?;
             write_note(

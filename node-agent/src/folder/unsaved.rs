@@ -104,7 +104,8 @@ impl Unsaved {
                 self.has_refused = true;
                 error(format_args!(
                     "{name} is NOT saved, because the run is already at step {newest}: make the \
-                     command resume from $TIERKEEP_RESUME_FROM, or give another RUN"
+                     command resume from $TIERKEEP_RESUME_FROM, give another RUN, or start over with \
+                     `tierkeep rm` (in a bucket, `tierkeep reset`)"
                 ));
             } else if !is_step {
                 if is_model(name) || self.stranger.as_ref().is_none_or(|it| !is_model(it)) {

@@ -70,8 +70,10 @@ def check(saved: Inputs | None, live: Inputs) -> None:
             continue
         change = f"the {kind} has changed: {_attach.run()} has {before[0]}, this job has {now[0]}"
         if switch("TIERKEEP_CHECK_STATE", default=True):
+            command = "reset" if "://" in _attach.run() else "rm"
             raise MismatchError(
-                f"{change}. Give a new experiment a run path of its own. To resume anyway, as "
+                f"{change}. Give a new experiment a run path of its own, or start this run over "
+                f"with `tierkeep {command} {_attach.run()}`. To resume anyway, as "
                 "after a shuffle without a seed, set TIERKEEP_CHECK_STATE=0"
             )
         logger.warning("%s", change)

@@ -27,12 +27,12 @@ use std::{
 
 use tierkeep::util::clock::{Clock, SystemClock};
 
-pub(crate) use self::restore::restore_other_files;
 pub(super) use self::{
     restore::restore,
     select::{Scope, is_model},
     store::Store,
 };
+pub(crate) use self::{restore::restore_other_files, store::record_reset};
 use self::{select::LeftOut, snapshot::Recorder};
 use super::{
     listing::cpu_time,

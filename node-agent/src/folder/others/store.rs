@@ -33,6 +33,7 @@ use crate::folder::{
 };
 
 pub(super) const FILES: &str = "_files";
+const RESET: &str = "reset-";
 pub(super) const CHUNK_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -72,6 +73,11 @@ impl Name {
 pub(super) fn hash(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}"))).concat()
+}
+
+/// Snapshots and trainers' folders from before `attempt` no longer belong to the run.
+pub(crate) fn record_reset(bucket: &dyn Tier, attempt: u32) -> tierkeep::Result<()> {
+    bucket.create(&format!("{FILES}/{RESET}{attempt}"), b"{}").map(drop)
 }
 
 struct Chunk<'a>(&'a [u8]);
@@ -158,6 +164,12 @@ impl Store {
         Ok(self.list(&self.dir)?.filter_map(Name::parse).collect())
     }
 
+    /// The attempt of the last `tierkeep reset`, or 0.
+    pub(in crate::folder) fn last_reset(&self) -> Result<u32> {
+        let attempts = self.list(FILES)?.filter_map(|name| name.strip_prefix(RESET)?.parse().ok());
+        Ok(attempts.max().unwrap_or(0))
+    }
+
     /// The inner error: the file is damaged.
     fn read(&self, file: &str) -> Result<Result<Vec<u8>>> {
         let name = format!("{}/{file}", self.dir);
@@ -179,7 +191,8 @@ impl Store {
 
     /// The snapshot that goes with `step`.
     pub(super) fn snapshot(&self, step: u64) -> Result<Option<Snapshot>> {
-        for name in self.names()?.iter().rev().filter(|name| name.step <= step) {
+        let reset = self.last_reset()?;
+        for name in self.names()?.iter().rev().filter(|it| it.step <= step && it.attempt >= reset) {
             match self.read(&name.file)? {
                 Ok(bytes) => return decode(&bytes).map(Some),
                 Err(e) => warn(format_args!("skipped a list of the folder's files: {}", e.why())),
@@ -200,8 +213,9 @@ impl Store {
         let (names, chunks) = (self.names()?, format!("{}/chunks", self.dir));
         let mut unused: HashSet<_> = self.list(&chunks)?.collect();
         let mut steps = BTreeSet::from_iter(self.list("")?.filter_map(|it| parse_step_dir(&it)));
-        // The newest directory may be that of an unfinished copy.
-        let certain = steps.iter().nth_back(1).map_or(0, |step| step.0);
+        // The newest directory may be that of an unfinished copy. Those above the job's step are abandoned.
+        let newest = tierkeep::ids::Step(names.last().map_or(0, |name| name.step));
+        let certain = steps.range(..=newest).nth_back(1).map_or(0, |step| step.0);
         let later = names.iter().filter(|name| name.step >= certain).chain(names.last());
         steps.extend(later.map(|name| tierkeep::ids::Step(name.step)));
         let kept: BTreeSet<_> =
