@@ -74,6 +74,10 @@ impl ControlConnection {
 
     /// The health of this node's runs, or of those of the whole `cluster`.
     pub(super) fn health(&self, cluster: bool) -> Checked {
+        self.health_if_supported(cluster).unwrap_or_else(older_agent)
+    }
+
+    pub(super) fn health_if_supported(&self, cluster: bool) -> Option<Checked> {
         self.runtime.block_on(health(&self.socket, HealthRequest { cluster, recent: false }))
     }
 
@@ -125,7 +129,7 @@ impl ControlConnection {
             tokio::time::sleep(after).await;
             let health = health(socket, HealthRequest { cluster: false, recent: true }).await;
             let status = client.status(within(StatusRequest {}, ANSWER_WITHIN)).await;
-            answered(status, socket).map(|status| (status, health))
+            answered(status, socket).map(|status| (status, health.unwrap_or_else(older_agent)))
         };
         runtime.block_on(async {
             tokio::select! {
@@ -143,17 +147,22 @@ pub(super) struct Stops {
     term: Signal,
 }
 
-/// Why an agent of an earlier release has no health to report.
-pub(super) const OLDER_AGENT: &str = "the agent is older than this command: upgrade it";
+pub(super) fn older_agent() -> Checked {
+    Err("the agent is older than this command: upgrade it".into())
+}
 
-async fn health(socket: &Path, request: HealthRequest) -> Checked {
-    let mut client = control::connect_health(socket).await.map_err(|e| e.chain())?;
-    let reply = client.check(within(request, 2 * ANSWER_WITHIN)).await;
-    let reply = reply.map_err(|status| match status.code() {
-        tonic::Code::Unimplemented => OLDER_AGENT.to_owned(),
-        _ => status.message().to_owned(),
-    })?;
-    serde_json::from_str(&reply.get_ref().json).map(std::sync::Arc::new).map_err(|e| e.to_string())
+/// `None` from an agent of a release without health checks.
+async fn health(socket: &Path, request: HealthRequest) -> Option<Checked> {
+    let mut client = match control::connect_health(socket).await {
+        Ok(client) => client,
+        Err(e) => return Some(Err(e.chain())),
+    };
+    let parse = |json: &str| serde_json::from_str(json).map_err(|e| e.to_string());
+    match client.check(within(request, 2 * ANSWER_WITHIN)).await {
+        Ok(reply) => Some(parse(&reply.get_ref().json).map(std::sync::Arc::new)),
+        Err(status) if status.code() == tonic::Code::Unimplemented => None,
+        Err(status) => Some(Err(status.message().to_owned())),
+    }
 }
 
 fn within<T>(question: T, time: Duration) -> Request<T> {

@@ -6,7 +6,7 @@ use tierkeep_proto::control::{Peers, Rank, Share, StatusReply};
 
 use super::{
     cluster,
-    connect::{ControlConnection, OLDER_AGENT},
+    connect::{ControlConnection, older_agent},
     health,
 };
 use crate::{
@@ -19,8 +19,9 @@ use crate::{
 pub(super) fn run(args: &Status, json: bool, out: &mut dyn Write) -> Result<i32, Failure> {
     let mut agent = ControlConnection::new(args.node.agent.as_deref())?;
     if args.cluster {
-        let health = agent.health(true);
-        let mut reply = agent.cluster(health.as_ref().is_err_and(|why| why == OLDER_AGENT))?;
+        let health = agent.health_if_supported(true);
+        let mut reply = agent.cluster(health.is_none())?;
+        let health = health.unwrap_or_else(older_agent);
         health.iter().for_each(|health| status_json::add_runs(&mut reply, health));
         return cluster::print(&reply, &health, json, out);
     }

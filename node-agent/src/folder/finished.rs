@@ -13,8 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::listing::{Entry, Listing, count_files, digest};
 
-pub(super) const UNPROVEN: &str = "it is written in place, and its format does not show whether it \
-                                   is complete (rename it into place, or see --done and --latest)";
 /// A library's marker may come this long before other ranks have finished their files.
 const LATE_RANKS_NS: i64 = 1_000_000_000;
 /// If a job trains on for this long after Accelerate's marker, its other ranks do not save.
@@ -94,6 +92,7 @@ pub(super) enum Verdict {
     Finished(usize),
     /// It has only this many. Scripts add files after a library's marker, and delete steps file by file.
     Short(usize),
+    Unproven,
     Unfinished(String),
 }
 
@@ -198,7 +197,7 @@ pub(super) fn judge(facts: &Facts<'_>, parts: &[Part]) -> Verdict {
                 "its files have changed since it was marked as finished".into()
             }
             None if part.is_unproven && phase != Phase::Succeeded && !has_successor => {
-                UNPROVEN.into()
+                return Verdict::Unproven;
             }
             None => {
                 writers.push(part);

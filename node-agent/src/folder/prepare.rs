@@ -28,7 +28,7 @@ use tierkeep::{
 };
 
 use super::{
-    finished::{Phase, UNPROVEN, missing_rank_files},
+    finished::{Phase, missing_rank_files},
     layout::{Candidate, Folder, INCOMPLETE, Pointer, rank_files},
     listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, error, failure, info, warn},
@@ -383,8 +383,9 @@ impl Watcher<'_> {
     /// `is_ours`, because it was begun under tierkeep, is known to be the remains of a crash.
     fn check_understood(&self, steps: &[Sighting], is_ours: bool) -> Result<()> {
         let Some(name) = steps.first().map(|it| &it.step.name) else { return Ok(()) };
-        let why = self.unsaved.pending.get(name).map_or(OTHER_STARTS, |pending| &pending.why);
-        if is_ours && steps.len() == 1 && why != UNPROVEN {
+        let pending = self.unsaved.pending.get(name);
+        let why = pending.map_or(OTHER_STARTS, |pending| &pending.why);
+        if is_ours && steps.len() == 1 && !pending.is_some_and(|it| it.is_unproven) {
             return Ok(());
         }
         Err(failure(format!(

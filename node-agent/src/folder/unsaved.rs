@@ -17,15 +17,17 @@ use super::{
 /// How long a step waits after its save has failed.
 pub(super) const RETRY: Duration = Duration::from_secs(60);
 
-const RENAMED: &str = "it was renamed before it could be saved";
-
 /// A step that is not saved yet.
+#[derive(Default)]
 pub(super) struct Pending {
     pub(super) why: String,
     since: Duration,
     /// When tierkeep has failed to save it.
     pub(super) failed_at: Option<Duration>,
     pub(super) is_reported: bool,
+    /// It may be complete, but its format cannot show that.
+    pub(super) is_unproven: bool,
+    is_renamed: bool,
 }
 
 #[derive(Default)]
@@ -42,8 +44,7 @@ pub(super) struct Unsaved {
 
 impl Unsaved {
     pub(super) fn note(&mut self, name: &str) -> &mut Pending {
-        let (why, since) = (String::new(), SystemClock.monotonic());
-        let new = Pending { why, since, failed_at: None, is_reported: false };
+        let new = Pending { since: SystemClock.monotonic(), ..Pending::default() };
         self.pending.entry(name.into()).or_insert(new)
     }
 
@@ -54,7 +55,7 @@ impl Unsaved {
 
     /// The Trainer ends by deleting its last step if it keeps only one, and another is the best.
     pub(super) fn forget_deleted(&mut self, exists: impl Fn(&str) -> bool) {
-        self.pending.retain(|name, step| step.why == RENAMED || exists(name));
+        self.pending.retain(|name, step| step.is_renamed || exists(name));
     }
 
     /// Whether a step has appeared recently, and is not saved yet.
@@ -83,7 +84,9 @@ impl Unsaved {
         // A step may get its name and lose it, as to `final`, between two surveys.
         for name in std::mem::take(&mut folder.former_names) {
             if folder.number_in(&name) > number.max(highest.and_then(|it| it.number)) {
-                self.note(&name).why = RENAMED.into();
+                let pending = self.note(&name);
+                pending.why = "it was renamed before it could be saved".into();
+                pending.is_renamed = true;
             }
         }
         let (newest, last) = (number.unwrap_or(0), highest.filter(|it| is_last(&it.name)));

@@ -372,10 +372,18 @@ impl<'a> Watcher<'a> {
 
     /// The number of files of a finished step, or why the step is not finished.
     fn judge(&mut self, sighting: &Sighting, parts: &[Part], phase: Phase) -> Result<usize> {
+        self.unsaved.note(&sighting.step.name).is_unproven = false;
         let (facts, order) = (self.facts(sighting, phase), sighting.step.order());
         let (files, expected) = match judge(&facts, parts) {
             Verdict::Finished(files) => return Ok(files),
             Verdict::Unfinished(why) => return Err(failure(why)),
+            Verdict::Unproven => {
+                self.unsaved.note(&sighting.step.name).is_unproven = true;
+                return Err(failure(
+                    "it is written in place, and its format does not show whether it is complete \
+                     (rename it into place, or see --done and --latest)",
+                ));
+            }
             Verdict::Short(files) => (files, facts.usual_files),
         };
         if self.short.is_none_or(|short| (short.order, short.files) < (order, files)) {

@@ -88,7 +88,9 @@ impl fmt::Display for LeftOut {
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
             Self::Unreadable => "unreadable",
-            Self::NoTier => "the agent stores only steps: give this process access to RUN too",
+            Self::NoTier => {
+                "the agent stores only steps: keep the folder, or give this process access to RUN"
+            }
             Self::Failed(why) => why,
             Self::Limit(bytes) => {
                 return write!(f, "over the limit of {} or {FILES_MAX} files", text::bytes(*bytes));
