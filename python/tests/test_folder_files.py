@@ -390,7 +390,7 @@ def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_pa
     (job,) = start(run, [out], *flags)
     write(out, step(5))
     end(job, code=1)
-    tierkeep("reset", run, "--ram-dir", f"{os.environ['TIERKEEP_RAM_DIR']}/other-node")
+    tierkeep("reset", run, "--ram-dir", tmp_path / "other-node")
     refusal = tierkeep("run", run, "--folder", out, *flags, "--", "true", code=1)
     assert "step-5 is from before `tierkeep reset`" in refusal
     shutil.rmtree(out)
