@@ -13,6 +13,11 @@ use crate::exit::print_line;
 /// Where Lightning's callbacks and hooks store weights that take the place of the module's own.
 const REPLACED: [&str; 2] =
     ["lightning/state_dict", "lightning/callbacks/StochasticWeightAveraging/average_model_state"];
+/// Where the adapters name the script's hooks that run after the last save.
+const END_HOOKS: [&str; 2] = [
+    "trainer/state/stateful_callbacks/TrainerControl/tierkeep_end_hooks",
+    "lightning/tierkeep_per_rank/end_hooks",
+];
 
 pub(super) fn report(export: &Export<'_>, reader: &Reader) {
     let Ok(tree) = packed::unpacked_tree(&export.sources[0]) else { return };
@@ -52,6 +57,14 @@ pub(super) fn report(export: &Export<'_>, reader: &Reader) {
         print_line(&format!(
             "warning: `model` has the weights that the optimizer trains. Lightning ends with others, as \
              with weight averaging: --prefix {other} exports those"
+        ));
+    }
+    if let Some(Value::Str(hooks)) = END_HOOKS.into_iter().find_map(|path| at(&tree, path))
+        && !hooks.is_empty()
+    {
+        print_line(&format!(
+            "note: this is the model from before {hooks:?}. If that code changes the model, use the one \
+             that the script saves after training: a finished job can be started again for that"
         ));
     }
 }
