@@ -31,7 +31,7 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
     let handle = Checkpointer::find_with(config, ExtraConfig::from_env()?, None)?;
     handle.begin_with(&StartOptions { fresh: true, ..StartOptions::default() }, Fallback::Never)?;
     let begun = handle.attempt().map(|record| record.attempt);
-    handle.close(CLOSE, true)?;
+    handle.close(CLOSE, false)?;
     let stored = Attempts::load(&[reader.home()])?.newest().map(|record| record.attempt);
     let attempt = begun.filter(|_| begun == stored).ok_or_else(|| {
         Failure::own(FAILED, format!("{run} has not recorded the reset"), "run this again")
