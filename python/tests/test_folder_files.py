@@ -70,8 +70,11 @@ def timm(out, version, number, best, kept):
     return name
 
 
+MORE_LAYOUTS = [pytest.param(save, marks=pytest.mark.long) for save in (swift, timm)]
+
+
 @pytest.mark.parametrize("seed", [SEED, *MORE_SEEDS])
-@pytest.mark.parametrize("save", [trainer, swift, lightning, timm])
+@pytest.mark.parametrize("save", [trainer, lightning, *MORE_LAYOUTS])
 def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, save, seed):
     rng, number, best, kept, expected = random.Random(f"{seed}{save.__name__}"), 0, 1, {}, {}
     names = ["log.txt", "runs/a/events", "model_best.pt", "final/model.bin", "final/config.json"]
