@@ -151,7 +151,8 @@ Examples:
     /// Test in a few steps whether a training script resumes exactly
     ///
     /// Runs the script to a checkpoint and a little further, resumes it in new processes, and compares the
-    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means that the script resumes correctly.
+    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means that the
+    /// script resumes correctly.
     #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
     Rehearse(Rehearse),
 }
