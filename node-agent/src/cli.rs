@@ -13,7 +13,7 @@ use tierkeep::config::best::Mode;
 
 pub(crate) use self::{
     agent::{AgentArgs, KEYS},
-    folder::{FolderJob, Put, Run},
+    folder::{FolderJob, Put, Reset, Run},
     rehearse::Rehearse,
     values::{Float, SelfTest, StateFormat, time},
 };
@@ -118,9 +118,15 @@ Examples:
     /// Remove a run from the memory and the disks of all nodes, pinned steps included
     ///
     /// It refuses a run that a job uses. A node that is offline deletes its part when it is back. Without an
-    /// agent, it deletes only this node's part. Checkpoints in a bucket stay.
+    /// agent, it deletes only this node's part. Checkpoints in a bucket stay: see `tierkeep reset`.
     #[command(after_help = "Example: tierkeep rm /nvme/ckpt/gpt --dry-run")]
     Rm(Rm),
+    /// Make the next start of a run in a bucket begin at step 0
+    ///
+    /// Stop the job first, and delete the trainer's output folder too. The old checkpoints stay until
+    /// `tierkeep gc --abandoned`.
+    #[command(after_help = "Example: tierkeep reset s3://bucket/gpt")]
+    Reset(Reset),
     /// Run this node's agent, which replicates checkpoints and finishes saves if a training process dies
     ///
     /// Settings come from a file (/etc/tierkeep/agent.toml by default). TIERKEEP_* variables override the
@@ -145,7 +151,8 @@ Examples:
     /// Test in a few steps whether a training script resumes exactly
     ///
     /// Runs the script to a checkpoint and a little further, resumes it in new processes, and compares the
-    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means an exact resume.
+    /// states. Checkpoints go to a scratch run, which is removed. Exit code 0 means that the
+    /// script resumes correctly.
     #[command(after_help = "Example: tierkeep rehearse -- torchrun --nproc-per-node 2 train.py")]
     Rehearse(Rehearse),
 }
@@ -179,6 +186,12 @@ pub(crate) struct Doctor {
     /// serves the other tiers
     #[arg(long)]
     pub(crate) for_agent: bool,
+    /// Also save on each GPU, kill the process, restore and compare; needs PyTorch
+    #[arg(long)]
+    pub(crate) devices: bool,
+    /// From the Python package: its interpreter
+    #[arg(long, hide = true)]
+    pub(crate) python: Option<PathBuf>,
 }
 
 /// Which agent.

@@ -10,7 +10,19 @@ import zipfile
 
 import pytest
 import servers
-from folder_jobs import DONE, Wrapper, aside, end, read, saved_steps, start, step, tierkeep, write
+from folder_jobs import (
+    DONE,
+    WAITING,
+    Wrapper,
+    aside,
+    end,
+    read,
+    saved_steps,
+    start,
+    step,
+    tierkeep,
+    write,
+)
 from seeds import SEED
 
 MORE_SEEDS = [pytest.param(SEED + n, marks=pytest.mark.long) for n in range(1, 6)]
@@ -58,8 +70,11 @@ def timm(out, version, number, best, kept):
     return name
 
 
+MORE_LAYOUTS = [pytest.param(save, marks=pytest.mark.long) for save in (swift, timm)]
+
+
 @pytest.mark.parametrize("seed", [SEED, *MORE_SEEDS])
-@pytest.mark.parametrize("save", [trainer, swift, lightning, timm])
+@pytest.mark.parametrize("save", [trainer, lightning, *MORE_LAYOUTS])
 def test_a_start_finds_the_folder_as_the_last_one_left_it(run, out, tmp_path, save, seed):
     rng, number, best, kept, expected = random.Random(f"{seed}{save.__name__}"), 0, 1, {}, {}
     names = ["log.txt", "runs/a/events", "model_best.pt", "final/model.bin", "final/config.json"]
@@ -248,6 +263,9 @@ def test_the_next_job_of_a_sweep_is_refused_in_the_same_folder(run, out, tmp_pat
     tierkeep("run", run, *words, "--lr=1")
     assert "another RUN" in tierkeep("run", tmp_path / "next", *words, "--lr=2", code=1)
     assert "tierkeep restore" in tierkeep("export", run, "--to", tmp_path / "model.pt", code=2)
+    for flag in ("--state", "--include=data-*", "--rank=0"):
+        tierkeep("export", run, flag, "--to", file := tmp_path / f"{flag[2:6]}.pt")
+        assert b"weights 1" in file.read_bytes()
 
 
 def test_finished_steps_stay_after_a_mistake_in_done(run, out):
@@ -297,3 +315,91 @@ def test_steps_are_saved_while_the_bucket_hangs_and_the_end_waits_for_it(out, tm
         shutil.rmtree(out)
         end(*start(run, [out], *flags, resumes="step-1"))
         assert read(out) == read(tmp_path / "copy") == files
+
+
+def test_a_new_log_does_not_replace_the_stored_one(run, out):
+    (job,) = start(run, [out], *DONE)
+    write(out, files := {"metrics.csv": "1,2", "train.log": "first start"} | step(1))
+    end(job)
+    shutil.rmtree(out)
+    write(out, {"metrics.csv": ""})
+    with (out / "train.log").open("a") as log:
+        (job,) = start(run, [out], *DONE, resumes="step-1")
+        log.write("second")
+    assert read(out)["metrics.csv"] == "1,2"
+    write(out, {"metrics.csv": ""})
+    end(job)
+    shutil.rmtree(out)
+    tierkeep("restore", run, "--to", out)
+    (earlier,) = out.glob("train.log.*")
+    assert read(out) == files | {"train.log": "second", earlier.name: "first start"}
+
+
+def test_a_wipe_under_a_running_command_deletes_no_stored_file(run, out):
+    (job,) = start(run, [out], *DONE)
+    write(out, {"best.pt": "best", "ema-1.pt": "1", "log": "before"} | step(1))
+    job.expect("saved step-1")
+    job.process.send_signal(signal.SIGSTOP)
+    shutil.rmtree(out)
+    write(out, files := {"ema-2.pt": "2", "log": "after"} | step(2))
+    job.process.send_signal(signal.SIGCONT)
+    end(job)
+    end(*start(run, [out], *DONE, resumes="step-2"))
+    (earlier,) = out.glob("log.*")
+    assert read(out) == files | {"best.pt": "best", earlier.name: "before"}
+
+
+@pytest.mark.parametrize("writers", [1, 2])
+def test_the_first_step_of_accelerate_waits_for_all_ranks(run, out, writers):
+    job = Wrapper(run, out, "--restarts=1", command=("env", "WORLD_SIZE=2", *WAITING))
+    job.started()
+    write(out.parent, first := {"step_1/random_states_0.pkl": "N."})
+    (out.parent / "step_1").rename(out / "step_1")
+    assert "only 1 of 2 files" in job.expect("step_1")
+    job.exit(1)
+    assert job.started() == "" and aside(out) == first
+    write(out, {f"step_1/random_states_{rank}.pkl": "N." for rank in range(writers)})
+    if writers == 1:
+        os.utime(out / "step_1/random_states_0.pkl", (1, 1))
+    job.expect("saved step_1")
+    end(job)
+
+
+def test_an_unmarked_last_step_is_moved_only_if_its_writer_was_interrupted(run, out):
+    trainer(out, 0, number=1, best=1, kept={})
+    for name, code in [("checkpoint-9/final", 0), ("checkpoint-10/half", 1), ("log", 1)]:
+        (job,) = start(run, [out], resumes="checkpoint-1")
+        write(out, {name: "x"})
+        end(job, code=code, is_saved=False)
+    assert aside(out) == {"checkpoint-10/half": "x"} and "checkpoint-9/final" in read(out)
+
+
+@pytest.mark.parametrize(("name", "code"), [("last.ckpt", 143), ("log", 143), ("ckpt.pt", 0)])
+def test_lightnings_exit_code_after_sigterm_is_no_success(run, out, name, code):
+    job = Wrapper(run, out, command=("sh", "-c", "trap 'exit 0' TERM; echo started []; read code"))
+    job.started()
+    torch_save(out / name, global_step=1)
+    job.process.terminate()
+    assert job.wait() == code
+
+
+@pytest.mark.parametrize("has_disk", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_path, has_disk):
+    (tmp_path / "bucket").mkdir()
+    run, flags = f"file://{tmp_path}/bucket/gpt", [*DONE, *[f"--disk={tmp_path}/disk"] * has_disk]
+    assert "tierkeep reset" in tierkeep("rm", run, code=3)
+    tierkeep("reset", run, code=3)
+    write(out, {"old.pt": "old"})
+    (job,) = start(run, [out], *flags)
+    write(out, step(5))
+    end(job, code=1)
+    tierkeep("reset", run, "--ram-dir", tmp_path / "other-node")
+    refusal = tierkeep("run", run, "--folder", out, *flags, "--", "true", code=1)
+    assert "step-5 is from before `tierkeep reset`" in refusal
+    shutil.rmtree(out)
+    (job,) = start(run, [out], *flags)
+    write(out, files := {"new.pt": "new"} | step(1))
+    end(job)
+    shutil.rmtree(out)
+    end(*start(run, [out], *flags, resumes="step-1"))
+    assert read(out) == files

@@ -2,11 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - Afterwards the run's newest checkpoint is the newest step in every node's folder.
+//! - Afterwards the run's newest checkpoint is the newest finished step in every node's folder.
 //! - A finished step that is newer than the run's becomes a checkpoint, unless its parts on the nodes may
 //!   come from different starts, or it has no number and was not written under tierkeep.
 //! - A step of another run is adopted only by an empty run of the same name or command, with a warning.
-//! - An older step is moved only if it is a truncated file.
+//! - An older step is moved only if it is a truncated file. An unmarked result of a successful command stays.
 
 use std::{
     fs,
@@ -28,8 +28,8 @@ use tierkeep::{
 };
 
 use super::{
-    finished::{Phase, UNPROVEN},
-    layout::{Candidate, Folder, Pointer},
+    finished::{Phase, missing_rank_files},
+    layout::{Candidate, Folder, INCOMPLETE, Pointer, rank_files},
     listing::{Entry, Listing, OWN, check_formats, count_files, last_modified_ns, list},
     messages::{At, Result, error, failure, info, warn},
     others::{self, Others},
@@ -43,11 +43,17 @@ use crate::exit::Failure;
 const LAST_START: &str = "start";
 /// This file has the id of the run that has last used the folder.
 const LAST_RUN: &str = "run";
+/// This file has the number of that run's attempt.
+const LAST_ATTEMPT: &str = "attempt";
 /// This file has checksums of that run's name and of its command.
 const LAST_JOB: &str = "job";
+/// This file has the number of ranks that were to write the run's first step.
+const WORLD_SIZE: &str = "ranks";
 const OTHER_STARTS: &str = "a node's folder is empty, or was last used by another start or rank";
 /// This file exists from a start until the command has ended and its last step is stored.
 const UNFINISHED: &str = "unfinished";
+/// This file is written when the command succeeds. No older file was cut short by an interruption.
+const SUCCEEDED: &str = "succeeded";
 
 /// The command inherits this lock, so that it lasts while a trainer outlives a killed tierkeep.
 pub(super) struct FolderLock(OwnedFd);
@@ -60,6 +66,10 @@ impl Drop for FolderLock {
 
 pub(super) fn record_end(folder: &Path) {
     let _ = fs::remove_file(folder.join(OWN).join(UNFINISHED));
+}
+
+pub(super) fn record_success(folder: &Path) {
+    let _ = write_note(&folder.join(OWN).join(SUCCEEDED), b"");
 }
 
 impl Watcher<'_> {
@@ -178,6 +188,8 @@ impl Watcher<'_> {
         // Only a start of this run that was cut short can have left nested steps to adopt.
         let unfinished = Entry::at(&self.folder.path.join(OWN).join(UNFINISHED));
         let is_same_run = self.note(LAST_RUN) == Some(self.rank.run_id());
+        self.world_size =
+            self.note(WORLD_SIZE).filter(|_| is_same_run).and_then(|it| it.parse().ok());
         let since_ns = unfinished.as_ref().filter(|_| is_same_run).and_then(Entry::modified_ns);
         let newest = self.newest.as_ref().map(|it| &*it.name);
         self.folder.ignore_nested(since_ns.unwrap_or(i64::MAX), newest);
@@ -249,6 +261,14 @@ impl Watcher<'_> {
         fs::read_to_string(self.folder.path.join(OWN).join(name)).ok()
     }
 
+    pub(super) fn record_world_size(&mut self, size: u64) {
+        self.world_size = Some(size);
+        let own = self.folder.path.join(OWN);
+        if self.rank.owns_folder() && fs::create_dir_all(&own).is_ok() {
+            let _ = write_note(&own.join(WORLD_SIZE), size.to_string().as_bytes());
+        }
+    }
+
     fn job_checksums(&self) -> [String; 2] {
         let command = self.args.command.join(" ".as_ref());
         let words = [self.args.job.dest.as_os_str(), &command];
@@ -257,9 +277,19 @@ impl Watcher<'_> {
 
     /// The next job of a sweep must not continue the last one. A job whose run was moved or lost may.
     fn check_same_run(&self, newer: &[Sighting]) -> Result<()> {
-        let is_other = self.note(LAST_RUN).is_some_and(|id| id != self.rank.run_id());
-        let Some(found) = newer.first().filter(|_| is_other) else { return Ok(()) };
+        let Some((found, run)) = newer.first().zip(self.note(LAST_RUN)) else { return Ok(()) };
         let path = self.folder.path.join(&found.step.name);
+        if run == self.rank.run_id() {
+            let attempt = self.note(LAST_ATTEMPT).and_then(|it| it.parse().ok()).unwrap_or(0);
+            if self.rank.store.last_reset().is_ok_and(|reset| reset > attempt) {
+                return Err(failure(format!(
+                    "{} is from before `tierkeep reset`, and the command would resume from it: \
+                     delete the folder, or move it away",
+                    path.display()
+                )));
+            }
+            return Ok(());
+        }
         let is_same_job = |last: String| self.job_checksums().iter().any(|it| last.contains(it));
         if self.newest.is_some() || !self.note(LAST_JOB).is_none_or(is_same_job) {
             return Err(failure(format!(
@@ -353,8 +383,9 @@ impl Watcher<'_> {
     /// `is_ours`, because it was begun under tierkeep, is known to be the remains of a crash.
     fn check_understood(&self, steps: &[Sighting], is_ours: bool) -> Result<()> {
         let Some(name) = steps.first().map(|it| &it.step.name) else { return Ok(()) };
-        let why = self.unsaved.pending.get(name).map_or(OTHER_STARTS, |pending| &pending.why);
-        if is_ours && steps.len() == 1 && why != UNPROVEN {
+        let pending = self.unsaved.pending.get(name);
+        let why = pending.map_or(OTHER_STARTS, |pending| &pending.why);
+        if is_ours && steps.len() == 1 && !pending.is_some_and(|it| it.is_unproven) {
             return Ok(());
         }
         Err(failure(format!(
@@ -399,7 +430,11 @@ impl Watcher<'_> {
             let by_library = || Folder::new(folder.clone()).candidate(name)?.marker;
             let may_be_finished = match sighting.is_marked() {
                 true => sighting.twin.is_some(),
-                false => sighting.step.is_link || !is_done_known && by_library().is_some(),
+                false => {
+                    sighting.step.is_link
+                        || self.is_result(name)
+                        || !is_done_known && by_library().is_some()
+                }
             };
             let pending = self.unsaved.pending.get(name).filter(|_| !may_be_finished);
             let why = if let Some(pending) = pending {
@@ -424,6 +459,20 @@ impl Watcher<'_> {
         names.try_for_each(|name| move_aside(folder, name, "Orbax has not committed it"))
     }
 
+    /// Whether the unmarked step `name` is as a successful command has left it, such as a final model.
+    fn is_result(&self, name: &str) -> bool {
+        let folder = &self.folder.path;
+        let ended_ns = Entry::at(&folder.join(OWN).join(SUCCEEDED)).and_then(|it| it.modified_ns());
+        !self.has_given_marker()
+            && !folder.join(name).join(INCOMPLETE).exists()
+            && list(folder, name).is_ok_and(|files| {
+                count_files(&files) > 0
+                    && Some(last_modified_ns(&files)) <= ended_ns
+                    && check_formats(folder, &files).is_ok()
+                    && missing_rank_files(&[&rank_files(folder, &files, true)]).is_none()
+            })
+    }
+
     fn are_one_start(&self, texts: &[Option<String>]) -> bool {
         let id = texts[0].as_ref().and_then(|text| text.split(' ').next());
         let expected =
@@ -444,6 +493,7 @@ impl Watcher<'_> {
             }
             fs::create_dir_all(&own).at("create", &own)?;
             write_note(&own.join(UNFINISHED), b"")?;
+            write_note(&own.join(LAST_ATTEMPT), self.rank.attempt().to_string().as_bytes())?;
             write_note(&own.join(LAST_RUN), self.rank.run_id().as_bytes())?;
             write_note(&own.join(LAST_JOB), self.job_checksums().join(" ").as_bytes())?;
             write_note(
