@@ -274,3 +274,40 @@ fn namespace_disk_quota_is_enforced_without_affecting_others() {
     wait(&again, Level::Disk);
     [second, other].iter().for_each(close);
 }
+
+#[test]
+fn agent_changes_only_the_files_of_the_clients_rank_within_its_quota() {
+    let agent = Agent::new();
+    agent.host().limit(Shares { user_disk_bytes_max: Some(1 << 20), ..Shares::default() });
+    let ckpt = agent.open("team-a/trainer", "/runs/gpt").unwrap();
+    assert_eq!(resume(&ckpt), 0);
+    let files = ckpt.agent_files().unwrap().unwrap();
+    let run = agent.disk.path().join("team-a/trainer/runs/gpt");
+    let refused = |done: tierkeep::Result<()>, why: &str| {
+        let text = done.unwrap_err().chain();
+        assert!(text.contains(why), "{text}");
+    };
+    for name in ["_files/0/chunks/ab", "_files/0/1-0-5-ab.json"] {
+        refused(files.create(name, b"").map(drop), "no content");
+        refused(files.create(name, &vec![1; 1 << 20]).map(drop), "quota");
+        files.create(name, b"x").unwrap();
+        assert_eq!(std::fs::read(run.join(name)).unwrap(), b"x");
+        files.delete(name).unwrap();
+        assert!(!run.join(name).exists());
+    }
+    let absolute = run.join("ab").display().to_string();
+    let invalid =
+        ["", &absolute, "../ab", "_files/0/../ab.json", "_files/0/chunks/", "_files/0/chunks/%2e"];
+    let foreign =
+        ["attempts/00000001.json", "_files/1/chunks/ab", "_files/0/chunks/a/b", "_files/reset-9"];
+    for name in invalid.into_iter().chain(foreign) {
+        refused(files.create(name, b"x").map(drop), "does not allow");
+        refused(files.delete(name), "does not allow");
+    }
+    for name in invalid {
+        refused(files.open(name).map(drop), "does not allow");
+    }
+    std::fs::File::create(run.join("large")).unwrap().set_len(17 << 20).unwrap();
+    refused(files.open("large").map(drop), "the agent's limit");
+    close(&ckpt);
+}

@@ -6,10 +6,12 @@ import pickle
 import random
 import shutil
 import signal
+import subprocess
 import zipfile
 
 import pytest
 import servers
+from agents import COMMAND
 from folder_jobs import (
     DONE,
     WAITING,
@@ -403,3 +405,35 @@ def test_a_run_in_a_bucket_starts_over_although_a_node_has_its_steps(out, tmp_pa
     shutil.rmtree(out)
     end(*start(run, [out], *flags, resumes="step-1"))
     assert read(out) == files
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts need root")
+@pytest.mark.parametrize("scheme", ["file://", ""])
+def test_files_come_back_through_an_agent_that_alone_has_access(out, tmp_path, agent, scheme):
+    (storage := tmp_path / "storage/runs").mkdir(parents=True)
+    run, hide = f"{scheme}{storage}/gpt", 'mount -t tmpfs -o ro none "$0" && exec "$@"'
+    in_pod = ("unshare", "-m", "sh", "-c", hide, storage.parent)
+
+    def start_pod(resumes):
+        shutil.rmtree(out, ignore_errors=True)
+        job = Wrapper(run, out, *DONE, before=in_pod)
+        assert job.started() == resumes
+        return job
+
+    job = start_pod("")
+    write(out, files := {"best.pt": "best"} | step(1))
+    job.expect("saved step-1")
+    agent.stop(signal.SIGKILL)
+    agent.start()
+    write(out, final := {"final/model.pt": "m" * (4 << 20) + "\0\xff"})
+    end(job)
+    end(start_pod("step-1"))
+    assert sorted(read(out)) == sorted(files | final)
+    assert read(out) == files | final
+    if scheme:
+        subprocess.run([*in_pod, COMMAND, "reset", run], check=True)
+        job = start_pod("")
+        write(out, step(2))
+        end(job)
+        end(start_pod("step-2"))
+        assert read(out) == step(2)

@@ -443,6 +443,14 @@ impl Session for AgentSession {
         self.tiers.clone()
     }
 
+    fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
+        let (kind, address) = match &self.shared.context.config.bucket {
+            Some(bucket) => (TierKind::Object, bucket.url.clone()),
+            None => (TierKind::Disk, self.tiers[1].address()),
+        };
+        AgentTier::new(self.connection.clone(), kind, address).for_files()
+    }
+
     fn pin(&self, step: u64, pinned: bool) -> Result<()> {
         self.connection.ask(Call::Pin(wire::Pin { step, pinned }), SHORT).map(drop)
     }

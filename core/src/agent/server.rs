@@ -23,6 +23,7 @@ mod connection;
 mod damaged_chunks;
 mod drain;
 mod extension;
+mod files;
 #[doc(hidden)]
 pub mod health;
 mod job;

@@ -471,6 +471,13 @@ impl Checkpointer {
         self.inner.owner.tiers()
     }
 
+    /// The run's last tier through the agent, which accepts writes of this rank's names below `_files/`.
+    /// `None` without an agent, or with one that is too old.
+    #[doc(hidden)]
+    pub fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
+        self.inner.owner.agent_files()
+    }
+
     /// Pins a checkpoint of this run's lineage, so that retention keeps it, or removes the pin.
     ///
     /// # Errors

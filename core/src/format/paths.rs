@@ -107,6 +107,12 @@ pub use COMPLETE_MARK as WHOLE;
 pub const NON_FINITE: &str = "_nonfinite";
 /// The directory of the attempt records.
 pub const ATTEMPTS: &str = "attempts";
+/// The directory of the files beside a trainer's steps.
+#[doc(hidden)]
+pub const FILES: &str = "_files";
+/// In [`FILES`], followed by the attempt of a `tierkeep reset`.
+#[doc(hidden)]
+pub const RESET: &str = "reset-";
 /// The directory of reports that a rank found no good copy of its shard. The next resume skips these
 /// checkpoints.
 pub const BAD: &str = "bad";

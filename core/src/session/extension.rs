@@ -26,7 +26,7 @@ pub(crate) enum Request {
     Promote { step: u64 },
 }
 
-/// Requests that come before an attempt.
+/// Requests that may come before an attempt.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StartRequest {
@@ -34,6 +34,18 @@ pub(crate) enum StartRequest {
     CanBegin,
     /// The released message has room for only two kinds of fallback.
     Begin(resume::Request),
+    /// Fails if the agent does not know `File`.
+    CanStoreFiles,
+    File(FileRequest),
+}
+
+/// For the files beside a trainer's steps, in the run's last tier. The answer to `Read` is Base64.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FileRequest {
+    Read { name: String },
+    Write { name: String, base64: String },
+    Delete { names: Vec<String> },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

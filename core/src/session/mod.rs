@@ -74,6 +74,10 @@ pub(crate) trait Session: Send + Sync {
     }
     /// The tiers to read from, nearest first.
     fn tiers(&self) -> Vec<Arc<dyn Tier>>;
+    /// See `Checkpointer::agent_files`.
+    fn agent_files(&self) -> Result<Option<Arc<dyn Tier>>> {
+        Ok(None)
+    }
     /// Pins a step, so that retention keeps it, or removes the pin.
     fn pin(&self, step: u64, pinned: bool) -> Result<()>;
     /// Stores metrics and tags that were given after this rank had saved the checkpoint.

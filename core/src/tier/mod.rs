@@ -45,6 +45,8 @@ pub use crate::util::{buffer, files as publish};
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+#[doc(hidden)]
+pub use self::payload::SlicePayload;
 pub(crate) use self::records::parallel_requests;
 pub use self::records::{create_same, find_record, label, read_manifest, read_record};
 pub(crate) use self::records::{read_manifest_with, read_outline};

@@ -1,11 +1,39 @@
-//! A payload that is observed while a tier reads it.
+//! A payload in ordinary memory, and one that is observed while a tier reads it.
 
 use super::Payload;
-use crate::{error::Result, tier::memory::slot::Slot, util::buffer::AlignedBuf};
+use crate::{
+    error::Result,
+    tier::memory::slot::Slot,
+    util::buffer::{AlignedBuf, padded},
+};
 
 /// How many seconds a connection waits at most for the next bytes of a slowed-down payload. Amazon S3 closes
 /// it after 20 s of silence.
 pub(crate) const SILENT_S: u64 = 5;
+
+/// A payload of bytes in ordinary memory.
+#[derive(Debug)]
+pub struct SlicePayload<'a>(pub &'a [u8]);
+
+impl Payload for SlicePayload<'_> {
+    fn len(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn block<'a>(
+        &'a self,
+        offset: u64,
+        len: usize,
+        scratch: &'a mut AlignedBuf,
+    ) -> Result<&'a [u8]> {
+        let rest = usize::try_from(offset).ok().and_then(|at| self.0.get(at..)).unwrap_or_default();
+        let bytes = &rest[..rest.len().min(len)];
+        scratch.ensure(len);
+        scratch[..bytes.len()].copy_from_slice(bytes);
+        scratch[bytes.len()..padded(len)].fill(0);
+        Ok(&scratch[..padded(len)])
+    }
+}
 
 /// Calls `on_block` for each block that was read, with its offset and bytes: to count them, or to end the
 /// transfer with an error.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tierkeep::{
     Checkpointer, Fallback, StartOptions, catalog::attempt::Attempts, config::extra::ExtraConfig,
-    util::text::shell_word,
+    restore::reader::Reader, util::text::shell_word,
 };
 
 use super::{Context, no_run};
@@ -26,19 +26,13 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
         let hint = format!("to start it over, delete it with `tierkeep rm {run}`");
         return Err(Failure::own(USAGE, format!("{run} is not in a bucket"), hint));
     }
-    let reader = context.open()?;
-    reader.attempts()?.newest().ok_or_else(|| no_run(context.dest))?;
     let handle = Checkpointer::find_with(config, ExtraConfig::from_env()?, None)?;
-    handle.begin_with(&StartOptions { fresh: true, ..StartOptions::default() }, Fallback::Never)?;
-    let begun = handle.attempt().map(|record| record.attempt);
-    handle.close(CLOSE, false)?;
-    let stored = Attempts::load(&[reader.home()])?.newest().map(|record| record.attempt);
-    let attempt = begun.filter(|_| begun == stored).ok_or_else(|| {
-        Failure::own(FAILED, format!("{run} has not recorded the reset"), "run this again")
-    })?;
-    folder::record_reset(reader.home(), attempt.number)?;
+    let attempt = start_over(context, &handle);
+    let closed = handle.close(CLOSE, false);
+    let attempt = attempt?;
+    closed?;
     if context.json {
-        text::json(context.out, &serde_json::json!({"attempt": attempt.number}))?;
+        text::json(context.out, &serde_json::json!({"attempt": attempt}))?;
     } else {
         writeln!(context.out, "the next start of {run} begins at step 0")?;
     }
@@ -47,4 +41,22 @@ pub(super) fn run(context: &mut Context<'_>, cli: &Cli, args: &Reset) -> Result<
          --abandoned {run}`"
     ));
     Ok(OK)
+}
+
+/// Returns the number of the new attempt.
+fn start_over(context: &Context<'_>, handle: &Checkpointer) -> Result<u32, Failure> {
+    let reader = match handle.agent_files()? {
+        Some(bucket) => Reader::of(vec![bucket]),
+        None => context.open()?,
+    };
+    reader.attempts()?.newest().ok_or_else(|| no_run(context.dest))?;
+    handle.begin_with(&StartOptions { fresh: true, ..StartOptions::default() }, Fallback::Never)?;
+    let begun = handle.attempt().map(|record| record.attempt);
+    let stored = Attempts::load(&[reader.home()])?.newest().map(|record| record.attempt);
+    let attempt = begun.filter(|_| begun == stored).ok_or_else(|| {
+        let why = format!("{} has not recorded the reset", shell_word(context.dest));
+        Failure::own(FAILED, why, "run this again")
+    })?;
+    folder::record_reset(reader.home(), attempt.number)?;
+    Ok(attempt.number)
 }

@@ -115,7 +115,7 @@ impl Rank {
         let handle = Checkpointer::find_with(config, extra, agent.as_deref());
         let handle = group.all_succeed(handle.map_err(Into::into))?;
         planner.iter_mut().for_each(|planner| planner.send("opened"));
-        let store = Arc::new(group.all_succeed(Store::of_job(handle.config(), group.rank))?);
+        let store = Arc::new(group.all_succeed(Store::of_job(&handle, group.rank))?);
         let events = handle.event_log().clone();
         let logger = std::thread::spawn(move || {
             while let Ok(event) = events.next(CLOSE) {

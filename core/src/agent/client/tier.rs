@@ -1,10 +1,19 @@
-//! The agent's tiers, for reading. Names are requested over the socket. Files come as descriptors, so
-//! no byte of a file goes over the socket.
+//! The agent's tiers. Names are requested over the socket. Checkpoints come as descriptors, so none of their
+//! bytes go over the socket.
 //!
-//! Only the agent writes to its tiers. Here all writes are refused.
+//! Only the agent writes to its tiers. Here all writes are refused, except by [`AgentTier::for_files`].
 
-use std::{fs::File, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fs::File,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use tierkeep_proto::trainer::{self as wire, reply::Answer, request::Call};
 
 use super::{
@@ -12,26 +21,58 @@ use super::{
     connection::{self, AgentConnection},
 };
 use crate::{
-    agent::protocol::convert,
-    error::{Error, Result},
+    agent::protocol::{convert, query::encode},
+    cluster::remote_tier::InlineFile,
+    error::{Error, ErrorKind, Result},
     format::paths::CheckpointKey,
     ids::Rank,
+    session::extension::{FileRequest, StartRequest, TIER},
     tier::{CheckedShards, Created, Entry, Payload, Receipt, Source, Tier, TierKind, directory},
+    util::{buffer::AlignedBuf, notify::locked},
 };
 
 /// How long to wait for a listing or an open file. A disk that hangs is not the agent's fault.
 const WAIT: Duration = Duration::from_secs(120);
+
+/// Limits the agent's memory for files, and the bytes that a save's request waits behind.
+const FILES_AT_ONCE: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct AgentTier {
     connection: Arc<AgentConnection>,
     kind: TierKind,
     address: String,
+    /// Requests for files take these locks in turn. `None`: the tier is for checkpoints.
+    turns: Option<(AtomicUsize, [Mutex<()>; FILES_AT_ONCE])>,
 }
 
 impl AgentTier {
     pub(super) fn new(connection: Arc<AgentConnection>, kind: TierKind, address: String) -> Self {
-        Self { connection, kind, address }
+        Self { connection, kind, address, turns: None }
+    }
+
+    /// The same tier for the files beside a trainer's steps. `None`: the agent is too old.
+    pub(super) fn for_files(self) -> Result<Option<Arc<dyn Tier>>> {
+        match self.ask(&StartRequest::CanStoreFiles) {
+            Ok(_) => Ok(Some(Arc::new(Self { turns: Some(Default::default()), ..self }))),
+            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e),
+            Err(_) => Ok(None),
+        }
+    }
+
+    fn ask(&self, request: &StartRequest) -> Result<Answer> {
+        let call = Call::List(wire::List { tier: TIER, dir: encode(request)? });
+        Ok(self.connection.ask_long(call, FETCH, WAIT)?.0)
+    }
+
+    fn ask_file(&self, request: FileRequest) -> Result<Vec<u8>> {
+        let Some((next, locks)) = &self.turns else { return self.refused() };
+        let _turn = locked(&locks[next.fetch_add(1, Ordering::Relaxed) % FILES_AT_ONCE]);
+        let bytes = match self.ask(&StartRequest::File(request))? {
+            Answer::Text(answer) => BASE64_STANDARD.decode(answer.text).ok(),
+            _ => None,
+        };
+        bytes.ok_or_else(|| connection::unexpected_answer("File"))
     }
 
     fn refused<T>(&self) -> Result<T> {
@@ -62,6 +103,10 @@ impl Tier for AgentTier {
         self.create(name, bytes)
     }
     fn open(&self, name: &str) -> Result<Box<dyn Source>> {
+        if self.turns.is_some() {
+            let bytes = self.ask_file(FileRequest::Read { name: name.into() })?;
+            return Ok(Box::new(InlineFile(bytes.into())));
+        }
         let read = wire::Read { tier: convert::tier(self.kind).into(), name: name.into() };
         let (answer, fds) = if self.kind == TierKind::Peer {
             self.connection.ask_long(Call::Read(read), FETCH, FETCH)?
@@ -77,19 +122,30 @@ impl Tier for AgentTier {
 
     fn list(&self, dir: &str) -> Result<Vec<Entry>> {
         let list = wire::List { tier: convert::tier(self.kind).into(), dir: dir.into() };
-        let (Answer::Entries(found), _) = self.connection.ask(Call::List(list), WAIT)? else {
+        // Listings of files are repeated, and each one that hangs keeps a thread that saves need.
+        let answer = match self.turns {
+            Some(_) => self.connection.ask_long(Call::List(list), FETCH, WAIT),
+            None => self.connection.ask(Call::List(list), WAIT),
+        };
+        let (Answer::Entries(found), _) = answer? else {
             return Err(connection::unexpected_answer("List"));
         };
         let entry = |e: wire::Entry| Entry { name: e.name, is_dir: e.is_dir };
         Ok(found.entries.into_iter().map(entry).collect())
     }
 
-    fn put(&self, _name: &str, _payload: &dyn Payload) -> Result<Receipt> {
-        self.refused()
+    fn put(&self, name: &str, payload: &dyn Payload) -> Result<Receipt> {
+        let length = payload.len();
+        let one_block = usize::try_from(length).ok().filter(|_| length <= payload.block_bytes());
+        let Some(len) = one_block else { return self.refused() };
+        self.create(name, &payload.block(0, len, &mut AlignedBuf::new(1))?[..len])?;
+        Ok(Receipt { tier: self.kind, name: name.into(), length })
     }
 
-    fn create(&self, _name: &str, _bytes: &[u8]) -> Result<Created> {
-        self.refused()
+    /// As with `put`, the same bytes count as new, and other bytes are an error.
+    fn create(&self, name: &str, bytes: &[u8]) -> Result<Created> {
+        let base64 = BASE64_STANDARD.encode(bytes);
+        self.ask_file(FileRequest::Write { name: name.into(), base64 }).map(|_| Created::New)
     }
 
     fn check_shards(&self, _key: &CheckpointKey, _ranks: &[Rank]) -> Result<Option<CheckedShards>> {
@@ -103,12 +159,13 @@ impl Tier for AgentTier {
         self.refused()
     }
 
-    fn delete(&self, _name: &str) -> Result<()> {
-        self.refused()
+    fn delete(&self, name: &str) -> Result<()> {
+        self.delete_all(&[name.into()])
     }
 
-    fn delete_all(&self, _names: &[String]) -> Result<()> {
-        self.refused()
+    fn delete_all(&self, names: &[String]) -> Result<()> {
+        let mut requests = names.chunks(1000).map(|it| FileRequest::Delete { names: it.into() });
+        requests.try_for_each(|request| self.ask_file(request).map(drop))
     }
 
     fn mend(&self, _name: &str, _offset: u64, _bytes: &[u8]) -> Result<()> {

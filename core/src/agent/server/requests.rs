@@ -13,7 +13,7 @@ use super::{
     connection::{AnswerResult, Connection},
     damaged_chunks::repair_shard,
     extension::answer,
-    notify, other_ranks,
+    files, notify, other_ranks,
     rank::{HostedRank, LeasedSlot, is_busy},
 };
 use crate::{
@@ -30,7 +30,9 @@ use crate::{
     ids::Step,
     persist::save::Save,
     session::{
-        CloseMode, FilledSlot, RunningAttempt, Session, extension, local::LocalAttempt,
+        CloseMode, FilledSlot, RunningAttempt, Session,
+        extension::{self, StartRequest},
+        local::LocalAttempt,
         start::failure,
     },
     tier::{Tier, TierKind, disk::DiskTier, memory::slot::Slot},
@@ -177,8 +179,9 @@ impl Connection {
             }
             Call::List(list) if list.tier == extension::TIER => {
                 match serde_json::from_str(&list.dir) {
-                    Ok(extension::StartRequest::CanBegin) => done(),
-                    Ok(extension::StartRequest::Begin(request)) => begin(request),
+                    Ok(StartRequest::CanBegin | StartRequest::CanStoreFiles) => done(),
+                    Ok(StartRequest::File(request)) => files::answer(self, hosted, request),
+                    Ok(StartRequest::Begin(request)) => begin(request),
                     Err(_) => answer(hosted, &hosted.attempt()?, &list.dir),
                 }
             }

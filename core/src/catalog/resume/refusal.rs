@@ -10,6 +10,8 @@ use crate::{
     format::paths::CheckpointKey,
 };
 
+const FRESH: &str = "fresh=True (in a bucket, `tierkeep reset`)";
+
 /// A checkpoint, and for messages its nodes.
 type Placed = (CheckpointKey, String);
 
@@ -58,7 +60,8 @@ impl Refusal {
     pub(crate) fn into_error(self, path: &str, wait: Duration) -> Error {
         let of_kind = |kind, message| Error::Shared { kind, message };
         let start_over = format!(
-            "remove the run (`tierkeep rm --force {path}` on a node that has it), or pass fresh=True once"
+            "remove the run (`tierkeep rm --force {path}` on a node that has it), use `tierkeep reset` if \
+             it is in a bucket, or pass fresh=True once"
         );
         match self {
             Self::NotNew => Error::invalid(format!(
@@ -89,7 +92,7 @@ impl Refusal {
                  that a later start could not reach. {}. {}",
                 other.0.attempt.number,
                 keep(&other),
-                own.as_ref().map_or("To start at step 0, use fresh=True".into(), keep),
+                own.as_ref().map_or(format!("To start at step 0, use {FRESH}"), keep),
             )),
             Self::PartlyDeleted { nodes, away } => {
                 let (kind, doubt) = match away {
@@ -177,7 +180,7 @@ fn other_job(
     });
     Error::invalid(format!(
         "{path} has the run of {}{}, and this is {}.{}{} Otherwise give this job a path of its own, or \
-         abandon the other job's steps with fresh=True",
+         abandon the other job's steps with {FRESH}",
         theirs.describe(),
         stored.map(|stored| format!(" ({stored})")).unwrap_or_default(),
         own.describe(),

@@ -12,12 +12,12 @@ use std::{
     path::Path,
 };
 
-use tierkeep::{restore::reader::Reader, tier::TierKind};
+use tierkeep::{format::paths::FILES, restore::reader::Reader, tier::TierKind};
 
 use super::{
     select::is_model,
     snapshot::{earlier_log, is_truncated},
-    store::{CHUNK_BYTES, FILES, Store, StoredFile},
+    store::{CHUNK_BYTES, Store, StoredFile},
 };
 use crate::{
     folder::{

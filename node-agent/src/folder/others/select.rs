@@ -88,9 +88,7 @@ impl fmt::Display for LeftOut {
             Self::Temporary => "temporary",
             Self::Truncated => "truncated",
             Self::Unreadable => "unreadable",
-            Self::NoTier => {
-                "the agent stores only steps: keep the folder, or give this process access to RUN"
-            }
+            Self::NoTier => "the agent stores only steps: keep the folder, and upgrade the agent",
             Self::Failed(why) => why,
             Self::Limit(bytes) => {
                 return write!(f, "over the limit of {} or {FILES_MAX} files", text::bytes(*bytes));

@@ -18,13 +18,10 @@ use serde::{Deserialize, Serialize};
 use tierkeep::{
     Checkpointer, Config, ErrorKind,
     config::job::AGENT_DIR_PREFIX,
-    format::paths::{ATTEMPTS, parse_step_dir},
+    format::paths::{ATTEMPTS, FILES, RESET, parse_step_dir},
     restore::reader::Reader,
-    tier::{Payload, Tier, label, read_record},
-    util::{
-        buffer::{AlignedBuf, padded},
-        clock::{Clock, SystemClock},
-    },
+    tier::{SlicePayload, Tier, label, read_record},
+    util::clock::{Clock, SystemClock},
 };
 
 use crate::folder::{
@@ -32,8 +29,6 @@ use crate::folder::{
     messages::{Result, failure, warn},
 };
 
-pub(super) const FILES: &str = "_files";
-const RESET: &str = "reset-";
 pub(super) const CHUNK_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -80,27 +75,6 @@ pub(crate) fn record_reset(bucket: &dyn Tier, attempt: u32) -> tierkeep::Result<
     bucket.create(&format!("{FILES}/{RESET}{attempt}"), b"{}").map(drop)
 }
 
-struct Chunk<'a>(&'a [u8]);
-
-impl Payload for Chunk<'_> {
-    fn len(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    fn block<'a>(
-        &'a self,
-        offset: u64,
-        len: usize,
-        scratch: &'a mut AlignedBuf,
-    ) -> tierkeep::Result<&'a [u8]> {
-        let bytes = &self.0[offset as usize..self.0.len().min(offset as usize + len)];
-        scratch.ensure(len);
-        scratch[..bytes.len()].copy_from_slice(bytes);
-        scratch[bytes.len()..padded(len)].fill(0);
-        Ok(&scratch[..padded(len)])
-    }
-}
-
 /// The snapshots of one node's folder.
 pub(in crate::folder) struct Store {
     run: Reader,
@@ -114,10 +88,14 @@ pub(in crate::folder) struct Store {
 impl Store {
     /// In the bucket, or else in the run's directory. An installed agent may reach those although this
     /// process cannot: with its own credentials, or outside this pod.
-    pub(in crate::folder) fn of_job(config: &Config, node: usize) -> Result<Self> {
+    pub(in crate::folder) fn of_job(handle: &Checkpointer, node: usize) -> Result<Self> {
+        let config = handle.config();
         let none = Self::new(Reader::of(Vec::new()), None, node);
         let socket = config.agent.as_ref().map(|socket| socket.to_string_lossy());
         let has_agent = socket.is_some_and(|socket| !socket.contains(AGENT_DIR_PREFIX));
+        if has_agent && let Some(tier) = handle.agent_files()? {
+            return Ok(Self::new(Reader::of(vec![tier]), Some(0), node));
+        }
         if has_agent && !may_have_access(config) {
             return Ok(none);
         }
@@ -186,7 +164,7 @@ impl Store {
 
     pub(super) fn put_chunk(&self, hash: &str, bytes: &[u8]) -> Result<()> {
         let name = format!("{}/chunks/{hash}", self.dir);
-        self.request(|tier| tier.put(&name, &Chunk(bytes)).map(drop))
+        self.request(|tier| tier.put(&name, &SlicePayload(bytes)).map(drop))
     }
 
     /// The snapshot that goes with `step`.
@@ -235,6 +213,7 @@ impl Store {
     }
 }
 
+/// Only for an agent that is too old to store files. A search for absent credentials would delay the start.
 fn may_have_access(config: &Config) -> bool {
     let Some(bucket) = &config.bucket else { return config.home().join("_locks").exists() };
     let prefix = match bucket.url.split_once("://") {
