@@ -278,7 +278,9 @@ fn namespace_disk_quota_is_enforced_without_affecting_others() {
 #[test]
 fn agent_changes_only_the_files_of_the_clients_rank_within_its_quota() {
     let agent = Agent::new();
-    agent.host().limit(Shares { user_disk_bytes_max: Some(1 << 20), ..Shares::default() });
+    let mut shares = Shares::default();
+    shares.user_disk_bytes_max = Some(1 << 20);
+    agent.host().limit(shares);
     let ckpt = agent.open("team-a/trainer", "/runs/gpt").unwrap();
     assert_eq!(resume(&ckpt), 0);
     let files = ckpt.agent_files().unwrap().unwrap();

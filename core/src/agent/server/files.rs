@@ -1,4 +1,4 @@
-//! Stores the files beside a trainer's steps for `tierkeep run --folder`, which may have no access to the run.
+//! Stores the files beside a trainer's steps for `tierkeep run --folder`, which may not reach the run.
 //!
 //! # Invariants
 //!
