@@ -14,16 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
-import uuid
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Any
 
-import torch
-
 from tierkeep._checkpointer import Checkpointer, driver
-from tierkeep._restore._builder import Builder
+from tierkeep._hosts import _carried_files
 from tierkeep._settings._checks import setting
 from tierkeep._state._markers import BEST_FILES
 from tierkeep.errors import InvalidError, TierkeepError
@@ -97,7 +92,7 @@ class BestModels:
         known = {name: at for name, at in self.steps.items() if name in paths}
         known.update(dict.fromkeys(current, step))
         others = paths.keys() - known.keys() - self._too_large
-        files = {name: found for name in others if (found := _mapped(Path(paths[name])))}
+        files = {name: found for name in others if (found := _model_at(paths[name]))}
         known.update(dict.fromkeys(files, step))
         tags = [f"{_TAG}{at}:{name}" for name, at in known.items()] if current or files else []
         if not files:
@@ -114,9 +109,9 @@ class BestModels:
         self.steps = known
 
     def _save_with(
-        self, files: dict[str, dict[str, Any]], step: int, state: dict[str, Any], **meta: Any
+        self, files: dict[str, _carried_files.Files], step: int, state: dict[str, Any], **meta: Any
     ) -> bool:
-        if sum(len(data) for model in files.values() for data in model.values()) > _FILE_BYTES_MAX:
+        if sum(len(data) for model in files.values() for _, data in model) > _FILE_BYTES_MAX:
             return False
         save = self._ckpt.save(step, {**state, BEST_FILES: files}, **meta)
         try:
@@ -130,29 +125,11 @@ class BestModels:
         if (step := self.steps.get(name)) is None:
             return False
         found = driver(self._ckpt).reader().choose_for(0, step, None)
-        models = dict(found.tree.entries).get(BEST_FILES)
-        if (saved := models and dict(models.entries).get(name)) is None:
-            return False
-        builder = Builder(found, frozenset(), None)
-        make = builder.make(saved, (BEST_FILES, name))
-        builder.read(None)
-        for relative, data in make().items():
-            file = Path(path, relative)
-            if not Path(os.path.abspath(file)).is_relative_to(os.path.abspath(path)):
-                raise InvalidError(f"step {step} has a file outside {path}: {relative}")
-            file.parent.mkdir(parents=True, exist_ok=True)
-            partial = file.with_name(f".{uuid.uuid4().hex}")  # Several ranks may write it.
-            partial.write_bytes(data.numpy().data)
-            partial.replace(file)
-        return True
+        files = _carried_files.saved(found, BEST_FILES, name)
+        _carried_files.write(path, files)
+        return bool(files)
 
 
-def _mapped(path: Path) -> dict[str, torch.Tensor]:
-    """The bytes of a file, or of a Trainer's folder without the optimizer, by relative path."""
-    files = (it for it in (path, *path.rglob("*")) if it.is_file() and it.name != "optimizer.pt")
-    return {
-        str(it.relative_to(path)): torch.from_file(
-            str(it), size=it.stat().st_size, dtype=torch.uint8, device="cpu"
-        )
-        for it in files
-    }
+def _model_at(path: str) -> _carried_files.Files:
+    """A file, or a Trainer's folder without the optimizer."""
+    return [file for file in _carried_files.read(path, is_mapped=True) if file[0] != "optimizer.pt"]

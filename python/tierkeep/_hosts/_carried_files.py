@@ -1,7 +1,8 @@
-"""Files that a script's own code writes at a save, as values in the checkpoint."""
+"""Files that a script or its framework has written, as values in a checkpoint."""
 
 from __future__ import annotations
 
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -19,28 +20,35 @@ FILES = "files"
 Files = list[tuple[str, np.ndarray[Any, Any]]]
 
 
-def read(folder: str) -> Files:
-    """All files below `folder`."""
-    paths = sorted(filter(Path.is_file, Path(folder).rglob("*")))
-    return [(str(path.relative_to(folder)), np.fromfile(path, dtype=np.uint8)) for path in paths]
+def read(root: str, is_mapped: bool = False) -> Files:
+    """The file `root`, or all files below it. Mapped files take no memory, but must stay."""
+    files: Files = []
+    for path in sorted(filter(Path.is_file, (Path(root), *Path(root).rglob("*")))):
+        maps = is_mapped and path.stat().st_size > 0
+        data = np.memmap(path, mode="c") if maps else np.fromfile(path, dtype=np.uint8)
+        files.append((str(path.relative_to(root)), np.asarray(data)))
+    return files
 
 
-def write(folder: str, files: Files) -> None:
+def write(root: str, files: Files) -> None:
     """Of two files with the same path, the later one stays."""
     for name, data in dict(files).items():
         if name.startswith("/") or ".." in name.split("/"):
             raise InvalidError(f"a path in the checkpoint leads out of its folder: {name}")
-        Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
-        data.tofile(Path(folder, name))
+        path = Path(root, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        partial = path.with_name(f".{uuid.uuid4().hex}")  # Several ranks may write it.
+        data.tofile(partial)
+        partial.replace(path)
 
 
-def saved(shard: Found, entry: str) -> Files:
+def saved(shard: Found, entry: str, key: str = FILES) -> Files:
     """The files that one rank saved in this entry of its state."""
-    tree = _markers.at(shard.tree, entry, FILES)
+    tree = _markers.at(shard.tree, entry, key)
     if tree is None:
         return []
     builder = Builder(shard, set())
-    make = builder.make(tree, (entry, FILES))
+    make = builder.make(tree, (entry, key))
     if builder.targets:
         builder.read(None)
     return list(make())
