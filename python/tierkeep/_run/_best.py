@@ -78,7 +78,8 @@ class BestSteps:
     def was_closed(self) -> None:
         """Warns if `keep_best` has missed a step, or had nothing to compare."""
         self._warn_of_unsaved()
-        if self.may_be_misspelt:
+        # A resumed job may have no evaluation left.
+        if self.may_be_misspelt and not self._saves.resumed_step:
             logger.warning(
                 "keep_best has had no effect in this start, because no save had the metric %r: "
                 "check its name, and that the job saves the steps that it evaluates",
