@@ -5,6 +5,7 @@ import math
 import os
 import random
 import shutil
+import textwrap
 
 import pytest
 from exports import export
@@ -117,7 +118,7 @@ def test_best_model_that_keep_best_has_not_ranked(run, tmp_path, caplog, monkeyp
     train(("step", 5))
     shutil.rmtree(tmp_path / "out")
     if way == "too large":
-        assert caplog.text.count("no room for the best model") == 1
+        assert caplog.text.count("no room for the model") == 1
         with pytest.raises(tierkeep.CheckpointNotFoundError, match="has not kept step 2"):
             train()
     else:
@@ -178,6 +179,14 @@ def test_two_ranks_end_with_the_best_model_without_output_dir(run, kind):
     script = script.replace("every=1", "every=3").replace(
         'run + "-out"', 'f"{run}-{len(callbacks)}"'
     )
+    blends = """
+def blend(self, inherited=Trainer._load_best_model):
+    last = next(self.model.parameters()).detach().clone()
+    inherited(self)
+    next(self.model.parameters()).detach().add_(last)
+Trainer._load_best_model = blend
+"""
+    script = f"from transformers import Trainer{blends}{textwrap.dedent(script)}"
     reports = []
     for stop in (9, 0):
         results = [ended(rank) for rank in start(2, script, run, stop, kind)]

@@ -56,6 +56,7 @@ from tierkeep._hosts import (
     _accelerate_common,
     _best_model,
     _carried_files,
+    _overrides,
     _trainer_best,
     _trainer_files,
     _trainer_loop,
@@ -77,7 +78,7 @@ from tierkeep._settings._checks import flag
 from tierkeep._state import _markers
 from tierkeep._tierkeep import Found
 from tierkeep._versions.accelerate import keep_epoch_when_skipping
-from tierkeep._versions.transformers import around_best_model, plan_resume
+from tierkeep._versions.transformers import expecting_lost, plan_resume
 from tierkeep.errors import InvalidError, TierkeepError
 
 logger = logging.getLogger("tierkeep")
@@ -258,6 +259,8 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         if self._trainer.args.load_best_model_at_end:
             lost = _trainer_best.lost_checkpoint(path) if self.ckpt.rank == 0 else None
             self._lost = _of_first_rank(self.ckpt, lost)
+        if self._lost:
+            self._cleanup.enter_context(expecting_lost(self._lost))
         return path
 
     def _is_finished(self, path: str, max_steps: int) -> bool:
@@ -341,7 +344,13 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         )
         after = functools.partial(self._after_epoch_end, trainer.callback_handler.on_epoch_end)
         self._cleanup.enter_context(replaced(trainer.callback_handler, on_epoch_end=after))
-        around_best_model(trainer, self._load_best_model)
+        loaders = _overrides.names(
+            [trainer] if args.load_best_model_at_end else [], "_load_best_model"
+        )
+        hooks = _overrides.names(trainer.callback_handler.callbacks, "on_train_end")
+        self._end_hooks = _of_first_rank(ckpt, ", ".join(loaders + hooks))
+        load = functools.partial(self._load_best_model, trainer._load_best_model, bool(loaders))
+        self._cleanup.enter_context(replaced(trainer, _load_best_model=load))
         keep_epoch_when_skipping(transformers.trainer)
         if state.global_step > _step_of(found):
             # The run goes on from the Trainer's checkpoint.
@@ -490,14 +499,14 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
             owners = [self._trainer, *self._trainer.model.modules()]
             _unfinished.guard(os.fspath(self._open["destination"]), owners)
 
-    def _load_best_model(self, load_files: Callable[[], None]) -> None:
-        assert self._trainer is not None
-        state = self._trainer.state
-        self._save_last(state)
-        if self._held is not None and self._lost and self._lost == state.best_model_checkpoint:
-            _trainer_best.load_from_run(self._trainer, self._held, self._lost, load_files)
+    def _load_best_model(self, load: Callable[[], None], is_own: bool) -> None:
+        assert self._trainer is not None and self._held is not None
+        state, lost = self._trainer.state, self._lost
+        self._save_last(state)  # Older releases send no event after the last evaluation.
+        if lost and _of_first_rank(self._held.ckpt, lost == state.best_model_checkpoint):
+            _trainer_best.load_from_run(self._trainer, self._held, load, is_own)
         else:
-            load_files()
+            load()
 
     def _is_cut_short(self, state: TrainerState) -> bool:
         """Whether the training would have continued without the signal."""
@@ -532,6 +541,7 @@ class CheckpointCallback(TrainerCallback):  # type: ignore[misc]
         control = exported["state"]["stateful_callbacks"].get("TrainerControl", {})
         control[_FINISHED] = self._rules.record if has_finished_early else None
         control[_trainer_loop.EPOCH_ENDED] = self._epoch_ended_at == state.global_step
+        control["tierkeep_end_hooks"] = self._end_hooks  # `export` names them.
         if self._subclass and (files := self._subclass.collect()):
             exported[FILES] = files
         self._held.saved["trainer"] = exported

@@ -1,4 +1,4 @@
-"""Keeps the models that the training framework considers the best.
+"""Keeps the models that the framework considers the best, and Lightning's `last.ckpt`.
 
 The framework writes each to a file of its own, which is lost with the node.
 
@@ -98,12 +98,12 @@ class BestModels:
         if not files:
             self._ckpt.save(step, state, metrics=metrics, tags=tags)
         elif not self._save_with(files, step, state, metrics=metrics, tags=tags):
-            self._too_large.update(files)
-            logger.warning(
-                "the run has no room for the best model so far, %s: copy it if this node may be "
-                "lost",
+            logger.log(
+                logging.INFO if self._too_large else logging.WARNING,
+                "the run has no room for the model in %s: copy it if this node may be lost",
                 ", ".join(paths[name] for name in files),
             )
+            self._too_large.update(files)
             self.save(step, state, metrics, paths, current)
             return
         self.steps = known

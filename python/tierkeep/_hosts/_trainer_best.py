@@ -9,16 +9,20 @@ import numbers
 import os
 import re
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import torch
+import transformers.trainer
 from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
 from tierkeep._checkpointer import driver
+from tierkeep._hosts import _carried_files
 from tierkeep._hosts._accelerate_common import RankState
 from tierkeep._hosts._best_model import BestModels
+from tierkeep._hosts._patches import replaced
 from tierkeep.errors import CheckpointNotFoundError
 
 #: The other files of a checkpoint. A subclass may give the weights any name.
@@ -127,26 +131,50 @@ def save(trainer: Any, best: BestModels, state: dict[str, Any], metrics: dict[st
     best.save(step, state, metrics, paths, [name for name in paths if name.endswith(f"-{step}")])
 
 
-def load_from_run(trainer: Any, held: RankState, path: str, load_files: Callable[[], None]) -> None:
-    """Loads the model of the lost checkpoint at `path`. Also writes it to `output_dir`, because
-    the Trainer and scripts use that folder after training.
+def load_from_run(trainer: Any, held: RankState, load: Callable[[], None], is_own: bool) -> None:
+    """Loads the model of the lost best checkpoint, on all ranks. Also writes it to `output_dir`,
+    because the Trainer and scripts use that folder after training.
+
+    Args:
+        load: the trainer's `_load_best_model`.
+        is_own: that is the script's code, which may need the last weights, and any of its files.
     """
+    path = trainer.state.best_model_checkpoint
     run, step = driver(held.ckpt), int(path.rpartition("-")[2])
     folder = os.path.join(trainer.args.output_dir, name := os.path.basename(path))
+    trainer.state.best_model_checkpoint = folder
     if BestModels(held.ckpt, has_some=True).put_files_back(name, folder):
-        trainer.state.best_model_checkpoint = folder
-        load_files()
+        load()
         return
     try:
         found = run.reader().choose_for(held.ckpt.rank, step, None)
     except CheckpointNotFoundError as error:
-        if held.ckpt.rank > 0:
-            return  # Without a shared folder, only rank 0 knows the Trainer's best checkpoint.
         raise CheckpointNotFoundError(
             f"load_best_model_at_end needs {path}, which is gone, and the run has not kept step "
             f"{step}. Put that folder back, or turn the option off to end with the last model"
         ) from error
     shard = found if "model" in held.saved else held.first(found)
-    run.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
+
+    def fill(*_: object, **__: object) -> None:
+        run.fill_part(shard, {"model": held.big["model"]}, ["model/*"])
+
+    last = [part.to("cpu", copy=True) for part in _parts_of(trainer.model) if is_own]
+    fill()
     trainer.save_model(folder, _internal_call=True)
-    trainer.state.best_model_checkpoint = folder
+    _carried_files.write(folder, _carried_files.saved(found, "trainer"))
+    if is_own:
+        for part, values in zip(_parts_of(trainer.model), last, strict=True):
+            part.copy_(values)
+        trainer.accelerator.wait_for_everyone()
+        # The folder lacks the formats of DeepSpeed and FSDP.
+        with replaced(transformers.trainer, deepspeed_load_checkpoint=fill, load_fsdp_model=fill):
+            load()
+
+
+def _parts_of(model: Any) -> Iterator[Any]:
+    """This rank's part of each tensor that training may change."""
+    has_base = hasattr(model, "peft_config")
+    params = (one for one in model.parameters() if one.requires_grad or not has_base)
+    for tensor in (*params, *model.buffers()):
+        part = getattr(tensor, "ds_tensor", tensor).detach()
+        yield part.to_local() if hasattr(part, "to_local") else part

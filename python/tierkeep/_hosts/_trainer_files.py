@@ -1,15 +1,14 @@
 """The checkpoint folder from which the Trainer resumes a step of the run.
 
-A subclass may add files to such a folder. To get them, its methods run while those of `Trainer`
-itself, which write the model and the optimizer, do nothing. A method that never calls the one that
-it overrides handles that large state itself, so it does not run.
+A subclass or a patch may add files to such a folder. To get them, its methods run while those of
+`Trainer` itself, which write the model and the optimizer, do nothing. A method that never calls the
+one that it overrides handles that large state itself, so it does not run.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import inspect
 import logging
 import os
 import tempfile
@@ -21,7 +20,7 @@ import transformers.trainer
 from transformers.trainer import SCHEDULER_NAME, Trainer
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from tierkeep._hosts import _carried_files
+from tierkeep._hosts import _carried_files, _overrides
 from tierkeep._hosts._patches import replaced
 from tierkeep._rng import Rng
 
@@ -32,7 +31,7 @@ _STATE_WRITERS = ("_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_st
 _MODEL_WRITERS = ("save_model", "_save")
 #: The methods that get the folder's path at a resume.
 _READERS = (
-    *("train", "_inner_training_loop", "_init_training_state", "_prepare_for_training"),
+    *("_inner_training_loop", "_init_training_state", "_prepare_for_training"),
     *(_LOAD_MODEL, "_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
 )
 
@@ -51,13 +50,14 @@ def without_weights(trainer: Any, folder: str) -> Iterator[None]:
         trainer._load_from_checkpoint,
         transformers.trainer.deepspeed_load_checkpoint,
     )
+    is_extended = _overrides.extends(trainer, _LOAD_MODEL)
 
     def load_model(path: str, *rest: Any, **more: Any) -> None:
         if path != folder:
             load(path, *rest, **more)
-        elif _extends(trainer, _LOAD_MODEL) and len(os.listdir(folder)) > 1:
+        elif is_extended and len(os.listdir(folder)) > 1:
             try:
-                with replaced(Trainer, _load_from_checkpoint=_do_nothing):
+                with _disabled(_LOAD_MODEL):
                     load(path, *rest, **more)
             except FileNotFoundError as error:
                 _warn(trainer, f"its {_LOAD_MODEL} needs the Trainer's own files ({error})")
@@ -82,14 +82,16 @@ class SubclassFiles:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._has_warned = trainer, False
-        reads = any(_overrides(trainer, name) for name in _READERS)
-        names = (
-            _SAVE,
-            *_STATE_WRITERS,
-            *(_MODEL_WRITERS if _extends(trainer, _LOAD_MODEL) else ()),
+        reads_best = trainer.args.load_best_model_at_end and _overrides.of(
+            trainer, "_load_best_model"
         )
-        self._writers = [name for name in names if reads and _extends(trainer, name)]
-        if reads and _overrides(trainer, _SAVE) and _SAVE not in self._writers:
+        reads = reads_best or any(_overrides.of(trainer, name) for name in _READERS)
+        # `tierkeep run` and tracing libraries patch `Trainer.train`.
+        reads = reads or any(one is not Trainer.train for one in _overrides.of(trainer, "train"))
+        reads_model = reads_best or _overrides.extends(trainer, _LOAD_MODEL)
+        names = (_SAVE, *_STATE_WRITERS, *(_MODEL_WRITERS if reads_model else ()))
+        self._writers = [name for name in names if reads and _overrides.extends(trainer, name)]
+        if reads and _overrides.of(trainer, _SAVE) and _SAVE not in self._writers:
             _warn(trainer, f"its {_SAVE} does not call that of the Trainer")
 
     def collect(self) -> _carried_files.Files:
@@ -99,13 +101,9 @@ class SubclassFiles:
         trainer, numbers = self._trainer, Rng().state_dict()
         with (
             tempfile.TemporaryDirectory(prefix="tierkeep-") as scratch,
-            replaced(
-                Trainer, **dict.fromkeys((_SAVE, *_STATE_WRITERS, *_MODEL_WRITERS), _do_nothing)
-            ),
+            _disabled(_SAVE, *_STATE_WRITERS, *_MODEL_WRITERS),
             replaced(trainer.args, output_dir=scratch),
-            replaced(
-                trainer, state=copy.copy(trainer.state)
-            ),  # A subclass may note the path there.
+            replaced(trainer, state=copy.copy(trainer.state)),  # It may note the path there.
         ):
             folder = new_folder(scratch, trainer.state.global_step)
             try:
@@ -121,15 +119,20 @@ class SubclassFiles:
             return _carried_files.read(folder)
 
 
-def _overrides(trainer: Any, name: str) -> list[Any]:
-    classes = type(trainer).__mro__
-    return [vars(cls)[name] for cls in classes[: classes.index(Trainer)] if name in vars(cls)]
-
-
-def _extends(trainer: Any, name: str) -> bool:
-    """Whether the method is overridden, and only by methods that call the inherited one."""
-    codes = [getattr(inspect.unwrap(one), "__code__", None) for one in _overrides(trainer, name)]
-    return bool(codes) and all(code and name in code.co_names for code in codes)
+@contextlib.contextmanager
+def _disabled(*names: str) -> Iterator[None]:
+    """These methods of `Trainer` do nothing. A patch keeps the function that it has replaced in a
+    variable, so the function itself must change.
+    """
+    with contextlib.ExitStack() as undo:
+        for name in names:
+            found = _overrides.originals(getattr(Trainer, name, None), name)
+            if found and not found[0].__closure__:
+                undo.callback(setattr, found[0], "__code__", found[0].__code__)
+                found[0].__code__ = _do_nothing.__code__
+            else:
+                undo.enter_context(replaced(Trainer, **{name: _do_nothing}))
+        yield
 
 
 def _do_nothing(*_: object, **__: object) -> None:

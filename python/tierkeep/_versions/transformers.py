@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import functools
 import inspect
+import logging
 import re
 import sys
 import types
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from tierkeep._versions import is_before
@@ -82,13 +82,18 @@ class _StepsPerEpoch(int):
         return self.position[1]
 
 
-def around_best_model(trainer: Any, callback: Callable[[Callable[[], None]], None]) -> None:
-    """Makes `load_best_model_at_end` call `callback` with the function that replaces the weights.
-    Older releases send no event between the last evaluation and that.
-    """
-    load = getattr(trainer._load_best_model, "original", trainer._load_best_model)
-    trainer._load_best_model = functools.partial(callback, load)
-    trainer._load_best_model.original = load
+@contextlib.contextmanager
+def expecting_lost(best_checkpoint: str) -> Iterator[None]:
+    """Newer releases warn at a resume that they ignore a best checkpoint which is gone."""
+
+    def is_true(record: logging.LogRecord) -> bool:
+        return not str(record.msg).startswith(f"The best checkpoint {best_checkpoint} ")
+
+    (logger := logging.getLogger("transformers.trainer")).addFilter(is_true)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_true)
 
 
 # -- loading a model -------------------------------------------------------------------------
