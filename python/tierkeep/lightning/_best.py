@@ -1,4 +1,4 @@
-"""The validations of a `fit`: their metrics for `keep_best`, and the best model's file."""
+"""The validations of a `fit`: their metrics for `keep_best`, and `ModelCheckpoint`'s files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import operator
 import os
 import pickletools
 import zipfile
+import zlib
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
@@ -16,7 +17,7 @@ from tierkeep._load import read
 from tierkeep._torch._wrappers import as_in_torch
 from tierkeep.errors import CheckpointNotFoundError, TierkeepError
 from tierkeep.lightning import _host
-from tierkeep.lightning._state import with_configs
+from tierkeep.lightning._state import with_configs, writers_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -24,10 +25,38 @@ logger = logging.getLogger("tierkeep")
 _TRUNCATED = -1
 
 
-def monitors_of(trainer: Any) -> list[Any]:
+def ranking_of(trainer: Any) -> tuple[str | None, str]:
+    """The default `metric` and `mode`. The run keeps the steps of files only if it has a metric,
+    even one that no save has.
+    """
+    if monitors := _monitors_of(trainer):
+        return monitors[0].monitor, monitors[0].mode
+    return "ModelCheckpoint" if _followed(trainer) else None, "min"
+
+
+def _monitors_of(trainer: Any) -> list[Any]:
     """Each `ModelCheckpoint` that keeps a best model."""
-    monitors = (one for one in trainer.checkpoint_callbacks if getattr(one, "monitor", None))
-    return [one for one in monitors if getattr(one, "save_top_k", 0)]
+    return [one for one in writers_of(trainer) if one.monitor and one.save_top_k]
+
+
+def _followed(trainer: Any) -> list[Any]:
+    """Each `ModelCheckpoint` whose files may be older than the last step when training ends."""
+    in_epochs = trainer.val_check_interval == trainer.check_val_every_n_epoch == 1
+    return [
+        one
+        for one in writers_of(trainer)
+        if one.monitor
+        or one.every_n_epochs != 1
+        or one._save_on_train_epoch_end is False
+        or not in_epochs
+    ]
+
+
+def _newest_files(writer: Any) -> dict[str, str]:
+    """The paths of `last.ckpt` and of the newest file that no metric has chosen, by a name."""
+    step = writer._last_global_step_saved
+    paths = ("" if writer.monitor else writer.best_model_path, writer.last_model_path)
+    return {f"{zlib.crc32(path.encode()):x}/{step}": path for path in paths if path and step}
 
 
 def _files_of(monitors: list[Any]) -> dict[str, str]:
@@ -50,15 +79,17 @@ class Validations:
 
     def __init__(self, trainer: Any, ckpt: Checkpointer, follows_monitor: bool) -> None:
         self._ckpt, self._metric = ckpt, ckpt.settings["metric"]
-        self._monitors = monitors_of(trainer)
+        self._monitors, self._followed = _monitors_of(trainer), _followed(trainer)
         self._follows_monitor = follows_monitor
         self._scores = [monitor.current_score for monitor in self._monitors]
-        self._files = _files_of(self._monitors)
+        self._best_files = _files_of(self._monitors)
+        self._files: dict[str, str] = {}
+        self._take_files()
         self._best = BestModels(ckpt, bool(self._files) and trainer.is_global_zero)
         self._has_warned = False
         #: Whether a validation has ended since the last `save`.
         self.has_run = False
-        self.saved_step = trainer.global_step
+        self.saved_step = self._resumed_step = trainer.global_step
 
     def save(self, trainer: Any, state: dict[str, Any], is_due: bool, may_skip: bool) -> None:
         """Saves the current step if it is due, or may be among the best. All ranks agree on it."""
@@ -72,18 +103,27 @@ class Validations:
             self.saved_step = trainer.global_step
 
     def _take_files(self) -> bool:
-        """Whether a monitor has written a file since the last call. Only then it reads a tensor."""
+        """Whether a file was written since the last call. Only then it reads a tensor."""
         before, self._scores = self._scores, [one.current_score for one in self._monitors]
-        if has_written := any(map(operator.is_not, before, self._scores)):
-            self._files = _files_of(self._monitors)
-        return has_written
+        if has_new_score := any(map(operator.is_not, before, self._scores)):
+            self._best_files = _files_of(self._monitors)
+        known, self._files = self._files, dict(self._best_files)
+        for writer in self._followed:
+            self._files |= _newest_files(writer)
+        return has_new_score or self._files != known
+
+    def will_change_weights(self) -> bool:
+        """The next save must contain the new files themselves. Returns whether there are any."""
+        scores = self._scores
+        has_new, self._scores = self._take_files(), scores
+        return has_new
 
     def _take_metrics(self, trainer: Any) -> dict[str, Any] | None:
         has_run, self.has_run = self.has_run, False
-        if self._metric and self._follows_monitor:
+        if self._metric and self._follows_monitor and self._monitors:
             score = self._monitors[0].current_score
             return None if score is self._scores[0] else {self._metric: score}
-        if not (self._metric and has_run):
+        if self._follows_monitor or not (self._metric and has_run):
             return None
         values = trainer.callback_metrics
         if self._metric in values:
@@ -102,24 +142,37 @@ class Validations:
                 "val_check_interval a multiple of accumulate_grad_batches"
             )
 
-    def put_files_back(self, trainer: Any) -> None:
-        """Writes each best model again, without the optimizers, if it is gone or has another step.
-        A node that the job has used before may have an older file of that name.
+    def put_best_back(self, trainer: Any) -> None:
+        """Called at a resume."""
+        for name, path in self._best_files.items():
+            self._put_back(trainer, name, path, self._best.steps.get(name))
+
+    def put_newest_back(self, trainer: Any) -> None:
+        """Called at the end of a resumed job, for the files that it has not written itself."""
+        for writer in writers_of(trainer):
+            if (step := writer._last_global_step_saved) <= self._resumed_step:
+                for name, path in _newest_files(writer).items():
+                    self._put_back(trainer, name, path, step)
+
+    def _put_back(self, trainer: Any, name: str, path: str, step: int | None) -> None:
+        """Writes a file again, if it is gone or has another step. A node that the job has used
+        before may have an older file of that name.
         """
-        for name, path in self._files.items() if trainer.is_global_zero else ():
-            exists, step = _host.get_filesystem(path).exists(path), self._best.steps.get(name)
-            if exists and (step is None or _step_in(path) in (None, step)):
-                continue
-            try:
-                if step is None:
-                    raise CheckpointNotFoundError("the run has not kept that step")
-                if not self._best.put_files_back(name, path):
-                    checkpoint = _checkpoint(trainer.lightning_module, self._ckpt, step)
-                    if exists:  # It may be another job's.
-                        _host.get_filesystem(path).mv(path, f"{path}.replaced")
-                    _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
-            except (TierkeepError, OSError) as error:  # Training may still find a better model.
-                logger.warning("%s, one of the best models, cannot be put back: %s", path, error)
+        if not trainer.is_global_zero:
+            return
+        exists = _host.get_filesystem(path).exists(path)
+        if exists and (step is None or _step_in(path) in (None, step)):
+            return
+        try:
+            if step is None:
+                raise CheckpointNotFoundError("the run has not kept that step")
+            if not self._best.put_files_back(name, path):
+                checkpoint = _checkpoint(trainer, self._ckpt, step)
+                if exists:  # It may be another job's.
+                    _host.get_filesystem(path).mv(path, f"{path}.replaced")
+                _host.TorchCheckpointIO().save_checkpoint(checkpoint, path)
+        except (TierkeepError, OSError) as error:  # The script may not need it.
+            logger.warning("%s, a file of ModelCheckpoint, cannot be put back: %s", path, error)
 
 
 def _step_in(path: str) -> int | None:
@@ -136,12 +189,15 @@ def _step_in(path: str) -> int | None:
     return None
 
 
-def _checkpoint(module: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:
-    live, run = module.state_dict(), driver(ckpt)
+def _checkpoint(trainer: Any, ckpt: Checkpointer, step: int) -> dict[str, Any]:
+    """Only that of the current step has the optimizers, unless they are sharded."""
+    live, run = trainer.lightning_module.state_dict(), driver(ckpt)
     rank = None if any(hasattr(value, "device_mesh") for value in live.values()) else 0
     parts = ["model/*", "lightning/*"]
     tree = read(run.reader(), (step, None), rank, parts, frozenset(run.allow_pickle), None, [])
     # With `trainable_only=True`, the frozen tensors are the live ones.
     names, saved = as_in_torch(live), tree["model"]
     live.update({names.get(plain, key): saved[key] for plain, key in as_in_torch(saved).items()})
+    if step == trainer.global_step and rank == 0:
+        tree["lightning"]["optimizer_states"] = [one.state_dict() for one in trainer.optimizers]
     return {"state_dict": live, **with_configs(tree["lightning"])}

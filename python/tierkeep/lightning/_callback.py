@@ -25,7 +25,7 @@ from tierkeep._torch import _rates
 from tierkeep.errors import InvalidError, MismatchError, TierkeepError
 from tierkeep.lightning import _best, _epoch_start, _host, _pruning
 from tierkeep.lightning._edits import Edits
-from tierkeep.lightning._state import LightningState, state_of
+from tierkeep.lightning._state import LightningState, state_of, writers_of
 
 logger = logging.getLogger("tierkeep")
 
@@ -54,8 +54,8 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     is saved instead. Saves happen between two batches, after the hooks, schedulers and validation
     of the first, or between two epochs. A resume therefore repeats and skips nothing.
 
-    With `keep_best`, each validated step is saved with its logged metric. The best files of each
-    `ModelCheckpoint` with a `monitor` are kept too, and put back if they are lost.
+    With `keep_best`, each validated step is saved with its logged metric. The best and the newest
+    files of each `ModelCheckpoint` are kept too, and put back if they are lost.
 
     Under DDP, every rank saves a full copy. With `ranks=[0]` only rank 0 saves, and all ranks
     restore its RNG state. On CPUs, `replicated=["model/*", "optim/*"]` divides the work between the
@@ -185,14 +185,12 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         follows_monitor = not _best_model.is_chosen_by_user(self._options)
         self._validations = _best.Validations(trainer, ckpt, follows_monitor)
         if self.restored is not None:
-            self._validations.put_files_back(trainer)
+            self._validations.put_best_back(trainer)
         self._watch(trainer)
 
     def _open(self, trainer: Any) -> Checkpointer:
         options = {"destination": self._destination, **self._options}
-        monitor = next(iter(_best.monitors_of(trainer)), None)
-        metric, mode = (monitor.monitor, monitor.mode) if monitor else (None, "min")
-        ckpt = _best_model.open_run(options, metric, mode, self._state)
+        ckpt = _best_model.open_run(options, *_best.ranking_of(trainer), self._state)
         signals = {} if self._stop_on_sigterm else {"stop_signals": "add stop_on_sigterm=True"}
         _ignored.warn("Lightning", ckpt.rank, options, _ignored.OVERLAP | signals)
         return ckpt
@@ -300,8 +298,10 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
             if self._is_cut_short and not loop._num_ready_batches_reached():
                 # An undisturbed run calls no hook here, and one could replace the best model.
                 _count_epoch(fit_loop)
-            else:
-                finish()
+                return
+            if self._validations is not None and _pruning.callbacks(trainer):
+                self._is_due |= self._validations.will_change_weights()
+            finish()
 
         self._wrap(fit_loop, "run", functools.partial(self._run, trainer))
         self._wrap(loop, "on_advance_end", end_batch)
@@ -349,6 +349,11 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         if trainer.fit_loop.epoch_loop._num_ready_batches_reached():
             self._is_due = True
             self.save_epoch(trainer)
+        self._put_newest_back(trainer)
+
+    def _put_newest_back(self, trainer: Any) -> None:
+        if self._validations is not None and self.restored is not None and not self._is_cut_short:
+            self._validations.put_newest_back(trainer)
 
     def save_epoch(self, trainer: Any) -> None:
         """Saves the end of the previous epoch, if a save was left to it."""
@@ -382,12 +387,13 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         is_within_epoch = not self._rest.at_epoch_start
         loop.on_run_start()
         if is_within_epoch:
+            # Most other hooks at the end of an epoch need the outputs of its steps.
+            unranked = (one for one in writers_of(trainer) if not one.monitor)
+            for callback in (*_pruning.callbacks(trainer), *unranked):
+                callback.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
-        skipped = [
-            *trainer.checkpoint_callbacks,
-            *(c for c in trainer.callbacks if type(c) is _First),
-        ]
-        for owner in (*(one for one in trainer.callbacks if one not in skipped), module):
+        self._put_newest_back(trainer)
+        for owner in (*(one for one in trainer.callbacks if type(one) is not _First), module):
             try:
                 owner.on_train_end(*(() if owner is module else (trainer, module)))
             except _LACKS_VALUES as error:

@@ -1,4 +1,4 @@
-"""Prepares a new model for a checkpoint that was saved after `ModelPruning` had begun."""
+"""What a resume needs after `ModelPruning` has begun."""
 
 from __future__ import annotations
 
@@ -24,3 +24,22 @@ def add_masks(model: Any, differences: Iterable[str]) -> bool:
         layer, _, own_name = name.rpartition(".")
         prune.identity(model.get_submodule(layer), own_name)  # type: ignore[no-untyped-call]
     return bool(names)
+
+
+def last_used(model: Any) -> dict[str, Any]:
+    """The pruned weights as in the last forward pass. The next pruning ranks these."""
+    return {
+        path: {
+            name: one.detach()
+            for name, one in vars(layer).items()
+            if hasattr(layer, f"{name}_orig") and hasattr(layer, f"{name}_mask")
+        }
+        for path, layer in model.named_modules()
+    }
+
+
+def put_back(model: Any, used: dict[str, Any]) -> None:
+    """`used` is from `last_used`."""
+    for path, layer in model.named_modules():
+        for name in used.get(path, {}).keys() & vars(layer).keys():
+            setattr(layer, name, used[path][name].to(getattr(layer, name)))

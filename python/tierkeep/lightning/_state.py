@@ -13,10 +13,11 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from tierkeep import _tierkeep
+from tierkeep._hosts import _overrides
 from tierkeep._hosts._patches import replaced
 from tierkeep._state import _markers, _omegaconf, _tree, _types
 from tierkeep.errors import InvalidError
-from tierkeep.lightning import _finetuning, _host
+from tierkeep.lightning import _finetuning, _host, _pruning
 from tierkeep.lightning._edits import Edits
 from tierkeep.lightning._loaders import Loaders
 from tierkeep.lightning._metrics import Metrics
@@ -27,6 +28,9 @@ logger = logging.getLogger("tierkeep")
 # The entry of a checkpoint that lists which hyperparameters were configs of OmegaConf. None stands
 # for all of them together.
 _CONFIGS = "tierkeep_configs"
+
+# What a `ModelCheckpoint` knows of its newest file, and does not save.
+_WRITTEN = ("_last_global_step_saved", "_last_checkpoint_saved")
 
 # Strategies that keep state outside the module's own tensors and the optimizers.
 _REFUSED = {
@@ -115,12 +119,32 @@ class LightningState:
                 del state["anneal_func"]  # SWALR of older PyTorch releases
         if self.finished is not None:
             dump["tierkeep_finished"] = self.finished
+        for callback in writers_of(self._trainer):
+            state = dump["callbacks"].get(_text(callback.state_key), {})
+            state.update({name: getattr(callback, name) for name in _WRITTEN})
         dump[_markers.PER_RANK] = {
+            **self._for_the_end(),
             "rank": self._trainer.global_rank,
             "loaders": self.loaders.state_dict(),
             "metrics": self.metrics.state_dict(),
         }
         return {**dump, "at_epoch_start": self.at_epoch_start, "orders": []}
+
+    def _for_the_end(self) -> dict[str, Any]:
+        """The hooks that follow the last save, which `export` names, and what pruning needs."""
+        trainer, module = self._trainer, self._trainer.lightning_module
+        owners, pruning = [*trainer.callbacks, module], []
+        hooks = _overrides.names(owners, "on_train_end", "on_fit_end")
+        is_last = trainer.should_stop or trainer.global_step == trainer.max_steps
+        if is_last and not self.at_epoch_start:
+            pruning = [
+                f"{type(one).__name__}.on_train_epoch_end" for one in _pruning.callbacks(trainer)
+            ]
+            hooks = pruning + _overrides.names(owners, "on_train_epoch_end") + hooks
+        return {
+            "end_hooks": ", ".join(hooks),
+            "pruned": _pruning.last_used(module) if pruning else {},
+        }
 
     def load_state_dict(self, tree: dict[str, Any]) -> None:
         """Lets Lightning load the dict. Model and optimizers are already restored."""
@@ -134,10 +158,13 @@ class LightningState:
         tree["callbacks"] = {keys.get(key, key): state for key, state in tree["callbacks"].items()}
         for callback in trainer.early_stopping_callbacks:  # The script may have raised it.
             tree["callbacks"].get(callback.state_key, {})["patience"] = callback.patience
-        for callback in trainer.checkpoint_callbacks:
-            # By default each start has a new folder, and Lightning would forget the best score.
-            if getattr(callback, "monitor", None) and hasattr(callback, "dirpath"):
-                tree["callbacks"].get(callback.state_key, {})["dirpath"] = callback.dirpath
+        for callback in writers_of(trainer):
+            state = tree["callbacks"].get(callback.state_key, {})
+            # By default each start has a new folder, and Lightning would forget its files.
+            state["dirpath"] = callback.dirpath
+            callback._last_checkpoint_saved = state.get("last_model_path", "")  # Earlier releases
+            vars(callback).update({name: state.pop(name) for name in _WRITTEN if name in state})
+        _pruning.put_back(trainer.lightning_module, ours.get("pruned", {}))
         model = {"state_dict": trainer.lightning_module.state_dict()}
         optimizers = [optimizer.state_dict() for optimizer in trainer.optimizers]
         checkpoint = {**model, **with_configs(tree), "optimizer_states": optimizers}
@@ -163,6 +190,11 @@ class LightningState:
         finally:
             # Also drops what `fit(ckpt_path=...)` has loaded, because the run's own state is newer.
             connector._loaded_checkpoint = {}
+
+
+def writers_of(trainer: Any) -> list[Any]:
+    """Each `ModelCheckpoint`."""
+    return [one for one in trainer.checkpoint_callbacks if hasattr(one, "best_k_models")]
 
 
 def _resume_averaging(trainer: Any) -> None:
