@@ -95,6 +95,11 @@ class ModuleWithHooks(Module):
         self.scale = checkpoint["scale"]
 
 
+class Halve(pl.Callback):
+    def on_fit_end(self, trainer: Any, module: Any) -> None:
+        module.net[-1].bias.data.mul_(0.5)
+
+
 class Tracker(pl.loggers.CSVLogger):
     """Lightning's default logger, which also reports to the probe."""
 
@@ -107,8 +112,11 @@ class Tracker(pl.loggers.CSVLogger):
         super().log_metrics(metrics, step)
 
     def after_save_checkpoint(self, callback: Any) -> None:
+        # With `save_last`, a step counts only when its second file is written.
+        is_last = callback._last_checkpoint_saved == callback.last_model_path
         if callback.monitor is None:
-            self.probe.record("written", callback._last_global_step_saved)
+            kind = "written" if is_last or not callback.save_last else "written first"
+            self.probe.record(kind, callback._last_global_step_saved)
 
 
 def _callbacks(probe: Probe) -> list[Any]:
@@ -121,7 +129,12 @@ def _callbacks(probe: Probe) -> list[Any]:
     if options.saving == "steps":
         chosen.append(callbacks.ModelCheckpoint(folder, every_n_train_steps=2, save_last=True))
     elif options.saving != "no":
-        chosen.append(callbacks.ModelCheckpoint(folder))
+        chosen.append(callbacks.ModelCheckpoint(folder, save_last=options.save_last))
+    if options.end_hook:
+        chosen.append(Halve())
+        probe.record("end hook", "Halve.on_fit_end")
+    if options.hooks:
+        probe.record("end hook", "ModuleWithHooks.on_train_end")
     if options.patience:
         chosen.append(callbacks.EarlyStopping("val", patience=options.patience))
     if options.pruning:  # No checkpoint has the copy of the weights that the lottery ticket uses.
@@ -180,3 +193,8 @@ def train(probe: Probe) -> None:
     if options.best and (best := trainer.checkpoint_callback.best_model_path):
         probe.model("best model", torch.load(best, weights_only=False)["state_dict"])
         probe.record("file", best)
+    if options.saving != "no":
+        writer = trainer.checkpoint_callbacks[-1]
+        for name, path in (("newest", writer.best_model_path), ("last", writer.last_model_path)):
+            if path:
+                probe.model(f"{name} model", torch.load(path, weights_only=False)["state_dict"])

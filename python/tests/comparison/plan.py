@@ -29,6 +29,7 @@ COMMON: dict[str, tuple[Any, ...]] = {
     "frozen": SOMETIMES,
     "trainable_only": OFTEN,
     "hooks": OFTEN,
+    "end_hook": OFTEN,
 }
 OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
     "transformers": {
@@ -36,7 +37,7 @@ OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
         "scheduler": ("constant", "linear", "cosine", "plateau"),
         "optimizer": ("adamw_torch", "adamw_torch", "adafactor", "sgd"),
         "lora": SOMETIMES,
-        "subclass": SOMETIMES,
+        "overrides": (None, None, "subclass", "object", "class"),
         "stream": SOMETIMES,
         "noisy_rows": SOMETIMES,
         "eval_on_start": SOMETIMES,
@@ -57,6 +58,7 @@ OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
         "epoch_metrics": OFTEN,
         "stop_on_sigterm": OFTEN,
         "top_k": (1, 1, 2),
+        "save_last": OFTEN,
         "pruning": SOMETIMES,
     },
     "accelerate": {
@@ -108,9 +110,7 @@ def plan_of(seed: int) -> Plan:
         options |= {"best": False, "patience": None}
         if options["scheduler"] == "plateau":
             options["scheduler"] = OPTIONS[trainer]["scheduler"][0]
-    # If training ends within an epoch, a finished job cannot repeat that epoch's pruning.
-    may_end_within = options["max_steps"] or options["patience"]
-    if options.get("pruning") and (options["averaging"] or options["frozen"] or may_end_within):
+    if options.get("pruning") and (options["averaging"] or options["frozen"]):
         options["pruning"] = False
     if way == "folder" and options["saving"] == "no":
         options["saving"] = "epoch"

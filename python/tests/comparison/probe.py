@@ -78,7 +78,9 @@ class Probe:
 
     def on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _FILE_EVENTS and str(arguments[0]).startswith(self.out):
-            self.point(f"{event} {os.path.relpath(arguments[0], self.out)}")
+            self.point(f"{event} {(path := os.path.relpath(arguments[0], self.out))}")
+            if event == "shutil.rmtree":
+                self.record("deleted", path)
 
     def callback(self, base: type) -> Any:
         """A callback of a trainer, with a point in each hook."""

@@ -63,6 +63,17 @@ class Node:
     def restore_folder(self) -> None:
         processes.ended(self._wrap("true"))
 
+    def export_messages(self) -> str:
+        command = [
+            COMMAND,
+            "export",
+            self._root / "run",
+            "--prefix=model",
+            "--to=model.safetensors",
+        ]
+        options = {"env": os.environ | self._variables, "cwd": self._root, "text": True}
+        return subprocess.run(command, capture_output=True, **options).stderr
+
     def start(self, interruption: Interruption = UNDISTURBED) -> Start:
         if self._plan.way in ("plain", "callback"):
             return self._fork(interruption, None, {})

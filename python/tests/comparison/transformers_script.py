@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,52 @@ class ScalingTrainer(transformers.Trainer):
         if checkpoint:
             self.scale = float(Path(checkpoint, "scale.txt").read_text())
 
+    def _load_best_model(self) -> None:
+        _load_best_model(self, super()._load_best_model)
+
+
+def _load_best_model(trainer: Any, inherited: Callable[[], None]) -> None:
+    """Needs the last weights, the best ones, and a file of the best checkpoint."""
+    param = trainer.optimizer.param_groups[0]["params"][-1]
+    last = param.detach().clone()
+    inherited()
+    param.data.lerp_(
+        last, float(Path(trainer.state.best_model_checkpoint, "scale.txt").read_text())
+    )
+
+
+def _patch(trainer: Any, owner: Any) -> None:
+    """Does what `ScalingTrainer` does, with closures in `owner`: the trainer or its class."""
+
+    def loss(inherited: Any, *_: Any) -> Any:
+        if not trainer.model.training:
+            return inherited()
+        trainer.scale *= 0.9
+        return inherited() * trainer.scale
+
+    def save(inherited: Any, folder: str) -> None:
+        inherited()
+        Path(folder, "scale.txt").write_text(repr(trainer.scale))
+
+    def load(inherited: Any, folder: str) -> None:
+        inherited()
+        trainer.scale = float(Path(folder, "scale.txt").read_text())
+
+    def wrap(original: Any, around: Any) -> Any:
+        first = 0 if owner is trainer else 1
+        return lambda *args, **more: around(lambda: original(*args, **more), *args[first:])
+
+    trainer.scale = 1.0
+    owner.compute_loss = wrap(owner.compute_loss, loss)
+    owner._save = wrap(owner._save, save)
+    owner._load_from_checkpoint = wrap(owner._load_from_checkpoint, load)
+    owner._load_best_model = wrap(owner._load_best_model, partial(_load_best_model, trainer))
+
+
+class Halve(transformers.TrainerCallback):
+    def on_train_end(self, *_: Any, optimizer: Any, **__: Any) -> None:
+        optimizer.param_groups[0]["params"][-1].data.mul_(0.5)
+
 
 class Tracker(transformers.TrainerCallback):
     def __init__(self, probe: Probe) -> None:
@@ -134,14 +181,21 @@ def train(probe: Probe) -> None:
         callbacks.append(transformers.EarlyStoppingCallback(options.patience))
     if options.hooks:
         callbacks.append(Shrink())
+    if options.end_hook:
+        callbacks.append(Halve())
+        probe.record("end hook", "Halve.on_train_end")
+    if options.overrides and options.best:
+        probe.record("end hook", "Trainer._load_best_model")
     rows = Rows(options.rows, options.noisy_rows)
-    trainer = (ScalingTrainer if options.subclass else transformers.Trainer)(
+    trainer = (ScalingTrainer if options.overrides == "subclass" else transformers.Trainer)(
         model,
         _arguments(probe),
         train_dataset=Stream(rows) if options.stream else rows,
         eval_dataset=Rows(BATCH),
         callbacks=callbacks,
     )
+    if options.overrides in ("object", "class"):
+        _patch(trainer, trainer if options.overrides == "object" else transformers.Trainer)
     net.register_forward_pre_hook(
         lambda *_: probe.trains(trainer.state.global_step) if net.training else None
     )

@@ -36,12 +36,25 @@ def compare(plan: Plan) -> Verdict:
             return Verdict(failures)
         if plan.way == "folder":
             failures += _lost_files(node, starts[-1])
+        elif hooks := undisturbed.all("end hook"):
+            messages = node.export_messages()
+            failures += [f"export does not name {hook}" for hook in hooks if hook not in messages]
+        if (
+            plan.way != "folder"
+            and plan.options["best"]
+            and any("does not exist anymore" in one.errors for one in starts)
+        ):
+            failures.append("the Trainer warns that it ignores its best model")
     failures += _lost_steps(plan, starts)
     warnings = dict.fromkeys(text for start in starts for text in start.all("warning"))
     if any(
         re.search(r" (step_|checkpoint-)\d", at) for one in starts for at in one.all("interrupted")
     ):
         warnings = [text for text in warnings if not _HALF_WRITTEN.search(text)]
+    if any(
+        start.all("written first")[-1:] not in ([], start.all("written")[-1:]) for start in starts
+    ):
+        warnings = [text for text in warnings if "follows last.ckpt, which is older" not in text]
     if not undisturbed.all("written"):  # It stops early, before its first checkpoint.
         warnings = [text for text in warnings if "found no new step" not in text]
     failures += [f"warning: {text}" for text in warnings if not _NOTICES.search(text)]
@@ -134,6 +147,8 @@ def _lost_steps(plan: Plan, starts: list[Start]) -> Iterator[str]:
             yield f"start {number} resumes from step {steps[0]}, but step {safe} was saved"
         if plan.way == "folder":
             safe = max([safe, *start.all("written")])
+            if f"checkpoint-{safe}" in start.all("deleted"):
+                safe = 0  # With `save_total_limit=1`, the Trainer ends with only its best step.
         elif every := plan.options["every"]:
             safe = max([safe, *(step for step in steps if step % every == 0)])
         has_closed = plan.way == "folder" and start.interruption.how != "SIGKILL"
