@@ -190,7 +190,10 @@ def train(probe: Probe) -> None:
     torch.save(module.state_dict(), final := os.path.join(probe.out, "final.pt"))
     probe.model("final model", torch.load(final))
     probe.record("file", final)
-    if options.best and (best := trainer.checkpoint_callback.best_model_path):
+    best = options.best and trainer.checkpoint_callback.best_model_path
+    if best and probe.way in ("plain", "folder") and not os.path.exists(best):
+        probe.record("result", ["best model", "deleted"])
+    elif best:
         probe.model("best model", torch.load(best, weights_only=False)["state_dict"])
         probe.record("file", best)
     if options.saving != "no":

@@ -66,7 +66,11 @@ def compare(plan: Plan) -> Verdict:
         # The same interruptions give other resumes if a step was half-written, or was lost.
         for interruptions in (_same_resumes(starts), _same_points(starts)):
             if wrong:
-                wrong &= _differences(_results(_without_tierkeep(plan, interruptions)), found)
+                theirs = _results(_without_tierkeep(plan, interruptions))
+                wrong &= _differences(theirs, found)
+                # Lightning's last.ckpt names the best file from before that step's validation.
+                if theirs.get("best model") == "deleted":
+                    wrong.discard("best model")
     elif wrong and not plan.must_be_exact:
         resumes = list(_same_resumes(starts))
         own = plan._replace(also_saves=tuple(one.step for one in resumes))

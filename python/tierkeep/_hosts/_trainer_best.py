@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import torch
 import transformers.trainer
 from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
