@@ -9,6 +9,7 @@ import os
 import pickletools
 import zipfile
 import zlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tierkeep._checkpointer import Checkpointer, driver
@@ -52,11 +53,20 @@ def _followed(trainer: Any) -> list[Any]:
     ]
 
 
-def _newest_files(writer: Any) -> dict[str, str]:
-    """The paths of `last.ckpt` and of the newest file that no metric has chosen, by a name."""
-    step = writer._last_global_step_saved
-    paths = ("" if writer.monitor else writer.best_model_path, writer.last_model_path)
-    return {f"{zlib.crc32(path.encode()):x}/{step}": path for path in paths if path and step}
+def write(writer: Any, save: Callable[[Any, str], None], trainer: Any, filepath: str) -> None:
+    """Notes the step of `best_model_path`, because `last.ckpt` may be written at further steps."""
+    save(trainer, filepath)
+    if filepath == writer.best_model_path:
+        writer.tierkeep_step = trainer.global_step
+
+
+def _newest_files(writer: Any) -> Iterator[tuple[str, str, int]]:
+    """A name, the path and the step of the newest file without a metric, and of `last.ckpt`."""
+    unranked = 0 if writer.monitor else getattr(writer, "tierkeep_step", 0)
+    last = writer._last_global_step_saved
+    for path, step in ((writer.best_model_path, unranked), (writer.last_model_path, last)):
+        if path and step:
+            yield f"{zlib.crc32(os.fsencode(path)):x}/{step}", path, step
 
 
 def _files_of(monitors: list[Any]) -> dict[str, str]:
@@ -109,7 +119,7 @@ class Validations:
             self._best_files = _files_of(self._monitors)
         known, self._files = self._files, dict(self._best_files)
         for writer in self._followed:
-            self._files |= _newest_files(writer)
+            self._files |= {name: path for name, path, _ in _newest_files(writer)}
         return has_new_score or self._files != known
 
     def will_change_weights(self) -> bool:
@@ -150,8 +160,9 @@ class Validations:
     def put_newest_back(self, trainer: Any) -> None:
         """Called at the end of a resumed job, for the files that it has not written itself."""
         for writer in writers_of(trainer):
-            if (step := writer._last_global_step_saved) <= self._resumed_step:
-                for name, path in _newest_files(writer).items():
+            for name, path, step in _newest_files(writer):
+                # A job that ends within an epoch may write a file after its last save.
+                if step <= self._resumed_step and _step_in(path) != trainer.global_step:
                     self._put_back(trainer, name, path, step)
 
     def _put_back(self, trainer: Any, name: str, path: str, step: int | None) -> None:

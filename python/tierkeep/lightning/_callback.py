@@ -4,6 +4,7 @@ newest checkpoint.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -16,6 +17,7 @@ from tierkeep import _versions
 from tierkeep._checkpointer import Checkpointer, driver
 from tierkeep._facts import Restored
 from tierkeep._hosts import _best_model, _unfinished
+from tierkeep._hosts._patches import replaced
 from tierkeep._hosts._stop_rules import StopRules, log_finished
 from tierkeep._notes import add_note
 from tierkeep._rng import Rng
@@ -121,7 +123,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._is_due = False
         # Whether the last `fit` has restored a step beyond its limits, which a later one saved.
         self._is_ahead = False
-        self._wrapped: list[tuple[Any, str]] = []
+        self._wrapped = contextlib.ExitStack()
 
     @property
     def checkpointer(self) -> Checkpointer | None:
@@ -308,10 +310,12 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         self._wrap(fit_loop, "on_advance_end", end_epoch)
         self._wrap(loop, "on_run_start", rest.loaders.around_epoch_start)
         self._wrap(fit_loop, "setup_data", rest.loaders.around_setup_data)
+        for writer in writers_of(trainer):
+            self._wrap(writer, "_save_checkpoint", functools.partial(_best.write, writer))
 
-    def _wrap(self, loop: Any, name: str, around: Callable[..., None]) -> None:
-        setattr(loop, name, functools.partial(around, getattr(loop, name)))
-        self._wrapped.append((loop, name))
+    def _wrap(self, owner: Any, name: str, around: Callable[..., None]) -> None:
+        around = functools.partial(around, getattr(owner, name))
+        self._wrapped.enter_context(replaced(owner, **{name: around}))
 
     def _look(self, trainer: Any) -> None:
         """Saves if a save is due. At the last batch of an epoch, leaves the save
@@ -388,9 +392,12 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
         loop.on_run_start()
         if is_within_epoch:
             # Most other hooks at the end of an epoch need the outputs of its steps.
-            unranked = (one for one in writers_of(trainer) if not one.monitor)
-            for callback in (*_pruning.callbacks(trainer), *unranked):
+            for callback in _pruning.callbacks(trainer):
                 callback.on_train_epoch_end(trainer, module)
+            for writer in writers_of(trainer):
+                with replaced(writer, save_top_k=0 if writer.monitor else writer.save_top_k):
+                    if not (writer.monitor and writer.save_last == "link"):
+                        writer.on_train_epoch_end(trainer, module)
             _count_epoch(loop)
         self._put_newest_back(trainer)
         for owner in (*(one for one in trainer.callbacks if type(one) is not _First), module):
@@ -427,9 +434,7 @@ class CheckpointCallback(_host.Callback):  # type: ignore[misc]
     def _forget(self) -> Checkpointer | None:
         ckpt, self._ckpt, self._validations = self._ckpt, None, None
         self._state, self._rest, self._rng = {}, None, None
-        while self._wrapped:
-            loop, name = self._wrapped.pop()
-            vars(loop).pop(name, None)
+        self._wrapped.close()
         return ckpt
 
 

@@ -30,7 +30,7 @@ logger = logging.getLogger("tierkeep")
 _CONFIGS = "tierkeep_configs"
 
 # What a `ModelCheckpoint` knows of its newest file, and does not save.
-_WRITTEN = ("_last_global_step_saved", "_last_checkpoint_saved")
+_WRITTEN = ("_last_global_step_saved", "_last_checkpoint_saved", "tierkeep_step")
 
 # Strategies that keep state outside the module's own tensors and the optimizers.
 _REFUSED = {
@@ -121,7 +121,7 @@ class LightningState:
             dump["tierkeep_finished"] = self.finished
         for callback in writers_of(self._trainer):
             state = dump["callbacks"].get(_text(callback.state_key), {})
-            state.update({name: getattr(callback, name) for name in _WRITTEN})
+            state.update({name: getattr(callback, name, 0) for name in _WRITTEN})
         dump[_markers.PER_RANK] = {
             **self._for_the_end(),
             "rank": self._trainer.global_rank,
